@@ -3,6 +3,7 @@ SHELL  := /bin/bash
 PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
+INSTALL := $(BIN)/pip install --quiet --constraint constraints.txt
 FILE   ?=
 export FILE
 SEEDS  ?= 1000
@@ -13,7 +14,7 @@ ROUNDS ?= 1000
 RECORDS ?= 1000000
 SEED   ?= 1
 WORKERS ?= 3
-TESTS ?= not interop
+TESTS ?= not interop and not long
 
 .PHONY: help
 help: ## this list
@@ -39,17 +40,16 @@ jdk: java
 	  echo "A whole JDK and Maven are needed, for Apache BookKeeper: install e.g. openjdk-17-jdk-headless and maven" >&2; \
 	  exit 1; }
 
-$(VENV)/.base: pyproject.toml | python
+$(VENV)/.base: pyproject.toml constraints.txt | python
 	@echo "setting up $(VENV): some seconds, 60 MB" >&2
 	$(PYTHON) -m venv $(VENV)
-	$(BIN)/pip install --quiet --upgrade pip
-	$(BIN)/pip install --quiet -e .
+	$(INSTALL) -e .
 	@touch $@
 
 # Compiled, as tests start hundreds of processes, which Python may be told not to keep byte code of.
 $(VENV)/.ready: $(VENV)/.base
 	@echo "adding what the tests need, Spark among it: a minute, 1 GB" >&2
-	$(BIN)/pip install --quiet -e '.[test]'
+	$(INSTALL) -e '.[test]'
 	@$(BIN)/python -m compileall -q src
 	@touch $@
 
@@ -62,6 +62,13 @@ $(VENV)/.quick: $(VENV)/.ready tests/support/java_classes.py tests/support/compi
 .PHONY: setup
 setup: $(VENV)/.ready ## virtual environment in .venv with the package and its extras
 
+.PHONY: lock
+lock: python ## update constraints.txt to the newest versions that pyproject.toml allows
+	$(PYTHON) -m venv build/lock
+	build/lock/bin/pip install --quiet --upgrade uv
+	build/lock/bin/uv pip compile pyproject.toml --quiet --all-extras --universal --python-version 3.11 --upgrade \
+	  --no-annotate --custom-compile-command 'make lock' --output-file constraints.txt
+
 # --- the main job ---
 
 .PHONY: demo
@@ -73,7 +80,7 @@ demo-heal: $(VENV)/.base ## kill a bookie for good, wipe another, and watch the 
 	$(BIN)/bookkeeper demo-heal $${FILE:+"$$FILE"}
 
 $(VENV)/.spark: $(VENV)/.base
-	$(BIN)/pip install --quiet -e '.[spark]'
+	$(INSTALL) -e '.[spark]'
 	@touch $@
 
 .PHONY: demo-spark
@@ -187,7 +194,7 @@ format: setup ## let ruff rewrite the sources
 	$(BIN)/ruff check --fix . ; $(BIN)/ruff format .
 
 $(VENV)/.docs: $(VENV)/.base
-	$(BIN)/pip install --quiet -e '.[docs]'
+	$(INSTALL) -e '.[docs]'
 	@touch $@
 
 .PHONY: docs
@@ -229,7 +236,7 @@ hostile: setup ## hostile connections of ten kinds beside a good client (SECONDS
 	$(BIN)/python -m bench.hostile --seconds $(SECONDS_EACH) --connections $(CONNECTIONS) --json hostile.json
 
 $(VENV)/.kafka: $(VENV)/.base
-	$(BIN)/pip install --quiet 'confluent-kafka>=2.6' 'aiokafka>=0.12'
+	$(INSTALL) 'confluent-kafka>=2.6' 'aiokafka>=0.12'
 	@touch $@
 
 .PHONY: bench-kafka

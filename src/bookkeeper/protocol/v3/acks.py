@@ -177,7 +177,8 @@ class Responses(ResponseStream):
 
     @staticmethod
     def unpack(packed: PackedAcks) -> Iterator[tuple[int, int]]:
-        return iter(packed)
+        pairs: list[tuple[int, int]] = packed
+        return iter(pairs)
 
     def _leading_acks(self, data: bytes) -> tuple[PackedAcks, int]:
         acks: Acks = []

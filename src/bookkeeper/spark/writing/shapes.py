@@ -29,7 +29,8 @@ class Column(Sequence[Any]):
         return self._objects[index]
 
     def __iter__(self) -> Iterator[Any]:
-        return iter(self[:])
+        objects: list[Any] = self[:]
+        return iter(objects)
 
 
 @dataclass(frozen=True, slots=True)

@@ -122,8 +122,9 @@ class KeepAliveHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kaz
 
     def create_socket_pair(self) -> tuple[Any, Any]:
         """The pair by which kazoo wakes its own thread: not network traffic."""
-        self._wake_sockets = super().create_socket_pair()
-        return self._wake_sockets
+        pair: tuple[Any, Any] = super().create_socket_pair()
+        self._wake_sockets = pair
+        return pair
 
     def select(self, rlist: Any, wlist: Any, xlist: Any, timeout: float | None = None) -> Any:  # noqa: ARG002
         ahead = [sock for sock in rlist if isinstance(sock, Line) and sock.pending()]
