@@ -148,6 +148,11 @@ else
 	$(BIN)/python -m tests.simulation.stream_campaign --story sinks --seeds $(SEEDS) --first $(FIRST)
 endif
 
+.PHONY: chaos
+MINUTES ?= 10
+chaos: java setup ## inject random faults into a cluster of real processes (MINUTES=10 SEED=1)
+	$(BIN)/python -m tests.chaos --minutes $(MINUTES) --seed $(SEED)
+
 .PHONY: kills
 kills: ROUNDS = 50
 kills: setup ## kill -9 of a bookie, all bookies, the writer, a reader in turn (ROUNDS=50)
@@ -200,7 +205,6 @@ $(VENV)/.docs: $(VENV)/.base
 .PHONY: docs
 docs: $(VENV)/.docs ## write the pages that come from program and tests (commands, settings, codes); build the site in build/site
 	$(BIN)/python -m bookkeeper.cli.reference docs
-	$(BIN)/python -m tests.support.references docs/spec/codes.md
 	$(MAKE) --no-print-directory site
 
 .PHONY: site

@@ -13,14 +13,8 @@ from .support.references import ROOT, read_page, relative
 
 PACKAGE = ROOT / "src" / "bookkeeper"
 
-GUIDES = (
-    ROOT / "CONTRIBUTING.md",
-    ROOT / "docs" / "architecture.md",
-    ROOT / "docs" / "debugging.md",
-    ROOT / "docs" / "glossary.md",
-    *sorted((ROOT / "docs" / "decisions").glob("*.md")),
-)
-"""They lead to the code. Files are named from the root of the repository, or from the package's."""
+GUIDES = (ROOT / "CONTRIBUTING.md", ROOT / "docs" / "architecture.md", ROOT / "docs" / "testing.md")
+"""Pages that name source files, relative to the repository or to the package."""
 
 FENCED = re.compile(r"^ *```.*?^ *```", re.M | re.S)
 QUOTED = re.compile(r"`([^`]+)`")
@@ -82,9 +76,10 @@ def test_every_target_of_make_that_a_page_names_is_there(page: Path) -> None:
     assert named <= known
 
 
-def test_what_counts_as_a_link() -> None:
+def test_what_counts_as_a_link(tmp_path: Path) -> None:
     text = "[a](b.md) [c](#d) [e](https://f.org) `[g](h)`\n```\n[i](j)\n```\n![k](l.svg)"
     assert links(text) == ["b.md", "#d", "l.svg"]
-    assert leads_somewhere(ROOT / "docs" / "architecture.md", "testing.md#model-checking")
-    assert not leads_somewhere(ROOT / "docs" / "architecture.md", "testing.md#no-such-heading")
-    assert not leads_somewhere(ROOT / "docs" / "architecture.md", "no-such-page.md")
+    (tmp_path / "testing.md").write_text("## Model checking\n")
+    assert leads_somewhere(tmp_path / "architecture.md", "testing.md#model-checking")
+    assert not leads_somewhere(tmp_path / "architecture.md", "testing.md#no-such-heading")
+    assert not leads_somewhere(tmp_path / "architecture.md", "no-such-page.md")

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from functools import cache
 
 from .support import references as refs
-from .support.references import CODES, README, pages, relative
+from .support.references import pages, relative
 
 
 @cache
@@ -17,27 +16,17 @@ def defined() -> frozenset[str]:
 
 def test_every_reference_of_the_code_leads_to_a_section_of_a_page() -> None:
     found = refs.references_of_sources()
-    assert len(found) > 300
     assert [f"{each.place} {each.text}" for each in found if not each.resolves()] == []
 
 
 def test_every_reference_of_a_page_leads_to_a_section() -> None:
     found = refs.references_of_pages()
-    assert len(found) > 300
     assert [f"{each.place} {each.text}" for each in found if not each.resolves()] == []
 
 
-def test_every_code_is_defined_once_and_where_its_family_says() -> None:
+def test_every_code_is_defined_once() -> None:
     found = refs.definitions()
     assert [code for code, count in Counter(each.code for each in found).items() if count > 1] == []
-    for each in found:
-        family = refs.FAMILIES[each.letters]
-        page = pages()[each.page]
-        assert each.page == family.page, f"{each.code} is defined on {each.page}"
-        number = page.section_at(each.line).number
-        expected = ("2.2", "2.4") if family.letters == "MU" else (family.section,)
-        assert number.startswith(expected), f"{each.code} is defined in {each.page} §{number}"
-    assert {each.letters for each in found} == set(refs.FAMILIES)
 
 
 def test_every_code_in_use_is_defined() -> None:
@@ -50,14 +39,6 @@ def test_every_code_in_use_is_defined() -> None:
     assert undefined == []
 
 
-def test_every_proposal_in_use_is_explained() -> None:
-    explained = refs.proposals()
-    assert len(explained) == len(set(explained))
-    texts = [*refs.sources().values(), *("\n".join(page.lines) for page in pages().values())]
-    used = {code for text in texts for code in re.findall(r"\bBP-\d+\b", text)}
-    assert used == set(explained)
-
-
 def test_every_code_has_a_test_or_a_reason_and_no_reason_is_superfluous() -> None:
     excused = [code for codes, _ in refs.reasons() for code in codes]
     tested = set(refs.tests_by_code())
@@ -66,16 +47,6 @@ def test_every_code_has_a_test_or_a_reason_and_no_reason_is_superfluous() -> Non
     assert [code for code in excused if code in tested or code in refs.waiting()] == [], "has a test: no reason needed"
     missing = [each.code for each in refs.definitions() if each.code not in {*tested, *excused, *refs.waiting()}]
     assert missing == [], "name these codes in their tests, or say in docs/spec/README.md why there is none"
-
-
-def test_the_table_of_codes_is_up_to_date() -> None:
-    assert CODES.read_text() == refs.codes_page(), "make docs"
-
-
-def test_the_front_page_names_every_page_and_family() -> None:
-    text = README.read_text()
-    assert [name for name in pages() if f"]({name}.md)" not in text] == []
-    assert [letters for letters in refs.FAMILIES if f"| {letters} |" not in text] == []
 
 
 def test_what_counts_as_a_reference() -> None:

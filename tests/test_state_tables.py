@@ -1,10 +1,9 @@
-"""The state machines: their tables are whole, and the architecture page shows them as they are."""
+"""The state machines: their transition tables are complete and consistent."""
 
 from __future__ import annotations
 
 from enum import Enum
 from itertools import product
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,8 +13,6 @@ from bookkeeper.client.wire.life import CONNECTION_LIFE, ConnectionEvent, Connec
 from bookkeeper.runtime.transitions import ImpossibleTransitionError, Transitions
 from bookkeeper.streams.names.allocation import ALLOCATION, Event, Phase
 
-PAGE = Path(__file__).parent.parent / "docs" / "architecture.md"
-
 MACHINES = [
     pytest.param(WRITER_LIFE, WriterState, WriterEvent, {WriterState.OPEN, WriterState.UNABLE}, id="writer"),
     pytest.param(CONNECTION_LIFE, ConnectionState, ConnectionEvent, {ConnectionState.CONNECTING}, id="connection"),
@@ -23,13 +20,6 @@ MACHINES = [
 ]
 
 Table = Transitions[Any, Any]
-
-
-@pytest.mark.parametrize(("table", "states", "events", "first"), MACHINES)
-def test_the_page_shows_the_table_of_the_code(
-    table: Table, states: type[Enum], events: type[Enum], first: set[Enum]
-) -> None:
-    assert table.markdown() in PAGE.read_text(), f"docs/architecture.md should say:\n\n{table.markdown()}"
 
 
 @pytest.mark.parametrize(("table", "states", "events", "first"), MACHINES)

@@ -1,14 +1,14 @@
 """References into docs/spec, and the codes that its pages define.
 
-`python -m tests.support.references docs/spec/codes.md` writes the table of codes (`make docs` does); `test_references`
-checks that it is what this module writes, and that every reference leads somewhere. How to cite is in
-`docs/spec/README.md`, and so are the reasons why some codes have no test: that table is kept by hand.
+`python -m tests.support.references [CODE...]` prints where each code is defined and which tests name it.
+`tests/test_references.py` checks the references. `docs/spec/README.md` lists the codes that have no test, with reasons.
 """
 
 from __future__ import annotations
 
 import re
 import sys
+import textwrap
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import cache
@@ -18,7 +18,7 @@ from tests.scenarios.register import read_register
 
 ROOT = Path(__file__).parent.parent.parent
 SPEC = ROOT / "docs" / "spec"
-README, CODES = SPEC / "README.md", SPEC / "codes.md"
+README = SPEC / "README.md"
 OWN = {ROOT / "tests" / "support" / "references.py", ROOT / "tests" / "test_references.py"}
 """They speak about references."""
 
@@ -46,11 +46,6 @@ class Page:
 
     def body(self, number: str) -> str:
         return "\n".join(self.lines[line] for line in self.sections[number].lines)
-
-    def section_at(self, line: int) -> Section:
-        """The innermost section around a line."""
-        around = [section for section in self.sections.values() if line in section.lines]
-        return min(around, key=lambda section: len(section.lines))
 
     def resolves(self, number: str) -> bool:
         """Whether there is such a section, or such a numbered row or item in the section above it."""
@@ -106,7 +101,7 @@ def read_page(path: Path) -> Page:
 @cache
 def pages() -> dict[str, Page]:
     """The pages of the specification by name."""
-    return {path.stem: read_page(path) for path in sorted(SPEC.glob("*.md")) if path not in (README, CODES)}
+    return {path.stem: read_page(path) for path in sorted(SPEC.glob("*.md")) if path != README}
 
 
 # --- what refers to them ---
@@ -208,14 +203,10 @@ def references_of_pages() -> list[Reference]:
 
 @dataclass(frozen=True)
 class Family:
-    """Codes with the same letters, defined in one section."""
+    """Codes with the same letters, defined on one page."""
 
     letters: str
     page: str
-    section: str
-    about: str
-    column: int = 0
-    """Of a table: where the words are, counted behind the code."""
     hyphen: bool = True
 
     def code(self, number: int) -> str:
@@ -225,29 +216,29 @@ class Family:
 FAMILIES = {
     family.letters: family
     for family in (
-        Family("PI", "safety", "1.4", "what holds in every state of the protocol"),
-        Family("LC", "safety", "1.4", "what holds for a chain of ledgers"),
-        Family("LV", "safety", "1.5", "what must happen at last"),
-        Family("ACT", "safety", "1.3", "the steps of the protocol"),
-        Family("S", "safety", "2.3", "scenarios of safety"),
-        Family("MU", "safety", "2.2", "planted bugs"),
-        Family("DF", "safety", "3.1", "faults of disks", column=1),
-        Family("BI", "safety", "3.2", "what one bookie promises, across crashes"),
-        Family("JH", "safety", "3.3", "hazards of the Java code"),
-        Family("RI", "safety", "4.1", "what readers and writers can rely on"),
-        Family("H", "safety", "4.3", "rules of the history checker", hyphen=False),
-        Family("MI", "safety", "5.1", "what the protocol needs of a metadata store"),
-        Family("MF", "safety", "5.3", "failures of a metadata store"),
-        Family("SR", "safety", "6.4", "rules that keep the code deterministic"),
-        Family("RT", "safety", "7.2", "tests with real processes"),
-        Family("FX", "safety", "8", "what has hurt users of BookKeeper", column=1),
-        Family("SEC", "safety", "9", "hostile and malformed input"),
-        Family("GATE", "safety", "10.1", "gates of a release"),
-        Family("C", "client", "17", "scenarios of the client"),
-        Family("A", "bookie-storage", "15", "defects of Java's storage: to be avoided", hyphen=False),
-        Family("R", "bookie-storage", "15", "facts of Java's storage: to be reproduced", hyphen=False),
-        Family("G", "bookie-server", "9", "gaps of Java's bookie", hyphen=False),
-        Family("I", "bookie-server", "3.2", "the order of things inside a bookie", hyphen=False),
+        Family("PI", "safety"),
+        Family("LC", "safety"),
+        Family("LV", "safety"),
+        Family("ACT", "safety"),
+        Family("S", "safety"),
+        Family("MU", "safety"),
+        Family("DF", "safety"),
+        Family("BI", "safety"),
+        Family("JH", "safety"),
+        Family("RI", "safety"),
+        Family("H", "safety", hyphen=False),
+        Family("MI", "safety"),
+        Family("MF", "safety"),
+        Family("SR", "safety"),
+        Family("RT", "safety"),
+        Family("FX", "safety"),
+        Family("SEC", "safety"),
+        Family("GATE", "safety"),
+        Family("C", "client"),
+        Family("A", "bookie-storage", hyphen=False),
+        Family("R", "bookie-storage", hyphen=False),
+        Family("G", "bookie-server", hyphen=False),
+        Family("I", "bookie-server", hyphen=False),
     )
 }
 LOCAL = {("bookie-server", "A"), ("bookie-storage", "I")}
@@ -302,7 +293,7 @@ class Definition:
 
 
 _ROW = re.compile(r"\| \**([A-Z]{1,4})(-?)(\d+)\**(?: ([^|]+?))?\** \|(.*)\|\s*")
-_BULLET = re.compile(r"\* \*\*([A-Z]{1,4})(-?)(\d+)(?:\*\* (.+)| (.+?)\.?(?:\*\*.*|$))")
+_BULLET = re.compile(r"[*-] \*\*([A-Z]{1,4})(-?)(\d+)(?:\*\* (.+)| (.+?)\.?(?:\*\*.*|$))")
 _PLANTED = re.compile(r"\|[^|]*\| [^|]*?\**(MU)(-)(\d+)\**(?: \(| |: )([^|]+)\|.*")
 _ITEM = re.compile(r"(\d+)\. (.+)")
 
@@ -322,7 +313,7 @@ def _definitions(page: Page) -> Iterator[Definition]:
             continue
         words = found[4] or (found[5] if found.re is _BULLET else "")
         if found.re is _ROW and not words:
-            words = re.split(r"(?<!\\)\|", found[5])[family.column].strip()
+            words = found[5].strip()
         yield Definition(family.code(int(found[3])), page.name, index, words)
     for family in FAMILIES.values():
         if page.name == family.page:
@@ -339,24 +330,6 @@ def _inside(page: Page, family: Family) -> Iterator[Definition]:
         for index in page.sections["2.2"].lines:
             if (row := _PLANTED.fullmatch(page.lines[index])) and not page.lines[index].startswith("| MU-"):
                 yield Definition(family.code(int(row[3])), page.name, index, row[4])
-
-
-def few_words(text: str, most: int = 90) -> str:
-    """The beginning of a defining line, without its markup."""
-    text = re.sub(r"\s+", " ", text.replace("**", "")).strip(" .:;")
-    if bold := re.match(r"\*([^*]+)\* → ", text):
-        text = f"{bold[1]}: {text[bold.end() :]}"
-    text = re.sub(r"(?<![\w*])\*([^*]+)\*(?![\w*])", r"\1", text)
-    if len(text) > most:
-        cut = text[:most]
-        stops = [cut.rfind(stop) for stop in ("; ", ". ", ": ", " (", ", ")]
-        text = cut[: max(stops)] if max(stops) > most // 3 else cut[: cut.rfind(" ")]
-        text = text.rstrip(" ,;:.(") + " …"
-    if text.count("`") % 2:
-        text = text[: text.rindex("`")].rstrip(" (,") + " …"
-    if text.count("(") > text.count(")"):
-        text = text[: text.rindex("(")].rstrip(" ,") + " …"
-    return text.replace("<", "&lt;")
 
 
 # --- what shows that they hold ---
@@ -403,52 +376,17 @@ def reasons() -> Iterator[tuple[tuple[str, ...], str]]:
             yield tuple(code for _, code in codes_in(cells[0])), cells[1]
 
 
-def proposals() -> list[str]:
-    """The proposals (BP-n) that `docs/spec/README.md` explains, each a row."""
-    return re.findall(r"^\| (BP-\d+) \|", README.read_text(), re.M)
-
-
-def codes_page() -> str:
-    """`docs/spec/codes.md`."""
-    why = {code: reason for codes, reason in reasons() for code in codes} | waiting()
-    lines = [
-        "# Codes",
-        "",
-        "Every code of the specification: what it says in a few words, where it is defined, and the tests that name it",
-        "(written by `make docs`). Where there is none it says why; the reasons are kept in [README.md](README.md).",
-        "",
-        "| family | | defined in |",
-        "|---|---|---|",
-        *(
-            f"| [{family.letters}](#{slug(_heading(family))}) | {family.about} | {_link(family)} |"
-            for family in FAMILIES.values()
-        ),
-    ]
-    found = definitions()
-    for family in FAMILIES.values():
-        lines += ["", f"## {_heading(family)}", "", "| code | | tests |", "|---|---|---|"]
-        for each in (each for each in found if each.letters == family.letters):
-            anchor = pages()[each.page].section_at(each.line).anchor
-            shown = ", ".join(_test(path) for path in tests_by_code().get(each.code, ()))
-            shown = shown or f"*none: {why.get(each.code, '?')}*"
-            lines.append(f"| [{each.code}]({each.page}.md#{anchor}) | {few_words(each.words)} | {shown} |")
-    return "\n".join(lines) + "\n"
-
-
-def _heading(family: Family) -> str:
-    return f"{family.letters}: {family.about}"
-
-
-def _link(family: Family) -> str:
-    return f"[{family.page} §{family.section}]({family.page}.md#{pages()[family.page].sections[family.section].anchor})"
-
-
-def _test(path: str) -> str:
-    return f"[{path.removeprefix('tests/').removeprefix('src/bookkeeper/')}](../../{path})"
-
-
 def main() -> None:
-    Path(sys.argv[1]).write_text(codes_page())
+    wanted = set(sys.argv[1:])
+    found = definitions()
+    if unknown := wanted - {each.code for each in found}:
+        sys.exit(f"not defined in docs/spec: {', '.join(sorted(unknown))}")
+    why = {code: reason for codes, reason in reasons() for code in codes} | waiting()
+    for each in found:
+        if not wanted or each.code in wanted:
+            print(f"{each.code}  docs/spec/{each.page}.md:{each.line + 1}  {textwrap.shorten(each.words, 90)}")
+            for line in tests_by_code().get(each.code) or [f"no test: {why.get(each.code, 'no reason given')}"]:
+                print(f"    {line}")
 
 
 if __name__ == "__main__":

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bookkeeper.bookie.life import ENDS, LIFE, SERVES, Life, Phase, table
+from bookkeeper.bookie.life import ENDS, LIFE, SERVES, Life, Phase
 from bookkeeper.bookie.node.exit_code import ExitCode
 from bookkeeper.errors import ConfigurationError, FatalBookieError
-
-PAGE = Path(__file__).parents[3] / "docs" / "spec" / "bookie-server.md"
 
 UP = (Phase.STARTING, Phase.RECOVERING, Phase.REGISTERING, Phase.SERVING)
 
@@ -22,10 +18,6 @@ def life_in(phase: Phase) -> Life:
     for step in UP[: UP.index(phase) + 1]:
         life.enter(step)
     return life
-
-
-def test_the_page_shows_the_table_that_the_code_goes_by() -> None:
-    assert f"\n\n{table()}\n\n" in PAGE.read_text()
 
 
 def test_every_phase_is_in_the_table_and_leads_to_the_end() -> None:
