@@ -1,0 +1,137 @@
+"""The Parquet file of an offloaded segment, and blocking reads of it.
+
+A file has one row per user record, in stream order, with the `COLUMNS`. Every page has a checksum. The footer names
+the segment, the checksums of the rows and the stream's codec; files of earlier releases have no codec.
+
+With codec kv1, `payload` is the record's value, and the appended bytes are restored by encoding value, key, headers and
+event time again. Where that would give other bytes (a record without kv1 framing, a time that is no valid timestamp),
+the additional column `raw_payload` holds the original.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import groupby
+from operator import itemgetter
+
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
+from pyarrow import fs
+
+from ..dlsn import DLSN
+from ..formats.keyed import Codec, encode_keyed
+from ..formats.stored import StoredRecords
+from ..retention.offloaded import Offloaded
+from .errors import ArchiveError
+
+COLUMNS = (
+    "stream", "segment", "ledger_id", "entry_id", "slot", "txid", "sequence_id", "timestamp", "payload", "key",
+    "headers", "event_time",
+)  # fmt: skip
+RAW_PAYLOAD = "raw_payload"
+SUMS, SEGMENT, CODEC = b"bookkeeper.sums", b"bookkeeper.segment", b"bookkeeper.codec"
+"""Footer keys."""
+
+CHUNK_ROWS = 4096
+CHUNK_BYTES = 4 << 20
+"""Bounds of one decoding step, which holds the GIL. The size is estimated from the average record."""
+
+_NUMBERS = ("entry_id", "slot", "sequence_id", "txid")
+_Row = tuple[int, int, int, int, bytes]
+
+
+@contextmanager
+def opened(files: fs.FileSystem, path: str) -> Iterator[pq.ParquetFile]:
+    """Open a file so that page checksums are verified on reading."""
+    with files.open_input_file(path) as stream:
+        yield pq.ParquetFile(stream, page_checksum_verification=True)
+
+
+@contextmanager
+def open_copy(uri: str, rows: int, sums: str | None = None) -> Iterator[pq.ParquetFile]:
+    """Open a file and compare its footer with the index. Read errors inside the block become `ArchiveError`."""
+    try:
+        files, path = fs.FileSystem.from_uri(uri) if "://" in uri else (fs.LocalFileSystem(), uri)
+        with opened(files, path) as parquet:
+            if parquet.metadata.num_rows != rows:
+                raise ArchiveError(f"{uri} has {parquet.metadata.num_rows} rows, and was written with {rows}")
+            if sums is not None and (parquet.metadata.metadata or {}).get(SUMS) != sums.encode():
+                raise ArchiveError(f"{uri} is not the file that was written: its checksums differ from the index")
+            yield parquet
+    except (pa.ArrowException, OSError, KeyError, UnicodeDecodeError) as error:  # the last two: a damaged schema
+        raise ArchiveError(f"the segment that was offloaded to {uri} cannot be read: {error}") from error
+
+
+def row_groups(metadata: pq.FileMetaData, first: int, last: int) -> list[int]:
+    """Return the row groups that may hold entries `first` to `last`."""
+    column = metadata.schema.to_arrow_schema().get_field_index("entry_id")
+    found = []
+    for group in range(metadata.num_row_groups):
+        bounds = metadata.row_group(group).column(column).statistics
+        if bounds is None or not bounds.has_min_max or (bounds.min <= last and bounds.max >= first):
+            found.append(group)
+    return found
+
+
+def first_from(uri: str, rows: int, txid: int, sums: str | None = None) -> tuple[int, int] | None:
+    """Return entry and slot of the first record with at least this transaction id. Raises `ArchiveError`."""
+    with open_copy(uri, rows, sums) as parquet:
+        for batch in parquet.iter_batches(columns=["entry_id", "slot", "txid"]):
+            later = batch.filter(pc.greater_equal(batch.column("txid"), txid))
+            if later.num_rows:
+                return later.column("entry_id")[0].as_py(), later.column("slot")[0].as_py()
+    return None
+
+
+def entries(copy: Offloaded, start: DLSN, *, keyed: bool) -> Iterator[list[tuple[int, StoredRecords]]]:
+    """Yield non-empty lists of entries from `start` on. No entry is split. Raises `ArchiveError`."""
+    if start.segment > copy.segment.number:
+        return
+    chunk: list[tuple[int, StoredRecords]] = []
+    count, step, base = 0, chunk_rows(copy), copy.segment.sequence_id - 1
+    for entry, rows in groupby(_rows(copy, start, keyed), itemgetter(0)):
+        _, slots, sequence_ids, txids, payloads = zip(*rows, strict=True)
+        chunk.append((entry, StoredRecords(slots, None, [each - base for each in sequence_ids], txids, payloads)))
+        count += len(slots)
+        if count >= step:
+            yield chunk
+            chunk, count = [], 0
+    if chunk:
+        yield chunk
+
+
+def chunk_rows(copy: Offloaded) -> int:
+    """Return how many rows of a file to decode at a time."""
+    return max(1, min(CHUNK_ROWS, CHUNK_BYTES * copy.rows // max(copy.bytes, 1)))
+
+
+def _rows(copy: Offloaded, start: DLSN, keyed: bool) -> Iterator[_Row]:
+    with open_copy(copy.uri, copy.rows, copy.sums) as parquet:
+        codec = parquet.metadata.metadata.get(CODEC)
+        if codec is not None:
+            keyed = codec == Codec.KV1.value.encode()
+        for group in row_groups(parquet.metadata, start.entry, copy.entries - 1):
+            for batch in parquet.iter_batches(chunk_rows(copy), row_groups=[group], use_threads=False):
+                if not batch.num_rows or batch.column("entry_id")[-1].as_py() < start.entry:
+                    continue
+                numbers = (batch.column(name).to_pylist() for name in _NUMBERS)
+                for row in zip(*numbers, _payloads(batch, keyed), strict=True):
+                    if row[:2] >= (start.entry, start.slot):
+                        yield row
+
+
+def _payloads(batch: pa.RecordBatch, keyed: bool) -> list[bytes]:
+    """The bytes that were appended. Keys in a file without a codec show that the stream was keyed at the time."""
+    values = batch.column("payload")
+    keys, headers, times = (batch.column(name) for name in ("key", "headers", "event_time"))
+    if not keyed and not values.null_count and all(c.null_count == len(c) for c in (keys, headers, times)):
+        return list(values.to_pylist())
+    raws = batch.column(RAW_PAYLOAD) if RAW_PAYLOAD in batch.schema.names else pa.nulls(batch.num_rows)
+    millis = pc.divide(times.cast(pa.int64()), 1000)
+    columns = (column.to_pylist() for column in (raws, values, keys, headers, millis))
+    return [
+        encode_keyed(value, key, [(each["key"], each["value"]) for each in pairs or ()], ms) if raw is None else raw
+        for raw, value, key, pairs, ms in zip(*columns, strict=True)
+    ]

@@ -1,0 +1,26 @@
+"""The segment list of a stream including its offloaded segments. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from ..formats.segment import SegmentMetadata
+from ..retention.offloaded import Offloaded
+
+
+def with_copies(live: Sequence[SegmentMetadata], copies: Mapping[int, Offloaded]) -> Sequence[SegmentMetadata]:
+    """Return the segments that a reader can read from a ledger or a file, in order.
+
+    A copy's record replaces the live one, whose truncation status describes only the ledger. Load `copies` after
+    `live`: a segment is indexed before it is deleted, so it is then in at least one of the two.
+    """
+    if not copies:
+        return live
+    ledgers = {segment.number: segment.ledger_id for segment in live}
+    copied = {
+        number: copy.segment
+        for number, copy in copies.items()
+        if ledgers.get(number, copy.segment.ledger_id) == copy.segment.ledger_id
+    }
+    others = (segment for segment in live if segment.number not in copied)
+    return sorted([*copied.values(), *others], key=lambda segment: segment.order)
