@@ -620,6 +620,13 @@ class Namespace:
         """The subscribers of a stream, and how far they have come. Raises `InvalidStreamNameError`."""
         return Subscriptions(self._tree, self._changeable().paths(name))
 
+    async def release_offloaded(self, name: str, segments: Sequence[SegmentMetadata]) -> Sequence[SegmentMetadata]:
+        """Delete the ledgers of a stream's oldest segments for the offload job, which has verified their files.
+
+        Returns the deleted segments. Raises `StreamNotFoundError`, `StreamConflictError`.
+        """
+        return await self._truncation(name).release(segments)
+
     def offloads(self, name: str) -> OffloadIndex:
         """Where copies of a stream's segments are outside the cluster. Raises `InvalidStreamNameError`."""
         return OffloadIndex(self._tree, self._logs.paths(name))

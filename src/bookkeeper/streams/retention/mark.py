@@ -6,6 +6,9 @@
 `superseded`: the stream was overwritten, and what is valid begins with this segment; of those before not even copies in
 other places count (`offloaded`).
 
+`discarded` (optional, a position): the application truncated the stream here, so earlier records are hidden in
+offloaded copies too. Retention and offload raise only `before`, which concerns the ledgers.
+
 The position only grows. It is written before the first segment is marked, and every transaction that marks segments
 names the version that it has seen: so a slow client cannot undo what another one has marked meanwhile, and what one
 has begun anybody can finish. The record goes together with its stream, and never comes back (`names.logs`).
@@ -36,6 +39,8 @@ class Mark:
     version: Version
     superseded: int = 0
     """The first segment that is not overwritten."""
+    discarded: DLSN = NOWHERE
+    """Offloaded records before this position are truncated too."""
 
     @property
     def unchanged(self) -> Check:
@@ -44,11 +49,11 @@ class Mark:
 
     def raised(self, before: DLSN) -> Write:
         """Lets the position grow; makes a transaction fail if the record was changed since."""
-        return Write(self.path, _encode(max(before, self.before), self.superseded), self.version)
+        return Write(self.path, _encode(max(before, self.before), self.superseded, self.discarded), self.version)
 
     def overwritten(self, first: int) -> Write:
         """As `raised`, to the beginning of segment `first`; what is before is not valid any more."""
-        return Write(self.path, _encode(max(DLSN(first, 0, 0), self.before), first), self.version)
+        return Write(self.path, _encode(max(DLSN(first, 0, 0), self.before), first, self.discarded), self.version)
 
 
 async def load_mark(tree: RecordTree, paths: LogPaths) -> Mark:
@@ -78,16 +83,19 @@ async def read_mark(tree: RecordTree, paths: LogPaths) -> Mark | None:
     return None if node is None else _mark(path, node)
 
 
-async def raise_mark(tree: RecordTree, mark: Mark, before: DLSN) -> None:
+async def raise_mark(tree: RecordTree, mark: Mark, before: DLSN, *, discard: bool = False) -> None:
     """Let the position grow. Raises `RecordChanged`, `NoSuchRecord`: look again."""
-    if before > mark.before:
-        await tree.write(mark.path, _encode(before, mark.superseded), mark.version)
+    discarded = max(before, mark.discarded) if discard else mark.discarded
+    if before > mark.before or discarded > mark.discarded:
+        await tree.write(mark.path, _encode(max(before, mark.before), mark.superseded, discarded), mark.version)
 
 
-def _encode(before: DLSN, superseded: int) -> bytes:
+def _encode(before: DLSN, superseded: int, discarded: DLSN) -> bytes:
     found: dict[str, object] = {"v": FORMAT, "before": str(before)}
     if superseded:
         found["superseded"] = superseded
+    if discarded > NOWHERE:
+        found["discarded"] = str(discarded)
     return json.dumps(found, sort_keys=True, separators=(",", ":")).encode()
 
 
@@ -98,6 +106,7 @@ def _mark(path: str, node: Node) -> Mark:
         found = json.loads(node.data)
         if found["v"] != FORMAT:
             raise ValueError("its format is not known here")
-        return Mark(path, DLSN.parse(found["before"]), node.version, int(found.get("superseded", 0)))
+        discarded = DLSN.parse(found["discarded"]) if "discarded" in found else NOWHERE
+        return Mark(path, DLSN.parse(found["before"]), node.version, int(found.get("superseded", 0)), discarded)
     except (ValueError, KeyError, TypeError, AttributeError, SegmentFormatError) as error:
         raise StreamMetadataError(f"{path} does not say how far the stream is truncated: {error}") from None

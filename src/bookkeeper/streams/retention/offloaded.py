@@ -15,13 +15,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ...errors import NoSuchRecord, RecordExists, StreamConflictError, StreamMetadataError, StreamNotFoundError
 from ...metadata.tree import Check, Create, Delete, RecordTree
 from ..errors import SegmentFormatError
-from ..formats.segment import SegmentMetadata, decode_segment, encode_segment
+from ..formats.segment import SegmentMetadata, Truncation, decode_segment, encode_segment
 from ..names.paths import LogPaths
+from .choice import marks
 from .mark import read_mark
 
 FORMAT = 1
@@ -33,7 +34,7 @@ class Offloaded:
     """A copy of a segment."""
 
     segment: SegmentMetadata
-    """As it was when it was copied. Records before its first position are not in the copy."""
+    """As it was when it was copied, plus any later truncation. Records before its first position are not read."""
     sequence_id: int
     """Of the segment's first record."""
     entries: int
@@ -60,7 +61,7 @@ class OffloadIndex:
 
     async def life(self) -> int:
         """What no other stream of this name has or had. Raises `StreamNotFoundError`."""
-        root = await self._tree.get(self._paths.root)
+        root = await self._tree.get(self._paths.root, fresh=True)
         if root is None:
             raise StreamNotFoundError(f"there is no stream {self._paths.name} in {self._paths.namespace}")
         return root.stamp
@@ -79,15 +80,26 @@ class OffloadIndex:
                 self._known[name] = _parse(node.data, f"{directory}/{name}")
         found = [self._known[name] for name in names if name in self._known]
         mark = await read_mark(self._tree, self._paths) if found else None
-        least = mark.superseded if mark is not None else 0
-        return {copy.segment.number: copy for copy in found if copy.segment.number >= least}
+        if mark is not None:
+            cut = {old.number: new for old, new in marks([copy.segment for copy in found], mark.discarded)}
+            found = [
+                replace(copy, segment=cut[copy.segment.number]) if copy.segment.number in cut else copy
+                for copy in found
+                if copy.segment.number >= mark.superseded
+            ]
+        return {copy.segment.number: copy for copy in found if copy.segment.truncation is not Truncation.TRUNCATED}
 
-    async def add(self, copy: Offloaded) -> None:
+    async def add(self, copy: Offloaded, life: int | None = None) -> None:
         """Say where a copy is. Who says the same again is right.
+
+        - `life`: of the stream that was copied; the copy must not enter a later stream of the same name.
 
         Raises `StreamConflictError` if it is somewhere else already, `StreamNotFoundError`.
         """
-        directory = self._paths.offload(await self.life())
+        current = await self.life()
+        if life is not None and life != current:
+            raise StreamConflictError(f"stream {self._paths.name} was deleted and recreated during the offload")
+        directory = self._paths.offload(current)
         path, data = f"{directory}/{copy.segment.number:018d}", _text(copy)
         await self._tree.make(directory)
         try:

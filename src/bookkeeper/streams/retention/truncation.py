@@ -75,20 +75,43 @@ class Truncation:
         self._ledgers = ledgers
         self._list = SegmentList(tree, paths, CODEC)
 
-    async def truncate(self, before: DLSN) -> DLSN:
+    async def truncate(self, before: DLSN, *, discard: bool = True) -> DLSN:
         """What is before this position is not read any more; where the stream begins now.
 
         That may be earlier, since a segment that is still written is not truncated, or later, if it was already. Space
         is freed by `delete_truncated`, and only of whole segments.
+
+        - `discard`: truncate offloaded copies too.
         """
         for _ in range(MOST_ATTEMPTS):
             mark = await load_mark(self._tree, self._paths)
             wanted = attainable(await self._list.refresh(), before)
             try:
-                await raise_mark(self._tree, mark, wanted)
+                await raise_mark(self._tree, mark, wanted, discard=discard)
             except (RecordChanged, NoSuchRecord):
                 continue
             return await self.finish()
+        raise self._too_busy()
+
+    async def release(self, segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
+        """Delete exactly these oldest segments and leave their offloaded copies readable; return those deleted.
+
+        Raises `StreamConflictError` if the stream starts with other segments, as after it was recreated.
+        """
+        if not segments:
+            return []
+        ledgers, last = {segment.ledger_id for segment in segments}, segments[-1].number
+        for _ in range(MOST_ATTEMPTS):
+            mark = await load_mark(self._tree, self._paths)
+            live = await self._list.refresh()
+            if any(segment.number <= last and segment.ledger_id not in ledgers for segment in live):
+                raise StreamConflictError(f"stream {self._paths.name} changed during the offload; run it again")
+            try:
+                await raise_mark(self._tree, mark, attainable(live, DLSN(last + 1, 0, 0)))
+            except (RecordChanged, NoSuchRecord):
+                continue
+            await self.finish()
+            return await self.delete_truncated(segments)
         raise self._too_busy()
 
     async def supersede(self, first: int) -> list[Operation]:
@@ -169,7 +192,7 @@ class Truncation:
         segments = await self._list.refresh()
         gone = expired(segments, policy, now_ms, unread, await self._sizes(segments, policy))
         before = cut(policy, gone)
-        begins = await (self.finish() if before is None else self.truncate(before))
+        begins = await (self.finish() if before is None else self.truncate(before, discard=False))
         deleted = await self.delete_truncated(gone)
         if deleted:
             log.info("stream %s: deleted segments %d to %d", self._paths.name, deleted[0].number, deleted[-1].number)
