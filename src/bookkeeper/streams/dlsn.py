@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import base64
 import binascii
+import re
 from struct import Struct
 from typing import NamedTuple, Self
 
@@ -25,6 +26,11 @@ from .errors import SegmentFormatError
 
 _LAYOUT = Struct(">bqqq")
 _SIZES = {0: 200, 1: _LAYOUT.size}
+_NUMBER = r"(-?[0-9]{1,18})"
+_DECIMAL_FORMS = (
+    re.compile(rf"{_NUMBER}/{_NUMBER}/{_NUMBER}"),
+    re.compile(rf"DLSN\(segment={_NUMBER}, entry={_NUMBER}, slot={_NUMBER}\)"),
+)
 _URL_SAFE = str.maketrans("-_", "+/")
 
 
@@ -67,11 +73,20 @@ class DLSN(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """From the text form, in the usual or the URL-safe alphabet. Raises `SegmentFormatError`."""
+        """Parse `SEGMENT/ENTRY/SLOT`, `str(position)` (standard or URL-safe base64) or `repr(position)`.
+
+        Raises `SegmentFormatError`.
+        """
+        text = text.strip()
+        for form in _DECIMAL_FORMS:
+            if (match := form.fullmatch(text)) and not match[1].startswith("-"):
+                return cls(*map(int, match.groups()))
         try:
             data = base64.b64decode(text.translate(_URL_SAFE), validate=True)
         except (binascii.Error, ValueError) as error:
-            raise SegmentFormatError(f"{text!r} is no position of a stream: {error}") from error
+            raise SegmentFormatError(
+                f"{text!r} is not a stream position: expected SEGMENT/ENTRY/SLOT or the text of str(position)"
+            ) from error
         return cls.decode(data)
 
 

@@ -13,8 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bookkeeper.streams.errors import CorruptEntryError, RecordTooLargeError
-from bookkeeper.streams.formats import lz4, record_set, records
-from bookkeeper.streams.formats.codec import Compression
+from bookkeeper.streams.formats import record_set, records
+from bookkeeper.streams.formats.codec import Compression, pack, unpack
 from bookkeeper.streams.formats.entry import decode_entry, encode_entry, open_entry
 from bookkeeper.streams.formats.record_set import count_of, decode_set, encode_set
 from bookkeeper.streams.formats.records import (
@@ -149,7 +149,7 @@ def test_every_truncation_and_every_flipped_bit_of_the_header_is_found(text: str
 
 @given(st.binary(max_size=200))
 def test_any_bytes_are_records_or_damage(data: bytes) -> None:
-    for decode in (decode_records, decode_set, open_entry, lambda block: lz4.decompress(block, 1000)):
+    for decode in (decode_records, decode_set, open_entry, lambda block: unpack(block, Compression.LZ4, 1000, 0)):
         with contextlib.suppress(CorruptEntryError):
             assert len(decode(data)) <= 1000
 
@@ -169,17 +169,17 @@ ARROW = pa.Codec("lz4_raw")
 
 @given(st.one_of(st.binary(max_size=2000), st.lists(st.sampled_from([b"abc", b"d", bytes(300)])).map(b"".join)))
 def test_lz4_agrees_with_another_implementation(data: bytes) -> None:
-    block = lz4.compress(data)
-    assert lz4.decompress(block, len(data)) == data
+    block = pack(data, Compression.LZ4)
+    assert unpack(block, Compression.LZ4, len(data), 0) == data
     if data:
         assert ARROW.decompress(block, len(data), asbytes=True) == data
-        assert lz4.decompress(ARROW.compress(data, asbytes=True), len(data)) == data
+        assert unpack(ARROW.compress(data, asbytes=True), Compression.LZ4, len(data), 0) == data
 
 
 def test_lz4_stops_a_block_that_claims_too_much() -> None:
     bomb = b"\x1fa\x01\x00" + b"\xff" * 4000 + b"\x00"
     with pytest.raises(CorruptEntryError, match="does not fit"):
-        lz4.decompress(bomb, 1000)
+        unpack(bomb, Compression.LZ4, 1000, 0)
 
 
 PAYLOADS = st.integers(0, 5).flatmap(

@@ -7,6 +7,5 @@ records      records in an entry
 stored       what is in an entry, in columns
 keyed        records with keys and headers
 record_set   many payloads in one record
-lz4          compressed blocks
 codec        which codecs there are, by number
 """

@@ -8,8 +8,9 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import TypeVar
 
+import lz4.block
+
 from ..errors import CorruptEntryError
-from . import lz4
 
 CODEC_BITS = 0x3
 
@@ -30,7 +31,7 @@ class Compression(IntEnum):
 
 def pack(data: bytes | memoryview, compression: Compression) -> bytes | memoryview:
     """As it is stored."""
-    return lz4.compress(bytes(data)) if compression is Compression.LZ4 else data
+    return bytes(lz4.block.compress(data, store_size=False)) if compression is Compression.LZ4 else data
 
 
 def unpack(stored: Buffer, flags: int, size: int, at: int) -> Buffer | bytes:
@@ -43,5 +44,15 @@ def unpack(stored: Buffer, flags: int, size: int, at: int) -> Buffer | bytes:
             raise CorruptEntryError(f"{len(stored)} bytes are stored for {size}, and not compressed", at)
         return stored
     if codec == Compression.LZ4:
-        return lz4.decompress(bytes(stored), size)
+        return _decompress(stored, size, at)
     raise CorruptEntryError(f"there is no codec {codec}", at)
+
+
+def _decompress(block: bytes | memoryview, size: int, at: int) -> bytes:
+    try:
+        data: bytes = lz4.block.decompress(block, uncompressed_size=size)
+    except lz4.block.LZ4BlockError:
+        raise CorruptEntryError(f"the LZ4 block is damaged or does not fit into {size} bytes", at) from None
+    if len(data) != size:
+        raise CorruptEntryError(f"the LZ4 block holds {len(data)} bytes, expected {size}", at)
+    return data
