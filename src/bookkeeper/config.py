@@ -25,9 +25,12 @@ from pydantic import (
 )
 
 from .errors import ConfigurationError
-from .promises import REFUSED_BY_CLIENTS, as_written, refusal
+from .promises import REFUSED, REFUSED_BY_CLIENTS, as_written, refusal
 
 log = logging.getLogger(__name__)
+
+SECURITY_KEYS = frozenset({"zkAuth", "zkEnableSecurity", *REFUSED, *REFUSED_BY_CLIENTS})
+"""An empty variable resets other settings to their defaults, but leaves these as the file has them."""
 
 
 def _split(value: object) -> object:
@@ -117,18 +120,18 @@ class Settings(BaseModel):
             values: dict[str, Any] = dict(parse_properties(text))
         except ConfigurationError as error:
             raise ConfigurationError(f"{path}: {error}") from None
-        values.update(cls._from_environment(environ or {}))
+        values.update(cls.environment_values(environ or {}))
         values.update({key: value for key, value in overrides.items() if value is not None})
         return cls.from_mapping(values, source=path)
 
     @classmethod
-    def _from_environment(cls, environ: Mapping[str, str]) -> dict[str, str]:
+    def environment_values(cls, environ: Mapping[str, str]) -> dict[str, str]:
         """The settings among the `BK_*` variables. Others, such as BK_HOME, have nothing to do with settings."""
         known = {*cls.known_keys(), *IGNORED_KEYS}
         found = {}
         for name, value in environ.items():
             key = name.removeprefix("BK_")
-            if key == name:
+            if key == name or (not value and key in SECURITY_KEYS):
                 continue
             if key in known or key == "journalDirectory":  # the old name of journalDirectories
                 found[key] = value
@@ -323,6 +326,9 @@ class ServerConfiguration(StoreSettings):
     sanityCheckMetricsEnabled: bool = False
     dataIntegrityChecking: bool = False
     dataIntegrityStampMissingCookies: bool = False
+    dataIntegrityAcceptLossOfLedgers: Annotated[list[int], BeforeValidator(_split)] = Field(default_factory=list)
+    """Ids of ledgers whose lost entries this bookie stops waiting for. It reports them as absent, so recovery can close
+    the ledger, possibly before acknowledged entries. Not a Java key."""
     dataIntegrityRateByBytes: int = Field(-1, ge=-1)
     """How many bytes a second a bookie copies from others at most, to make up for entries that it lost; -1: no limit.
     Not a Java key."""
@@ -434,6 +440,9 @@ class ServerConfiguration(StoreSettings):
     httpServerEnabled: bool = False
     httpServerPort: int = Field(8080, ge=0, le=65535)
     httpServerHost: str = "0.0.0.0"
+    httpServerAllowedHosts: str = ""
+    """Comma-separated host names that browsers may use to reach the HTTP API, besides IP addresses, localhost and the
+    names of this host; `*` allows all. Not a Java key."""
     httpServerTlsEnable: bool = False
 
     # auto-recovery in the bookie's process
@@ -457,7 +466,7 @@ class ServerConfiguration(StoreSettings):
     rereplicationEntryBatchSize: int = Field(10, gt=0)
     replicationRateByBytes: int = -1
     """Bytes that a process copies in a second; not positive: see `replicationTimeShare`."""
-    replicationTimeShare: float = Field(0.05, gt=0, le=1)
+    replicationTimeShare: float = Field(1.0, gt=0, le=1)
     """Of the time, in which a process copies where there is no rate; 1: as fast as it goes."""
     zkReplicationTaskRateLimit: float = 0
     storeSystemTimeAsLedgerUnderreplicatedMarkTime: bool = True
@@ -467,7 +476,7 @@ class ServerConfiguration(StoreSettings):
 
     def client_settings(self) -> ClientConfiguration:
         """Of the clients inside a bookie's process, from the same file. Raises `ConfigurationError`."""
-        return ClientConfiguration.from_mapping(self._of_clients, source="the settings of clients")
+        return ClientConfiguration.from_mapping(self._of_clients, source="client settings")
 
     @classmethod
     def from_mapping(cls, values: Mapping[str, Any], *, source: str = "configuration") -> Self:

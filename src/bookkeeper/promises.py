@@ -82,7 +82,7 @@ def without_effect(settings: BaseModel) -> list[str]:
 def as_written(value: object) -> str:
     """A value as a file has it."""
     if isinstance(value, list):
-        return ",".join(value)
+        return ",".join(map(str, value))
     return str(value).lower() if isinstance(value, bool) else str(value)
 
 

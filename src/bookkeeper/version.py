@@ -13,5 +13,8 @@ DISTRIBUTION = "bookkeeper-ledger"
 
 
 def install_hint(extra: str) -> str:
-    """The command that adds an extra, such as `zookeeper`, to an installation."""
-    return f"pip install '{DISTRIBUTION}[{extra}]'"
+    """How to add an extra, such as `zookeeper`.
+
+    The package is on no index: pip resolves its name only in an environment where it is installed already.
+    """
+    return f"pip install '.[{extra}]' in a clone, or pip install '{DISTRIBUTION}[{extra}]' where it is installed"

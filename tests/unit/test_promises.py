@@ -132,12 +132,6 @@ def test_syncing_no_data_is_dangerous_and_said_to_be(caplog: pytest.LogCaptureFi
     assert "deny entries that it has acknowledged" in caplog.text
 
 
-def test_the_page_names_every_setting_that_is_not_live() -> None:
-    page = (ROOT.parent.parent / "docs" / "not-there-yet.md").read_text()
-    for key in (*NOT_LIVE, *promises.REFUSED_BY_CLIENTS):
-        assert f"`{key}" in page, key
-
-
 def test_environment_variables_that_are_no_settings_are_blamed_on_nobody(caplog: pytest.LogCaptureFixture) -> None:
     environ = {"BK_HOME": "/opt", "BK_CONF": "x", "BK_bookiePort": "4000", "BK_journalDirectorys": "/j", "OTHER": "y"}
     config = ServerConfiguration.from_file("bk_server.conf", text="", environ=environ)

@@ -10,9 +10,10 @@ import typer
 from ..client.client import BookKeeper
 from ..errors import BookKeeperError
 from ..runtime import Runtime
-from .options import JsonOption, UriOption
+from .options import JsonOption, grouped
 from .output import execute, fail, human_bytes, print_json, print_table
-from .session import connect
+from .session import client_of
+from .settings import ClusterOptions
 
 app = typer.Typer(no_args_is_help=True, help="What bookies there are.")
 
@@ -20,8 +21,9 @@ RETRY_SECONDS = 0.2
 
 
 @app.command("list")
+@grouped
 def list_(
-    uri: UriOption,
+    cluster: ClusterOptions,
     wait: Annotated[
         int, typer.Option("--wait", "-w", min=0, help="First wait until so many bookies are writable.")
     ] = 0,
@@ -32,8 +34,8 @@ def list_(
 
     async def main(runtime: Runtime) -> None:
         if wait:
-            await _wait(runtime, uri, wait, timeout)
-        async with connect(uri, runtime) as bk:
+            await _wait(runtime, cluster, wait, timeout)
+        async with client_of(cluster, runtime) as bk:
             writable = await bk.writable_bookies()
             readonly = await bk.readonly_bookies() - writable
             known = await bk.all_bookies()
@@ -53,14 +55,14 @@ def list_(
             )
         if not rows:
             fail(
-                f"no bookie has registered in the cluster at {uri}: start some with `bookkeeper bookie`; "
+                f"no bookie has registered in the cluster at {cluster.address()}: start some with `bookkeeper bookie`; "
                 "if they are just starting, --wait waits for them"
             )
 
     execute(main)
 
 
-async def _wait(runtime: Runtime, uri: str, count: int, timeout: float) -> None:
+async def _wait(runtime: Runtime, cluster: ClusterOptions, count: int, timeout: float) -> None:
     """Until `count` bookies are writable. The store may be just coming up, too: what it says counts at the end."""
     trouble: BookKeeperError | None = None
     found = 0
@@ -74,7 +76,7 @@ async def _wait(runtime: Runtime, uri: str, count: int, timeout: float) -> None:
         async with asyncio.timeout(timeout):
             while True:
                 try:
-                    async with connect(uri, runtime) as bk:
+                    async with client_of(cluster, runtime) as bk:
                         return await look(bk)
                 except BookKeeperError as error:
                     trouble = error

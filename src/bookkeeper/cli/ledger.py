@@ -23,13 +23,12 @@ import typer
 from ..client.client import BookKeeper
 from ..client.reader import LedgerReader
 from ..client.writer import LedgerWriter
-from ..config import ClientConfiguration
 from ..errors import BookKeeperError, IllegalOpError, NoSuchLedgerOnMetadataError, NotEnoughBookiesError
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..runtime import Runtime
 from ..types import DigestType
 from .append import BadInput, LineSource, append_all
-from .options import JsonOption, PasswordOptions, UriOption, grouped, pairs
+from .options import JsonOption, PasswordOptions, grouped, pairs
 from .output import (
     EXIT_USAGE,
     complain,
@@ -43,7 +42,8 @@ from .output import (
     remark,
     text_of,
 )
-from .session import Stop, connect, is_reserved, open_reader, stoppable
+from .session import Stop, client_of, is_reserved, open_reader, stoppable
+from .settings import ClusterOptions
 
 app = typer.Typer(no_args_is_help=True, help="Create, append to, read, follow, inspect, list and delete ledgers.")
 
@@ -71,7 +71,7 @@ def quorums(ensemble: int, write_quorum: int | None, ack_quorum: int | None) -> 
 @app.command()
 @grouped
 def create(
-    uri: UriOption,
+    cluster: ClusterOptions,
     password: PasswordOptions,
     ensemble: Annotated[int, typer.Option("--ensemble", "-e", min=1, help="Bookies that share the ledger.")] = 3,
     write_quorum: Annotated[
@@ -97,7 +97,7 @@ def create(
     custom = {name: value.encode() for name, value in pairs("--metadata", metadata)}
 
     async def main(runtime: Runtime) -> None:
-        async with connect(uri, runtime) as bk:
+        async with client_of(cluster, runtime) as bk:
             try:
                 ledger_id = await bk.reserve_ledger(
                     ensemble_size=size,
@@ -124,7 +124,7 @@ def create(
 @grouped
 def append(
     ledger_id: LedgerId,
-    uri: UriOption,
+    cluster: ClusterOptions,
     password: PasswordOptions,
     files: Annotated[list[Path] | None, typer.Argument(help="Files to append; none: standard input.")] = None,
     raw: RawOption = False,
@@ -140,10 +140,10 @@ def append(
             fail(f"{path} is not a file")
     sources = [LineSource(path) for path in files] if files else [LineSource()]
     key = password.secret()
-    config = ClientConfiguration()
+    config = cluster.client_settings()
 
     async def main(runtime: Runtime) -> int:
-        async with connect(uri, runtime, config) as bk:
+        async with client_of(cluster, runtime) as bk:
             try:
                 writer = await bk.claim_ledger(ledger_id, password=key)
             except IllegalOpError as error:
@@ -202,7 +202,7 @@ def _report(writer: LedgerWriter, error: Exception | None, stop: Stop, as_json: 
 @grouped
 def read(
     ledger_id: LedgerId,
-    uri: UriOption,
+    cluster: ClusterOptions,
     password: PasswordOptions,
     first: Annotated[int, typer.Option("--from", min=0, help="First entry id.")] = 0,
     last: Annotated[int | None, typer.Option("--to", min=0, help="Last entry id; default: the last one.")] = None,
@@ -213,6 +213,10 @@ def read(
             "--recover", "-r", help="Recover and close the ledger first, as after its writer died. Fences the writer."
         ),
     ] = False,
+    recovery: Annotated[
+        bool | None,
+        typer.Option("--recovery/--no-recovery", help="Deprecated: use --recover, or omit it.", show_default=False),
+    ] = None,
     raw: RawOption = False,
     as_json: JsonLinesOption = False,
 ) -> None:
@@ -220,11 +224,16 @@ def read(
 
     The writer is not disturbed: of a ledger that is being written, what is confirmed so far is read.
     """
+    if recovery is not None:
+        if recover and not recovery:
+            fail("--recover and --no-recovery are mutually exclusive", EXIT_USAGE)
+        remark("warning: --recovery and --no-recovery are deprecated: use --recover, or omit it")
+        recover = recovery
     key = password.secret()
     printer = _Printer(raw, as_json)
 
     async def main(runtime: Runtime) -> None:
-        async with connect(uri, runtime) as bk:
+        async with client_of(cluster, runtime) as bk:
             record = await bk.get_ledger_metadata(ledger_id)
             if recover and is_reserved(record):
                 fail(f"ledger {ledger_id} waits for its first `bookkeeper ledger append`: there is nothing to recover")
@@ -266,7 +275,7 @@ def _say_if_open(reader: LedgerReader, reserved: bool) -> None:
 @grouped
 def tail(
     ledger_id: LedgerId,
-    uri: UriOption,
+    cluster: ClusterOptions,
     password: PasswordOptions,
     first: Annotated[
         int | None, typer.Option("--from", min=0, help="First entry id; default: what comes next.")
@@ -280,7 +289,7 @@ def tail(
     printer = _Printer(raw, as_json)
 
     async def main(runtime: Runtime) -> None:
-        async with connect(uri, runtime) as bk, await open_reader(bk, ledger_id, key) as reader:
+        async with client_of(cluster, runtime) as bk, await open_reader(bk, ledger_id, key) as reader:
             start = first if first is not None else reader.last_add_confirmed + 1
             await printer.print(reader.tail(start), count, flush=True)
 
@@ -328,11 +337,12 @@ class _Printer:
 
 
 @app.command()
-def metadata(ledger_id: LedgerId, uri: UriOption, as_json: JsonOption = False) -> None:
+@grouped
+def metadata(ledger_id: LedgerId, cluster: ClusterOptions, as_json: JsonOption = False) -> None:
     """Show what the metadata store knows of a ledger."""
 
     async def main(runtime: Runtime) -> None:
-        async with connect(uri, runtime) as bk:
+        async with client_of(cluster, runtime) as bk:
             record = await bk.get_ledger_metadata(ledger_id)
         description = describe(record)
         if as_json:
@@ -386,15 +396,16 @@ def describe(record: LedgerMetadata) -> dict[str, Any]:
 
 
 @app.command("list")
+@grouped
 def list_(
-    uri: UriOption,
+    cluster: ClusterOptions,
     long: Annotated[bool, typer.Option("--long", "-l", help="State, entries, size and copies too.")] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Print the ids of all ledgers, one a line; with --long a table, with --json their metadata."""
 
     async def main(runtime: Runtime) -> None:
-        async with connect(uri, runtime) as bk:
+        async with client_of(cluster, runtime) as bk:
             ids = [ledger_id async for ledger_id in bk.list_ledgers()]
             records = [record async for record in _records(bk, ids)] if long or as_json else []
         if as_json:
@@ -427,9 +438,10 @@ def _row(record: LedgerMetadata) -> tuple[str, ...]:
 
 
 @app.command()
+@grouped
 def delete(
     ledger_ids: Annotated[list[int], typer.Argument(min=0, help="Ledger ids.")],
-    uri: UriOption,
+    cluster: ClusterOptions,
     force: Annotated[bool, typer.Option("--force", "-f", help="Do not ask.")] = False,
     as_json: JsonOption = False,
 ) -> None:
@@ -438,7 +450,7 @@ def delete(
         raise typer.Exit(1)
 
     async def main(runtime: Runtime) -> None:
-        async with connect(uri, runtime) as bk:
+        async with client_of(cluster, runtime) as bk:
             for ledger_id in ledger_ids:
                 await bk.get_ledger_metadata(ledger_id)  # an unknown ledger is a mistake worth reporting
                 await bk.delete_ledger(ledger_id)

@@ -71,23 +71,22 @@ def pairs(flag: str, texts: list[str] | None) -> list[tuple[str, str]]:
 def grouped(command: Callable[..., None]) -> Callable[..., None]:
     """A command for Typer, made of one that takes dataclasses of options.
 
-    Each parameter whose type is a dataclass is replaced, where it stands, by a parameter for each field. Names must
-    differ. The command gets the dataclasses back.
+    Each parameter whose type is a dataclass is replaced, where it stands, by a parameter for each field. Groups may
+    be nested. Names must differ. The command gets the dataclasses back.
     """
     parameters: list[inspect.Parameter] = []
     groups: dict[str, type[Any]] = {}
     for name, parameter in inspect.signature(command, eval_str=True).parameters.items():
         kind = parameter.annotation
-        if isinstance(kind, type) and dataclasses.is_dataclass(kind):
+        if _is_group(kind):
             groups[name] = kind
             parameters += _fields(kind)
         else:
             parameters.append(parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY))
 
     def run(**given: Any) -> None:
-        for name, group in groups.items():
-            given[name] = group(**{field.name: given.pop(field.name) for field in dataclasses.fields(group)})
-        command(**given)
+        built = {name: _build(group, given) for name, group in groups.items()}
+        command(**given, **built)
 
     run.__name__, run.__doc__, run.__module__ = command.__name__, command.__doc__, command.__module__
     run.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
@@ -97,12 +96,25 @@ def grouped(command: Callable[..., None]) -> Callable[..., None]:
 
 def _fields(group: type[Any]) -> list[inspect.Parameter]:
     types = get_type_hints(group, include_extras=True)
-    return [
-        inspect.Parameter(
-            field.name,
-            inspect.Parameter.KEYWORD_ONLY,
-            default=inspect.Parameter.empty if field.default is dataclasses.MISSING else field.default,
-            annotation=types[field.name],
+    parameters = []
+    for field in dataclasses.fields(group):
+        kind = types[field.name]
+        if _is_group(kind):
+            parameters += _fields(kind)
+            continue
+        default = inspect.Parameter.empty if field.default is dataclasses.MISSING else field.default
+        parameters.append(
+            inspect.Parameter(field.name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=kind)
         )
-        for field in dataclasses.fields(group)
-    ]
+    return parameters
+
+
+def _build(group: type[Any], given: dict[str, Any]) -> Any:
+    """An instance of `group`; its values are removed from `given`."""
+    types = get_type_hints(group)
+    names = [field.name for field in dataclasses.fields(group)]
+    return group(**{name: _build(types[name], given) if _is_group(types[name]) else given.pop(name) for name in names})
+
+
+def _is_group(kind: object) -> bool:
+    return isinstance(kind, type) and dataclasses.is_dataclass(kind)

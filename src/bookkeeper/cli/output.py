@@ -8,12 +8,14 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import re
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NoReturn
 
 import typer
 from rich.console import Console
+from rich.text import Text
 
 from ..errors import BookKeeperError, ConfigurationError
 
@@ -26,8 +28,23 @@ EXIT_ERROR = 1
 EXIT_USAGE = 2
 EXIT_INTERRUPTED = 130
 
-console = Console(highlight=False, emoji=False)
-notes = Console(stderr=True, highlight=False, emoji=False)
+_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\ud800-\udfff]")
+
+
+def printable(text: str) -> str:
+    """Escape undecodable bytes, and control characters other than newline and tab."""
+    return _CONTROL.sub(lambda found: ascii(found[0])[1:-1], text)
+
+
+class _LiteralConsole(Console):
+    """Prints strings as text: names and values from users are neither markup nor terminal commands."""
+
+    def render_str(self, text: str, **options: Any) -> Text:
+        return super().render_str(printable(text), **options)
+
+
+console = _LiteralConsole(highlight=False, emoji=False, markup=False)
+notes = _LiteralConsole(stderr=True, highlight=False, emoji=False, markup=False)
 """Progress and remarks: kept off stdout, which carries results."""
 
 
@@ -39,16 +56,12 @@ def fail(message: str, code: int = EXIT_ERROR) -> NoReturn:
 
 def complain(message: str) -> None:
     """One line on stderr that something is wrong."""
-    notes.print(f"[bold red]error:[/] {_escaped(message)}", soft_wrap=True, markup=True)
+    notes.print(Text.assemble(("error:", "bold red"), " ", printable(message)), soft_wrap=True)
 
 
 def remark(message: str) -> None:
     """One line on stderr that nothing is wrong with."""
     notes.print(message, soft_wrap=True, markup=False)
-
-
-def _escaped(text: str) -> str:
-    return text.replace("[", r"\[")
 
 
 def execute(main: Callable[[Runtime], Awaitable[Any]]) -> Any:
@@ -95,7 +108,7 @@ def print_table(title: str | None, columns: Sequence[str], rows: Iterable[Sequen
     numeric = [
         bool(cells) and all(isinstance(row[index], int | float) for row in cells) for index in range(len(columns))
     ]
-    texts = [[f"{cell:,}" if isinstance(cell, int) else str(cell) for cell in row] for row in cells]
+    texts = [[f"{cell:,}" if isinstance(cell, int) else _cell(str(cell)) for cell in row] for row in cells]
     if not console.is_terminal:
         _print_plain(title, columns, texts, numeric)
         return
@@ -105,8 +118,12 @@ def print_table(title: str | None, columns: Sequence[str], rows: Iterable[Sequen
     for column, right in zip(columns, numeric, strict=True):
         table.add_column(column, justify="right" if right else "left", overflow="fold")
     for row in texts:
-        table.add_row(*(_escaped(text) for text in row))
+        table.add_row(*map(Text, row))
     console.print(table)
+
+
+def _cell(text: str) -> str:
+    return printable(text).replace("\n", r"\n").replace("\t", r"\t")
 
 
 def _print_plain(
@@ -115,7 +132,7 @@ def _print_plain(
     lines = [list(columns), *texts]
     widths = [max(len(line[index]) for line in lines) for index in range(len(columns))]
     if title is not None:
-        sys.stdout.write(title + "\n")
+        sys.stdout.write(_cell(title) + "\n")
     for line in lines:
         row = (
             text.rjust(width) if right else text.ljust(width)
@@ -126,10 +143,14 @@ def _print_plain(
 
 def progress_bar() -> Progress:
     """A bar on stderr; nothing when stderr is no terminal."""
-    from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
+    from rich.progress import BarColumn, Progress, ProgressColumn, Task, TaskProgressColumn, TimeRemainingColumn
+
+    class Description(ProgressColumn):
+        def render(self, task: Task) -> Text:
+            return Text(_cell(task.description), no_wrap=True)
 
     return Progress(
-        TextColumn("{task.description}"),
+        Description(),
         BarColumn(),
         TaskProgressColumn(),
         TimeRemainingColumn(),

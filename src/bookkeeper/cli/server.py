@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import faulthandler
 import logging
-import os
 import signal
 import sys
 from collections.abc import AsyncIterator, Callable, Mapping
@@ -18,15 +17,16 @@ from typing import Annotated, Any, NoReturn
 import typer
 
 from ..bookie.bookie import Bookie, ExitCode
-from ..bookie.integrity.peers import OpenPeers, Peers
+from ..bookie.integrity.peers import Peers
 from ..bookie.node.identity import identify
 from ..bookie.scrub.scrubber import wanted
 from ..config import ServerConfiguration
 from ..errors import BookKeeperError, ConfigurationError
+from ..metadata.uri import configured_service_uri, parse_service_uri
 from ..runtime import Runtime
 from ..types import BookieId
 from .output import console, execute, fail, notes, text_of
-from .settings import bookie_settings
+from .settings import ConfOption, Sources
 
 log = logging.getLogger(__name__)
 
@@ -44,10 +44,6 @@ class LogLevel(StrEnum):
     ERROR = "ERROR"
 
 
-ServerConfOption = Annotated[
-    Path | None,
-    typer.Option("--conf", "-c", help="Configuration file (bk_server.conf). Not needed where BK_<key> are set."),
-]
 LogLevelOption = Annotated[LogLevel, typer.Option("--log-level", help="What is logged, to stderr.")]
 MAX_INSTANCES = 64
 """More bookies than a machine has cores are of no use."""
@@ -56,12 +52,14 @@ VerboseOption = Annotated[bool, typer.Option("--verbose", "-v", help="The same a
 
 
 def bookie(
-    conf: ServerConfOption = None,
+    conf: ConfOption = None,
     port: Annotated[int | None, typer.Option("--bookieport", help="Overrides bookiePort.")] = None,
     journal: Annotated[str | None, typer.Option("--journal", "-j", help="Overrides journalDirectories.")] = None,
     ledgers: Annotated[str | None, typer.Option("--ledgerdirs", "-l", help="Overrides ledgerDirectories.")] = None,
     uri: Annotated[str | None, typer.Option("--uri", "-u", help="Overrides metadataServiceUri.")] = None,
-    read_only: Annotated[bool, typer.Option("--readonly", "-r", help="Start read-only and stay so.")] = False,
+    read_only: Annotated[
+        bool, typer.Option("--readonly", "--readOnly", "-readOnly", "-r", help="Start read-only and stay so.")
+    ] = False,
     with_autorecovery: Annotated[
         bool, typer.Option("--withAutoRecovery", "-withAutoRecovery", help="Overrides autoRecoveryDaemonEnabled.")
     ] = False,
@@ -98,7 +96,10 @@ def bookie(
         "forceReadOnlyBookie": read_only or None,
         "autoRecoveryDaemonEnabled": with_autorecovery or None,
     }
-    config = _settings(conf, **overrides)
+    sources = Sources(conf, ExitCode.INVALID_CONF)
+    if sources.empty and not uri:
+        fail("no settings: pass --conf, or set BOOKIE_CONF or variables BK_<key>", ExitCode.INVALID_CONF)
+    config = _settings(sources, **overrides)
     if instances is None:
         raise typer.Exit(int(execute(lambda runtime: _serve(runtime, config))))
     _run_instances(conf, config, instances, overrides, level)
@@ -122,7 +123,7 @@ def _run_instances(
 
 
 def autorecovery(
-    conf: ServerConfOption = None,
+    conf: ConfOption = None,
     uri: Annotated[str | None, typer.Option("--uri", "-u", help="Overrides metadataServiceUri.")] = None,
     log_level: LogLevelOption = LogLevel.INFO,
     verbose: VerboseOption = False,
@@ -134,20 +135,16 @@ def autorecovery(
     metadata store cannot be reached it tries again. SIGTERM, SIGHUP and Ctrl-C stop it.
     """
     _log_to_stderr(LogLevel.DEBUG if verbose else log_level)
-    config = _settings(conf, metadataServiceUri=uri, allowLoopback=True, autoRecoveryDaemonEnabled=True)
+    sources = Sources(conf, ExitCode.INVALID_CONF)
+    config = _settings(sources, metadataServiceUri=uri, allowLoopback=True, autoRecoveryDaemonEnabled=True)
     execute(lambda runtime: _recover(runtime, config))
 
 
-def _settings(conf: Path | None, **overrides: Any) -> ServerConfiguration:
+def _settings(sources: Sources, **overrides: Any) -> ServerConfiguration:
     """The settings of a service. Ends the command if they are not right."""
-    if (
-        conf is None
-        and not overrides.get("metadataServiceUri")
-        and not any(name.startswith("BK_") for name in os.environ)
-    ):
-        fail("no settings: name a file with --conf, or set environment variables BK_<key>", ExitCode.INVALID_CONF)
+    config = sources.load(**overrides)
     try:
-        config = bookie_settings(conf, ExitCode.INVALID_CONF, **overrides)
+        parse_service_uri(configured_service_uri(config))
         if config.autoRecoveryDaemonEnabled or config.dataIntegrityChecking or wanted(config):
             config.client_settings()  # its own client could not begin with wrong ones
         return config
@@ -176,7 +173,7 @@ async def _recover(runtime: Runtime, config: ServerConfiguration) -> None:
 async def _serve(runtime: Runtime, config: ServerConfiguration) -> ExitCode:
     if config.allocatorPoolingPolicy == "PooledDirect":  # batches and answers are large, and there is always a next one
         runtime.keep_freed_memory()
-    server = Bookie(runtime, config, open_peers=_way_to_peers(config))
+    server = Bookie(runtime, config, open_peers=_open_peers)
     try:
         async with _published(runtime, config, server) as told:
             code = await _run(runtime, server, config, told)
@@ -192,17 +189,11 @@ async def _serve(runtime: Runtime, config: ServerConfiguration) -> ExitCode:
     return code
 
 
-def _way_to_peers(config: ServerConfiguration) -> OpenPeers | None:
-    """The client is loaded by bookies when they need it: most never meet damage."""
-    if not config.dataIntegrityChecking and not config.localRepairQueueSize:
-        return None
+def _open_peers(runtime: Runtime, config: ServerConfiguration, own: BookieId) -> AbstractAsyncContextManager[Peers]:
+    """The client is imported only when the bookie has entries to fetch."""
+    from .. import peers
 
-    def open_peers(runtime: Runtime, config: ServerConfiguration, own: BookieId) -> AbstractAsyncContextManager[Peers]:
-        from .. import peers
-
-        return peers.open_peers(runtime, config, own)
-
-    return open_peers
+    return peers.open_peers(runtime, config, own)
 
 
 @contextlib.asynccontextmanager

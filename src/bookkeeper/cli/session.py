@@ -7,29 +7,45 @@ import contextlib
 import logging
 import signal
 from collections.abc import AsyncIterator, Iterator
+from typing import Any
 
 import bookkeeper
 
 from ..client.client import RESERVED, BookKeeper
 from ..client.reader import LedgerReader
-from ..config import ClientConfiguration
+from ..config import ClientConfiguration, StoreSettings
 from ..metadata import open_driver
 from ..metadata.api import MetadataDriver
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..runtime import Runtime
+from .settings import ClusterOptions
+
+
+def client_of(cluster: ClusterOptions, runtime: Runtime, **overrides: Any) -> BookKeeper:
+    """A client with the command's settings, not yet connected."""
+    return connect(cluster.address(), runtime, cluster.client_settings(**overrides))
+
+
+def store_of(
+    cluster: ClusterOptions, runtime: Runtime, *, create: bool = False
+) -> contextlib.AbstractAsyncContextManager[MetadataDriver]:
+    """A connected metadata driver with the command's settings."""
+    return driver_of(cluster.address(), runtime, cluster.settings(), create=create)
 
 
 def connect(uri: str, runtime: Runtime, config: ClientConfiguration | None = None) -> BookKeeper:
     """A client for a command, not yet connected."""
     _quiet_libraries()
-    return bookkeeper.connect(uri, config=config or ClientConfiguration(), runtime=runtime)
+    return bookkeeper.connect(uri, config=config or ClusterOptions(uri).client_settings(), runtime=runtime)
 
 
 @contextlib.asynccontextmanager
-async def driver_of(uri: str, runtime: Runtime, *, create: bool = False) -> AsyncIterator[MetadataDriver]:
+async def driver_of(
+    uri: str, runtime: Runtime, config: StoreSettings | None = None, *, create: bool = False
+) -> AsyncIterator[MetadataDriver]:
     """A metadata driver for a command, connected. `create`: also to a store that is not there yet."""
     _quiet_libraries()
-    driver = open_driver(uri, runtime)
+    driver = open_driver(uri, runtime, config or ClusterOptions(uri).settings())
     try:
         await driver.open(create=create)
         yield driver

@@ -1,24 +1,185 @@
-"""A bookie's settings, for the command that runs one and for those that look at one."""
+"""The settings loader of all commands.
+
+Settings come from a file (`--conf`, else BOOKIE_CONF), then from variables BK_<key>, then from options. The later
+source wins, key by key, so `--uri` never discards the credentials in the file.
+
+BOOKKEEPER_URI is the default for `--uri`. It yields to the address in the settings when `--conf` is typed, and always
+for commands that act as one bookie. Typer does not read either variable, because it would pass them on as if typed.
+"""
 
 from __future__ import annotations
 
 import os
+from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
-from ..config import ServerConfiguration
-from .output import fail
+import typer
+
+from ..config import ClientConfiguration, ServerConfiguration, StoreSettings, parse_properties
+from ..errors import ConfigurationError
+from ..metadata.uri import configured_service_uri, parse_service_uri
+from .output import EXIT_USAGE, fail, remark
+
+ADDRESS_KEYS = ("metadataServiceUri", "zkServers", "zkLedgersRootPath")
+
+CONF_HELP = "Settings file (bk_server.conf). Default: BOOKIE_CONF. Variables BK_<key> override its keys."
+ConfOption = Annotated[Path | None, typer.Option("--conf", "-c", "-conf", help=CONF_HELP)]
+UriOption = Annotated[
+    str | None,
+    typer.Option(
+        "--uri",
+        "-u",
+        "-uri",
+        help="Metadata service URI, such as zk://host:2181/ledgers or sqlite:///path/meta.db. "
+        "Default: from --conf, else BOOKKEEPER_URI, else the other settings.",
+    ),
+]
+
+
+class Sources:
+    """The settings file and the variables, read once. Invalid settings end the command with `exit_code`."""
+
+    def __init__(self, conf: Path | None, exit_code: int = EXIT_USAGE) -> None:
+        self._exit_code = exit_code
+        self._path = conf or os.environ.get("BOOKIE_CONF") or None
+        self.file = self._read(Path(self._path)) if self._path else {}
+        self.values = self.file | ServerConfiguration.environment_values(os.environ)
+        self._checked = False
+
+    @property
+    def empty(self) -> bool:
+        """Whether there is neither a file nor a variable that is a setting."""
+        return self._path is None and not self.values
+
+    def _read(self, path: Path) -> dict[str, str]:
+        try:
+            return parse_properties(path.read_text(encoding="utf-8-sig"))
+        except OSError as error:
+            fail(f"cannot read {path}: {error.strerror}", self._exit_code)
+        except UnicodeDecodeError:
+            fail(f"cannot read {path}: it is not UTF-8 text", self._exit_code)
+        except ConfigurationError as error:
+            fail(f"{path}: {error}", self._exit_code)
+
+    def load(self, **overrides: Any) -> ServerConfiguration:
+        """The settings, with the `overrides` that are not None on top."""
+        values = self.values | {key: value for key, value in overrides.items() if value is not None}
+        if not values.get("metadataServiceUri") and not values.get("zkServers"):
+            values["metadataServiceUri"] = os.environ.get("BOOKKEEPER_URI", "")
+        if self._checked:  # warn about unknown keys only once
+            known = {*ServerConfiguration.known_keys(), "journalDirectory"}
+            values = {key: value for key, value in values.items() if key in known}
+        self._checked = True
+        try:
+            return ServerConfiguration.from_mapping(values, source=str(self._path or "environment"))
+        except ConfigurationError as error:
+            fail(str(error), self._exit_code)
 
 
 def bookie_settings(conf: Path | None, exit_code: int, **overrides: Any) -> ServerConfiguration:
-    """What a bk_server.conf and variables BK_<key> say, and above both the `overrides` that are not None.
+    """The settings of one bookie, with the `overrides` that are not None on top."""
+    return Sources(conf, exit_code).load(**overrides)
 
-    Ends the command with `exit_code` if the file cannot be read as text. Raises `ConfigurationError`.
-    """
+
+@dataclass(frozen=True)
+class ClusterOptions:
+    """The cluster that a command works on, and its settings. Every method ends the command on invalid settings."""
+
+    uri: UriOption = None
+    conf: ConfOption = None
+
+    @cached_property
+    def sources(self) -> Sources:
+        return Sources(self.conf)
+
+    @property
+    def explicit(self) -> bool:
+        """Whether the command line names the cluster."""
+        return bool(self.uri or (self.conf and _address_in(self.sources.file)))
+
+    def settings(self, **overrides: Any) -> ServerConfiguration:
+        """All settings, with the `overrides` that are not None on top. An address is not required."""
+        if self.uri == "":  # usually an unset shell variable: do not fall back to another cluster
+            fail("--uri is empty: pass a metadata service URI, or omit the option", EXIT_USAGE)
+        default = None if self.conf else os.environ.get("BOOKKEEPER_URI")
+        return self.sources.load(**{"metadataServiceUri": self.uri or default or None, **overrides})
+
+    def client_settings(self, **overrides: Any) -> ClientConfiguration:
+        """The same for a client. Unsupported security settings are refused."""
+        try:
+            return self.settings(**overrides).client_settings()
+        except ConfigurationError as error:
+            fail(str(error), EXIT_USAGE)
+
+    def client_values(self) -> dict[str, str]:
+        """The client settings that were given, as text for other processes: with secrets, without the address."""
+        self.client_settings()
+        keys = ClientConfiguration.model_fields.keys() - set(ADDRESS_KEYS)
+        return {key: value for key, value in self.sources.values.items() if key in keys and value}
+
+    def address(self) -> str:
+        """The metadata service URI."""
+        return self._address
+
+    @cached_property
+    def _address(self) -> str:
+        try:
+            address = configured_service_uri(self.settings())
+        except ConfigurationError as error:
+            fail(f"{error}; pass --uri or --conf, or set BOOKKEEPER_URI", EXIT_USAGE)
+        if self._redirected():
+            remark(f"warning: BK_* variables replace the metadata service of {self.conf} with {address}")
+        return address
+
+    def target(self) -> str:
+        """The address, for a destructive command: refused if the environment leads away from a typed `--conf`."""
+        address = self.address()
+        if self._redirected() or (self.conf and not self.uri and not _address_in(self.sources.values)):
+            fail(
+                f"{self.conf} names {_address_in(self.sources.file) or 'no cluster'}, but the environment names "
+                f"{address}: choose the cluster with --uri; nothing was changed",
+                EXIT_USAGE,
+            )
+        return address
+
+    def _redirected(self) -> bool:
+        """Whether BK_* variables replace the cluster that a typed `--conf` names."""
+        if self.uri or not self.conf:
+            return False
+        named = _address_in(self.sources.file)
+        return bool(named) and not _same_store(named, _address_in(self.sources.values))
+
+
+@dataclass(frozen=True)
+class SparkClusterOptions:
+    """`ClusterOptions` for the Spark commands, where `--conf` is a Spark setting."""
+
+    uri: Annotated[
+        str | None,
+        typer.Option(
+            "--uri",
+            "-u",
+            help="Metadata service URI. Default: from --bookie-conf, else BOOKKEEPER_URI, else the other settings.",
+        ),
+    ] = None
+    bookie_conf: Annotated[Path | None, typer.Option("--bookie-conf", help=CONF_HELP)] = None
+
+    @cached_property
+    def cluster(self) -> ClusterOptions:
+        return ClusterOptions(self.uri, self.bookie_conf)
+
+
+def _address_in(values: dict[str, str]) -> str:
+    """The address that these keys spell; empty if they have none."""
+    settings = StoreSettings.from_mapping({key: values[key] for key in ADDRESS_KEYS if key in values})
+    return configured_service_uri(settings) if settings.metadataServiceUri or settings.zkServers else ""
+
+
+def _same_store(first: str, second: str) -> bool:
     try:
-        text = conf.read_text() if conf is not None else ""
-    except OSError as error:
-        fail(f"cannot read {conf}: {error.strerror}", exit_code)
-    except UnicodeDecodeError:
-        fail(f"cannot read {conf}: it is no text", exit_code)
-    return ServerConfiguration.from_file(str(conf or "environment"), text=text, environ=os.environ, **overrides)
+        a, b = parse_service_uri(first), parse_service_uri(second)
+    except ConfigurationError:
+        return first == second
+    return (a.scheme, set(a.hosts), a.path, a.parameters) == (b.scheme, set(b.hosts), b.path, b.parameters)

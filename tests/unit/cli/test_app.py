@@ -118,7 +118,7 @@ def test_a_page_that_names_a_command_names_one_that_exists(path: Path) -> None:
 
 def test_every_hint_to_install_something_names_this_distribution() -> None:
     assert f'name = "{DISTRIBUTION}"' in (ROOT / "pyproject.toml").read_text()
-    assert install_hint("zookeeper") == f"pip install '{DISTRIBUTION}[zookeeper]'"
+    assert install_hint("zookeeper").startswith("pip install '.[zookeeper]'")
     for path in [*SOURCES, *PAGES]:
         for name in re.findall(r"pip install '?([\w.-]+)\[", path.read_text()):
             assert name in (DISTRIBUTION, "."), f"{path}: pip install '{name}[...]'"

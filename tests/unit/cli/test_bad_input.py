@@ -26,7 +26,7 @@ CASES = [
     (1, "there is no metadata file", f"bookies list {NO_STORE}"),
     (1, "0 of 1 bookies", f"bookies list --wait 1 --timeout 0 {NO_STORE}"),
     (1, "cannot read {dir}/no", "bookie -c {dir}/no"),
-    (1, "cannot read {binary}: it is no text", "bookie -c {binary}"),
+    (1, "cannot read {binary}: it is not UTF-8 text", "bookie -c {binary}"),
     (1, "{binary}: File exists", "localbookie 1 --dir {binary}"),
     (2, "--protocol", f"bench write --protocol v9 {NO_STORE}"),
     (1, "is not a file", "demo {dir}/no"),
@@ -34,11 +34,11 @@ CASES = [
     (2, "say KEY=VALUE", f"spark scrub -n -w x {NO_STORE}"),
     (2, "say KEY=VALUE", f"spark scrub -n -o x {NO_STORE}"),
     (2, "the range 5-2 is empty", f"spark usage -n -l 5-2 {NO_STORE}"),
-    (2, "cannot read {binary}: it is no text", "shell initnewcluster -c {binary}"),
+    (2, "cannot read {binary}: it is not UTF-8 text", "shell initnewcluster -c {binary}"),
     (2, "{binary} is no cookie", f"shell cookie_create b:1 -cf {{binary}} {NO_STORE}"),
     (1, "{dir}/1.txn: No such file", "shell readjournal {dir}/1.txn"),
     (1, "there is no database", "shell ledger 1 -dir {dir}"),
-    (2, "say --conf", "shell lastmark"),
+    (2, "pass --conf", "shell lastmark"),
     (1, "there is no directory {dir}/no/current", "shell lastmark -c {conf}"),
 ]
 

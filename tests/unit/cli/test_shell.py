@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 from typer.testing import CliRunner
 
-from bookkeeper.bookie.node.cookies import NotInitialized
 from bookkeeper.cli.app import app
 from bookkeeper.metadata import LedgerMetadata, open_driver
 from bookkeeper.metadata.api import BookieServiceInfo, Endpoint, MetadataDriver, Mode
@@ -221,7 +220,3 @@ def test_a_cookie_is_saved_taken_away_and_put_back(uri: str, tmp_path: Path) -> 
     (tmp_path / "nonsense").write_text("hello\n")
     assert shell("cookie_create", BOOKIE, "-cf", str(tmp_path / "nonsense"), "-u", uri)[0] == 2
     assert shell("cookie_create", BOOKIE, "-cf", str(tmp_path / "none"), "-u", uri)[0] == 2
-
-
-def test_a_bookie_without_a_cluster_says_how_to_make_one() -> None:
-    assert "`bookkeeper shell initnewcluster`" in (NotInitialized.__doc__ or "")

@@ -17,13 +17,13 @@ import typer
 from ...client.client import BookKeeper
 from ...client.reader import LedgerReader
 from ...client.writer import LedgerWriter
-from ...config import ClientConfiguration
 from ...errors import BackpressureError, BookKeeperError
 from ...runtime import Runtime
 from ..ledger import quorums
-from ..options import JsonOption, UriOption
-from ..output import console
-from ..session import Stop, connect, open_reader, stoppable
+from ..options import JsonOption, grouped
+from ..output import EXIT_USAGE, console, fail
+from ..session import Stop, client_of, open_reader, stoppable
+from ..settings import ClusterOptions
 from .common import Result, SecondsOption, all_done, report, run
 
 BATCH = 64
@@ -45,7 +45,9 @@ CALLS_AT_ONCE = 100
 
 T = TypeVar("T")
 
-ProtocolOption = Annotated[str, typer.Option("--protocol", help="auto, v2 or v3.")]
+ProtocolOption = Annotated[
+    str | None, typer.Option("--protocol", help="Wire protocol: auto, v2 or v3. Default: from the settings.")
+]
 SizeOption = Annotated[int, typer.Option("--size", min=0, help="Bytes of an entry.")]
 EnsembleOption = Annotated[int, typer.Option("--ensemble", "-e", min=1)]
 WriteQuorumOption = Annotated[int | None, typer.Option("--write-quorum", "-w", min=1)]
@@ -75,13 +77,15 @@ async def _at_once(count: int, call: Callable[[int], Awaitable[T]]) -> list[T]:
     return [results[number] for number in range(count)]
 
 
-def _connect(runtime: Runtime, uri: str, protocol: str, **settings: object) -> BookKeeper:
-    config = ClientConfiguration.from_mapping({"protocol": protocol, **settings}, source="--protocol")
-    return connect(uri, runtime, config)
+def _connect(runtime: Runtime, cluster: ClusterOptions, protocol: str | None, **settings: object) -> BookKeeper:
+    if protocol not in (None, "auto", "v2", "v3"):
+        fail(f"--protocol {protocol}: expected auto, v2 or v3", EXIT_USAGE)
+    return client_of(cluster, runtime, protocol=protocol, useV2WireProtocol=False if protocol else None, **settings)
 
 
+@grouped
 def write(
-    uri: UriOption,
+    cluster: ClusterOptions,
     size: SizeOption = 100,
     ledgers: Annotated[int, typer.Option("--ledgers", "-n", min=1, help="Ledgers written at the same time.")] = 1,
     window: Annotated[int, typer.Option("--window", min=1, help="Appends under way, over all ledgers.")] = 5000,
@@ -91,13 +95,13 @@ def write(
     ensemble: EnsembleOption = 3,
     write_quorum: WriteQuorumOption = None,
     ack_quorum: AckQuorumOption = None,
-    protocol: ProtocolOption = "auto",
+    protocol: ProtocolOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Append as fast as the window allows; prints rate and latency. With --window 1: one append at a time."""
 
     async def main(runtime: Runtime) -> int:
-        async with _connect(runtime, uri, protocol) as bk:
+        async with _connect(runtime, cluster, protocol) as bk:
             writers = await _at_once(ledgers, lambda _: _create(bk, ensemble, write_quorum, ack_quorum))
             share = max(1, window // ledgers)
             result = Result(f"write {size} B", size)
@@ -213,9 +217,10 @@ async def _feed_slowly(
     await asyncio.gather(*under_way, *failed)
 
 
+@grouped
 def read(
     ledger_id: Annotated[int, typer.Argument(min=0, help="A closed ledger, for example one of `bench write`.")],
-    uri: UriOption,
+    cluster: ClusterOptions,
     seconds: SecondsOption = 10.0,
     step: Annotated[int, typer.Option("--step", min=1, help="Entries asked for by one read.")] = 1000,
     window: Annotated[int, typer.Option("--window", min=1, help="Reads under way.")] = 4,
@@ -225,14 +230,14 @@ def read(
     limit: Annotated[int | None, typer.Option("--limit", min=1, help="Only so many entries from the start.")] = None,
     scatter: Annotated[bool, typer.Option("--scatter", help="Reads far from each other, not in a row.")] = False,
     password: Annotated[str, typer.Option("--password", "-p")] = "bench",
-    protocol: ProtocolOption = "auto",
+    protocol: ProtocolOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Read a ledger from its start to its end, again and again."""
 
     async def main(runtime: Runtime) -> int:
         async with (
-            _connect(runtime, uri, protocol, batchReadEnabled=batch or ranges) as bk,
+            _connect(runtime, cluster, protocol, batchReadEnabled=batch or ranges) as bk,
             await open_reader(bk, ledger_id, password.encode()) as reader,
         ):
             last = reader.last_add_confirmed
@@ -287,22 +292,23 @@ async def _measure_reads(
     await all_done(runtime, (worker() for _ in range(window)), seconds, result)
 
 
+@grouped
 def tail(
-    uri: UriOption,
+    cluster: ClusterOptions,
     rate: Annotated[int, typer.Option("--rate", "-r", min=1, help="Appends a second.")] = 1000,
     seconds: SecondsOption = 10.0,
     size: SizeOption = 100,
     ensemble: EnsembleOption = 3,
     write_quorum: WriteQuorumOption = None,
     ack_quorum: AckQuorumOption = None,
-    protocol: ProtocolOption = "auto",
+    protocol: ProtocolOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Append at a fixed rate while another client follows; prints the delay from append to delivery."""
 
     async def main(runtime: Runtime) -> int:
         result = Result(f"tail at {rate}/s", size)
-        async with _connect(runtime, uri, protocol) as writing, _connect(runtime, uri, protocol) as reading:
+        async with _connect(runtime, cluster, protocol) as writing, _connect(runtime, cluster, protocol) as reading:
             writer = await _create(writing, ensemble, write_quorum, ack_quorum)
             reader = await open_reader(reading, writer.id, PASSWORD)
             with stoppable() as stop:

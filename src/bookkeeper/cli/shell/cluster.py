@@ -23,7 +23,7 @@ def initnewcluster(cluster: ClusterOptions, as_json: JsonOption = False) -> None
     async def make(driver: MetadataDriver) -> tuple[bool, str | None]:
         return await driver.admin.init_new_cluster(), await driver.admin.instance_id()
 
-    made, instance_id = with_store(where, make, create=True)
+    made, instance_id = with_store(cluster, make, create=True)
     if not made:
         fail(f"there is a cluster at {where} already (instance id {instance_id}); nothing was changed")
     if as_json:
@@ -56,7 +56,7 @@ def metaformat(
         await driver.admin.format()
         return await driver.admin.instance_id()
 
-    if with_store(where, has_data, create=True):
+    if with_store(cluster, has_data, create=True):
         if non_interactive and not force:
             fail(f"there is a cluster at {where}: --nonInteractive formats it only with --force")
         if not non_interactive and not sure(
@@ -64,7 +64,7 @@ def metaformat(
             "This may cause data loss."
         ):
             fail("nothing was changed")
-    instance_id = with_store(where, format_)
+    instance_id = with_store(cluster, format_)
     if as_json:
         print_json({"uri": where, "instance_id": instance_id})
     else:
@@ -99,7 +99,7 @@ def nukeexistingcluster(
         fail("--instanceid and --force exclude each other", EXIT_USAGE)
     if root is not None and root.rstrip("/") != parse_service_uri(where).path:
         fail(f"--zkledgersrootpath {root} is not the path of {where}: nothing was changed")
-    found = with_store(where, _instance_id)
+    found = with_store(cluster, _instance_id)
     if found == NO_CLUSTER:
         _print_nuked(where, None, f"there is no cluster at {where}", as_json)
         return
@@ -108,7 +108,7 @@ def nukeexistingcluster(
     certain = force or instance_id is not None
     if not certain and not sure(f"Remove the cluster at {where} (instance id {found}) with all its ledgers?"):
         fail("nothing was changed")
-    if not with_store(where, _nuke):
+    if not with_store(cluster, _nuke):
         fail(f"the cluster at {where} has registered bookies, or something unknown beside it: nothing was changed")
     _print_nuked(where, found, "Successfully nuked existing cluster", as_json)
 

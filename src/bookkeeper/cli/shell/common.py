@@ -4,65 +4,27 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
-from pathlib import Path
-from typing import Annotated, Any
-
-import typer
+from typing import Any
 
 from ...autorecovery.daemon import connected
 from ...client.client import BookKeeper
-from ...config import ServerConfiguration
-from ...errors import ConfigurationError, NotInitialized
-from ...metadata import configured_service_uri
+from ...errors import NotInitialized
 from ...metadata.api import MetadataDriver
 from ...runtime import Runtime
-from ..output import EXIT_USAGE, execute, fail
-from ..session import driver_of
-from ..settings import bookie_settings
+from ..output import execute
+from ..session import store_of
+from ..settings import ClusterOptions
 
-UriOption = Annotated[
-    str | None,
-    typer.Option(
-        "--uri",
-        "-u",
-        "-uri",
-        envvar="BOOKKEEPER_URI",
-        help="Metadata service: zk+hierarchical://host:2181/ledgers or sqlite:///path/meta.db",
-    ),
-]
+__all__ = ["ClusterOptions", "agreed", "in_cluster", "sure", "timed_in_cluster", "with_client", "with_store"]
 
 
-def conf_option(help: str) -> Any:
-    """The option for a bookie's settings; `help` says what of them is used."""
-    return typer.Option("--conf", "-c", "-conf", envvar="BOOKIE_CONF", help=f"{help} BK_<key> count too.")
-
-
-ConfOption = Annotated[Path | None, conf_option("Or a bk_server.conf that says where it is.")]
-
-
-@dataclass(frozen=True)
-class ClusterOptions:
-    """Which cluster is meant: its metadata service's address, directly or by a configuration."""
-
-    uri: UriOption = None
-    conf: ConfOption = None
-
-    def address(self) -> str:
-        """The address. Ends the command if there is none."""
-        if self.uri:
-            return self.uri
-        try:
-            return configured_service_uri(bookie_settings(self.conf, EXIT_USAGE))
-        except ConfigurationError as error:
-            fail(f"{error}; say --uri, or --conf with a bk_server.conf", EXIT_USAGE)
-
-
-def with_store(uri: str, work: Callable[[MetadataDriver], Awaitable[Any]], *, create: bool = False) -> Any:
-    """Run `work` on the metadata store at `uri`; returns what it returns. `create`: the store may be made for it."""
+def with_store(
+    cluster: ClusterOptions, work: Callable[[MetadataDriver], Awaitable[Any]], *, create: bool = False
+) -> Any:
+    """Run `work` on the metadata store and return its result. `create`: create the store if it is missing."""
 
     async def main(runtime: Runtime) -> Any:
-        async with driver_of(uri, runtime, create=create) as driver:
+        async with store_of(cluster, runtime, create=create) as driver:
             return await work(driver)
 
     return execute(main)
@@ -78,7 +40,7 @@ def timed_in_cluster(cluster: ClusterOptions, work: Callable[[Runtime, MetadataD
     where = cluster.address()
 
     async def main(runtime: Runtime) -> Any:
-        async with driver_of(where, runtime, create=False) as driver:
+        async with store_of(cluster, runtime) as driver:
             if not await driver.admin.exists():
                 raise NotInitialized(
                     f"there is no cluster in the metadata store {where}: `bookkeeper shell initnewcluster` makes one"
@@ -89,12 +51,9 @@ def timed_in_cluster(cluster: ClusterOptions, work: Callable[[Runtime, MetadataD
 
 
 def with_client(cluster: ClusterOptions, work: Callable[[Runtime, MetadataDriver, BookKeeper], Awaitable[Any]]) -> Any:
-    """Run `work` with a client of the cluster, which may open any ledger; returns what it returns.
-
-    Bookies are asked as `--conf` says, if that is given.
-    """
+    """Run `work` with a client of the cluster, which may open any ledger; returns what it returns."""
     uri = cluster.address()
-    config = bookie_settings(cluster.conf, EXIT_USAGE) if cluster.conf else ServerConfiguration.from_mapping({})
+    config = cluster.settings()
 
     async def main(runtime: Runtime) -> Any:
         async with connected(runtime, config, uri) as (driver, client):

@@ -14,8 +14,9 @@ from ...bookie.storage.entry_log.reader import LogScan
 from ...runtime import Runtime
 from ..options import JsonOption
 from ..output import EXIT_USAGE, execute, fail, print_json
+from ..settings import ConfOption
 from .places import as_file, directories, only_one
-from .records import ConfOption, JsonLinesOption, MessageOption, headline, of_data, print_record
+from .records import JsonLinesOption, MessageOption, headline, of_data, print_record
 
 
 def _entry_log(log: str, conf: Path | None, base: int = 10) -> tuple[Path, int]:

@@ -16,8 +16,9 @@ from ...bookie.storage.index.locations import LocationIndex
 from ...errors import CorruptStorageError
 from ...runtime import Runtime
 from ..output import EXIT_USAGE, execute, fail
+from ..settings import ConfOption
 from .places import current_of, directories
-from .records import ConfOption, JsonLinesOption, KeysOption, json_line, key_text
+from .records import JsonLinesOption, KeysOption, json_line, key_text
 
 LOOKED_UP_AT_ONCE = 1000
 

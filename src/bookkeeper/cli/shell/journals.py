@@ -20,9 +20,9 @@ from ...bookie.journal.scan import JournalScan, read_header
 from ...errors import CorruptStorageError
 from ...runtime import Files, Runtime
 from ..output import EXIT_USAGE, complain, execute, fail
+from ..settings import ConfOption
 from .places import as_file, directories, only_one
 from .records import (
-    ConfOption,
     JsonLinesOption,
     KeysOption,
     MessageOption,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import re
 from collections.abc import Sequence
 from pathlib import Path
@@ -11,9 +10,8 @@ from typing import Any
 from ...bookie.file_names import CURRENT
 from ...bookie.node.directories import Directories
 from ...config import ServerConfiguration
-from ...errors import ConfigurationError
 from ..output import EXIT_USAGE, fail
-from ..settings import bookie_settings
+from ..settings import Sources
 
 _HEX = re.compile("[0-9a-fA-F]{1,16}")
 
@@ -23,15 +21,14 @@ def configured(conf: Path | None, **overrides: Any) -> ServerConfiguration:
 
     Above them come the `overrides` that are not None.
     """
-    if conf is None and not any(name.startswith("BK_") for name in os.environ):
-        fail(
-            "say --conf with the bookie's bk_server.conf, or name the file itself where the command takes one",
-            EXIT_USAGE,
-        )
-    try:
-        return bookie_settings(conf, EXIT_USAGE, **overrides)
-    except ConfigurationError as error:
-        fail(str(error), EXIT_USAGE)
+    return required(Sources(conf)).load(**overrides)
+
+
+def required(sources: Sources) -> Sources:
+    """End the command if it has no settings: the defaults would describe some other bookie."""
+    if sources.empty:
+        fail("no bookie settings: pass --conf with the bookie's bk_server.conf, or set BOOKIE_CONF", EXIT_USAGE)
+    return sources
 
 
 def directories(conf: Path | None) -> Directories:

@@ -17,7 +17,6 @@ from ...runtime.waiting.rate_limit import RateLimit
 from ...types import BookieId, parse_bookie_id
 from ..options import JsonOption, grouped
 from ..output import EXIT_ERROR, EXIT_USAGE, complain, console, fail, print_json, remark
-from ..settings import bookie_settings
 from .common import ClusterOptions, agreed, timed_in_cluster
 
 
@@ -89,10 +88,7 @@ def updateledgers(
     if kind not in ("hostname", "ip"):
         fail("Invalid option value for bookieId: say hostname or ip", EXIT_USAGE)
     by_name = kind == "hostname"
-    try:
-        config = bookie_settings(cluster.conf, EXIT_USAGE)
-    except ConfigurationError as error:
-        fail(str(error), EXIT_USAGE)
+    config = cluster.settings()
     if config.useHostNameAsBookieID != by_name:
         wanted = f"useHostNameAsBookieID={str(by_name).lower()}"
         fail(f"Expects configuration {wanted} as the option value passed is '{kind}'", EXIT_USAGE)

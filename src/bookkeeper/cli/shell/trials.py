@@ -17,7 +17,7 @@ from ...types import BookieId
 from ..options import JsonOption, grouped
 from ..output import console, fail, print_json
 from .common import ClusterOptions, with_client
-from .places import configured
+from .places import required
 
 ENTRY = bytes(range(100))
 
@@ -70,7 +70,7 @@ def bookiesanity(
     as_json: JsonOption = False,
 ) -> None:
     """Write a ledger to this machine's bookie, which must run, read it, compare, and delete it. --conf names it."""
-    config = configured(cluster.conf)
+    config = required(cluster.sources).load()
 
     async def work(runtime: Runtime, driver: MetadataDriver, client: BookKeeper) -> BookieId:
         own = (await identify(runtime, config)).bookie_id

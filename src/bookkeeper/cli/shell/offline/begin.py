@@ -12,12 +12,13 @@ from ....metadata.api import ANY
 from ....runtime import Runtime
 from ...options import JsonOption
 from ...output import execute, fail, print_json
+from ...settings import ConfOption
 from ..common import sure
 from ..places import configured, directories
-from .place import BookieConf, place_of
+from .place import place_of
 
 
-def initbookie(conf: BookieConf = None, as_json: JsonOption = False) -> None:
+def initbookie(conf: ConfOption = None, as_json: JsonOption = False) -> None:
     """Say whether a new bookie with these settings may be started: whether nothing of an older one is left.
 
     Its directories must be empty, it must not be registered, and the store must not have a cookie of it. Nothing is
@@ -45,7 +46,7 @@ def initbookie(conf: BookieConf = None, as_json: JsonOption = False) -> None:
 
 
 def bookieformat(
-    conf: BookieConf = None,
+    conf: ConfOption = None,
     non_interactive: Annotated[
         bool, typer.Option("--nonInteractive", "-nonInteractive", "-n", help="Do not ask; needs --force.")
     ] = False,

@@ -15,12 +15,13 @@ from ....metadata.ledger_metadata import LedgerMetadata
 from ....runtime import Runtime
 from ...options import JsonOption
 from ...output import EXIT_ERROR, complain, counted, entries_text, execute, print_json
+from ...settings import ConfOption
 from ..places import configured
-from .place import BookieConf, place_of, telling
+from .place import place_of, telling
 
 
 def localconsistencycheck(
-    conf: BookieConf = None,
+    conf: ConfOption = None,
     ids_alone: Annotated[
         bool, typer.Option("--ids-only", help="Do not ask the metadata store, and so look at ids and not at digests.")
     ] = False,
@@ -83,7 +84,7 @@ def _check_all(
 
 
 def check_db_ledgers_index(
-    conf: BookieConf = None,
+    conf: ConfOption = None,
     verbose: Annotated[bool, typer.Option("--verbose", "-verbose", "-v", help="Print each ledger's id.")] = False,
     as_json: JsonOption = False,
 ) -> None:

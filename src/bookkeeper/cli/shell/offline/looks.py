@@ -18,12 +18,12 @@ from ....runtime import Runtime
 from ...options import JsonOption
 from ...output import EXIT_USAGE, execute, fail, print_json
 from ...session import driver_of
+from ...settings import ConfOption
 from ..places import configured, directories, only_one
-from .place import BookieConf
 
 
 def listfilesondisc(
-    conf: BookieConf = None,
+    conf: ConfOption = None,
     journal: Annotated[bool, typer.Option("--journal", "-journal", "-txn", help="The journals.")] = False,
     entry_log: Annotated[bool, typer.Option("--entrylog", "-entrylog", "-log", help="The entry logs.")] = False,
     index: Annotated[bool, typer.Option("--index", "-index", "-idx", help="The files of the index.")] = False,
@@ -78,7 +78,7 @@ def _in_database(path: Path) -> bool:
 
 def activeledgers(
     log_id: Annotated[int, typer.Option("--logId", "-logId", "--logid", "-l", min=0, help="The entry log's id.")],
-    conf: BookieConf = None,
+    conf: ConfOption = None,
     timeout: Annotated[
         int, typer.Option("--timeout", "-timeout", "-t", min=1, help="Milliseconds that the metadata store gets.")
     ] = 10_000,
@@ -95,7 +95,7 @@ def activeledgers(
     async def look(runtime: Runtime) -> dict[int, int]:
         sizes = measure(runtime.files, str(path), log_id, runtime.give_way)
         active = {}
-        async with asyncio.timeout(timeout / 1000), driver_of(uri, runtime) as driver:
+        async with asyncio.timeout(timeout / 1000), driver_of(uri, runtime, config) as driver:
             for ledger_id, size in sorted(sizes.items()):
                 try:
                     await driver.ledgers.read(ledger_id)

@@ -20,16 +20,17 @@ from ....protocol.digest import master_key
 from ....runtime import Runtime
 from ...options import JsonOption
 from ...output import counted, entries_text, execute, fail, print_json
+from ...settings import ConfOption
 from ..common import agreed
 from ..places import configured
-from .place import BookieConf, place_of, telling
+from .place import place_of, telling
 
 T = TypeVar("T")
 
 ForceOption = Annotated[bool, typer.Option("--force", "-force", "-f", help="Do not ask.")]
 
 
-def rebuild_db_ledger_locations_index(conf: BookieConf = None, as_json: JsonOption = False) -> None:
+def rebuild_db_ledger_locations_index(conf: ConfOption = None, as_json: JsonOption = False) -> None:
     """Build the location index of a stopped bookie anew, from its entry logs.
 
     A bookie that finds this index damaged does it by itself when it starts. What there was is kept as
@@ -72,7 +73,7 @@ async def _on_a_worker(runtime: Runtime, work: Callable[[Runtime, Callable[[str]
 
 
 def rebuild_db_ledgers_index(
-    conf: BookieConf = None,
+    conf: ConfOption = None,
     force: ForceOption = False,
     verbose: Annotated[
         bool, typer.Option("--verbose", "-verbose", "-v", help="Print the id of each ledger that is in it.")
@@ -92,7 +93,7 @@ def rebuild_db_ledgers_index(
     async def work(runtime: Runtime) -> dict[str, list[int]]:
         async with place_of(runtime, config) as place:
             await place.check_stopped()
-            records = await place.ledgers()
+            records = await place.ledgers(with_fenced=True)
         named = {
             ledger_id: LedgerData(True, master_key(record.password or b"")) for ledger_id, record in records.items()
         }

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
-from pathlib import Path
-from typing import Annotated
 
 from ....bookie.integrity.duties import names
 from ....bookie.node.directories import Directories
@@ -21,9 +19,6 @@ from ....runtime import Runtime
 from ....types import BookieId
 from ...output import progress_bar
 from ...session import driver_of
-from ..common import conf_option
-
-BookieConf = Annotated[Path | None, conf_option("The bookie's bk_server.conf.")]
 
 SHOWN_LETTERS = 60
 """Of what is being read, at the end of a progress line."""
@@ -57,14 +52,17 @@ class Place:
                 found[name] = (await self.driver.cookies.read(name)).value
         return found
 
-    async def ledgers(self) -> dict[int, LedgerMetadata]:
-        """The metadata of all ledgers that name the bookie. Raises `MetadataError`; `CorruptMetadata` for a record that
-        cannot be read: it may name it."""
+    async def ledgers(self, *, with_fenced: bool = False) -> dict[int, LedgerMetadata]:
+        """The metadata of all ledgers that name the bookie.
+
+        `with_fenced` adds all that are not open: their old writer may still send to this bookie. Raises
+        `MetadataError`, and `CorruptMetadata` for an unreadable record, which might name the bookie.
+        """
         found = {}
         async for ledger_id, record in records(self.driver.ledgers):
             if isinstance(record, CorruptMetadata):
                 raise record
-            if names(record, self.identity.bookie_id):
+            if names(record, self.identity.bookie_id) or (with_fenced and record.state.name != "OPEN"):
                 found[ledger_id] = record
         return found
 
@@ -73,7 +71,7 @@ class Place:
 async def place_of(runtime: Runtime, config: ServerConfiguration) -> AsyncIterator[Place]:
     """Where a bookie with these settings is. Raises `ConfigurationError`, `MetadataError`."""
     identity = await identify(runtime, config)
-    async with driver_of(configured_service_uri(config), runtime, create=False) as driver:
+    async with driver_of(configured_service_uri(config), runtime, config) as driver:
         yield Place(config, driver, identity)
 
 

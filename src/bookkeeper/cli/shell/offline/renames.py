@@ -16,9 +16,10 @@ from ....metadata.formats.cookie import Cookie, parse_cookie
 from ....runtime import Runtime
 from ...options import JsonOption
 from ...output import EXIT_USAGE, execute, fail, print_json
+from ...settings import ConfOption
 from ..common import sure
 from ..places import configured
-from .place import BookieConf, Place, place_of
+from .place import Place, place_of
 
 HOSTNAME = "hostname"
 IP = "ip"
@@ -26,7 +27,7 @@ IP = "ip"
 
 def updatecookie(
     word: Annotated[str | None, typer.Argument(help="`force`, behind -delete: do not ask.")] = None,
-    conf: BookieConf = None,
+    conf: ConfOption = None,
     bookie_id: Annotated[
         str | None,
         typer.Option(
