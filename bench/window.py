@@ -1,8 +1,8 @@
-"""What one append costs the client, in microseconds of processor time, without network and bookies.
+"""What one append costs the client, in microseconds of CPU time, without network and bookies.
 
-    python bench/window.py [entries]
+    python -m bench.window [entries]
 
-(a) the pending window alone: push, the acks of the write set, confirm; (b) a whole writer over channels that
+(a) the pending window alone: push, the acks of the write set, confirm; (b) a whole writer over transports that
 acknowledge everything when the loop turns, in batches: digest, frame, window, futures. Best of several runs.
 """
 
@@ -16,26 +16,31 @@ from typing import Any
 
 import uvloop
 
-from bookkeeper.client.context import AddSink, ChannelOwner, ClientContext
+from bookkeeper.client.context import ClientContext
+from bookkeeper.client.wire.pool import ConnectionPool
 from bookkeeper.client.writer import LedgerWriter
 from bookkeeper.config import ClientConfiguration
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.metadata.memory import MemoryDriver, MemoryStore
+from bookkeeper.protocol import v2
 from bookkeeper.protocol.digest import digest_for, master_key
 from bookkeeper.protocol.entry import entry_id_of
 from bookkeeper.protocol.frames import FrameSplitter
+from bookkeeper.protocol.messages import AddResponse, Status
 from bookkeeper.quorum.distribution import Distribution
 from bookkeeper.quorum.window import PendingWindow
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.runtime.tasks import TaskScope
-from bookkeeper.types import BookieId, DigestType, WriteFlag
+from bookkeeper.types import BookieId, DigestType
+
+from .client import NobodyDialer, NoTransport
 
 BATCH = 200
 """Appends between two turns of the loop, and acks in a batch."""
 
 RUNS = 5
 PAYLOAD = b"x" * 100
-V2_ENTRY_AT = 28
+V2_ENTRY_AT = 24
 QUORUMS = ((3, 3, 2), (3, 2, 2), (5, 3, 2), (1, 1, 1))
 
 
@@ -67,58 +72,24 @@ def window_alone(count: int, quorum: tuple[int, int, int]) -> float:
     return elapsed / count * 1e6
 
 
-class InstantChannel:
-    """Acknowledges what it was given when the loop turns. The ids are taken out by a slice, as from a real batch."""
+class AckingTransport(NoTransport):
+    """Acknowledges every add in the next loop iteration. `cost` is the CPU time spent playing the bookie."""
 
-    writable = True
-
-    def __init__(self, bookie: BookieId, sink: AddSink) -> None:
-        self.bookie = bookie
-        self._sink = sink
-        self._out: list[bytes] = []
-        self._loop = asyncio.get_running_loop()
+    def __init__(self, protocol: asyncio.Protocol) -> None:
+        super().__init__()
+        self._protocol = protocol
+        self._frames = FrameSplitter()
         self.cost = 0.0
 
-    def use(self) -> InstantChannel:
-        return self
+    def get_write_buffer_size(self) -> int:
+        return 0
 
-    def count(self, frames: int, answered: int = 0) -> None:
-        pass
-
-    def send(self, frames: bytes) -> None:
-        if not self._out:
-            self._loop.call_soon(self._answer)
-        self._out.append(frames)
-
-    def _answer(self) -> None:
-        out, self._out = self._out, []
+    def write(self, data: Any) -> None:
         started = time.process_time()
-        ids = [
-            entry_id_of(body[V2_ENTRY_AT - 4 : V2_ENTRY_AT + 12])
-            for frames in out
-            for body in FrameSplitter().feed(frames)
-        ]
+        ids = [entry_id_of(body[V2_ENTRY_AT:]) for body in self._frames.feed(bytes(data))]
+        acks = b"".join(v2.encode_response(AddResponse(Status.EOK, 0, entry_id)) for entry_id in ids)
+        asyncio.get_running_loop().call_soon(self._protocol.data_received, acks)
         self.cost += time.process_time() - started
-        self._sink.on_add_responses(self.bookie, ids, [])
-
-    def close(self) -> None:
-        pass
-
-
-class InstantBookies:
-    """As much of a `BookieClient` as a writer without failures needs."""
-
-    def __init__(self) -> None:
-        self.channels: list[InstantChannel] = []
-
-    def open_add_channel(
-        self, bookie: BookieId, ledger_id: int, sink: AddSink, *, version: int, owner: ChannelOwner
-    ) -> InstantChannel:
-        self.channels.append(InstantChannel(bookie, sink))
-        return self.channels[-1]
-
-    def add_version(self, write_flags: WriteFlag) -> int:
-        return 2
 
 
 async def writer_seconds(count: int, digest: DigestType, mode: str) -> float:
@@ -126,12 +97,22 @@ async def writer_seconds(count: int, digest: DigestType, mode: str) -> float:
     driver = MemoryDriver(MemoryStore(runtime), runtime)
     await driver.open()
     tasks = TaskScope(runtime, "bench")
-    bookies = InstantBookies()
+    transports: list[AckingTransport] = []
+
+    class Dialer(NobodyDialer):
+        async def dial(self, bookie: BookieId, protocol: asyncio.Protocol) -> None:
+            transports.append(AckingTransport(protocol))
+            protocol.connection_made(transports[-1])
+
+    config = ClientConfiguration()
+    pool = ConnectionPool(runtime, config, driver.discovery)
+    pool._dialer = Dialer(runtime, config, driver.discovery)
     context = ClientContext(
         runtime=runtime,
-        config=ClientConfiguration(),
+        config=config,
         driver=driver,
-        bookies=bookies,  # type: ignore[arg-type]
+        bookies=pool,
+        departures=pool.departures,
         placement=None,  # type: ignore[arg-type]
         tasks=tasks,
     )
@@ -148,9 +129,10 @@ async def writer_seconds(count: int, digest: DigestType, mode: str) -> float:
     else:
         for _ in range(count // BATCH):
             await asyncio.gather(*(writer.append(PAYLOAD) for _ in range(BATCH)))
-    elapsed = time.process_time() - started - sum(channel.cost for channel in bookies.channels)
+    elapsed = time.process_time() - started - sum(transport.cost for transport in transports)
     assert writer.last_add_confirmed == count - 1
     await writer.close()
+    await pool.close()
     await tasks.close()
     await driver.close()
     return elapsed / count * 1e6

@@ -6,9 +6,10 @@ import json
 
 import pytest
 
-from bench import many_ledgers, metadata
+from bench import many_ledgers, metadata, window
 from bench.__main__ import STAGES
 from bookkeeper.runtime.real import RealRuntime
+from bookkeeper.types import DigestType
 
 
 async def test_ledgers_are_measured_on_a_cluster_that_is_started_for_it(capsys: pytest.CaptureFixture[str]) -> None:
@@ -24,3 +25,8 @@ async def test_appends_to_many_ledgers_are_measured_until_all_are_acknowledged(m
     microseconds, writes = await many_ledgers.measure(50, 100)  # it asserts that none is pending
     assert microseconds > 0
     assert writes == 3 * 2 / 200
+
+
+@pytest.mark.parametrize("mode", ["append_nowait", "append_many", "append"])
+async def test_the_writer_benchmark_gets_every_entry_acknowledged(mode):
+    assert await window.writer_seconds(2 * window.BATCH, DigestType.CRC32C, mode) > 0
