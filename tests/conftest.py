@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 from collections.abc import Iterator
@@ -12,13 +13,22 @@ from hypothesis import HealthCheck, settings
 
 from bookkeeper.runtime.ports import PORTS_VARIABLE, bounds
 from tests.support.java_classes import java_options
+from tests.support.scale import FULL, scaled
 
 if TYPE_CHECKING:
     from tests.support.zookeeper import ServerThread
 
-# How long an example takes depends on what else the machine does: no test may fail for that.
-settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.load_profile("patient")
+# No deadline, because load must not fail a test. Only the full run tries new examples each time.
+settings.register_profile(
+    "suite",
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+    max_examples=scaled(25, 100),
+    derandomize=not FULL,
+    database=None,
+    print_blob=True,
+)
+settings.load_profile("suite")
 
 os.environ.setdefault("JDK_JAVA_OPTIONS", java_options())
 
@@ -36,6 +46,32 @@ def _ports_of_this_process() -> str:
 
 if "PYTEST_XDIST_WORKER" in os.environ:
     os.environ[PORTS_VARIABLE] = _ports_of_this_process()
+
+
+START_FIRST = ("tests/spark/", "tests/chaos/", "tests/integration/", "tests/conformance/", "tests/unit/metadata/")
+"""Slow directories start first, so that short files fill the gaps at the end of a parallel run."""
+
+
+def pytest_collection_modifyitems(items):
+    items.sort(key=lambda item: [not item.nodeid.startswith(prefix) for prefix in START_FIRST])
+
+
+def pytest_collection_finish():
+    """Exempt modules and collected tests from garbage collection, which otherwise dominates short tests."""
+    gc.collect()
+    gc.freeze()
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_make_scheduler(config, log):
+    """Distribute by file, but keep all Spark tests on one worker, where they share a session."""
+    from xdist.scheduler import LoadFileScheduling
+
+    class Scheduler(LoadFileScheduling):
+        def _split_scope(self, nodeid):
+            return "spark" if nodeid.startswith("tests/spark/") else super()._split_scope(nodeid)
+
+    return Scheduler(config, log) if config.getvalue("dist") == "loadfile" else None
 
 
 @pytest.fixture(scope="session")

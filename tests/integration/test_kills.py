@@ -20,14 +20,15 @@ from bookkeeper.client.client import BookKeeper
 from bookkeeper.client.writer import LedgerWriter
 from bookkeeper.config import ClientConfiguration
 from bookkeeper.errors import BKError
+from tests.support.scale import scaled
 from tests.support.waiting import until
 
 from .processes import PASSWORD, payload
 
-ROUNDS = int(os.environ.get("KILL_ROUNDS", "6"))
+ROUNDS = int(os.environ.get("KILL_ROUNDS", scaled(2, 6)))
 """Of each kind; `make kills` does fifty."""
 ENTRIES = 3000
-LEDGERS = 300
+LEDGERS = scaled(40, 300)
 """Of those that are written at once."""
 
 

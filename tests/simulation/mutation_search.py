@@ -51,7 +51,7 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=300, help="how many to try for each")
     parser.add_argument("--only", action="append", default=[], help="part of a name")
     parser.add_argument("--jobs", type=int, default=multiprocessing.cpu_count())
-    parser.add_argument("--markdown", action="store_true", help="print the table of docs/testing.md at the end")
+    parser.add_argument("--markdown", action="store_true", help="print the results as a Markdown table")
     arguments = parser.parse_args()
     names = [name for name in MUTATIONS if not arguments.only or any(part in name for part in arguments.only)]
     findings: dict[str, Finding] = {}

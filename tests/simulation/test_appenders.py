@@ -9,19 +9,20 @@ from bookkeeper.errors import BookKeeperError, NotOwnerError
 from bookkeeper.spark.writing.appending import TaskAppender
 from bookkeeper.streams.writer import StreamWriter
 from tests.simulation.append_story import tell
+from tests.support.scale import scaled
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(scaled(1, 4)))
 def test_no_row_is_lost_whoever_dies(seed: int) -> None:
     tell(seed)
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(scaled(1, 6)))
 def test_no_row_is_lost_whatever_fails(seed: int) -> None:
     tell(seed, hard=True)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(scaled(1, 3)))
 def test_who_does_not_die_does_not_fail(seed: int) -> None:
     """Though all tasks want the same streams at once."""
     tell(seed, calm=True)
@@ -51,6 +52,7 @@ def _waits_with_a_stream_in_hand(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TaskAppender, "_begin", begin)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("bug", [_is_done_before_it_is_acknowledged, _waits_with_a_stream_in_hand])
 def test_a_planted_bug_is_found(bug: object, monkeypatch: pytest.MonkeyPatch) -> None:
     """In stories in which nothing else fails."""

@@ -7,12 +7,10 @@ import pytest
 from bookkeeper.simulation.run import run_seed
 
 from . import hardened_mutations  # noqa: F401 - enters them
-from .first_found import seeds_for
 from .mutations import MUTATIONS
 
-SEEDS = 12
-"""So many are tried; those below need the first, or nearly so."""
-
+SEEDS = 300
+"""The search stops at the first seed that detects the mutation."""
 
 NAMES = [
     "claims leave no token",
@@ -31,10 +29,9 @@ NAMES = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", NAMES)
 def test_a_defect_that_was_there_is_noticed(name: str) -> None:
     mistake = MUTATIONS[name]
     with mistake.applied():
-        assert any(run_seed(seed, mistake.options).violation for seed in seeds_for(name, SEEDS)), (
-            f"no seed notices: {name}"
-        )
+        assert any(run_seed(seed, mistake.options).violation for seed in range(SEEDS)), f"no seed notices: {name}"

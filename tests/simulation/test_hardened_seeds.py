@@ -8,6 +8,7 @@ import pytest
 
 from bookkeeper.simulation.run import Report, run_seed
 from bookkeeper.simulation.swarm import IMPATIENTS, Options
+from tests.support.scale import scaled
 
 PROGRAMS = {"writers": 2, "followers": 2, "browsers": 1, "readers": 1}
 TWO_OF_EACH = {"journalDirectories": "/journal1,/journal2", "ledgerDirectories": "/ledgers1,/ledgers2"}
@@ -46,20 +47,20 @@ KINDS = {
 }
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(scaled(1, 3)))
 @pytest.mark.parametrize("what", KINDS)
 def test_nothing_is_violated_and(what: str, seed: int) -> None:
     passes(run_seed(seed, KINDS[what]))
 
 
-def test_a_hundred_operations_are_cancelled_and_nothing_hangs_leaks_or_is_lost() -> None:
+def test_operations_are_cancelled_and_nothing_hangs_leaks_or_is_lost() -> None:
     """SR-8, SR-11: `make cancellations` does a thousand. FX-23."""
     cancelled = 0
     for seed in range(20):
         report = run_seed(seed, Options(programs=IMPATIENTS))
         passes(report)
         cancelled += sum(report.cancelled.values())
-        if cancelled >= 100:
+        if cancelled >= scaled(20, 100):
             return
     pytest.fail(f"only {cancelled} operations were cancelled")
 

@@ -6,12 +6,10 @@ import pytest
 
 from bookkeeper.simulation.run import run_seed
 
-from .first_found import seeds_for
 from .mutations import MUTATIONS
 
-SEEDS = 30
-"""So many are tried before a mistake counts as missed; the ones below need up to six today."""
-
+SEEDS = 300
+"""The search stops at the first seed that detects the mutation."""
 
 NAMES = [
     "writer closes at the last push",
@@ -41,10 +39,15 @@ NAMES = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", NAMES)
 def test_a_mistake_is_noticed(name: str) -> None:
     mistake = MUTATIONS[name]
     with mistake.applied():
-        assert any(run_seed(seed, mistake.options).violation for seed in seeds_for(name, SEEDS)), (
-            f"no seed notices: {name}"
-        )
+        assert any(run_seed(seed, mistake.options).violation for seed in range(SEEDS)), f"no seed notices: {name}"
+
+
+@pytest.mark.parametrize("name", ["append is done with one ack less", "journal does not sync"])
+def test_the_checkers_detect_a_blatant_mutation(name: str) -> None:
+    """Most seeds detect these, so the search is short whatever the seeds generate."""
+    test_a_mistake_is_noticed(name)

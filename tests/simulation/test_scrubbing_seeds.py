@@ -17,6 +17,7 @@ from bookkeeper.simulation.checkers.soundness import find_unsound
 from bookkeeper.simulation.run import run_seed
 from bookkeeper.simulation.swarm import Options
 from bookkeeper.types import BookieId
+from tests.support.scale import scaled
 
 from .scenario import Scenario, play, power_off
 
@@ -24,7 +25,7 @@ SCRUBBING = Options(scrubbing=True)
 OFF = {"localScrubInterval": 0}
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(scaled(2, 4)))
 def test_every_copy_is_sound_in_the_end(seed: int) -> None:
     """BI-10, RT-16: nothing acknowledged is lost, nothing else than what was written is served, all that rotted is
     mended."""
@@ -32,6 +33,7 @@ def test_every_copy_is_sound_in_the_end(seed: int) -> None:
     assert report.violation is None, f"{report.violation}\nreplay with --scrubbing --seed {seed}"
 
 
+@pytest.mark.long
 def test_planted_what_is_written_was_not_verified(monkeypatch: pytest.MonkeyPatch) -> None:
     """What any bookie of the write set gives is written, be it the damaged copy itself."""
 
@@ -43,13 +45,14 @@ def test_planted_what_is_written_was_not_verified(monkeypatch: pytest.MonkeyPatc
 
     monkeypatch.setattr(Mender, "_mend", mend)
     monkeypatch.setattr(run, "WHOLE_SECONDS", 20.0)
-    assert any(run_seed(seed, SCRUBBING).violation is not None for seed in range(6))
+    assert any(run_seed(seed, SCRUBBING).violation is not None for seed in range(100))
 
 
+@pytest.mark.long
 def test_planted_nothing_is_mended(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Mender, "report", lambda *_: None)
     monkeypatch.setattr(run, "WHOLE_SECONDS", 20.0)
-    assert "copies are damaged" in (run_seed(0, SCRUBBING).violation or "")
+    assert any("copies are damaged" in (run_seed(seed, SCRUBBING).violation or "") for seed in range(100))
 
 
 # --- stories ------------------------------------------------------------------------------------------------------

@@ -7,38 +7,32 @@ import pytest
 from bookkeeper.errors import BookKeeperError
 from tests.simulation.stream_story import tell
 from tests.support.planted_streams import PLANTED
+from tests.support.scale import scaled
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(scaled(1, 6)))
 def test_each_record_is_read_once_whoever_dies(seed: int) -> None:
     tell(seed)
 
 
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(scaled(1, 6)))
 def test_each_record_is_read_once_whatever_fails(seed: int) -> None:
     tell(seed, hard=True)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(scaled(1, 3)))
 def test_who_does_not_die_is_not_disturbed(seed: int) -> None:
     tell(seed, calm=True)
 
 
-FIRST_FOUND = {
-    "marker in a transaction of its own": 9,
-    "counts a part before it is published": 134,
-    "recovers without fencing": 4,
-    "acknowledges at once": 2,
-}
-"""The seed that finds it as the code is now, which is tried first; the others are found by seed 0."""
-
-
+@pytest.mark.long
+@pytest.mark.timeout(7200)
 @pytest.mark.parametrize("bug", PLANTED)
 def test_a_planted_bug_is_found(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """By one of the same stories; the lock, which is only good manners, by one in which nobody dies."""
     PLANTED[bug](monkeypatch)
     found = 0
-    for seed in (FIRST_FOUND.get(bug, 0), *range(300)):
+    for seed in range(1000):
         try:
             tell(seed, calm=bug == "lock ignored", hard=bug != "lock ignored")
         except (AssertionError, BookKeeperError):

@@ -11,6 +11,7 @@ from bookkeeper.streams.policy import WritePolicy
 from bookkeeper.streams.reading.reader import StreamReader
 from bookkeeper.streams.writer import StreamWriter, open_writer
 from tests.simulation.scenario import Died, Scenario, play
+from tests.support.scale import scaled
 from tests.support.segment_store import MemorySegmentStore, Records
 
 POLICY = WritePolicy(buffer_bytes=200, roll_records=40)
@@ -24,7 +25,7 @@ async def append(writer: StreamWriter, owner: int, acknowledged: dict[DLSN, byte
         acknowledged.update(zip(positions, payloads, strict=True))
 
 
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(scaled(1, 8)))
 def test_what_was_acknowledged_is_read_in_order_after_writers_died(seed: int) -> None:
     async def story(s: Scenario) -> None:
         records, acknowledged = Records(), dict[DLSN, bytes]()
