@@ -13,21 +13,26 @@ CANCELLATIONS ?= 1000
 ROUNDS ?= 1000
 RECORDS ?= 1000000
 SEED   ?= 1
-WORKERS ?= 3
+WORKERS ?= 4
 TESTS ?= not interop and not long
+PYTEST_ARGS ?=
+PARALLEL = $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(PYTEST_ARGS)
+
+# The tests start hundreds of Python processes, which would each compile their modules again.
+unexport PYTHONDONTWRITEBYTECODE
 
 .PHONY: help
-help: ## this list
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sort | awk -F':.*## ' '{printf "  make %-16s %s\n", $$1, $$2}'
+help:
+	@awk -F':.*## ' '/^# --- /{gsub(/^# --- | ---$$/, ""); print "\n" $$0} /^[a-z-]+:.*## /{printf "  %-22s %s\n", $$1, $$2}' Makefile
 
-# --- set-up ---
+# --- Setup ---
 
 .PHONY: python
 python:
 	@command -v $(PYTHON) >/dev/null || { \
-	  echo "Python 3.11 or newer is needed: install python3, or say make PYTHON=/path/to/python3.11" >&2; exit 1; }
+	  echo "Python 3.11 or newer is needed: install python3, or run make PYTHON=/path/to/python3.11" >&2; exit 1; }
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-	  echo "Python 3.11 or newer is needed, $(PYTHON) is $$($(PYTHON) -V): say make PYTHON=/path/to/python3.11" >&2; exit 1; }
+	  echo "Python 3.11 or newer is needed, $(PYTHON) is $$($(PYTHON) -V): run make PYTHON=/path/to/python3.11" >&2; exit 1; }
 
 .PHONY: java
 java:
@@ -37,30 +42,30 @@ java:
 .PHONY: jdk
 jdk: java
 	@command -v javac >/dev/null && command -v mvn >/dev/null || { \
-	  echo "A whole JDK and Maven are needed, for Apache BookKeeper: install e.g. openjdk-17-jdk-headless and maven" >&2; \
+	  echo "A full JDK and Maven are needed to run Apache BookKeeper: install e.g. openjdk-17-jdk-headless and maven" >&2; \
 	  exit 1; }
 
 $(VENV)/.base: pyproject.toml constraints.txt | python
-	@echo "setting up $(VENV): some seconds, 60 MB" >&2
+	@echo "setting up $(VENV) (60 MB)" >&2
 	$(PYTHON) -m venv $(VENV)
 	$(INSTALL) -e .
 	@touch $@
 
-# Compiled, as tests start hundreds of processes, which Python may be told not to keep byte code of.
 $(VENV)/.ready: $(VENV)/.base
-	@echo "adding what the tests need, Spark among it: a minute, 1 GB" >&2
+	@echo "installing test dependencies, including Spark (1 GB)" >&2
 	$(INSTALL) -e '.[test]'
 	@$(BIN)/python -m compileall -q src
 	@touch $@
 
 $(VENV)/.quick: $(VENV)/.ready tests/support/java_classes.py tests/support/compiled_spark.py | java
-	@echo "keeping what each of Spark's processes loads when it starts: half a minute, 200 MB" >&2
+	@echo "building start-up caches for Spark and the tests (200 MB)" >&2
 	@$(BIN)/python -m tests.support.compiled_spark
 	@$(BIN)/python -m tests.support.java_classes $(VENV)/.spark.jsa >&2
+	@$(BIN)/pytest --collect-only >/dev/null || true # compiles the tests once; the run reports any error
 	@touch $@
 
 .PHONY: setup
-setup: $(VENV)/.ready ## virtual environment in .venv with the package and its extras
+setup: $(VENV)/.ready ## create .venv with the package and the test dependencies
 
 .PHONY: lock
 lock: python ## update constraints.txt to the newest versions that pyproject.toml allows
@@ -69,14 +74,18 @@ lock: python ## update constraints.txt to the newest versions that pyproject.tom
 	build/lock/bin/uv pip compile pyproject.toml --quiet --all-extras --universal --python-version 3.11 --upgrade \
 	  --no-annotate --custom-compile-command 'make lock' --output-file constraints.txt
 
-# --- the main job ---
+.PHONY: clean
+clean: ## remove the virtual environment, caches and build output
+	rm -rf $(VENV) .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage dist build
+
+# --- Demos ---
 
 .PHONY: demo
-demo: $(VENV)/.base ## ingest real data (FILE=...), kill a bookie and the writer, lose nothing
+demo: $(VENV)/.base ## ingest a file, kill a bookie and the writer, and verify the data (FILE=...)
 	$(BIN)/bookkeeper demo $${FILE:+"$$FILE"}
 
 .PHONY: demo-heal
-demo-heal: $(VENV)/.base ## kill a bookie for good, wipe another, and watch the cluster heal itself (FILE=...)
+demo-heal: $(VENV)/.base ## kill one bookie, wipe another, and watch autorecovery (FILE=...)
 	$(BIN)/bookkeeper demo-heal $${FILE:+"$$FILE"}
 
 $(VENV)/.spark: $(VENV)/.base
@@ -84,48 +93,63 @@ $(VENV)/.spark: $(VENV)/.base
 	@touch $@
 
 .PHONY: demo-spark
-demo-spark: java $(VENV)/.spark ## ingest real data, read it with Spark while a bookie is killed, export, scrub, chart (JDK 17+)
+demo-spark: java $(VENV)/.spark ## read, export and scrub with Spark while a bookie is killed (FILE=...; JDK)
 	$(BIN)/bookkeeper spark demo $${FILE:+"$$FILE"}
 
 .PHONY: demo-pipeline
-demo-pipeline: java $(VENV)/.spark ## files to Parquet through two streams, with a worker, a bookie and the driver killed on the way (FILE=...; JDK 17+)
+demo-pipeline: java $(VENV)/.spark ## stream files to Parquet while processes are killed (FILE=...; JDK)
 	$(BIN)/bookkeeper spark demo-pipeline $${FILE:+"$$FILE"}
 
 .PHONY: try-out
 try-out: DIR = /tmp/bookkeeper-try-out
-try-out: java $(VENV)/.spark ## bookies, a Spark master and two workers on this machine, until Ctrl-C; kept in DIR (JDK 17+)
+try-out: java $(VENV)/.spark ## run local bookies and a Spark cluster until Ctrl-C (DIR=...; JDK)
 	$(BIN)/bookkeeper localbookie 3 --dir $(DIR) --spark 2
 
-# --- tests ---
+# --- Tests ---
 
 .PHONY: test
-test: java setup lint $(VENV)/.quick ## everything that must be green (needs a JDK 17+; half an hour to an hour on two cores)
-	$(BIN)/pytest -m '$(TESTS)' -n $(WORKERS) --dist loadfile --no-loadscope-reorder --durations 50
+test: java setup lint $(VENV)/.quick ## lint, types and tests of every layer (about ten minutes; JDK)
+	$(PARALLEL) -m '$(TESTS)' --durations 20
+
+.PHONY: test-long
+test-long: jdk setup $(VENV)/.quick $(VENV)/.docs $(VENV)/.kafka ## tests at full size, mutation searches, demos, benchmarks, installs (hours; JDK, Maven)
+	FULL_TESTS=1 SPARK_FULL=1 $(PARALLEL) -m 'not interop' --ignore tests/long --timeout 3600; status=$$?; \
+	  $(BIN)/pytest tests/long -m long --timeout 3600 $(PYTEST_ARGS) && exit $$status
+
+.PHONY: coverage
+coverage: java setup $(VENV)/.quick ## line coverage of make test, with a report in build/coverage (JDK)
+	$(PARALLEL) -m '$(TESTS)' --cov --cov-report=term:skip-covered --cov-report=html:build/coverage
+
+.PHONY: test-spark
+test-spark: java setup $(VENV)/.quick ## all Spark tests at full size, then the Spark benchmark (JDK)
+	FULL_TESTS=1 SPARK_FULL=1 $(BIN)/pytest tests/spark -m spark --timeout 3600
+	$(BIN)/python -m bench.spark
 
 .PHONY: test-fast
-test-fast: setup ## unit tests only, no JDK needed
-	$(BIN)/pytest tests/unit tests/test_architecture.py tests/test_links.py tests/test_docs_site.py -m 'not slow and not zookeeper'
+test-fast: setup ## unit tests that need no JDK
+	$(BIN)/pytest tests/unit tests/test_architecture.py tests/test_links.py tests/test_docs_site.py -m 'not slow and not long and not zookeeper'
 
 .PHONY: test-interop
-test-interop: jdk setup ## against Apache BookKeeper 4.17.3 itself (needs a JDK 17+ and Maven; ten minutes)
-	$(BIN)/pytest tests/interop -m interop -n $(WORKERS) --dist loadfile
+test-interop: jdk setup ## test against Apache BookKeeper (PEER_VERSION=4.17.3; JDK, Maven)
+	$(PARALLEL) tests/interop -m interop
 
 .PHONY: test-interop-history
-test-interop-history: jdk setup ## random history of Java's and our clients and bookies (ROUNDS=1000 SEED=1)
+test-interop-history: jdk setup ## random operations on a mixed Java and Python cluster (ROUNDS=1000 SEED=1)
 	$(BIN)/pytest tests/interop/test_history.py -m interop --rounds $(ROUNDS) --seed $(SEED)
 
 .PHONY: compatibility
-compatibility: jdk setup ## test-interop against 4.17.3 and 4.18.0, a history of ROUNDS=1000; writes docs/compatibility.md
+compatibility: jdk setup ## test against 4.17.3 and 4.18.0 and regenerate docs/compatibility.md
 	for version in 4.17.3 4.18.0; do \
 	  PEER_VERSION=$$version $(BIN)/pytest tests/interop -m interop --rounds $(ROUNDS) --seed $(SEED) --record || exit; \
 	done
 
 .PHONY: ci
-ci: TESTS = interop or not interop
-ci: jdk $(VENV)/.docs test ## what continuous integration runs, tests of the site included
+ci: test site test-interop ## what .ci/run checks: test, site, test-interop
+
+# --- Fault campaigns ---
 
 .PHONY: simulate
-simulate: setup ## the cluster in the simulated world under faults (SEEDS=1000 FIRST=0; SEED=n replays one with a trace)
+simulate: setup ## simulate a cluster under faults (SEEDS=1000 FIRST=0; SEED=n replays one)
 ifeq ($(origin SEED),command line)
 	$(BIN)/python -m bookkeeper.simulation --seed $(SEED)
 else
@@ -133,7 +157,7 @@ else
 endif
 
 .PHONY: simulate-streams
-simulate-streams: setup ## one stream under faults, publishers, writers and a reader in the simulated world (SEEDS=1000 FIRST=0; SEED=n)
+simulate-streams: setup ## simulate a stream under faults (same variables)
 ifeq ($(origin SEED),command line)
 	$(BIN)/python -m tests.simulation.stream_campaign --seed $(SEED)
 else
@@ -141,7 +165,7 @@ else
 endif
 
 .PHONY: simulate-sinks
-simulate-sinks: setup ## what Spark's sink does, with drivers and executors that die, in the simulated world (SEEDS=1000 FIRST=0; SEED=n)
+simulate-sinks: setup ## simulate the Spark sink under faults (same variables)
 ifeq ($(origin SEED),command line)
 	$(BIN)/python -m tests.simulation.stream_campaign --story sinks --seed $(SEED)
 else
@@ -155,47 +179,44 @@ chaos: java setup ## inject random faults into a cluster of real processes (MINU
 
 .PHONY: kills
 kills: ROUNDS = 50
-kills: setup ## kill -9 of a bookie, all bookies, the writer, a reader in turn (ROUNDS=50)
-	KILL_ROUNDS=$(ROUNDS) $(BIN)/pytest tests/integration/test_kills.py --timeout 7200
+kills: setup ## kill -9 bookies, ledger writers and readers (ROUNDS=50)
+	FULL_TESTS=1 KILL_ROUNDS=$(ROUNDS) $(BIN)/pytest tests/integration/test_kills.py --timeout 7200
 
 .PHONY: stream-kills
 stream-kills: ROUNDS = 20
-stream-kills: setup ## kill -9 of a stream's writer, its reader and bookies in turn (ROUNDS=20 RECORDS=1000000)
+stream-kills: setup ## kill -9 a stream's writer, reader and bookies (ROUNDS=20 RECORDS=1000000)
 	$(BIN)/python -m tests.integration.stream_kills --rounds $(ROUNDS) --records $(RECORDS)
 
 .PHONY: spark-kills
 spark-kills: ROUNDS = 50
-spark-kills: java setup ## kill -9 of a driver with two streaming queries, of its workers, of bookies, of a ZooKeeper in turn (ROUNDS=50; SQLITE=1: without one)
+spark-kills: java setup ## kill -9 Spark processes, bookies and ZooKeeper (ROUNDS=50; SQLITE=1 for SQLite)
 	$(BIN)/python -m tests.spark.kills --rounds $(ROUNDS) $(if $(SQLITE),,--zookeeper)
 
 .PHONY: cancellations
-cancellations: setup ## operations cancelled at drawn awaits in the simulated cluster (CANCELLATIONS=1000, FIRST=0)
+cancellations: setup ## cancel simulated operations at random awaits (CANCELLATIONS=1000 FIRST=0)
 	$(BIN)/python -m bookkeeper.simulation --cancellations $(CANCELLATIONS) --first $(FIRST)
 
 .PHONY: soak
 soak: FIRST = 100000
-soak: setup ## seeds that nobody has tried before, for HOURS=8, from FIRST=100000 on
+soak: setup ## simulate for a fixed time (HOURS=8 FIRST=100000)
 	$(BIN)/python -m bookkeeper.simulation --hours $(HOURS) --first $(FIRST)
 
 .PHONY: mutations
-mutations: setup ## deliberate mistakes in the code, and the seed that catches each (an hour)
+mutations: setup ## search for a seed that detects each deliberate bug (about an hour)
 	$(BIN)/python -m tests.simulation.hardened_mutations
 
 .PHONY: model
-model: setup ## model-check the protocol, with the searches of many minutes and gigabytes
+model: setup ## model-check the protocol, including searches that need gigabytes
 	$(BIN)/python -m tests.model --big
 
-.PHONY: test-spark
-test-spark: java setup ## Spark: the long list of kills, and its speed next to files (needs a JDK 17+; about 20 minutes)
-	SPARK_FULL=1 $(BIN)/pytest tests/spark --timeout 3600
-	$(BIN)/python -m bench.spark
+# --- Code and documentation ---
 
 .PHONY: lint
-lint: setup ## ruff and mypy --strict
+lint: setup ## run ruff and mypy --strict
 	$(BIN)/ruff check . && $(BIN)/ruff format --check . && $(BIN)/mypy
 
 .PHONY: format
-format: setup ## let ruff rewrite the sources
+format: setup ## format the code and apply ruff's fixes
 	$(BIN)/ruff check --fix . ; $(BIN)/ruff format .
 
 $(VENV)/.docs: $(VENV)/.base
@@ -203,52 +224,52 @@ $(VENV)/.docs: $(VENV)/.base
 	@touch $@
 
 .PHONY: docs
-docs: $(VENV)/.docs ## write the pages that come from program and tests (commands, settings, codes); build the site in build/site
+docs: $(VENV)/.docs ## regenerate the command and settings references, then build the site
 	$(BIN)/python -m bookkeeper.cli.reference docs
 	$(MAKE) --no-print-directory site
 
 .PHONY: site
-site: $(VENV)/.docs ## build the site in build/site; a broken link, a page without a place or a missing name fails
+site: $(VENV)/.docs ## build the site in build/site; fails on broken links
 	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build
 	@echo "build/site/index.html"
 
-# --- measuring ---
+# --- Benchmarks ---
 
 .PHONY: bench-heal
-bench-heal: jdk setup ## how soon a cluster is whole after it lost a bookie, beside Apache BookKeeper's autorecovery (QUICK=1: two minutes)
+bench-heal: jdk setup ## re-replication time compared with Apache BookKeeper (QUICK=1; JDK, Maven)
 	$(BIN)/python -m bench.heal $${QUICK:+--quick}
 
 .PHONY: bench
-bench: setup ## microseconds per stage of the data path
+bench: setup ## CPU time per entry in each stage of the data path
 	$(BIN)/python -m bench
 
 .PHONY: bench-compare
 PAIRS ?= 3
 MEASURED ?= 10
 WARM ?= 30
-bench-compare: jdk setup ## Apache BookKeeper beside this one: ratios as JSON, chart, table (hours; PAIRS=3, MEASURED=10 seconds after WARM=30; needs Maven)
+bench-compare: jdk setup ## full comparison with Apache BookKeeper (hours; PAIRS=3 MEASURED=10 WARM=30; JDK, Maven)
 	$(BIN)/python -m bench.compare --pairs $(PAIRS) --seconds $(MEASURED) --warm $(WARM) --json compare.json --svg compare.svg --table compare.md
 
 .PHONY: bench-quick
-bench-quick: jdk setup ## the rows that matter beside Apache BookKeeper, and what changed since the last run (below ten minutes; needs Maven)
+bench-quick: jdk setup ## short comparison with Apache BookKeeper and with the last run (JDK, Maven)
 	$(BIN)/python -m bench.compare --quick --json compare.json
 
 .PHONY: hostile
 SECONDS_EACH ?= 120
 CONNECTIONS ?= 200
-hostile: setup ## hostile connections of ten kinds beside a good client (SECONDS_EACH=120 CONNECTIONS=200; 40 minutes)
+hostile: setup ## latency and memory with misbehaving connections (SECONDS_EACH=120 CONNECTIONS=200)
 	$(BIN)/python -m bench.hostile --seconds $(SECONDS_EACH) --connections $(CONNECTIONS) --json hostile.json
 
 $(VENV)/.kafka: $(VENV)/.base
-	$(INSTALL) 'confluent-kafka>=2.6' 'aiokafka>=0.12'
+	$(INSTALL) -e '.[bench]'
 	@touch $@
 
 .PHONY: bench-kafka
-bench-kafka: jdk setup $(VENV)/.kafka ## streams beside Apache Kafka, its appends synced and not (five minutes a round; needs Maven)
+bench-kafka: jdk setup $(VENV)/.kafka ## streams compared with Apache Kafka (JDK, Maven)
 	$(BIN)/python -m bench.kafka --json kafka.json --svg kafka.svg --table kafka.md
 
 .PHONY: bench-spark
-bench-spark: jdk setup $(VENV)/.kafka ## streams as Spark's source and sink beside Spark's Kafka connector, Parquet and JSON (below ten minutes; ROUNDS=3 for more; needs Maven)
+bench-spark: jdk setup $(VENV)/.kafka ## the Spark connector compared with Kafka's, Parquet and JSON (ROUNDS=n; JDK, Maven)
 ifeq ($(origin ROUNDS),command line)
 	$(BIN)/python -m bench.connector --rounds $(ROUNDS) --json connector.json --svg connector.svg --table connector.md
 else
@@ -257,9 +278,5 @@ endif
 
 .PHONY: bench-spark-volume
 GB ?= 10
-bench-spark-volume: java setup ## gigabytes in and out through a stream by Spark: rows, sums and order equal (GB=10, for which it takes 30 GB of disk)
+bench-spark-volume: java setup ## write and verify a large stream with Spark (GB=10; needs three times that on disk)
 	$(BIN)/python -m bench.connector.volume --gb $(GB)
-
-.PHONY: clean
-clean: ## remove the virtual environment and caches
-	rm -rf $(VENV) .pytest_cache .mypy_cache .ruff_cache .hypothesis dist build

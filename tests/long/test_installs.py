@@ -1,0 +1,111 @@
+"""The package works in fresh environments. These tests download from the package index."""
+
+import os
+import shutil
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from .process import ROOT, run
+
+pytestmark = pytest.mark.long
+
+TEST_TOOLS = ("pytest", "pytest-asyncio", "pytest-timeout", "hypothesis", "prometheus-client")
+LIBRARY_TESTS = (
+    "tests/conformance/test_ledgers.py",
+    "tests/unit/admin/test_http.py",
+    "tests/unit/bookie/test_rocks.py",
+    "tests/unit/cli/test_app.py",
+    "tests/unit/cli/test_bad_input.py",
+    "tests/unit/cli/test_shell.py",
+    "tests/unit/client/test_read_arrow.py",
+    "tests/unit/protocol/test_digest.py",
+    "tests/unit/protocol/test_protobuf.py",
+    "tests/unit/spark/test_archive.py",
+    "tests/unit/spark/test_record_arrays.py",
+    "tests/unit/streams/test_entry.py",
+    "tests/unit/test_config.py",
+    "tests/spark/test_tables.py",
+)
+"""Tests of the code that calls the dependencies."""
+
+
+class Environment:
+    """An empty virtual environment outside the source tree."""
+
+    def __init__(self, directory, python=sys.executable):
+        self.directory = directory
+        self.python = directory / "venv" / "bin" / "python"
+        run(python, "-m", "venv", directory / "venv")
+
+    def install(self, *arguments):
+        run(self.python, "-m", "pip", "install", "--no-compile", *arguments)
+
+    def check_commands(self):
+        command = self.python.with_name("bookkeeper")
+        for words in ([], ["ledger"], ["stream", "append"], ["shell", "recover"]):
+            assert "Usage" in run(command, *words, "--help", cwd=self.directory)
+        source = self.directory / "input.txt"
+        source.write_text("".join(f"line {number}\n" for number in range(5000)))
+        assert "lost = 0" in run(command, "demo", source, cwd=self.directory)
+
+    def check_tests(self, *paths):
+        self.install("--constraint", ROOT / "constraints.txt", *TEST_TOOLS)
+        options = ("-p", "no:cacheprovider", "--tb=short", f"--basetemp={self.directory / 'tmp'}")
+        run(self.python, "-m", "pytest", *options, *paths, FULL_TESTS="0", SPARK_FULL="0")
+
+
+def newest_python():
+    """NEWEST_PYTHON if it is set, otherwise the newest interpreter on PATH or in pyenv."""
+    if chosen := os.environ.get("NEWEST_PYTHON"):
+        return chosen
+    pyenv = Path(os.environ.get("PYENV_ROOT", Path.home() / ".pyenv"))
+    for minor in range(30, sys.version_info.minor, -1):
+        name = f"python3.{minor}"
+        for python in (shutil.which(name), *pyenv.glob(f"versions/*/bin/{name}")):
+            if python and subprocess.run([python, "-V"], capture_output=True, check=False).returncode == 0:
+                return python
+    return sys.executable
+
+
+@pytest.fixture(scope="module")
+def wheel(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("dist")
+    run(Environment(directory).python, "-m", "pip", "wheel", "--no-deps", "--wheel-dir", directory, ROOT)
+    (built,) = directory.glob("*.whl")
+    return built
+
+
+def test_install_from_a_wheel(wheel, tmp_path):
+    environment = Environment(tmp_path)
+    environment.install(wheel)
+    environment.check_commands()
+
+
+def test_install_from_a_git_url(tmp_path):
+    """This installs the last commit, not the working tree."""
+    environment = Environment(tmp_path)
+    environment.install(f"bookkeeper-ledger[zookeeper] @ git+{ROOT.as_uri()}")
+    run(environment.python, "-c", "import bookkeeper.metadata.zookeeper", cwd=tmp_path)
+    environment.check_commands()
+
+
+def test_lowest_declared_versions(wheel, tmp_path):
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    declared = [*project["dependencies"]]
+    for extra in ("zookeeper", "arrow", "spark"):
+        declared += project["optional-dependencies"][extra]
+    environment = Environment(tmp_path)
+    environment.install(f"{wheel}[spark]", *(each.replace(">=", "==") for each in declared if ">=" in each))
+    environment.check_commands()
+    environment.check_tests(*LIBRARY_TESTS)
+
+
+def test_newest_python(wheel, tmp_path):
+    environment = Environment(tmp_path, newest_python())
+    environment.install(f"{wheel}[spark]")
+    environment.check_commands()
+    environment.check_tests(*LIBRARY_TESTS, "tests/unit/runtime", "tests/simulation/test_seeds.py")
