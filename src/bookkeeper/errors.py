@@ -16,7 +16,7 @@
 from __future__ import annotations
 
 import re
-from typing import ClassVar
+from typing import ClassVar, Self
 
 
 class BookKeeperError(Exception):
@@ -29,6 +29,10 @@ class ConfigurationError(BookKeeperError):
 
 class ProtocolError(BookKeeperError):
     """Bytes from a peer do not form a legal message. The connection they came on must be closed."""
+
+
+class FrameTooLargeError(ProtocolError):
+    """A frame exceeds the receiver's `nettyMaxFrameSizeBytes`."""
 
 
 # --- the client's result codes -------------------------------------------------------------------
@@ -327,6 +331,17 @@ _BY_CODE = _concrete(BKError)
 _BY_CODE[-999] = UnexpectedError
 
 
+class ExplainedCode(int):
+    """A result code that carries the message for `from_code` through layers that pass only numbers."""
+
+    message: str
+
+    def __new__(cls, code: int, message: str = "") -> Self:
+        explained = super().__new__(cls, code)
+        explained.message = message
+        return explained
+
+
 def from_code(
     code: int,
     message: str = "",
@@ -337,6 +352,8 @@ def from_code(
 ) -> BKError:
     """The error for a numeric result code; an unknown code gives `UnexpectedError`."""
     cls = _BY_CODE.get(code, UnexpectedError)
+    if isinstance(code, ExplainedCode):
+        message = f"{message}: {code.message}" if message else code.message
     return cls(message, ledger_id=ledger_id, entry_id=entry_id, bookie=bookie)
 
 

@@ -71,6 +71,7 @@ from .arguments import (
     custom_metadata_of,
 )
 from .context import ClientContext
+from .deprecated import recover_argument
 from .opening import Opening
 from .placement.free_space import FreeSpace
 from .placement.placement import EnsemblePlacement
@@ -128,7 +129,7 @@ def connect(
     config = config if config is not None else ClientConfiguration.from_mapping({})
     name = uri if uri is not None else "(given as a driver)"
     config.refuse_promises()
-    if config.allocatorPoolingPolicy == "PooledDirect":
+    if config.allocatorPoolingPolicy == "PooledDirect" and "allocatorPoolingPolicy" in config.model_fields_set:
         runtime.keep_freed_memory()
     if driver is None:
         name = uri if uri is not None else configured_service_uri(config)
@@ -199,6 +200,7 @@ class BookKeeper:
         try:
             await self._driver.open()
             await self._placement.start(self._tasks)
+            self._tasks.spawn(self._follow_addresses(), name="addresses of bookies")
             if self._config.bookieHealthCheckEnabled:
                 self._tasks.spawn(self._quarantine.run(), name="bookie health check")
             if self._config.diskWeightBasedPlacementEnabled:
@@ -209,6 +211,16 @@ class BookKeeper:
                 raise from_metadata_error(error) from error
             raise
         return self
+
+    async def _follow_addresses(self) -> None:
+        """A bookie that registers again may have a new address, while connections to the old one stay open."""
+        watcher = self._placement.bookies
+        known = watcher.writable
+        while True:
+            await watcher.changed(known)
+            before, known = known, watcher.writable
+            for bookie in sorted(set(known) - set(before)):
+                await self._bookies.drop_if_moved(bookie)
 
     def _weigh_bookies(self) -> None:
         async def free(bookie: BookieId) -> int | None:
@@ -500,6 +512,7 @@ class BookKeeper:
         digest: DigestType | None = None,
         recover: bool = False,
         keep_update_metadata: bool = False,
+        recovery: bool | None = None,
     ) -> Opening[LedgerReader]:
         """A ledger, to be read. It changes nothing and disturbs no writer, unless `recover` asks for it.
 
@@ -515,6 +528,7 @@ class BookKeeper:
         Raises `NoSuchLedgerOnMetadataError`, `UnauthorizedError` for a wrong password, `DigestMismatchError`,
         `ReadError`, `RequestTimeoutError`; with `recover` also `LedgerRecoveryError` (try again).
         """
+        recover = recover_argument(recover, recovery)
 
         async def open_it() -> LedgerReader:
             check_password(password)
@@ -548,13 +562,14 @@ class BookKeeper:
         )
 
     def open_ledger_as_admin(
-        self, ledger_id: int, *, recover: bool = False, keep_update_metadata: bool = False
+        self, ledger_id: int, *, recover: bool = False, keep_update_metadata: bool = False, recovery: bool | None = None
     ) -> Opening[LedgerReader]:
         """`open_ledger` with the password and digest type that the metadata names: for re-replication and tools.
 
         `recover` and `keep_update_metadata` are those of `open_ledger`. Raises as `open_ledger`, but never
         `UnauthorizedError` for a wrong password.
         """
+        recover = recover_argument(recover, recovery)
 
         async def open_it() -> LedgerReader:
             metadata = await self.get_versioned_metadata(ledger_id)

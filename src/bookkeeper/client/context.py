@@ -6,6 +6,7 @@ One `ClientContext` per client object. The connections (`wire.pool`) implement `
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
@@ -22,7 +23,7 @@ from ..types import BookieId, Quorums, WriteFlag
 from .lac_rounds import LacRounds
 from .placement.policy import Adherence
 from .stats import ClientStats
-from .store import Home
+from .store import Home, Marks
 from .wire.add_channel import AddChannel, AddSink, ChannelOwner
 from .wire.batch_support import BatchSupport
 from .wire.calls import OnReply, ReadCall
@@ -151,6 +152,8 @@ class Store(Protocol):
     def discovery(self) -> BookieDirectory: ...
     @property
     def tree(self) -> RecordTree: ...
+    @property
+    def underreplication(self) -> Marks: ...
 
 
 class RestingWriter(Protocol):
@@ -177,6 +180,8 @@ class ClientContext:
     clocks: dict[float, SharedClock] = field(default_factory=dict)
     """See `clock`."""
     batch_support: BatchSupport = field(default_factory=BatchSupport)
+    probes: dict[BookieId, asyncio.Task[bool]] = field(default_factory=dict)
+    """Current probes of bookies that writers skip (`adds.degraded`)."""
     ensemble_change_disabled: bool = False
     """The feature `disable_ensemble_change`: failed bookies are not replaced."""
     closed: bool = False

@@ -6,7 +6,7 @@ Theory of operation
   what v3 answers carry along. Confirmed reads stop there; nothing asks the bookies for a newer LAC by itself.
 - The metadata of an open ledger changes: fragments are added, and one day it is closed. A reader opened without
   recovery follows it with a watch. Where a ledger was recovered it is closed, and only its fragments can move
-  (re-replication); following that is the caller's choice.
+  (re-replication); a failed read reloads the metadata, and is retried if its entry has moved.
 - How one entry, a run of entries, the LAC, or the LAC and an entry are got from replicas that fail, lie or dawdle is
   the business of `reads`. This module puts them together.
 """
@@ -33,6 +33,7 @@ from ..errors import (
     NoSuchLedgerError,
     NoSuchLedgerOnMetadataError,
     ReadError,
+    UnauthorizedError,
 )
 from ..metadata.api import Versioned
 from ..metadata.ledger_metadata import LedgerMetadata
@@ -41,6 +42,7 @@ from ..runtime.waiting.backoff import Backoff, Pauses
 from ..types import INVALID_ENTRY_ID
 from ..version import install_hint
 from .context import ClientContext
+from .deprecated import poll_timeout_argument
 from .entry import LastConfirmedAndEntry, LedgerEntry
 from .handle import LedgerHandle
 from .reads.batch import BatchRead, read_in_parts
@@ -81,6 +83,8 @@ class ReadableLedger(LedgerHandle):
         self._made_singles: SingleReads | None = None
         self._polls: dict[LongPollRead, None] = {}
         """Under way."""
+        self._superseded = metadata.value
+        """The metadata before the ensembles last changed: reads in flight may have started with it."""
         self._deleted = False
         """Whether the metadata store has told that the ledger is gone."""
 
@@ -341,7 +345,7 @@ class ReadableLedger(LedgerHandle):
         return self.last_add_confirmed
 
     async def read_last_add_confirmed_and_entry(
-        self, entry_id: int, *, poll_timeout: float, parallel: bool = False
+        self, entry_id: int, *, poll_timeout: float | None = None, parallel: bool = False, timeout: float | None = None
     ) -> LastConfirmedAndEntry:
         """The LAC, and entry `entry_id` as soon as it is confirmed; without it after about `poll_timeout` seconds.
 
@@ -349,6 +353,7 @@ class ReadableLedger(LedgerHandle):
         replicas are asked one by one, or all at once with `parallel`. Raises as `read`, and the last bookie's
         error when none could be asked.
         """
+        poll_timeout = poll_timeout_argument(poll_timeout, timeout)
         if entry_id < 0:
             raise IncorrectParameterError(f"entry {entry_id} is negative", ledger_id=self.id)
         self._check_open()
@@ -369,6 +374,8 @@ class ReadableLedger(LedgerHandle):
 
     def _metadata_adopted(self, old: LedgerMetadata, new: LedgerMetadata) -> None:
         super()._metadata_adopted(old, new)
+        if new.ensembles != old.ensembles:
+            self._superseded = old
         if new.closed:
             for poll in self._polls:
                 poll.end(new.last_entry_id)
@@ -408,9 +415,21 @@ class ReadableLedger(LedgerHandle):
                 entry_id=entry_id,
             )
 
-    async def _look_again(self, error: BKError) -> bool:  # noqa: ARG002
-        """An entry could not be read: whether the store knows of other bookies for it. A writer knows best itself."""
-        return False
+    async def _look_again(self, error: BKError) -> bool:
+        """Reload the metadata after a failed read. Returns whether the entry is on other bookies than were asked."""
+        entry_id = error.entry_id
+        if entry_id is None or isinstance(error, ClientClosedError | UnauthorizedError) or not self._may_move(entry_id):
+            return False
+        asked = {self.metadata.ensemble_at(entry_id), self._superseded.ensemble_at(entry_id)}
+        seconds = self._context.bookies.read_timeout
+        with contextlib.suppress(BKError, TimeoutError):  # the error of the read says more
+            async with asyncio.timeout(seconds if seconds > 0 and self.metadata.closed else None):
+                await self.refresh_metadata()
+        return asked != {self.metadata.ensemble_at(entry_id)}
+
+    def _may_move(self, entry_id: int) -> bool:
+        """Whether another client may have changed the entry's ensemble."""
+        return not self.metadata.closed or entry_id <= self.metadata.last_entry_id
 
     async def _read_again(self, first: int, last: int, error: BKError) -> list[LedgerEntry]:
         """After a read that failed with `error`."""

@@ -9,7 +9,6 @@ import weakref
 from types import TracebackType
 from typing import Self
 
-from ..errors import BKError, ClientClosedError, UnauthorizedError
 from ..metadata.api import Versioned
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..protocol.digest import Digest
@@ -63,18 +62,6 @@ class LedgerReader(ReadableLedger):
         if self._watch is None:
             following = _follow(weakref.ref(self), self.id, self._context)
             self._watch = self._context.tasks.spawn(following, name=f"watch ledger {self.id}")
-
-    async def _look_again(self, error: BKError) -> bool:
-        """The watch may be behind what bookies tell: the LAC may lie in a fragment that is not known here yet, or the
-        fragment may have moved."""
-        entry_id = error.entry_id
-        if self._watch is None or entry_id is None or isinstance(error, ClientClosedError | UnauthorizedError):
-            return False
-        asked = self.metadata.ensemble_at(entry_id)
-        try:
-            return (await self.refresh_metadata()).ensemble_at(entry_id) != asked
-        except BKError:
-            return False  # the error of the read says more
 
     async def close(self) -> None:
         """Stop following the metadata. The ledger itself is not touched. Idempotent."""

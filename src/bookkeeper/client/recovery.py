@@ -41,6 +41,7 @@ from ..quorum.recovery import (
 )
 from ..runtime.api import TimerHandle
 from ..types import LAST_ADD_CONFIRMED, BookieId, LedgerState, WriteFlag
+from .adds.degraded import mark_underreplicated
 from .adds.encoding import add_encoder
 from .adds.pipeline import AddPipeline, new_keeper
 from .context import ClientContext
@@ -86,6 +87,8 @@ async def recover_ledger(
             log.warning(LENGTH_UNKNOWN, ledger_id, close.last_entry_id, close.length)
         if context.runtime.buggify("recovery hesitates", 0.2):
             await asyncio.sleep(0.1)
+        if attempt.skipped:
+            await mark_underreplicated(context, ledger_id, attempt.skipped)
         recovered = attempt.recovery.recovered
 
         def closed(record: LedgerMetadata) -> LedgerMetadata:
@@ -121,6 +124,8 @@ class _Attempt:
         self._speculation = Speculation.for_reads(config)
         self._timers: dict[int, TimerHandle] = {}  # of entries being read: when to ask one more replica
         self._adds: AddPipeline | None = None  # made for the first entry to write back
+        self.skipped: set[BookieId] = set()
+        """Bookies that missed write-backs and could not be replaced."""
         self.recovery = LedgerRecovery(
             self._distribution,
             metadata.ensembles,
@@ -289,8 +294,8 @@ class _Attempt:
         assert adds is not None
         try:
             new = replace_failed(adds.keeper.ensemble, change.failed, self._choose, change.avoid)
-        except NotEnoughBookiesError as error:
-            adds.carry_out(GiveUp(error.code))
+        except NotEnoughBookiesError:
+            adds.carry_out(adds.keeper.on_no_spare(adds.keeper.ensemble))
             return
         except Exception as error:  # a placement policy may raise anything
             log.warning("ledger %d: no bookie was chosen to replace one", self._ledger_id, exc_info=True)
@@ -309,6 +314,14 @@ class _Attempt:
         assert self._adds is not None
         self._adds.stop(code)
         self._do(self.recovery.on_write_back_failed(code))
+
+    def copies_missed(self) -> None:
+        """Called by the pipeline: a failed bookie stays in the ensemble."""
+        assert self._adds is not None
+        keeper = self._adds.keeper
+        self.skipped.update(keeper.skipped.values())
+        if all(bookie in keeper.ensemble for bookie in self._context.placement.writable):
+            self.skipped.update(keeper.delayed.values())
 
     def rest(self) -> bool:
         """Called by the pipeline: recovery will go on soon, or end."""

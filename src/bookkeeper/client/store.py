@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from contextlib import aclosing
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from ..errors import BookKeeperError, ServiceUnavailable, StoreTimeout, WrongLoopError
 from ..metadata.api import (
@@ -31,6 +31,9 @@ from ..runtime.loop_thread import ThisThread
 from ..types import BookieId
 
 T = TypeVar("T")
+
+RECORDS_PER_CALL = 256
+"""A long list of records is read in parts of this size, each with its own timeout."""
 
 
 class Home:
@@ -181,6 +184,24 @@ class StoreDirectory:
         return self._directory.watch(mode)
 
 
+class Marks(Protocol):
+    """The part of an `UnderreplicationStore` that writers use."""
+
+    async def mark(self, ledger_id: int, missing: Sequence[str]) -> None: ...
+
+
+class StoreMarks:
+    """Under-replication marks: `Marks`."""
+
+    def __init__(self, driver: MetadataDriver, calls: Calls) -> None:
+        self._driver = driver
+        self._calls = calls
+
+    async def mark(self, ledger_id: int, missing: Sequence[str]) -> None:
+        marking = self._driver.underreplication.mark(ledger_id, missing)
+        await self._calls.make(marking, f"marking ledger {ledger_id} as under-replicated")
+
+
 class StoreTree(RecordTree):
     """The tree of records. What is entered and watched is the driver's own."""
 
@@ -193,7 +214,11 @@ class StoreTree(RecordTree):
         return await self._calls.make(self._tree.get(path, fresh=fresh), f"reading {path}")
 
     async def get_many(self, paths: Sequence[str]) -> list[Node | None]:
-        return await self._calls.make(self._tree.get_many(paths), f"reading {len(paths)} records")
+        found: list[Node | None] = []
+        for start in range(0, len(paths), RECORDS_PER_CALL):
+            part = paths[start : start + RECORDS_PER_CALL]
+            found += await self._calls.make(self._tree.get_many(part), f"reading {len(part)} records")
+        return found
 
     async def children(self, path: str, *, fresh: bool = False) -> Listing | None:
         return await self._calls.make(self._tree.children(path, fresh=fresh), f"listing {path}")
@@ -222,6 +247,7 @@ class ClientStore:
         self.ids: LedgerIdAllocator = StoreIds(driver.ids, self._calls)
         self.discovery: BookieDirectory = StoreDirectory(driver.discovery, self._calls)
         self.tree: RecordTree = StoreTree(driver.tree, self._calls)
+        self.underreplication: Marks = StoreMarks(driver, self._calls)
 
     async def open(self) -> None:
         """Connect."""

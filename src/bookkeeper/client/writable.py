@@ -56,6 +56,7 @@ from ..protocol.messages import V3, ForceLedgerRequest, Operation
 from ..quorum.ensemble import AskForChange, GiveUp
 from ..types import BookieId, LedgerState, WriteFlag
 from .adds.appending import Appending
+from .adds.degraded import DegradedWrites
 from .adds.life import WRITER_LIFE, WriterEvent, WriterState
 from .adds.metadata_changes import EnsembleChange, close_metadata
 from .adds.pipeline import AddPipeline, new_keeper
@@ -78,6 +79,8 @@ class WritableLedger(ReadableLedger):
 
     _chooses_ids: ClassVar[bool] = False
     """The caller chooses the ids of entries."""
+
+    _degraded: DegradedWrites | None = None  # created when a copy is first missed
 
     def __init__(
         self,
@@ -205,6 +208,9 @@ class WritableLedger(ReadableLedger):
     def _heard_of_lac(self, lac: int, length: int) -> None:
         """Bookies cannot know more than the writer does."""
 
+    def _may_move(self, entry_id: int) -> bool:
+        return self.closed or entry_id < self.metadata.last_ensemble[0]
+
     async def _newest_lac(self) -> int:
         return self.last_add_confirmed
 
@@ -320,8 +326,13 @@ class WritableLedger(ReadableLedger):
 
     async def _change_ensemble(self, change: AskForChange) -> None:
         adds = self._adds
+        attempt = EnsembleChange(self._context, self, adds, change, self._choose)
         try:
-            stored = await EnsembleChange(self._context, self, adds, change, self._choose).store()
+            stored = await attempt.store()
+            if attempt.no_spare:
+                failed = self._keeper.unreplaced(stored.value.last_ensemble[1])
+                if any(self._window.can_skip([index]) for index in failed):
+                    await self._degraded_writes().begin(failed.values())
         except BKError as error:
             adds.carry_out(GiveUp(error.code))
             return
@@ -341,6 +352,9 @@ class WritableLedger(ReadableLedger):
             adds.carry_out(adds.keeper.on_refused(stored.value.state))
             return
         first, ensemble = stored.value.last_ensemble
+        if attempt.no_spare:
+            adds.carry_out(adds.keeper.on_no_spare(ensemble))
+            return
         log.info(
             "ledger %d: bookies %s failed; from entry %d on its ensemble is %s",
             self._ledger_id,
@@ -349,6 +363,15 @@ class WritableLedger(ReadableLedger):
             ", ".join(ensemble),
         )
         adds.carry_out(adds.keeper.on_changed(ensemble))
+
+    def copies_missed(self) -> None:
+        """Internal: called by the pipeline while a failed bookie stays in the ensemble."""
+        self._degraded_writes().watch(self._adds)
+
+    def _degraded_writes(self) -> DegradedWrites:
+        if self._degraded is None:
+            self._degraded = DegradedWrites(self._context, self.metadata, self._keeper)
+        return self._degraded
 
     def _choose(self, ensemble: Sequence[BookieId], index: int, excluded: Sequence[BookieId]) -> BookieId:
         metadata = self.metadata
@@ -401,6 +424,8 @@ class WritableLedger(ReadableLedger):
         if change is not None and not change.done():
             change.cancel()
             await asyncio.wait([change])
+        if self._degraded is not None:
+            await self._degraded.finish()
         outcome = await close_metadata(self._context, self, last_entry_id, length)
         if isinstance(outcome, BKError):
             return outcome

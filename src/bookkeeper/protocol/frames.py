@@ -17,7 +17,7 @@ from functools import lru_cache
 from struct import Struct
 from typing import Any, ClassVar
 
-from ..errors import ProtocolError
+from ..errors import FrameTooLargeError, ProtocolError
 from .messages import V2, V3
 
 DEFAULT_MAX_FRAME_SIZE = 5 * 1024 * 1024
@@ -138,7 +138,9 @@ class FrameSplitter:
         while start <= last:
             (length,) = read_length(data, start)
             if length > limit:
-                self.error = ProtocolError(f"frame of {length} bytes is larger than the limit of {limit}")
+                self.error = FrameTooLargeError(
+                    f"frame of {length} bytes is larger than the limit of {limit} (nettyMaxFrameSizeBytes)"
+                )
                 break
             body = start + LENGTH_SIZE
             end = body + length

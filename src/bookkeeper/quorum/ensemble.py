@@ -3,6 +3,7 @@
 Failures come in, decisions come out; the shell carries them out and reports back. One change runs at a time:
 
     failure -> AskForChange(failed) -> [the metadata store] -> on_changed(new ensemble) -> Resend
+                                                            -> on_no_spare(ensemble) -> Resend or GiveUp
                                                             -> on_refused(state), or an error: GiveUp
 
 While a change runs, nothing may be confirmed (`changing`): the new fragment begins at LAC + 1, and that must stay
@@ -13,6 +14,10 @@ start another round before the first one is put to use.
 A failure of an entry that already has its ack quorum does not hurt it: the entry has fewer copies than it should, and
 the bookie is replaced when the next entry is about to be sent. With `delay_changes` not even that: bookies are replaced
 only when an entry cannot reach its ack quorum otherwise, or the bookie says that it is read-only.
+
+A failed bookie that cannot be replaced is *skipped*, provided that every write set keeps its ack quorum. It stays in
+the ensemble and is sent nothing until `rejoin`. When further failures break the quorum, all bookies are tried once more
+before the writer gives up: in a rolling restart, the skipped one may have returned a moment ago.
 """
 
 from __future__ import annotations
@@ -134,6 +139,7 @@ class EnsembleKeeper:
     __slots__ = (
         "_failed_before",
         "_policy",
+        "_retried_at",
         "changes_disabled",
         "changing",
         "delayed",
@@ -142,6 +148,7 @@ class EnsembleKeeper:
         "index_of",
         "late_failures",
         "rounds",
+        "skipped",
         "window",
     )
 
@@ -157,6 +164,9 @@ class EnsembleKeeper:
         """Failures that the next change takes care of. Each bookie is the one in `ensemble` at its index."""
         self.held: dict[int, None] = {}
         """Indexes that get nothing until the running change, or the pause before a retry, is over."""
+        self.skipped: dict[int, BookieId] = {}
+        """Failed bookies without a replacement. The others still form an ack quorum."""
+        self._retried_at: int | None = None  # the head when all bookies were last given another try
         self._failed_before: dict[BookieId, None] = {}  # all that were to be replaced, ever
         self.rounds = 0
         """Changes asked for so far."""
@@ -175,7 +185,10 @@ class EnsembleKeeper:
     def __str__(self) -> str:
         """On one line, such as `ensemble=[b1 b2:held b3:delayed] changing rounds=2 late=1`."""
         members = [
-            bookie + ":held" * (index in self.held) + ":delayed" * (index in self.delayed)
+            bookie
+            + ":held" * (index in self.held)
+            + ":delayed" * (index in self.delayed)
+            + ":skipped" * (index in self.skipped)
             for index, bookie in enumerate(self.ensemble)
         ]
         state = " changing" * self.changing + " disabled" * self.changes_disabled
@@ -189,14 +202,14 @@ class EnsembleKeeper:
         assert found == [*map(self.ensemble.index, self.ensemble)], f"the index is that of the ensemble: {self}"
         assert all(index in places for index in self.held), f"held indexes exist: {self}"
         assert self.held or not self.changing, f"a change is about some index: {self}"
-        for index, bookie in self.delayed.items():
+        for index, bookie in (*self.delayed.items(), *self.skipped.items()):
             assert index in places, f"delayed indexes exist: {self}"
             assert bookie == self.ensemble[index], f"{bookie} is at {index}: {self}"
 
     @property
     def at_rest(self) -> bool:
         """No change is under way or due, and every index is sent to."""
-        return not (self.changing or self.delayed or self.held)
+        return not (self.changing or self.delayed or self.held or self.skipped)
 
     # --- failures ---
 
@@ -294,7 +307,7 @@ class EnsembleKeeper:
             return Resend(())
         indexes = tuple(sorted(self.held))
         self.held.clear()
-        return Resend(indexes)
+        return self._resend(indexes)
 
     def on_changed(self, ensemble: Sequence[BookieId]) -> Decision:
         """The store has this ensemble as the ledger's last one, and the ledger is open."""
@@ -302,6 +315,47 @@ class EnsembleKeeper:
         if self.delayed:
             return self._ask()
         return self._use(ensemble)
+
+    def on_no_spare(self, ensemble: Sequence[BookieId]) -> Decision:
+        """No bookie could be replaced. `ensemble` as in `on_changed`: an earlier round may have changed it."""
+        assert self.changing, self
+        self.rounds -= 1  # nothing changed, so it does not count towards `max_changes`
+        failed = self.unreplaced(ensemble)
+        if len(set(ensemble)) < len(ensemble):  # a bookie that is listed twice can never rejoin
+            return GiveUp(NotEnoughBookiesError.code)
+        if self.window.can_skip(failed):
+            skipped = failed
+        elif self._retried_at != self.window.head and any(self.window.can_skip([index]) for index in failed):
+            self._retried_at = self.window.head
+            skipped = {}
+        else:
+            return GiveUp(NotEnoughBookiesError.code)
+        self.delayed.clear()
+        indexes = {*self._use(ensemble).indexes, *failed}
+        self.skipped = skipped
+        return self._resend(sorted(indexes - skipped.keys()))
+
+    def unreplaced(self, ensemble: Sequence[BookieId]) -> dict[int, BookieId]:
+        """The failed bookies that are still members of `ensemble`, by index."""
+        failed = sorted({*self.held, *self.delayed, *self.skipped})
+        return {index: ensemble[index] for index in failed if ensemble[index] == self.ensemble[index]}
+
+    def rejoin(self, index: int) -> Resend:
+        """A skipped bookie is back."""
+        assert index in self.skipped, self
+        assert not self.held, self
+        self.delayed.pop(index, None)
+        return self._resend((index,))
+
+    def replace_at_next_push(self, index: int) -> None:
+        """A spare has appeared for a skipped bookie."""
+        self.delayed[index] = self.skipped[index]
+
+    def _resend(self, indexes: Sequence[int]) -> Resend:
+        for index in indexes:
+            self.skipped.pop(index, None)
+        self.window.skip(self.skipped)
+        return Resend(tuple(indexes))
 
     def on_refused(self, state: LedgerState) -> GiveUp:
         """The change was not made, because the ledger is in recovery or closed."""
@@ -318,7 +372,7 @@ class EnsembleKeeper:
         indexes = tuple(sorted({*replaced, *self.held}))
         self.held.clear()
         self.changing = False
-        return Resend(indexes)
+        return self._resend(indexes)
 
 
 @lru_cache(maxsize=1024)

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from ..errors import BookieUnavailableError, NoSuchEntryError
+from ..errors import BookieUnavailableError, ExplainedCode, NoSuchEntryError
 from .coverage import OK, is_negative
 
 
@@ -26,7 +26,7 @@ def first_error(so_far: int, code: int) -> int:
     if so_far == OK or is_negative(so_far):
         return code
     if so_far == BookieUnavailableError.code and not is_negative(code):
-        return code
+        return so_far if code == so_far and isinstance(so_far, ExplainedCode) else code
     return so_far
 
 

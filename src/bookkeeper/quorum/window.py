@@ -59,8 +59,8 @@ class PendingWindow:
 
     __slots__ = (
         "_acked_to", "_deferred_sync", "_ensemble_size", "_failed", "_masks", "_next_look", "_quorum_at",
-        "_settled_time", "_settled_to", "_slack", "_times", "_write_masks", "accept", "head", "lac", "lap", "length",
-        "now", "open", "unsettled_bytes",
+        "_settled_time", "_settled_to", "_skipped", "_slack", "_times", "_write_masks", "accept", "head", "lac", "lap",
+        "length", "now", "open", "unsettled_bytes",
     )  # fmt: skip
 
     def __init__(
@@ -88,6 +88,7 @@ class PendingWindow:
         self._failed: dict[int, int] = {}  # id -> mask, not 0, within its mask; only ids with a failure
         self._times = [float("-inf")] * distribution.ensemble_size  # `acked_times` when there last were masks
         self._settled_time = float("-inf")  # and of those settled in order since
+        self._skipped = 0  # mask of the indexes that are sent nothing; masks are kept while there are any
         self._next_look = 0  # acks until it is looked whether all is in order
         self.accept: Callable[[int], bool] | None = None
         """A further condition on the mask of acks before an entry is complete (fault domains)."""
@@ -152,7 +153,7 @@ class PendingWindow:
         self._next_look -= acks
         masks = self._masks
         striped = self._write_masks[0] != (1 << self._ensemble_size) - 1
-        if striped or masks is None or self._failed or (self.open and self._next_look > 0):
+        if striped or masks is None or self._failed or self._skipped or (self.open and self._next_look > 0):
             return
         self._next_look = 2 * len(self.open)
         first = self.lap + 1 - len(self.open)
@@ -197,7 +198,9 @@ class PendingWindow:
     def _push_by_masks(self, entry_id: int) -> None:
         assert entry_id > self.head, self
         assert entry_id not in self.open, self
-        self._by_masks()[entry_id] = self._write_masks[entry_id % self._ensemble_size]
+        mask = self._by_masks()[entry_id] = self._write_masks[entry_id % self._ensemble_size]
+        if mask & self._skipped:
+            self._failed[entry_id] = mask & self._skipped
         self.lap = max(self.lap, entry_id)
 
     # --- answers ---
@@ -496,6 +499,18 @@ class PendingWindow:
         return self._failed.get(entry_id, 0).bit_count() > self._slack
 
     # --- ensemble changes ---
+
+    def can_skip(self, indexes: Iterable[int]) -> bool:
+        """Whether every write set reaches its ack quorum without these indexes."""
+        skipped = sum(1 << index for index in indexes)
+        return all(self._complete(entry_id, mask & skipped) for entry_id, mask in enumerate(self._write_masks))
+
+    def skip(self, indexes: Iterable[int]) -> None:
+        """Expect no response from exactly these indexes: unanswered and future entries count as failed there."""
+        self._skipped = 0
+        for index in indexes:
+            self._skipped |= 1 << index
+            self.fail(index, self.unanswered(index))
 
     def revoke(self, indexes: Iterable[int]) -> None:
         """The bookies at these indexes were replaced: their acks of pending entries no longer count, and what confirmed

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 
 from ..client import client as aio
 from ..client.client import BookieInfo
+from ..client.deprecated import recover_argument
 from ..config import ClientConfiguration
 from ..errors import ClientClosedError
 from ..metadata.api import MetadataDriver
@@ -167,6 +168,7 @@ class BookKeeper(ClosedAtExit, Blocking):
         digest: DigestType | None = None,
         recover: bool = False,
         keep_update_metadata: bool = False,
+        recovery: bool | None = None,
         timeout: float | None = None,
     ) -> LedgerReader:
         """A ledger, to be read up to its last add confirmed; with `recover` it is ended first."""
@@ -174,7 +176,7 @@ class BookKeeper(ClosedAtExit, Blocking):
             ledger_id,
             password=password,
             digest=digest,
-            recover=recover,
+            recover=recover_argument(recover, recovery),
             keep_update_metadata=keep_update_metadata,
         )
         return LedgerReader(self._call(opening, timeout), self._thread)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Self
 from ..client import reader as aio_reader
 from ..client import writer as aio_writer
 from ..client.arguments import Payload, check_integer, check_payloads
+from ..client.deprecated import poll_timeout_argument
 from ..client.entry import LastConfirmedAndEntry, LedgerEntry
 from ..client.readable import ReadableLedger
 from ..config import ClientConfiguration
@@ -145,9 +146,11 @@ class Readable(Blocking):
         return self._call(self._ledger.read_explicit_last_add_confirmed(), timeout)
 
     def read_last_add_confirmed_and_entry(
-        self, entry_id: int, *, poll_timeout: float, parallel: bool = False, timeout: float | None = None
+        self, entry_id: int, *, poll_timeout: float | None = None, parallel: bool = False, timeout: float | None = None
     ) -> LastConfirmedAndEntry:
         """The LAC, and the entry as soon as it is confirmed; without it after about `poll_timeout` seconds."""
+        if poll_timeout is None:
+            poll_timeout, timeout = poll_timeout_argument(None, timeout), None
         polling = self._ledger.read_last_add_confirmed_and_entry(entry_id, poll_timeout=poll_timeout, parallel=parallel)
         return self._call(polling, timeout)
 

@@ -350,7 +350,7 @@ async def test_a_create_that_is_given_up_leaves_no_record(cluster: FakeCluster) 
         with pytest.raises(asyncio.CancelledError):
             await creating
         store.release()
-        await eventually(lambda: len(client.context.tasks._tasks) == 2)
+        await eventually(lambda: len(client.context.tasks._tasks) == 3)
         assert [ledger_id async for ledger_id in client.list_ledgers()] == [kept.id]
     await kept.close()
 
@@ -365,7 +365,7 @@ async def test_a_create_that_is_given_up_leaves_somebody_elses_ledger_alone(clus
     with pytest.raises(asyncio.CancelledError):
         await creating
     store.release()
-    await eventually(lambda: len(client.context.tasks._tasks) == 2)
+    await eventually(lambda: len(client.context.tasks._tasks) == 3)
     assert [ledger_id async for ledger_id in client.list_ledgers()] == [77]
     await theirs.close()
 

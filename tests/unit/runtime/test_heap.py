@@ -41,8 +41,8 @@ def test_it_may_be_said_again() -> None:
     assert keep_freed_memory() == keep_freed_memory()
 
 
-@pytest.mark.parametrize(("policy", "keeps"), [(None, True), ("PooledDirect", True), ("UnpooledHeap", False)])
-def test_a_client_keeps_freed_memory_unless_it_is_told_not_to(policy: str | None, keeps: bool) -> None:
+@pytest.mark.parametrize(("policy", "keeps"), [(None, False), ("PooledDirect", True), ("UnpooledHeap", False)])
+def test_a_client_keeps_freed_memory_only_when_asked(policy: str | None, keeps: bool) -> None:
     class Noting(RealRuntime):
         kept = False
 

@@ -40,27 +40,30 @@ class EnsembleChange:
         self._adds = adds
         self._ask = ask
         self._choose = choose
+        self.no_spare = False
+        """Set by `store`: no failed bookie could be replaced."""
 
     async def store(self) -> Versioned[LedgerMetadata]:
         """Store an ensemble without the failed bookies, to begin after the LAC; returns what the store has then.
 
         Nothing is stored when the ledger is not open any more, the pipeline has stopped, or the bookies are replaced
-        already. Raises `NotEnoughBookiesError`, `BKError`, `MetadataError`.
+        already, or cannot be (`no_spare`). Raises `BKError`, `MetadataError`.
         """
         known = self._ledger.versioned_metadata
-        placement = self._context.placement
-        writable = placement.writable
         try:
             return await self._update(known)
-        except NotEnoughBookiesError as error:
+        except NotEnoughBookiesError:
             # What we know of the bookies and of the ledger may be a moment behind: the one must not end a ledger, and
             # where another client has ended it, the writer is to hear that, not that bookies are missing.
             stored = await self._context.driver.ledgers.read(self._ledger.id)
-            if not await placement.refresh(writable) and stored.version == known.version:
-                failed = ", ".join(self._ask.failed.values())
-                log.warning("ledger %d: bookies %s failed: %s", self._ledger.id, failed, error)
-                raise
+            await self._context.placement.refresh()
+        try:
             return await self._update(stored)
+        except NotEnoughBookiesError as error:
+            failed = ", ".join(self._ask.failed.values())
+            log.warning("ledger %d: bookies %s failed and cannot be replaced: %s", self._ledger.id, failed, error)
+            self.no_spare = True
+            return stored
 
     async def _update(self, current: Versioned[LedgerMetadata]) -> Versioned[LedgerMetadata]:
         if self._context.runtime.buggify("ensemble change hesitates", 0.2):

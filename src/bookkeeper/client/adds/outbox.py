@@ -4,7 +4,7 @@ A `Lane` is what entries of one write set have in common: the bundles (`wire.dep
 how many did. Where every bookie gets every entry there is one lane with one bundle, whose frames are joined once and
 sent to all alike. The writer has it at hand (`LaneUser.lane`): of thousands of writers, each with an entry now and
 then, no cache of the processor has anything any more, and the fewer objects an entry visits, the better. Else there is
-a lane for each entry id modulo E. An index whose bookie is being replaced (`EnsembleKeeper.held`) is sent nothing.
+a lane for each entry id modulo E. An index whose bookie is being replaced or skipped is sent nothing.
 
 Lanes are made for the routes that the channels have now. When one of these is lost or at rest, or another index is
 held, the next entry has them made anew. What was put in before goes where it was put: if that connection is gone, the
@@ -221,7 +221,7 @@ class Outbox:
         """No connection in use has its buffer above the high-water mark."""
         if not self._departures.blocked:
             return True
-        held = self._keeper.held
+        held = self._routed_without
         return all(channel.writable for index, channel in enumerate(self._channels) if index not in held)
 
     def send_again(self, index: int, frame: bytes) -> None:
@@ -245,7 +245,8 @@ class Outbox:
 
     def route(self) -> None:
         """What is put in from here on goes to those indexes that are sent to now."""
-        held = frozenset(self._keeper.held) if self._keeper.held else NOBODY
+        keeper = self._keeper
+        held = frozenset((*keeper.held, *keeper.skipped)) if keeper.held or keeper.skipped else NOBODY
         if held != self._routed_without:
             self._routed_without = held
             self.unprepared()

@@ -35,7 +35,9 @@ from ...errors import (
     AddEntryQuorumTimeoutError,
     BKError,
     ClientClosedError,
+    ExplainedCode,
     LedgerClosedError,
+    NotEnoughBookiesError,
     UnexpectedError,
     from_code,
 )
@@ -51,6 +53,9 @@ from .waiters import Flushes, fail
 
 log = logging.getLogger(__name__)
 
+LARGE_FRAME = 1024
+"""Bookies drop the connection on an oversized frame and give no reason. From this size on, errors suggest that."""
+
 
 class AddOwner(Protocol):
     """What a pipeline needs done. Both may be called from inside `push` and from the loop."""
@@ -60,6 +65,9 @@ class AddOwner(Protocol):
 
     def give_up(self, code: int, withdraw: bool) -> None:
         """The pipeline cannot go on. Call `AddPipeline.stop`; with `withdraw` leave the metadata alone."""
+
+    def copies_missed(self) -> None:
+        """A failed bookie stays in the ensemble for now: it is skipped, or failed only entries that were complete."""
 
     def rest(self) -> bool:
         """Nothing was under way for a while: the pipeline may be given up, by `AddPipeline.let_go`."""
@@ -304,9 +312,11 @@ class AddPipeline:
         if self.stopped is not None:
             return
         self._follow_keeper()
+        owner = self._owner()
+        if owner is not None and (self.keeper.skipped or self.keeper.delayed):
+            owner.copies_missed()
         if decision is None:
             return
-        owner = self._owner()
         if isinstance(decision, Resend):
             self._resend(decision.indexes)
         elif isinstance(decision, RetryLater):
@@ -369,7 +379,7 @@ class AddPipeline:
             self.keeper.changes_disabled = self._context.ensemble_change_disabled
             for decision in self.keeper.on_overtaken(overtaken):
                 self.carry_out(decision)
-            self._follow_keeper()
+            self.carry_out(None)
         overdue = self.window.overdue(self._deadlines.quorum_overdue)
         if overdue is not None and self.stopped is None:
             if len(self.window.acked(overdue)) >= self.outbox.schedule.ack_quorum:
@@ -395,6 +405,8 @@ class AddPipeline:
         """Fail all pending entries with `code`, in order, and let go of the connections. Idempotent."""
         if self.stopped is not None:
             return
+        if code == NotEnoughBookiesError.code:
+            code = ExplainedCode(code, self._why_no_quorum())
         self.stopped = code
         self._change_is_due = True
         self._index_of = _of_nobody
@@ -416,6 +428,17 @@ class AddPipeline:
             self._flushes.fail(self.error_of_first)
         self.outbox.close()
         self.on_progress()
+
+    def _why_no_quorum(self) -> str:
+        failed = self.keeper.unreplaced(self.keeper.ensemble).values()
+        why = (
+            f"not enough writable bookies for ack quorum {self.outbox.schedule.ack_quorum}: {', '.join(failed)} failed "
+            "and there is no spare; restart or add bookies"
+        )
+        largest = max((len(frame) for _, _, frame, _ in self.window.open.values()), default=0)
+        if largest >= LARGE_FRAME and all(bookie in self._context.placement.writable for bookie in failed):
+            why += f". If they are running, check that their nettyMaxFrameSizeBytes is at least {largest}"
+        return why
 
     def _error(self, entry_id: int) -> BKError:
         assert self.stopped is not None

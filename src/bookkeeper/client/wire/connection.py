@@ -14,6 +14,8 @@ Theory of operation
 - One sweep with every tick of the client's clock (`runtime.awake`), made by the pool, expires what is overdue; a late
   answer finds nothing and is dropped. What waited for something else than the bookie (`progress`) begins to wait
   anew. Connecting has its timeout there too: it takes its time from the same clock as the rest.
+- A connection that stays silent for `SILENCE_SECONDS` after a timeout is closed, at the next timeout or when idle: its
+  peer may be gone without a reset, and TCP can take many minutes to notice.
 - When the connection ends, everything registered and every route with unanswered adds fails with one error. Callbacks
   run from the loop only, never inside the call that sends. An error in one of them is logged, and keeps nothing from
   the others.
@@ -33,6 +35,8 @@ from ...errors import (
     BookieUnavailableError,
     BookKeeperError,
     ClientClosedError,
+    ExplainedCode,
+    FrameTooLargeError,
     ProtocolError,
     RequestTimeoutError,
     TooManyRequestsError,
@@ -50,6 +54,8 @@ from .progress import Progress
 from .results import OK, TIMEOUT
 
 log = logging.getLogger(__name__)
+
+SILENCE_SECONDS = 10.0
 
 
 class Registered:
@@ -74,6 +80,8 @@ class Connection(asyncio.Protocol):
         self, dialer: Dialer, bookie: BookieId, on_closed: Callable[[Connection], None], responses: ResponseStream
     ) -> None:
         self.bookie = bookie
+        self.address: tuple[str, int] | None = None
+        """Host and port, once connected."""
         self.state = ConnectionState.CONNECTING
         self.out: list[bytes] = []
         """Frames since the loop last turned; always this same list."""
@@ -95,6 +103,7 @@ class Connection(asyncio.Protocol):
         self._limit = dialer.config.maxOutstandingRequestsPerChannel
         self._clock = dialer.clock
         self._progress = Progress()
+        self._timeouts: tuple[int, int] | None = None  # ticks of the first and last since anything was received
         self._requests: dict[int, Registered] = {}
         """By transaction or request id, in order of sending."""
         self._attempt: Attempt | None = Attempt(  # set while connecting
@@ -106,7 +115,7 @@ class Connection(asyncio.Protocol):
 
     async def _open(self) -> None:
         try:
-            await self._dialer.dial(self.bookie, self)
+            self.address = await self._dialer.dial(self.bookie, self)
         except Exception as error:  # UnicodeError for a name that cannot be one, for example
             if not isinstance(error, OSError | BookKeeperError):
                 log.warning("connecting to bookie %s: unexpected error", self.bookie, exc_info=True)
@@ -167,10 +176,14 @@ class Connection(asyncio.Protocol):
                 route.detach(error)
         self.routes.clear()
         self._routes_in_use.clear()
-        self._fail_requests(error.code)
+        too_large = isinstance(error.__cause__, FrameTooLargeError)
+        self._fail_requests(ExplainedCode(error.code, error.args[0]) if too_large else error.code)
 
     def count_failures(self, code: int, count: int = 1) -> None:
         """The bookie refused so many requests, did not answer them in time, or could not be connected to."""
+        if code == TIMEOUT:
+            now = self._clock.tick
+            self._timeouts = (self._timeouts[0] if self._timeouts else now, now)
         self._dialer.on_failure(self.bookie, code, count)
 
     def _fail_requests(self, code: int) -> None:
@@ -283,6 +296,8 @@ class Connection(asyncio.Protocol):
         if self._attempt is not None and self._attempt.overdue(now):
             self._cannot_connect("no answer in time")
             return
+        if self._progress.heard:
+            self._timeouts = None
         tick = now - 1
         oldest, late, quiet = self._look_at_routes(tick)
         self._progress.answered(oldest)
@@ -297,6 +312,16 @@ class Connection(asyncio.Protocol):
                 route.rest()
         if quiet:
             self._routes_in_use = [route for route in self._routes_in_use if route.in_use]
+        if self._is_dead(now):
+            self.lose(RequestTimeoutError("the bookie stopped responding", bookie=self.bookie))
+
+    def _is_dead(self, now: int) -> bool:
+        if self._timeouts is None or self._transport is None:
+            return False
+        first, last = self._timeouts
+        if now - first < self._clock.ticks(SILENCE_SECONDS):
+            return False
+        return last == now or not (self.outstanding or any(route.sink is not None for route in self._routes_in_use))
 
     def _look_at_routes(self, tick: int) -> tuple[float, list[AddRoute], list[AddRoute]]:
         """Tick `tick` is over. When the oldest of what was answered meanwhile was sent; the routes that wait for longer
@@ -423,4 +448,9 @@ class Connection(asyncio.Protocol):
     def broken(self, error: ProtocolError) -> None:
         """The bookie sent something illegal: the connection cannot go on."""
         log.warning("bookie %s: %s; the connection is closed", self.bookie, error)
-        self.lose(BookieUnavailableError(f"illegal answer: {error}", bookie=self.bookie))
+        why = f"invalid response: {error}"
+        if isinstance(error, FrameTooLargeError):
+            why = f"response too large: {error}; raise this client's limit to that of the writer"
+        lost = BookieUnavailableError(why, bookie=self.bookie)
+        lost.__cause__ = error
+        self.lose(lost)

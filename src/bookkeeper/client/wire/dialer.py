@@ -83,11 +83,17 @@ class Dialer:
         self._last_txn_id += count
         return range(first, first + count)
 
-    async def dial(self, bookie: BookieId, protocol: asyncio.Protocol) -> None:
-        """Connect `protocol` to the bookie's `bookie-rpc` endpoint. The caller limits the time that takes.
+    async def dial(self, bookie: BookieId, protocol: asyncio.Protocol) -> tuple[str, int]:
+        """Connect `protocol` to the bookie's `bookie-rpc` endpoint and return that. The caller limits the time.
 
         Raises `OSError`, `BookKeeperError`, and what others raise for a name that cannot be resolved.
         """
+        host, port = await self.address_of(bookie)
+        await self.runtime.network.connect(host, port, lambda: protocol, timeout=None, options=self._options)
+        return host, port
+
+    async def address_of(self, bookie: BookieId) -> tuple[str, int]:
+        """The host and port that the bookie has published. Raises `BookKeeperError`."""
         if self.config.bookieAddressResolverEnabled:
             info = await self._discovery.info(bookie)
         else:
@@ -95,10 +101,4 @@ class Dialer:
         endpoint = info.bookie_rpc()
         if endpoint is None:
             raise BookieUnavailableError("the bookie published no bookie-rpc endpoint", bookie=bookie)
-        await self.runtime.network.connect(
-            endpoint.host,
-            endpoint.port,
-            lambda: protocol,
-            timeout=None,
-            options=self._options,
-        )
+        return endpoint.host, endpoint.port

@@ -20,7 +20,7 @@ import asyncio
 from collections.abc import Sequence
 
 from ...config import ClientConfiguration
-from ...errors import BKError, ClientClosedError, IllegalOpError, from_code
+from ...errors import BKError, BookieUnavailableError, BookKeeperError, ClientClosedError, IllegalOpError, from_code
 from ...metadata.api import BookieDirectory
 from ...protocol.messages import (
     V2,
@@ -238,6 +238,19 @@ class ConnectionPool:
     def connections(self) -> list[Connection]:
         """All that are open or opening."""
         return [*self._pool.values(), *self._separate]
+
+    async def drop_if_moved(self, bookie: BookieId) -> None:
+        """Close the connections to an address that the bookie no longer publishes."""
+        connected = [each for each in self.connections if each.bookie == bookie and each.address is not None]
+        if not connected:
+            return
+        try:
+            host, port = await self._dialer.address_of(bookie)
+        except BookKeeperError:
+            return  # unknown for now; a dead connection is also closed by its silence
+        for connection in connected:
+            if connection.address != (host, port):
+                connection.lose(BookieUnavailableError(f"the bookie moved to {host}:{port}", bookie=bookie))
 
     def _sweep(self) -> None:
         connections = self.connections

@@ -1,0 +1,179 @@
+"""Degraded writes: a writer skips a failed bookie that it cannot replace (`EnsembleKeeper.skipped`).
+
+Entries still need their full ack quorum, so fencing and recovery are unaffected. This module ends the degraded state
+and has the missed copies repaired:
+
+- A skipped bookie is used again once it is registered as writable and responds to a probe. If a spare bookie appears
+  first, the next append replaces the skipped one.
+- The ledger is marked as under-replicated, and autorecovery copies what the marked bookies lack. The first mark is
+  stored before the writer continues, so it outlives a writer that dies. It is renewed while copies are being missed
+  and once afterwards, because a replication worker removes the mark when it has caught up.
+- A mark that cannot be stored fails no append.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterable
+
+from ...errors import BKError, MetadataError
+from ...metadata.ledger_metadata import LedgerMetadata
+from ...protocol.messages import FREE_SPACE, GetBookieInfoRequest
+from ...quorum.ensemble import EnsembleKeeper
+from ...runtime.waiting.backoff import Backoff
+from ...types import BookieId
+from ..context import ClientContext
+from .pipeline import AddPipeline
+
+log = logging.getLogger(__name__)
+
+POLL_SECONDS = 0.25
+MARK_SECONDS = 5.0
+"""Interval between marks while copies are being missed."""
+
+RELAPSE_SECONDS = 15.0
+RELAPSE_BACKOFF = Backoff(first=0.5, longest=30.0)
+"""Delays the return of a bookie that responds to probes, but fails again within `RELAPSE_SECONDS`."""
+
+
+async def mark_underreplicated(context: ClientContext, ledger_id: int, bookies: Iterable[BookieId]) -> bool:
+    """Tell autorecovery that `bookies` lack entries of the ledger. Returns whether the mark was stored."""
+    try:
+        await context.driver.underreplication.mark(ledger_id, sorted(bookies))
+    except MetadataError as error:
+        log.warning("ledger %d lacks copies and could not be marked as under-replicated: %s", ledger_id, error)
+        return False
+    return True
+
+
+class DegradedWrites:
+    """Monitors the failed bookies of one writer. Holds no reference to the writer, which may be garbage collected."""
+
+    def __init__(self, context: ClientContext, metadata: LedgerMetadata, keeper: EnsembleKeeper) -> None:
+        self._context = context
+        self._metadata = metadata
+        self._keeper = keeper
+        self._task: asyncio.Task[None] | None = None
+        self._adds: AddPipeline | None = None
+        self._unmarked: set[BookieId] = set()  # missed copies since the last mark
+        self._mark_due = 0.0
+        self._seen_head = keeper.window.head
+        self._seen_late = 0
+        self._rejoined: dict[BookieId, tuple[float, int]] = {}  # when, and after how many relapses
+        self._not_before: dict[BookieId, float] = {}
+
+    async def begin(self, bookies: Iterable[BookieId]) -> None:
+        """Mark the ledger, before the writer continues without `bookies`."""
+        now = self._context.runtime.now()
+        for bookie in bookies:
+            self._unmarked.add(bookie)
+            rejoined, relapses = self._rejoined.pop(bookie, (float("-inf"), 0))
+            if now - rejoined < RELAPSE_SECONDS:
+                self._not_before[bookie] = now + RELAPSE_BACKOFF.pause(relapses)
+                self._rejoined[bookie] = (rejoined, relapses + 1)
+        await self._mark()
+
+    def watch(self, adds: AddPipeline) -> None:
+        """Monitor until no bookie is skipped and all missed copies are marked. Idempotent."""
+        self._adds = adds
+        if (self._task is None or self._task.done()) and not self._context.closed:
+            name = f"failed bookies of ledger {self._metadata.ledger_id}"
+            self._task = self._context.tasks.spawn(self._run(), name=name)
+
+    async def finish(self) -> None:
+        """Stop monitoring and store the last mark, before the ledger is closed."""
+        if self._task is not None and not self._task.done():
+            self._task.cancel()
+            await asyncio.wait([self._task])
+        self._note_missed()
+        await self._mark()
+
+    async def _run(self) -> None:
+        keeper = self._keeper
+        while True:
+            await asyncio.sleep(POLL_SECONDS)
+            for index, bookie in list(keeper.skipped.items()):
+                await self._reconsider(index, bookie)
+            self._note_missed()
+            if self._context.runtime.now() >= self._mark_due:
+                await self._mark()
+                self._note_missed()
+            if self._stopped or not (keeper.skipped or self._unmarked):
+                return
+
+    @property
+    def _stopped(self) -> bool:
+        return self._adds is None or self._adds.stopped is not None
+
+    async def _reconsider(self, index: int, bookie: BookieId) -> None:
+        """Use a skipped bookie again if it is back; otherwise have it replaced if that has become possible."""
+        keeper, now = self._keeper, self._context.runtime.now
+        back = now() >= self._not_before.get(bookie, 0.0) and await _responds(self._context, bookie)
+        if self._stopped or keeper.held or keeper.skipped.get(index) != bookie:
+            return
+        assert self._adds is not None
+        if back:
+            log.info("ledger %d: bookie %s is back and receives entries again", self._metadata.ledger_id, bookie)
+            self._rejoined[bookie] = (now(), self._rejoined.get(bookie, (0.0, 0))[1])
+            self._unmarked.add(bookie)
+            self._mark_due = 0.0
+            self._adds.carry_out(keeper.rejoin(index))
+        elif index not in keeper.delayed and self._has_spare(index):
+            self._unmarked.add(bookie)
+            keeper.replace_at_next_push(index)
+            self._adds.carry_out(None)
+
+    def _has_spare(self, index: int) -> bool:
+        placement, ensemble = self._context.placement, self._keeper.ensemble
+        if all(bookie in ensemble for bookie in placement.writable):
+            return False
+        try:
+            placement.replace(self._metadata.quorums, self._metadata.custom_metadata, ensemble, index)
+        except Exception:  # a custom policy may raise anything; the ensemble change reports it
+            return False
+        return True
+
+    def _note_missed(self) -> None:
+        keeper = self._keeper
+        if keeper.window.head != self._seen_head:
+            self._seen_head = keeper.window.head
+            self._unmarked.update(keeper.skipped.values())
+        if keeper.late_failures != self._seen_late:
+            # With a spare, a mark would move the ledger at once, regardless of lostBookieRecoveryDelay.
+            self._seen_late = keeper.late_failures
+            self._unmarked.update(bookie for index, bookie in keeper.delayed.items() if not self._has_spare(index))
+
+    async def _mark(self) -> None:
+        bookies, self._unmarked = self._unmarked, set()
+        if not bookies:
+            return
+        self._mark_due = self._context.runtime.now() + MARK_SECONDS
+        stored = False
+        try:
+            stored = await mark_underreplicated(self._context, self._metadata.ledger_id, bookies)
+        finally:
+            if not stored:
+                self._unmarked |= bookies
+
+
+async def _responds(context: ClientContext, bookie: BookieId) -> bool:
+    """Whether the bookie is writable and reachable. All writers of a client share one probe per bookie."""
+    if context.closed or bookie not in context.placement.writable:
+        return False
+    probe = context.probes.get(bookie)
+    if probe is None:
+        probe = context.probes[bookie] = context.tasks.spawn(_probe(context, bookie), name=f"probe of {bookie}")
+    await asyncio.wait([probe], timeout=POLL_SECONDS)  # a silent bookie must not delay the marks
+    return probe.done() and probe.result()
+
+
+async def _probe(context: ClientContext, bookie: BookieId) -> bool:
+    try:
+        await context.bookies.request(bookie, GetBookieInfoRequest(FREE_SPACE))
+    except BKError:
+        return False
+    else:
+        return True
+    finally:  # writers that poll a little later reuse the result
+        context.runtime.call_later(2 * POLL_SECONDS, context.probes.pop, bookie)
