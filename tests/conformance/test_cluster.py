@@ -45,7 +45,7 @@ async def test_of_two_who_initialise_one_succeeds(store: StoreUnderTest) -> None
     assert await p.admin.instance_id() == await q.admin.instance_id()
 
 
-async def test_format_removes_data_and_keeps_registrations(store: StoreUnderTest) -> None:
+async def test_format_removes_data_and_running_bookies_withdraw(store: StoreUnderTest) -> None:
     p, q = await store.open(), await store.open()
     instance, layout = await p.admin.instance_id(), await p.layout.read()
     await p.ledgers.create(1, ledger(1))
@@ -54,7 +54,11 @@ async def test_format_removes_data_and_keeps_registrations(store: StoreUnderTest
     await q.underreplication.acquire(2)
     await p.underreplication.disable()
     await q.registration.register(A, Mode.WRITABLE, INFO)
+    lost = asyncio.Event()
+    q.registration.on_registration_lost(lost.set)
     await p.admin.format()
+    await until(lost.is_set)
+    q = await store.open()
     with pytest.raises(NoSuchLedger):
         await q.ledgers.read(1)
     with pytest.raises(CookieNotFound):
@@ -62,7 +66,7 @@ async def test_format_removes_data_and_keeps_registrations(store: StoreUnderTest
     assert await q.underreplication.info(1) is None
     assert not await q.underreplication.is_locked(2)
     assert not await q.underreplication.is_enabled()
-    assert (await q.discovery.list(Mode.WRITABLE)).value == {A}
+    assert (await q.discovery.list(Mode.WRITABLE)).value == set()
     assert await q.layout.read() == layout
     new = await q.admin.instance_id()
     assert new is not None

@@ -8,6 +8,11 @@ Theory of operation
 - **Versions.** A successful create or write returns the version that a later read returns; every write changes
   it; a write or remove with a version that is not current fails with `VersionConflict` and changes nothing.
 - **Read your writes.** After a call returns, later calls through the same driver see its effect.
+- **Freshness.** Negative results (no such ledger, cookie, mark or record; a watch that reports a deletion) and listings
+  reflect every change completed before the call. A record that is found may be stale unless it is read with `fresh`.
+- **Identity.** A driver is pinned to the first instance id it sees. While the store holds another cluster or none,
+  calls raise `ClusterMismatch` and watches wait (`metadata.identity`). Only `admin.exists` and `admin.instance_id`
+  report whatever is there. A driver that initialises, formats or removes the cluster itself follows that change.
 - **Watches are level-triggered.** The iterator yields the current state first, then at least the latest state after any
   change; intermediate states may be skipped; nothing is lost across reconnects. Errors inside are retried forever and
   never raised; the iterator ends when the driver is closed.
@@ -130,8 +135,8 @@ class LedgerStore(Protocol):
     async def create(self, ledger_id: int, metadata: LedgerMetadata) -> Versioned[LedgerMetadata]:
         """Raises `LedgerExists`."""
 
-    async def read(self, ledger_id: int) -> Versioned[LedgerMetadata]:
-        """Raises `NoSuchLedger`, `CorruptMetadata`."""
+    async def read(self, ledger_id: int, *, fresh: bool = False) -> Versioned[LedgerMetadata]:
+        """With `fresh`, the record is up to date. Raises `NoSuchLedger`, `CorruptMetadata`."""
 
     async def write(self, ledger_id: int, metadata: LedgerMetadata, expected: Version) -> Versioned[LedgerMetadata]:
         """Compare-and-set. Raises `VersionConflict`, `NoSuchLedger`."""

@@ -148,6 +148,7 @@ class SqliteFile:
 
     def open(self, busy_timeout_ms: int, *, create: bool) -> None:
         """Raises `ServiceUnavailable`, `ConfigurationError`, `CorruptMetadata`, `NotInitialized`."""
+        self.path = os.path.realpath(self.path)  # every process must look for lock files in the same place
         directory = os.path.dirname(self.path)
         if not os.path.isdir(directory):
             raise ConfigurationError(f"metadata file {self.path}: there is no directory {directory}")

@@ -165,7 +165,7 @@ class RecordTree(ABC):
     @abstractmethod
     async def get(self, path: str, *, fresh: bool = False) -> Node | None:
         """A record, or None. `fresh`: as the store has it now; else it may be older than what other clients see, but
-        never older than what this one has seen or done.
+        never older than what this one has seen or done. None is always up to date.
         """
 
     @abstractmethod
@@ -174,7 +174,7 @@ class RecordTree(ABC):
 
     @abstractmethod
     async def children(self, path: str, *, fresh: bool = False) -> Listing | None:
-        """The names of all children; None if there is no such record."""
+        """The names of all children, always up to date; None if there is no such record."""
 
     @abstractmethod
     def watch(self, path: str) -> AsyncGenerator[Node | None, None]:

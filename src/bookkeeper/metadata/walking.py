@@ -3,15 +3,28 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Coroutine, Iterable
 from contextlib import aclosing
+from typing import Any, TypeVar
 
 from ..errors import CorruptMetadata, NoSuchLedger
 from .api import LedgerStore
 from .ledger_metadata import LedgerMetadata
 
+T = TypeVar("T")
+
 AT_ONCE = 100
 """Records that are read side by side."""
+
+
+async def concurrently(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    """The results, in order. The first failure cancels the other calls and is raised as it is, not in a group."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            tasks = [group.create_task(call) for call in calls]
+    except ExceptionGroup as failures:
+        raise failures.exceptions[0] from None
+    return [task.result() for task in tasks]
 
 
 async def batches(ledgers: LedgerStore, at_once: int) -> AsyncGenerator[list[int], None]:

@@ -18,9 +18,9 @@ from ...errors import (
 from ...types import BookieId
 from ..api import ANY, BookieServiceInfo, Mode, Unsubscribe, Version, Versioned
 from ..formats.service_info import encode_service_info, parse_service_info
-from .cluster import INSTANCE_ID
+from .session import Holding
 from .store import Changes, Record, Topic, Transaction
-from .store_client import StoreClient
+from .store_client import INSTANCE_ID, StoreClient
 
 _TOPICS = {Mode.WRITABLE: Topic.AVAILABLE, Mode.READ_ONLY: Topic.READ_ONLY}
 
@@ -30,6 +30,8 @@ class Registration:
 
     def __init__(self, link: StoreClient) -> None:
         self._link = link
+        self._instance: Record | None = None  # the instance id at the last registration
+        self._claimed: dict[tuple[Topic, str], Holding] = {}
 
     async def register(self, bookie_id: BookieId, mode: Mode, info: BookieServiceInfo) -> None:
         """Register, waiting up to a session timeout for an earlier session of the same bookie to end.
@@ -42,10 +44,17 @@ class Registration:
         async def attempt() -> bool | None:
             nonlocal taken
             session = await self._link.session.live()
-            taken = not await self._link.change(
-                "registration.register", lambda tx: _register(tx, bookie_id, mode, data, session)
+            taken, instance = await self._link.change(
+                "registration.register",
+                lambda tx: (not _register(tx, bookie_id, mode, data, session), tx.get(Topic.CLUSTER, INSTANCE_ID)),
             )
-            return None if taken else True
+            if taken:
+                return None
+            if not self._claimed and not self._link.hub.closed:
+                self._link.spawn(self._follow_instance(), "follow-instance")
+            self._instance = instance
+            self._claimed[_TOPICS[mode], bookie_id] = Holding(_TOPICS[mode], bookie_id, session)
+            return True
 
         topics = tuple((topic, bookie_id) for topic in _TOPICS.values())
         try:
@@ -57,6 +66,32 @@ class Registration:
             raise AlreadyRegistered(
                 f"bookie {bookie_id} is registered by another live process: is one already running?"
             ) from None
+
+    async def _follow_instance(self) -> None:
+        """Registrations end with their cluster: clients of another cluster must not be sent to these bookies."""
+
+        def look(tx: Transaction) -> tuple[Version, Record | None]:
+            record = tx.get(Topic.CLUSTER, INSTANCE_ID)
+            return (ANY if record is None else record.version), record
+
+        changes = self._link.follow("registration.instance", Topic.CLUSTER, INSTANCE_ID, look, any_cluster=True)
+        async with aclosing(changes):
+            async for _, found in changes:
+                if found != self._instance:
+                    await self._withdraw(list(self._claimed.values()))
+                    self._link.session.registration_lost()
+
+    async def _withdraw(self, claimed: list[Holding]) -> None:
+        def remove(tx: Transaction) -> None:
+            for holding in claimed:
+                holding.remove(tx)
+
+        while not self._link.hub.closed:
+            try:
+                return await self._link.change("registration.withdraw", remove, any_cluster=True)
+            except ServiceUnavailable:
+                await asyncio.sleep(self._link.session.timeout / 10)
+        return None
 
     async def unregister(self, bookie_id: BookieId, mode: Mode) -> None:
         """Absent: success."""

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TypeVar
 
 from ...errors import LayoutExists, LayoutMismatch
 from ..api import LedgerLayout
 from ..formats.layout import encode_layout, parse_layout
 from .ledgers import ID_COUNTER
 from .store import Topic, Transaction
-from .store_client import StoreClient
+from .store_client import INSTANCE_ID, StoreClient, instance_of
+
+T = TypeVar("T")
 
 LAYOUT = "LAYOUT"
-INSTANCE_ID = "INSTANCEID"
 HEALTH_CHECK_DISABLED = "disableHealthCheck"
 """Keys in topic CLUSTER; their values are those of the ZooKeeper nodes of the same name."""
 
@@ -61,12 +63,23 @@ class Admin:
 
     async def instance_id(self) -> str | None:
         """None before `init_new_cluster`."""
-        record = await self._link.read("admin.instance_id", lambda tx: tx.get(Topic.CLUSTER, INSTANCE_ID))
-        return None if record is None else record.data.decode()
+        return await self._link.read("admin.instance_id", instance_of, any_cluster=True)
+
+    async def _replace(self, name: str, transaction: Callable[[Transaction], T]) -> T:
+        """Run a transaction that replaces the cluster, and pin the driver to the result."""
+        pin = self._link.pin
+        with pin.replacing(await self.instance_id()):
+            result, instance_id = await self._link.change(name, lambda tx: (transaction(tx), instance_of(tx)))
+        pin.check(instance_id)
+        return result
 
     async def init_new_cluster(self) -> bool:
         """False if it exists."""
-        return await self._link.change("admin.init", self._init(self._link.runtime.uuid()))
+        instance_id = self._link.runtime.uuid()
+        created = await self._link.change("admin.init", self._init(instance_id), any_cluster=True)
+        if created:
+            self._link.pin.instance_id = instance_id
+        return created
 
     def _init(self, instance_id: str) -> Callable[[Transaction], bool]:
         def init(tx: Transaction) -> bool:
@@ -95,7 +108,7 @@ class Admin:
             tx.put(Topic.CLUSTER, INSTANCE_ID, instance_id)
             tx.put(Topic.CLUSTER, LAYOUT, self._layout)
 
-        await self._link.change("admin.format", format_)
+        await self._replace("admin.format", format_)
 
     async def nuke(self) -> bool:
         """Remove everything. False if bookies are registered."""
@@ -107,7 +120,7 @@ class Admin:
                 tx.clear(topic)
             return True
 
-        return await self._link.change("admin.nuke", nuke)
+        return await self._replace("admin.nuke", nuke)
 
 
 class ClusterFlags:

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from functools import partial
 
 from ...errors import MetadataError
 from ...runtime import Runtime
 from ..api import LedgerLayout, SessionEvent, Unsubscribe
+from ..identity import ClusterMismatch
 from ..tree import TransactionLimits
 from .bookies import Cookies, Discovery, Registration
 from .cluster import Admin, ClusterFlags, Layouts
@@ -75,7 +76,8 @@ class RecordDriver:
             await self._link.retry("open", partial(self._link.store.open, create=create))
             await self._link.retry("open", self._link.session.open)
             self._opened = True
-            await self.layout.check()
+            with suppress(ClusterMismatch):  # an incomplete restore, which this driver may be about to finish
+                await self.layout.check()
         except BaseException:
             await self.close()
             raise

@@ -66,8 +66,8 @@ class Ledgers:
 
         return Versioned(metadata, await self._link.change("ledgers.create", create, resolve=ours))
 
-    async def read(self, ledger_id: int) -> Versioned[LedgerMetadata]:
-        """Raises `NoSuchLedger`, `CorruptMetadata`."""
+    async def read(self, ledger_id: int, *, fresh: bool = False) -> Versioned[LedgerMetadata]:  # noqa: ARG002
+        """Always fresh. Raises `NoSuchLedger`, `CorruptMetadata`."""
         key = ledger_key(ledger_id)
         record = await self._link.read("ledgers.read", lambda tx: tx.get(Topic.LEDGERS, key))
         if record is None:

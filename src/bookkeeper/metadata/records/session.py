@@ -221,10 +221,13 @@ class SessionKeeper:
         holdings = list(self._holdings)
         self._holdings.clear()
         self._tell(SessionEvent.LOST)
-        for callback in list(self._registration_listeners.values()):
-            callback()
+        self.registration_lost()
         for holding in holdings:
             holding.lost.set()
+
+    def registration_lost(self) -> None:
+        for callback in list(self._registration_listeners.values()):
+            callback()
 
     def _tell(self, event: SessionEvent) -> None:
         for callback in list(self._listeners.values()):

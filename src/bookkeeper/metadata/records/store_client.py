@@ -14,12 +14,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from typing import TypeVar
 
 from ...errors import LedgerExists, MetadataError, RecordRefused, ServiceUnavailable, SessionLost, VersionConflict
 from ...runtime import Runtime, TaskScope
 from ...runtime.waiting.backoff import Backoff, Pauses
+from ..identity import ClusterMismatch, ClusterPin
 from .changes import ChangeHub, HubClosed
 from .session import Holding, SessionKeeper
 from .store import RecordStore, Topic, Transaction
@@ -38,6 +39,16 @@ WATCH_BACKOFF = Backoff(first=0.2, longest=5.0)
 """Between attempts to see what has changed."""
 
 
+INSTANCE_ID = "INSTANCEID"
+"""Key of the instance id in topic CLUSTER."""
+
+
+def instance_of(tx: Transaction) -> str | None:
+    """The instance id; None if there is no cluster."""
+    record = tx.get(Topic.CLUSTER, INSTANCE_ID)
+    return None if record is None else record.data.decode()
+
+
 class StoreClient:
     """What the components of one driver share."""
 
@@ -46,12 +57,21 @@ class StoreClient:
         self.runtime = runtime
         self.retry_seconds = retry_seconds
         self.hub = ChangeHub()
+        self.pin = ClusterPin()
         self.session = SessionKeeper(store, runtime, timeout=session_timeout)
         self._random = runtime.random("metadata")
         self._scope = TaskScope(runtime, "metadata-link", on_error=_told_to_the_caller)
 
-    async def read(self, name: str, look: Callable[[Transaction], T]) -> T:
-        """Run a transaction that changes nothing."""
+    def _in_pinned_cluster(self, transaction: Callable[[Transaction], T]) -> Callable[[Transaction], T]:
+        def checked(tx: Transaction) -> T:
+            self.pin.check(instance_of(tx))
+            return transaction(tx)
+
+        return checked
+
+    async def read(self, name: str, look: Callable[[Transaction], T], *, any_cluster: bool = False) -> T:
+        """Run a transaction that changes nothing. Raises `ClusterMismatch` unless `any_cluster`."""
+        look = look if any_cluster else self._in_pinned_cluster(look)
         return await self._attempt(name, lambda _unknown: self.store.run(name, look, write=False), repeat=True)
 
     async def change(
@@ -61,8 +81,10 @@ class StoreClient:
         *,
         resolve: Callable[[Transaction, MetadataError], T] | None = None,
         repeat: bool = True,
+        any_cluster: bool = False,
     ) -> T:
         """Run a transaction; see the module's text for `resolve` and `repeat`."""
+        transaction = transaction if any_cluster else self._in_pinned_cluster(transaction)
 
         async def attempt(unknown: bool) -> T:
             try:
@@ -71,7 +93,7 @@ class StoreClient:
                 if resolve is None or not unknown:
                     raise
                 met, look = conflict, resolve
-            return await self.store.run(name, lambda tx: look(tx, met), write=False)
+            return await self.store.run(name, self._in_pinned_cluster(lambda tx: look(tx, met)), write=False)
 
         try:
             return await self._attempt(name, attempt, repeat=repeat)
@@ -133,6 +155,10 @@ class StoreClient:
             self.session.abandon(holding)  # others shall not have to wait until the session ends
             raise
 
+    def spawn(self, work: Coroutine[object, object, None], name: str) -> None:
+        """Run `work` until the driver is closed."""
+        self._scope.spawn(work, name=name)
+
     async def close(self) -> None:
         await self._scope.close()
 
@@ -147,6 +173,9 @@ class StoreClient:
         while True:
             try:
                 return await run(unknown)
+            except ClusterMismatch as error:
+                error.maybe_applied = unknown
+                raise
             except ServiceUnavailable as error:
                 unknown = unknown or error.maybe_applied
                 if (
@@ -159,12 +188,19 @@ class StoreClient:
             failures += 1
 
     async def follow(
-        self, name: str, topic: Topic, key: str | None, look: Callable[[Transaction], tuple[V, T]]
+        self,
+        name: str,
+        topic: Topic,
+        key: str | None,
+        look: Callable[[Transaction], tuple[V, T]],
+        *,
+        any_cluster: bool = False,
     ) -> AsyncGenerator[tuple[V, T], None]:
         """What `look` sees, now and whenever its version has changed; ends when the driver is closed.
 
         Failures to read are retried for ever.
         """
+        look = look if any_cluster else self._in_pinned_cluster(look)
         seen: V | None = None
         pauses = Pauses(WATCH_BACKOFF)
         try:

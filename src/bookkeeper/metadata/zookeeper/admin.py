@@ -6,7 +6,8 @@ format keeps the manager of the address; the health check flag does not keep a c
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 
 from ...errors import NotInitialized
 from ..api import Mode
@@ -49,14 +50,17 @@ class ZooKeeperAdmin:
         self._instance_id = zk.root + "/INSTANCEID"
 
     async def exists(self) -> bool:
-        return await self._zk.exists(self._root) is not None
+        return (await self._zk.instance()).id is not None
 
     async def instance_id(self) -> str | None:
-        try:
-            data, _ = await self._zk.get(self._instance_id)
-        except NoNode:
-            return None
-        return data.decode(errors="replace")
+        return (await self._zk.instance()).id or None
+
+    @asynccontextmanager
+    async def _replacing(self) -> AsyncIterator[None]:
+        """Let this driver replace the cluster, and pin it to the result."""
+        with self._zk.pin.replacing((await self._zk.instance()).id):
+            yield
+        self._zk.pin.check((await self._zk.instance()).id)
 
     async def init_new_cluster(self) -> bool:
         """Raises `ConfigurationError` for an unknown manager, `NotInitialized` if the root's parent is missing."""
@@ -64,6 +68,13 @@ class ZooKeeperAdmin:
         instance_id = self._new_uuid()
         if await self.exists():
             return False
+        with self._zk.pin.replacing(None):
+            created = await self._create_root(instance_id)
+        if created:
+            await self._layout.ensure(manager)
+        return created
+
+    async def _create_root(self, instance_id: str) -> bool:
         try:
             await self._zk.transact(
                 [
@@ -80,10 +91,13 @@ class ZooKeeperAdmin:
             raise NotInitialized(
                 f"the parent node of {self._root} does not exist in ZooKeeper: create it first"
             ) from None
-        await self._layout.ensure(manager)
         return True
 
     async def prepare_format(self) -> bool:
+        async with self._replacing():
+            return await self._prepare_format()
+
+    async def _prepare_format(self) -> bool:
         existed = await self.exists()
         if not existed:
             await self._make_path(self._root)
@@ -102,12 +116,15 @@ class ZooKeeperAdmin:
             await self._make_path(path)
 
     async def format(self) -> None:
-        await self.prepare_format()
-        await self._format_ledgers()
-        await self._layout.replace(self._layout.configured)
-        for name in ("underreplication/ledgers", "underreplication/locks", "cookies"):
-            await self._zk.delete_tree(f"{self._root}/{name}")
-        await self._replace_instance_id()
+        manager = self._layout.configured
+        async with self._replacing():
+            await self._prepare_format()
+            await self._layout.open_any()  # an unsupported layout is refused before anything changes
+            await self._replace_instance_id()  # first, so that running processes do not take ledgers for deleted
+            await self._format_ledgers()
+            await self._layout.replace(manager)
+            for name in ("underreplication/ledgers", "underreplication/locks", "cookies"):
+                await self._zk.delete_tree(f"{self._root}/{name}")
 
     async def _format_ledgers(self) -> None:
         """Remove all ledgers, of whatever manager the cluster has, and the counters of ids."""
@@ -125,6 +142,10 @@ class ZooKeeperAdmin:
             await self._zk.create(self._instance_id, data)
 
     async def nuke(self) -> bool:
+        async with self._replacing():
+            return await self._nuke()
+
+    async def _nuke(self) -> bool:
         if not await self.exists():
             return True
         for mode in Mode:
@@ -134,6 +155,7 @@ class ZooKeeperAdmin:
         names, _ = await self._zk.children(self._root, sync=True)
         if any(not is_special(name) and not scheme.parent.fullmatch(name) for name in names):
             return False
+        await self._zk.delete_tree(self._instance_id)  # first, as in `format`
         await self._format_ledgers()
         for name in names:
             await self._zk.delete_tree(f"{self._root}/{name}")

@@ -37,7 +37,7 @@ class ZooKeeperCookies:
 
     async def read(self, bookie_id: BookieId) -> Versioned[bytes]:
         try:
-            data, stat = await self._zk.get(self._path(bookie_id))
+            data, stat = await self._zk.get(self._path(bookie_id), fresh=True)
         except NoNode:
             raise CookieNotFound(f"bookie {bookie_id} has no cookie") from None
         return Versioned(data, stat.version)

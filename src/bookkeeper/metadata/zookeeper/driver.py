@@ -51,7 +51,7 @@ class ZooKeeperDriver:
         self.layout = ZooKeeperLayout(zk, uri.manager, settings)
         self.ledgers = ZooKeeperLedgers(zk, self.layout, runtime.random("zookeeper-token"), pacer)
         self.ids = ZooKeeperLedgerIds(zk, self.layout, tasks)
-        self.registration = ZooKeeperRegistry(zk, settings.timeout_ms / 1000)
+        self.registration = ZooKeeperRegistry(zk, settings.timeout_ms / 1000, tasks, pacer)
         self.discovery = ZooKeeperDirectory(zk, AddressCache(zk, settings.address_tracking, tasks, pacer), pacer)
         self.cookies = ZooKeeperCookies(zk)
         self.underreplication = ZooKeeperUnderreplication(zk, settings, runtime, tasks)
@@ -100,9 +100,12 @@ class ZooKeeperDriver:
             rights.session_connected()
 
     def suspended(self) -> None:
+        if self.registration.registered:  # a bookie must see a restored store before the clients do
+            self.zk.accept_older_servers()
         self._tell(SessionEvent.SUSPENDED)
 
     def in_doubt(self) -> None:
+        self.zk.accept_older_servers()
         for rights in self._rights:
             rights.session_in_doubt()
 

@@ -131,7 +131,7 @@ class ZooKeeperLedgerIds:
 
     async def _drop(self, path: str) -> None:
         try:
-            await self._zk.delete(path)
+            await self._zk.delete(path, session=self._zk.session)
         except NoNode:
             pass
         except MetadataError as error:

@@ -87,9 +87,9 @@ class ZooKeeperLedgers:
             raise LedgerExists(f"ledger {ledger_id} exists already")
         return Versioned(metadata, stored.version)
 
-    async def read(self, ledger_id: int) -> Versioned[LedgerMetadata]:
+    async def read(self, ledger_id: int, *, fresh: bool = False) -> Versioned[LedgerMetadata]:
         try:
-            data, stat = await self._zk.get(await self._path(ledger_id))
+            data, stat = await self._zk.get(await self._path(ledger_id), fresh=fresh)
         except NoNode:
             raise NoSuchLedger(f"there is no ledger {ledger_id}") from None
         return _record(ledger_id, data, stat)
@@ -164,7 +164,7 @@ class ZooKeeperLedgers:
                 if found is None or record is None:
                     yield None
                     return
-                if found[1].mzxid > seen:
+                if found[1].mzxid != seen:
                     seen = found[1].mzxid
                     yield record
                 await subscription.changed()

@@ -15,12 +15,13 @@ import contextlib
 import logging
 from collections.abc import Callable
 
-from ...errors import AlreadyRegistered, NotInitialized
+from ...errors import AlreadyRegistered, MetadataError, NotInitialized
+from ...runtime.tasks import TaskScope
 from ...types import BookieId
 from ..api import BookieServiceInfo, Mode, Unsubscribe
 from ..formats.service_info import encode_service_info
-from .session.client import NodeExists, NoNode, ZooKeeper
-from .session.watching import Subscription
+from .session.client import Instance, NodeExists, NoNode, ZooKeeper
+from .session.watching import Pacer, Subscription
 
 log = logging.getLogger(__name__)
 
@@ -31,13 +32,16 @@ WAIT_MARGIN_SECONDS = 1.0
 class ZooKeeperRegistry:
     """Registers this process's bookies (`BookieRegistry`)."""
 
-    def __init__(self, zk: ZooKeeper, wait_seconds: float) -> None:
+    def __init__(self, zk: ZooKeeper, wait_seconds: float, tasks: TaskScope, pacer: Pacer) -> None:
+        self._tasks = tasks
+        self._pacer = pacer
+        self._claimed: dict[str, None] = {}
         self._zk = zk
         self._available = zk.root + "/available"
         self._readonly = zk.root + "/available/readonly"
         self._wait = wait_seconds
         self._listeners: dict[object, Callable[[], None]] = {}
-        self._registered = False
+        self.registered = False
 
     def _path(self, bookie_id: BookieId, mode: Mode) -> str:
         return f"{self._available if mode is Mode.WRITABLE else self._readonly}/{bookie_id}"
@@ -46,10 +50,32 @@ class ZooKeeperRegistry:
         data = encode_service_info(info)
         if mode is Mode.READ_ONLY:
             await self._ensure_readonly()
+        instance = await self._zk.instance()
         await self._claim(self._path(bookie_id, mode), data)
-        self._registered = True
+        self._claimed[self._path(bookie_id, mode)] = None
+        if not self.registered:
+            self.registered = True
+            self._tasks.spawn(self._follow_instance(instance), name="follow-instance")
         if mode is Mode.READ_ONLY:
             await self._delete(self._path(bookie_id, Mode.WRITABLE))
+
+    async def _follow_instance(self, known: Instance) -> None:
+        """Registrations end with their cluster: clients of another cluster must not be sent to these bookies."""
+        failures = 0
+        while not self._zk.closed():
+            outdated = self._zk.instance_outdated
+            try:
+                found = await self._zk.instance()
+                if found != known:
+                    for path in list(self._claimed):
+                        await self._zk.withdraw(path)
+                    known = found
+                    self.session_lost()
+            except MetadataError as error:
+                failures = await self._pacer.after_failure("watch of the instance id", error, failures)
+                continue
+            failures = 0
+            await outdated.wait()
 
     async def _ensure_readonly(self) -> None:
         try:
@@ -114,6 +140,6 @@ class ZooKeeperRegistry:
 
     def session_lost(self) -> None:
         """Tell the listeners, if there was a registration to lose."""
-        if self._registered:
+        if self.registered:
             for callback in list(self._listeners.values()):
                 callback()

@@ -39,6 +39,7 @@ from ..tree import (
     recognised,
     would_leave,
 )
+from ..walking import concurrently
 from .locks import Right, Rights
 from .session.client import (
     REQUEST_OVERHEAD,
@@ -69,7 +70,7 @@ class ZooKeeperTree(RecordTree):
     """Component `tree`."""
 
     def __init__(self, zk: ZooKeeper, max_packet: int, tasks: TaskScope, pacer: Pacer) -> None:
-        self.limits = TransactionLimits(bytes=max_packet, overhead=REQUEST_OVERHEAD)
+        self.limits = TransactionLimits(bytes=max_packet - REQUEST_OVERHEAD, overhead=zk.operation_overhead)
         self._zk = zk
         self._tasks = tasks
         self._pacer = pacer
@@ -78,13 +79,8 @@ class ZooKeeperTree(RecordTree):
 
     async def get(self, path: str, *, fresh: bool = False) -> Node | None:
         check_path(path)
-        if fresh:
-            await self._zk.sync(path)
-        return await self._get(path)
-
-    async def _get(self, path: str) -> Node | None:
         try:
-            return _node(*await self._zk.get(path))
+            return _node(*await self._zk.get(path, fresh=fresh))
         except NoNode:
             return None
 
@@ -92,15 +88,13 @@ class ZooKeeperTree(RecordTree):
         found: list[Node | None] = []
         for start in range(0, len(paths), READ_AT_ONCE):
             some = [check_path(path) for path in paths[start : start + READ_AT_ONCE]]
-            async with asyncio.TaskGroup() as group:
-                reads = [group.create_task(self._get(path)) for path in some]
-            found += [read.result() for read in reads]
+            found += await concurrently(map(self.get, some))
         return found
 
-    async def children(self, path: str, *, fresh: bool = False) -> Listing | None:
+    async def children(self, path: str, *, fresh: bool = False) -> Listing | None:  # noqa: ARG002  (it always is)
         _check_directory(path)
         try:
-            return _listing(*await self._zk.children(path, sync=fresh))
+            return _listing(*await self._zk.children(path))
         except NoNode:
             return None
 

@@ -228,7 +228,7 @@ async def test_nothing_but_the_tools_makes_a_cluster(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("scheme", ["zk", "zk+flat", "zk+longhierarchical"])
-async def test_format_removes_data_and_keeps_the_living(cluster: Cluster, scheme: str) -> None:
+async def test_format_removes_data_and_keeps_switches(cluster: Cluster, scheme: str) -> None:
     driver = await cluster.init(scheme=scheme)
     instance = await driver.admin.instance_id()
     ledger_id = await driver.ids.allocate()
@@ -245,7 +245,6 @@ async def test_format_removes_data_and_keeps_the_living(cluster: Cluster, scheme
     assert [found async for found in driver.ledgers.ranges()] == []
     assert await driver.admin.instance_id() not in (None, instance)
     assert (await driver.discovery.list_all()).value == frozenset()
-    assert (await driver.discovery.list(Mode.WRITABLE)).value == {A}
     assert await driver.underreplication.info(1) is None
     assert not await driver.underreplication.is_locked(1)
     assert not await driver.underreplication.is_enabled()
@@ -257,11 +256,11 @@ async def test_format_removes_data_and_keeps_the_living(cluster: Cluster, scheme
     await driver.underreplication.mark(2, [A])  # the directories come back
 
 
-async def test_a_worker_waits_on_over_a_format(cluster: Cluster) -> None:
+async def test_a_worker_keeps_waiting_when_its_directories_are_removed(cluster: Cluster) -> None:
     driver, worker = await cluster.init(), await cluster.open()
     waiting = asyncio.create_task(worker.underreplication.get())
     await until(lambda: worker.underreplication._listings._known)
-    await driver.admin.format()
+    await remove_repair_directories(driver)
     await driver.underreplication.mark(3, [A])
     assert (await waiting).ledger_id == 3
 
@@ -292,7 +291,7 @@ async def test_a_worker_that_saw_no_directories_looks_again(cluster: Cluster, mo
     waiting = asyncio.create_task(marks.get())
     await until(lambda: len(marks._listings._known) == 2)
     gate.clear()
-    await driver.admin.format()
+    await remove_repair_directories(driver)
     await until(lambda: not marks._listings._known)
     gone.set()
     gate.set()
@@ -568,3 +567,8 @@ def test_bad_settings_are_refused() -> None:
     for conf in ({"zkTimeout": "soon"}, {"zkTimeout": -5}, {"zkAuth": "digest"}):
         with pytest.raises(ConfigurationError):
             zookeeper_driver("zk://127.0.0.1:1/ledgers", **conf)
+
+
+async def remove_repair_directories(driver):
+    for name in ("ledgers", "locks"):
+        await driver.zk.delete_tree(f"{driver.zk.root}/underreplication/{name}")

@@ -118,7 +118,7 @@ class RepairSwitches:
                     failures = await self._pacer.after_failure("watch of lostBookieRecoveryDelay", error, failures)
                     continue
                 failures = 0
-                if found is not None and seconds is not None and found[1].mzxid > seen:
+                if found is not None and seconds is not None and found[1].mzxid != seen:
                     seen = found[1].mzxid
                     yield seconds
                 await subscription.changed()

@@ -24,6 +24,12 @@ one it was asked under, else its creation has an unknown outcome. One session ti
 the session is *in doubt*: its ephemerals may be gone and another session's in their place, though no server can tell
 us so.
 
+**Freshness.** A follower may lag behind the leader. Listings, and reads that find no node, therefore count only after
+`sync`, and only if the INSTANCEID node was the same before and after the read.
+
+**Identity.** Every attempt is checked against the pinned instance id. A watch keeps the known id current; it is read
+again, after `sync`, following a reconnect and before any persistent node is overwritten or deleted.
+
 **Watches** are one-shot hints: the callback says "read again", nothing more. One `WatchPoint` per node and kind is
 what kazoo and the server know, however many subscribers there are; when the last one leaves, the server is told to
 forget it. Lost connections fire all watches.
@@ -32,8 +38,9 @@ forget it. Lost connections fire all watches.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol
@@ -49,6 +56,7 @@ from ....errors import MetadataError, NotInitialized, RecordTooLarge, ServiceUna
 from ....runtime.api import Runtime, Workers
 from ....runtime.tasks import TaskScope
 from ....runtime.waiting.rate_limit import RateLimit
+from ...identity import ClusterMismatch, ClusterPin
 from ...tree import Create, Delete, Operation, Write
 from ..settings import ZooKeeperSettings
 from .doubt import Doubt
@@ -74,6 +82,10 @@ FAREWELL_SECONDS = 2.0
 
 REQUEST_OVERHEAD = 512
 """Bytes of a request besides paths and data, at most: headers, lengths, flags, and the owner that an ACL names."""
+
+OPERATION_OVERHEAD = 48
+"""Bytes that an operation adds to a transaction besides path and data. A create is the largest: header 9, two lengths
+8, the open ACL 27, flags 4. With security on, the server expands the ACL, and `REQUEST_OVERHEAD` is used instead."""
 
 ANY_VERSION = -1
 
@@ -159,6 +171,16 @@ class Session:
     id: int
 
 
+@dataclass(frozen=True, slots=True)
+class Instance:
+    """The cluster found at the root."""
+
+    id: str | None
+    """None if there is no root; empty if the root has no instance id."""
+    stamp: int = 0
+    """The transaction that wrote the id. It changes when the same cluster is removed and restored."""
+
+
 class ZooKeeper:
     """One session with a ZooKeeper ensemble. All methods belong to the event loop that `open` ran on."""
 
@@ -173,6 +195,7 @@ class ZooKeeper:
         self._random = runtime.random("zookeeper-retry")
         self._timeout = settings.timeout_ms / 1000
         self._acl = CREATOR_ALL_ACL if settings.secure else OPEN_ACL_UNSAFE
+        self.operation_overhead = REQUEST_OVERHEAD if settings.secure else OPERATION_OVERHEAD
         self._handler = KeepAliveHandler(runtime.now, _patience(self._timeout, servers=len(collect_hosts(hosts)[0])))
         self._kazoo = KazooClient(
             hosts=hosts,
@@ -195,6 +218,10 @@ class ZooKeeper:
         self._ready = asyncio.Event()
         self._closing = False
         self._doubt = Doubt(runtime, observer.in_doubt)
+        self.pin = ClusterPin()
+        self._instance: Instance | None = None  # None: it must be read again
+        self.instance_outdated = asyncio.Event()
+        """Set, and replaced by a new event, whenever the instance id may have changed."""
         self.generation = 0
         """How many sessions were lost so far."""
         self.session_id: int | None = None
@@ -210,6 +237,8 @@ class ZooKeeper:
         try:
             async with asyncio.timeout(self._timeout):
                 await self._ready.wait()
+            with contextlib.suppress(ServiceUnavailable):  # the first operation then pins the cluster, or reports it
+                self.pin.check((await self.instance(attempts=1)).id)
         except BaseException as error:
             await self.close()
             if isinstance(error, TimeoutError):
@@ -284,6 +313,7 @@ class ZooKeeper:
     def _state_changed(self, state: str, session_id: int | None, heard: float) -> None:
         if self._closing:
             return
+        self._forget_instance()
         if state == KazooState.CONNECTED:
             self._doubt.end()
             self.session_id = session_id
@@ -305,11 +335,82 @@ class ZooKeeper:
         limit = self._handler.write_limit
         return self._timeout if limit is None else min(self._timeout, limit * len(self._kazoo.hosts))
 
+    def accept_older_servers(self) -> None:
+        """Allow reconnecting to an ensemble restored from a snapshot, which refuses clients that have seen later
+        transactions. A lagging follower is harmless: the identity check syncs before the next operation."""
+        self._kazoo.last_zxid = 0
+
+    # --- freshness and identity ---
+
+    async def instance(self, *, attempts: int | None = None) -> Instance:
+        """The cluster that is at the root now, whether or not it is the pinned one."""
+        found: Instance = await self._retry(self.root, partial(self._read_instance, sync=True), attempts=attempts)
+        return found
+
+    async def _catch_up(self) -> None:
+        """Wait until our server has applied everything that the leader has committed."""
+        await self._attempt(lambda: self._kazoo.sync_async(self.root))
+
+    async def _read_instance(self, *, sync: bool) -> Instance:
+        path, outdated = f"{self.root}/INSTANCEID", self.instance_outdated
+        if sync:
+            await self._catch_up()
+        found = None
+        while found is None:
+            try:
+                data, stat = await self._attempt(lambda: self._kazoo.get_async(path, watch=self._on_instance_event))
+                found = Instance((data or b"").decode(errors="replace"), stat.mzxid)
+            except kz.NoNodeError:
+                root = await self._attempt(lambda: self._kazoo.exists_async(self.root))
+                if await self._attempt(lambda: self._kazoo.exists_async(path, watch=self._on_instance_event)) is None:
+                    found = Instance(None) if root is None else Instance("", root.czxid)
+        if not outdated.is_set() and (sync or self._instance is not None):
+            self._instance = found
+        return found
+
+    def _on_instance_event(self, _event: object) -> None:
+        """Called by kazoo's thread."""
+        self._post(self._forget_instance)
+
+    def _forget_instance(self) -> None:
+        self._instance = None
+        self.instance_outdated.set()
+        self.instance_outdated = asyncio.Event()
+
+    async def _check_instance(self, *, fresh: bool = False) -> Instance:
+        """Raises `ClusterMismatch`."""
+        found = self._instance
+        if fresh or found is None or found.id != self.pin.instance_id:
+            found = await self._read_instance(sync=True)
+        self.pin.check(found.id)
+        return found
+
+    async def _read(self, submit: Callable[[], Any], fresh: bool) -> Any:
+        """One attempt to read; None if there is no node. See "Freshness" in the module's text."""
+
+        async def read() -> Any:
+            try:
+                return await self._attempt(submit)
+            except kz.NoNodeError:
+                return None
+
+        before = await self._check_instance()
+        if not fresh and (result := await read()) is not None:
+            return result
+        while True:
+            await self._catch_up()
+            result = await read()
+            after = await self._read_instance(sync=False)
+            self.pin.check(after.id)
+            if after == before:
+                return result
+            before = after
+
     # --- operations ---
 
-    async def get(self, path: str, changed: Changed | None = None) -> tuple[bytes, Stat]:
+    async def get(self, path: str, changed: Changed | None = None, *, fresh: bool = False) -> tuple[bytes, Stat]:
         """Data and stat. With `changed`, it is called once when the node may have changed. Raises `NoNode`."""
-        data, stat = await self._watched(WatchKind.DATA, path, changed, "get_async")
+        data, stat = await self._watched(WatchKind.DATA, path, changed, "get_async", fresh)
         return data or b"", stat
 
     async def exists(self, path: str, changed: Changed | None = None) -> Stat | None:
@@ -317,9 +418,7 @@ class ZooKeeper:
         stat: Stat | None = await self._watched(WatchKind.DATA, path, changed, "exists_async")
         return stat
 
-    async def children(
-        self, path: str, changed: Changed | None = None, *, sync: bool = False
-    ) -> tuple[list[str], Stat]:
+    async def children(self, path: str, changed: Changed | None = None, *, sync: bool = True) -> tuple[list[str], Stat]:
         """Names below a node, sorted, and its stat; with `sync`, as the leader has them now. Raises `NoNode`."""
         names, stat = await self._watched(
             WatchKind.CHILDREN, path, changed, "get_children_async", sync, include_data=True
@@ -340,7 +439,6 @@ class ZooKeeper:
         await self._call(
             path,
             lambda: self._kazoo.create_async(path, data, acl=acl, ephemeral=ephemeral),
-            changes=True,
             ephemeral=ephemeral,
         )
 
@@ -357,7 +455,6 @@ class ZooKeeper:
         path: str = await self._call(
             prefix,
             lambda: self._kazoo.create_async(prefix, data, acl=acl, ephemeral=True, sequence=True),
-            changes=True,
             ephemeral=True,
             attempts=None if retry else 1,
         )
@@ -392,7 +489,7 @@ class ZooKeeper:
     async def set(self, path: str, data: bytes, version: int = ANY_VERSION) -> Stat:
         """Write; returns the new stat. Raises `BadVersion`, `NoNode`."""
         self._check_size([(path, data)])
-        stat: Stat = await self._call(path, lambda: self._kazoo.set_async(path, data, version), changes=True)
+        stat: Stat = await self._call(path, lambda: self._kazoo.set_async(path, data, version), destroys=True)
         return stat
 
     async def delete(self, path: str, version: int = ANY_VERSION, *, session: Session | None = None) -> None:
@@ -400,7 +497,9 @@ class ZooKeeper:
         session lives (`SessionLost` afterwards). Raises `NoNode`, `BadVersion`, `NotEmpty`.
         """
         own = None if session is None else path
-        await self._call(path, lambda: self._kazoo.delete_async(path, version), changes=True, session=session, own=own)
+        await self._call(
+            path, lambda: self._kazoo.delete_async(path, version), destroys=session is None, session=session, own=own
+        )
 
     async def delete_tree(self, path: str) -> None:
         """Delete a node and everything below; a missing one is fine."""
@@ -441,12 +540,23 @@ class ZooKeeper:
             return transaction.commit_async()
 
         results: list[Any] | None
-        results = await self._call(operations[0].path, submit, changes=True, session=session, own=own)
+        destroys = session is None and any(isinstance(step, Write | Delete) for step in operations)
+        results = await self._call(operations[0].path, submit, destroys=destroys, session=session, own=own)
         return results or []
 
     async def sync(self, path: str) -> None:
         """Reads that follow see what the leader has now."""
-        await self._call(path, lambda: self._kazoo.sync_async(path))
+        await self._retry(path, self._catch_up)
+
+    async def withdraw(self, path: str) -> None:
+        """Delete an ephemeral node if this session owns it, whichever cluster it is in."""
+
+        async def attempt() -> None:
+            if not await self._was_deleted(path, None):
+                await self._attempt(lambda: self._kazoo.delete_async(path))
+
+        with contextlib.suppress(NoNode):
+            await self._retry(path, attempt)
 
     def unwatch(self, kind: WatchKind, path: str, changed: Changed) -> None:
         """Forget a subscription; when it was the node's last one, the server is told. Never fails."""
@@ -464,7 +574,7 @@ class ZooKeeper:
 
     def _check_size(self, nodes: Sequence[tuple[str, bytes]]) -> None:
         """Raises `RecordTooLarge` for what the servers would answer with a broken connection, again and again."""
-        size = sum(len(path.encode()) + len(data) + REQUEST_OVERHEAD for path, data in nodes)
+        size = REQUEST_OVERHEAD + sum(len(path.encode()) + len(data) + self.operation_overhead for path, data in nodes)
         if size > self._settings.max_packet:
             raise RecordTooLarge(
                 f"{nodes[0][0]}: a record of {sum(len(data) for _, data in nodes)} bytes is more than ZooKeeper takes "
@@ -486,12 +596,13 @@ class ZooKeeper:
             point.subscribers[changed] = None
 
         def submit() -> Any:
-            if sync:
-                self._kazoo.sync_async(path)  # requests of one session are answered in order: no need to wait
             return getattr(self._kazoo, call)(path, watch=point.on_event if point else None, **options)
 
         try:
-            return await self._call(path, submit)
+            result = await self._retry(path, partial(self._read, submit, sync))
+            if result is None and call != "exists_async":
+                raise NoNode(path)
+            return result
         except BaseException:
             if point is not None and changed is not None:
                 self._disarm(point, changed)
@@ -505,7 +616,7 @@ class ZooKeeper:
 
     async def _remove_watch(self, kind: WatchKind, path: str) -> None:
         try:
-            await self._call(path, lambda: self._submit_remove(kind, path), attempts=1)
+            await self._retry(path, partial(self._attempt, lambda: self._submit_remove(kind, path)), attempts=1)
         except ServiceUnavailable as error:
             log.debug("watch of %s stays until it fires: %s", path, error)
 
@@ -517,19 +628,24 @@ class ZooKeeper:
         self._kazoo._call(RemoveWatches(path, kind, self._kazoo), result)
         return result
 
-    async def _call(
+    async def _call(self, path: str, submit: Callable[[], Any], *, destroys: bool = False, **options: Any) -> Any:
+        """Make a change in the pinned cluster. `destroys`: it overwrites or deletes a persistent node."""
+        check = partial(self._check_instance, fresh=destroys)
+        return await self._retry(path, partial(self._attempt, submit), before_change=check, **options)
+
+    async def _retry(
         self,
         path: str,
-        submit: Callable[[], Any],
+        run: Callable[[], Awaitable[Any]],
         *,
-        changes: bool = False,
+        before_change: Callable[[], Awaitable[object]] | None = None,
         ephemeral: bool = False,
         session: Session | None = None,
         own: str | None = None,
         attempts: int | None = None,
     ) -> Any:
-        """Run one operation to an answer. `changes`: a lost attempt may have been applied. `own`: a node of `session`
-        that the operation deletes: if it is gone, a lost attempt was applied (None)."""
+        """Run one operation to an answer. `before_change` precedes each attempt of a change; a lost one may have been
+        applied. `own`: a node of `session` that the operation deletes: if it is gone, one was applied (None)."""
         if self._lane is None:
             raise ServiceUnavailable("the metadata driver is not open")
         limit = self._settings.retry_limit + 1 if attempts is None else attempts
@@ -543,12 +659,20 @@ class ZooKeeper:
             generation = self.generation
             problem: object = "the connection is down"
             if self.connected:
+                sent = False
                 try:
+                    if before_change is not None:
+                        await before_change()
+                        self._check_session(session, path)
                     if unknown and own is not None and await self._was_deleted(own, session):
                         return None
-                    result = await self._attempt(submit)
+                    sent = before_change is not None
+                    result = await run()
+                except ClusterMismatch as error:
+                    error.maybe_applied = unknown
+                    raise
                 except _NO_ANSWER as error:
-                    unknown = unknown or changes
+                    unknown = unknown or sent
                     problem = type(error).__name__
                 except kz.ZookeeperError as error:
                     raise self._refusal(error, path, unknown) from None

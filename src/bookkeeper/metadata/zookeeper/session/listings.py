@@ -33,7 +33,7 @@ class Listings:
         if hint is None:
             hint = self._hints[path] = partial(self._on_change, path)
         try:
-            found, _ = await self._zk.children(path, hint)
+            found, _ = await self._zk.children(path, hint, sync=False)
         except NoNode:
             self._hints.pop(path, None)
             self.changes += 1
