@@ -15,7 +15,7 @@ All functions here are for a worker.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from itertools import islice
 from typing import NamedTuple
 
@@ -65,6 +65,31 @@ def measure(files: Files, path: str, log_id: int, give_way: Callable[[], None]) 
                 sizes[record.ledger_id] = sizes.get(record.ledger_id, 0) + record.size + fmt.SIZE_WORD
             give_way()
         return sizes
+
+
+def measure_superseded(
+    files: Files,
+    path: str,
+    log_id: int,
+    locations: LocationIndex,
+    spans: Mapping[int, tuple[int, int]],
+    give_way: Callable[[], None],
+) -> dict[int, int]:
+    """Record bytes per ledger that the index does not point at, among the entry ids in each ledger's span.
+
+    Raises `CorruptStorageError` if the file is not an entry log.
+    """
+    sizes: dict[int, int] = {}
+    with files.open(path) as file:
+        records = LogScan(file, log_id).records()
+        while part := list(islice(records, CHUNK)):
+            asked = [r for r in part if (span := spans.get(r.ledger_id)) and span[0] <= r.entry_id <= span[1]]
+            found = locations.get_many([(record.ledger_id, record.entry_id) for record in asked])
+            for record, location in zip(asked, found, strict=True):
+                if location != record.location:
+                    sizes[record.ledger_id] = sizes.get(record.ledger_id, 0) + record.size + fmt.SIZE_WORD
+            give_way()
+    return sizes
 
 
 def holds_any(files: Files, path: str, log_id: int, ledgers: frozenset[int], give_way: Callable[[], None]) -> bool:

@@ -29,7 +29,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from dataclasses import replace
 from typing import Any, TypeVar
 
 from ...errors import FatalBookieError
@@ -38,11 +39,12 @@ from ...runtime.waiting.wait_queue import OneByOne
 from ..file_names import log_name
 from . import directory_jobs as jobs
 from .caches import Caches, FlushPace
-from .compaction import LiveEntry, LogMover, count_pointers, holds_any, measure
+from .compaction import LiveEntry, LogMover, count_pointers, holds_any, measure, measure_superseded
 from .directory_jobs import DirectoryOptions
 from .directory_reads import DirectoryReads
 from .entry_log.page_cache import PageCacheChoice
 from .index import ledgers as ledger_index
+from .index.ledger_data import ALL_ENTRIES
 from .index.ledgers import Changes, LedgerIndex
 from .write_cache import Aging, LedgerBuffer, WriteCache
 
@@ -82,6 +84,7 @@ class DbDirectory:
         past_cache = PageCacheChoice(options.past_cache)
         self.caches = Caches(options.write_cache, options.read_cache, past_cache, Aging(runtime).ledger_begins)
         self._deleted: dict[int, object] = {}  # ledgers whose locations are to be dropped; a token for each deletion
+        self.completed_flushes = 0
         self._room: OneByOne[tuple[int, int]] = OneByOne(lambda entries: self.has_room(*entries))
 
     # --- life ---
@@ -135,6 +138,13 @@ class DbDirectory:
         self._index.delete(ledger_id)
         self.caches.drop_ledger(ledger_id)
         self._deleted[ledger_id] = object()
+
+    def drop_entries(self, ledger_id: int) -> None:
+        """Delete a ledger's entries, but keep its record: key, fence and limbo."""
+        data = self._index.get(ledger_id).data
+        self.delete_ledger(ledger_id)
+        self._index.restore(ledger_id, replace(data, explicit_lac=None, rewritten=ALL_ENTRIES))
+        self._index.get(ledger_id).rewritten_in = self.completed_flushes + 1
 
     async def state_flags(self) -> int:
         return await self._lane.submit(ledger_index.read_flags, self._ledger_store)
@@ -233,6 +243,7 @@ class DbDirectory:
             self.caches.page_cache.flushed(self._runtime.now(), pace.rested)
         await self._note_indexed(cache, buffers)
         self.caches.flushed()
+        self.completed_flushes += 1
         for ledger_id, token in deleted.items():
             if self._deleted[ledger_id] is token:
                 del self._deleted[ledger_id]
@@ -266,7 +277,8 @@ class DbDirectory:
             ledger = self._index.ledgers.get(ledger_id)
             if ledger is not None and ledger_id not in self._deleted:
                 ledger.last_indexed = last
-            if rewritten:
+            if ledger is not None and rewritten:
+                ledger.rewritten_in = self.completed_flushes + 1
                 self._index.note_rewritten(ledger_id, rewritten[0], rewritten[-1])
 
     async def _note_indexed(self, cache: WriteCache, buffers: list[tuple[int, LedgerBuffer]]) -> None:
@@ -331,6 +343,13 @@ class DbDirectory:
     def log_sizes(self, log_id: int) -> dict[int, int]:
         """Record bytes per ledger in a closed log. For a worker. Raises `CorruptStorageError`, `OSError`."""
         return measure(self._runtime.files, self.log_path(log_id), log_id, self._runtime.give_way)
+
+    def superseded_sizes(self, log_id: int, spans: Mapping[int, tuple[int, int]]) -> dict[int, int]:
+        """Bytes per ledger of superseded copies in a closed log. For a worker. Raises as `log_sizes`."""
+        runtime = self._runtime
+        return measure_superseded(
+            runtime.files, self.log_path(log_id), log_id, self._locations, spans, runtime.give_way
+        )
 
     def mover(self, log_id: int) -> LogMover:
         """Finds the live entries of a closed log."""

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Sequence
 
 from ...config import ServerConfiguration
-from ...errors import ConfigurationError
+from ...errors import ConfigurationError, NoLedgerError
 from ...metadata.api import MetadataDriver
 from ...protocol.messages import AddRun
 from ...runtime import Runtime
@@ -221,6 +221,20 @@ class DbLedgerStorage(LedgerStorage):
     def delete_ledger(self, ledger_id: int) -> None:
         self._about_to_delete(ledger_id)
         self._of(ledger_id).delete_ledger(ledger_id)
+
+    def drop_entries(self, ledger_id: int) -> None:
+        """Free an over-replicated ledger. A fence stays until the ledger is deleted: its writer may still be alive."""
+        if self.is_fenced(ledger_id):
+            self._of(ledger_id).drop_entries(ledger_id)
+        else:
+            self.delete_ledger(ledger_id)
+
+    async def has_entries(self, ledger_id: int) -> bool:
+        """Whether any entry of the ledger is stored here."""
+        try:
+            return await self._of(ledger_id).reads.has_entries(ledger_id)
+        except NoLedgerError:
+            return False
 
     async def state_flags(self) -> int:
         """The storage's state flags (`ledger_data.NEEDS_INTEGRITY_CHECK`), kept where ledger 0 belongs."""

@@ -220,6 +220,9 @@ class DirectoryReads:
             raise NoEntryError(f"ledger {ledger_id} has no entry here")
         return await self.read_entry(ledger_id, last)
 
+    async def has_entries(self, ledger_id: int) -> bool:
+        return max(await self._last_indexed(ledger_id), self._caches.last(ledger_id)) >= 0
+
     async def list_entries(self, ledger_id: int) -> Sequence[int]:
         if self._index.get(ledger_id).data.limbo:
             raise LimboError(f"ledger {ledger_id} is in limbo: its entries are not known")

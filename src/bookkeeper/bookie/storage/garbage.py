@@ -11,6 +11,10 @@ One collector serves all directories of a storage. Every `gcWaitTime` it makes a
    log is deleted. Minor and major compaction differ in threshold and interval. A compaction may take days: steps 1 and
    2 are made again between two logs when `gcWaitTime` has passed.
 
+An entry that was added again leaves a superseded copy, which is garbage although its ledger lives. Finding these takes
+a scan of the log, so it is scanned only if its rewritten ledgers could bring it below the threshold, and again only
+after one of them was rewritten again.
+
 Whatever stays in doubt stays on disk (BI-13). What the writer counted while it wrote a log is proof: of ledgers that it
 did not write there, nothing can be there. What a disk says about a log is not: such a log is only deleted after a pass
 over its records found none that the index points at. A log that was never sealed, or cannot be read to its end, may be
@@ -28,7 +32,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from ...config import ServerConfiguration
 from ...errors import BookKeeperError, CorruptStorageError
@@ -38,6 +42,7 @@ from ..stats import OpStats
 from .collection.ledgers import LedgerCollector
 from .collection.times import IndexCompaction, LogCompaction
 from .db_directory import DbDirectory
+from .index.ledger_data import ALL_ENTRIES
 
 log = logging.getLogger(__name__)
 
@@ -56,7 +61,14 @@ class _LogUse:
     counted: bool
     """Whether the writer counted them, in this process; else they were read from the disk."""
     living: int = 0
-    """Their sum."""
+    """Their sum, without `superseded`."""
+    superseded: dict[int, int] = field(default_factory=dict)
+    """Record bytes per ledger that the index no longer points at."""
+    scanned_after: int = -1
+    """Flushes that the directory had completed when `superseded` was measured."""
+
+    def count_living(self, sizes: dict[int, int]) -> None:
+        self.living = sum(size - self.superseded.get(ledger_id, 0) for ledger_id, size in sizes.items())
 
     def live_share(self, log_size_limit: int | None) -> float:
         """Living bytes of all; with a limit given, of a log of that size at least (`useTargetEntryLogSizeForGc`)."""
@@ -65,6 +77,11 @@ class _LogUse:
         if log_size_limit is not None and self.living < self.total:
             return self.living / max(self.total, log_size_limit)
         return self.living / self.total
+
+
+def _was_dropped(directory: DbDirectory, ledger_id: int) -> bool:
+    ledger = directory.index.ledgers.get(ledger_id)
+    return ledger is not None and ledger.data.rewritten == ALL_ENTRIES
 
 
 class GarbageCollector:
@@ -237,10 +254,14 @@ class GarbageCollector:
                 held += len(ledgers)
             assert use is not None
             use.ledgers = {ledger_id: size for ledger_id, size in ledgers.items() if ledger_id in known}
-            use.living = sum(use.ledgers.values())
+            use.count_living(use.ledgers)
+            if use.ledgers and all(_was_dropped(directory, ledger_id) for ledger_id in use.ledgers):
+                await self._find_superseded(directory, log_id, use, 1.0)
             held += len(use.ledgers) - len(ledgers)
             if not use.ledgers:
                 await (self._delete_dead if use.counted else self._prove_and_delete)(number, directory, log_id)
+            elif not use.living:
+                await self._prove_and_delete(number, directory, log_id)
             elif held > self._configuration.gcEntryLogMetadataCacheMaxLedgers:
                 held -= len(use.ledgers)
                 use.ledgers, use.counted = None, False
@@ -270,16 +291,41 @@ class GarbageCollector:
     async def _compact_kind(self, kind: LogCompaction, now: float) -> None:
         end = now + kind.max_seconds if kind.max_seconds > 0 else None
         limit = self._configuration.logSizeLimit if self._configuration.useTargetEntryLogSizeForGc else None
+        worked = False  # on the previous log
         for number, directory in enumerate(self._directories):
-            shares = [(use.live_share(limit), log_id) for log_id, use in self._uses[number].items()]
-            chosen = sorted((int(share * BUCKETS), log_id) for share, log_id in shares if share < kind.threshold)
-            for _, log_id in chosen:
-                if self._runtime.now() - self._reclaimed > self._configuration.gcWaitTime / 1000:
+            uses = self._uses[number]
+            for _, log_id in sorted((int(use.live_share(limit) * BUCKETS), log_id) for log_id, use in uses.items()):
+                if self._runtime.now() - self._reclaimed > self._configuration.gcWaitTime / 1000 and worked:
                     await self._reclaim()
+                worked = False
                 if kind.stopped or (end is not None and self._runtime.now() > end):
                     break
-                if log_id in self._uses[number]:
+                use = uses.get(log_id)
+                if use is not None and use.live_share(limit) >= kind.threshold:
+                    worked = await self._find_superseded(directory, log_id, use, kind.threshold)
+                if use is not None and use.live_share(limit) < kind.threshold:
                     await self._compact(number, directory, log_id)
+                    worked = True
+
+    async def _find_superseded(self, directory: DbDirectory, log_id: int, use: _LogUse, threshold: float) -> bool:
+        """Scan a log if superseded copies may bring its living share below `threshold`. Returns whether it did."""
+        try:
+            sizes = use.ledgers or await self._worker.submit(directory.log_sizes, log_id)
+            ledgers = directory.index.ledgers
+            sizes = {ledger_id: size for ledger_id, size in sizes.items() if ledger_id in ledgers}
+            spans = {ledger_id: span for ledger_id in sizes if (span := ledgers[ledger_id].data.rewritten)}
+            surely_living = sum(size for ledger_id, size in sizes.items() if ledger_id not in spans)
+            changed = any(ledgers[ledger_id].rewritten_in > use.scanned_after for ledger_id in spans)
+            if not changed or surely_living >= threshold * use.total:
+                return False
+            flushes = directory.completed_flushes
+            use.superseded = await self._worker.submit(directory.superseded_sizes, log_id, spans)
+        except (CorruptStorageError, OSError) as error:
+            log.warning("cannot scan %s for superseded entries: %s", directory.log_path(log_id), error)
+            return False
+        use.scanned_after = flushes
+        use.count_living(sizes)
+        return True
 
     async def _compact(self, number: int, directory: DbDirectory, log_id: int) -> None:
         """Move what lives in a log, then delete it."""

@@ -31,6 +31,9 @@ STATE_FLAGS_KEY = (-0xEEFD).to_bytes(8, "big", signed=True)
 NEEDS_INTEGRITY_CHECK = 0x1
 KNOWN_FLAGS = NEEDS_INTEGRITY_CHECK
 
+ALL_ENTRIES = (0, (1 << 63) - 1)
+"""`rewritten` of a ledger whose entries were dropped while its fence was kept."""
+
 _ID = Struct(">q")
 _IDS = Struct(">qq")
 

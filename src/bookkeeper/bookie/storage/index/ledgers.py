@@ -42,6 +42,8 @@ class Ledger:
     """Whether the last one that took others along found the ledger's entries together: then it gets much more."""
     entry_bytes: int = 0
     """The largest of the entries that were last read by themselves; 0: none was."""
+    rewritten_in: int = 0
+    """The number of the last flush of this process that superseded stored entries; 0: none did."""
 
 
 Changes = dict[int, bytes | None]
@@ -116,6 +118,12 @@ class LedgerIndex:
     def delete(self, ledger_id: int) -> None:
         if self.ledgers.pop(ledger_id, None) is not None:
             self._changed[ledger_id] = None
+
+    def restore(self, ledger_id: int, data: LedgerData) -> None:
+        """Put back the record of a ledger that was just deleted; it has no entries."""
+        assert ledger_id not in self.ledgers
+        self.ledgers[ledger_id] = Ledger(data, last_indexed=-1)
+        self._changed[ledger_id] = None
 
     @property
     def dirty(self) -> bool:
