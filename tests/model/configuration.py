@@ -41,7 +41,7 @@ class Configuration:
     """At the start these bookies have this many entries, of a writer that is gone without an acknowledgement."""
     accidents: int = 0
     accident: str = "loses everything"
-    """What may befall a bookie: 'loses everything', or 'restarts'."""
+    """What may befall a bookie: 'loses everything', 'restarts', or `explorer.DECOMMISSIONED`."""
     delay_changes: bool = False
     """The writer replaces bookies only when it must (`delayEnsembleChange`)."""
     slow_store: bool = False

@@ -42,6 +42,10 @@ ACCIDENTS = 1
 FIRST_CLIENT = 2
 NOBODY = -1
 
+DECOMMISSIONED = "is decommissioned and returns empty"
+"""An accident that needs a closed ledger. The bookie then finds another one in its place in the record. That one is not
+modelled, because no client of the search knows it."""
+
 
 class Violation(NamedTuple):
     """The first state in which an invariant does not hold, and the shortest way to it."""
@@ -182,7 +186,12 @@ class Explorer:
         if isinstance(event, Event):
             assert store is not None
             if event.what == "loses everything":
-                bookie.lose(closed=store.record.value.closed)
+                bookie.start_empty(store.record.value)
+            elif event.what == DECOMMISSIONED:
+                record = store.record.value
+                for first, members in store.record.value.ensembles.items():
+                    record = record.with_ensemble(first, tuple("spare" if m == bookie.name else m for m in members))
+                bookie.start_empty(record)
             else:
                 bookie.crash()
             return [], []
@@ -247,7 +256,7 @@ class Explorer:
         for slot in range(FIRST_CLIENT, self.first_bookie):
             for event in self.choices[slot][state[slot]]:
                 yield slot, event
-        if state[ACCIDENTS]:
+        if state[ACCIDENTS] and (self.accident != DECOMMISSIONED or self.records[state[RECORD]].value.closed):
             for slot in range(self.first_bookie, self.first_message):
                 yield slot, Event(self.accident)
 
@@ -291,7 +300,7 @@ class Explorer:
             writer.actor.acked if isinstance(writer, WriterPlayer) else -1,
             dict(self.bookies(state)),
             lambda entry: (payload(entry), (2 << entry) - 1),
-            self.start[ACCIDENTS] - state[ACCIDENTS] if self.accident == "loses everything" else 0,
+            self.start[ACCIDENTS] - state[ACCIDENTS] if self.accident != "restarts" else 0,
         )
 
     # --- messages that matter ---

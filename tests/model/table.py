@@ -13,7 +13,7 @@ from tests.support.actors.bookie import SOUND, BookieRules
 from tests.support.planted import SAFE, ProtocolRules
 
 from .configuration import Configuration
-from .explorer import Result
+from .explorer import DECOMMISSIONED, Result
 from .invariants import ALL
 
 
@@ -68,6 +68,8 @@ WRITE_BACK_LOST = Configuration((3, 3, 2), 3, appends=1, recovery_losses=1)
 SILENT_READ = Configuration((3, 3, 2), 3, appends=1, read_timeouts=1)
 CRASH = Configuration((3, 3, 2), 3, appends=1, accidents=1, accident="restarts")
 LOSS = Configuration((3, 3, 2), 3, appends=1, accidents=1)
+REPLACED = Configuration((2, 2, 2), 2, acked=1, appends=1, accidents=2, accident=DECOMMISSIONED)
+LOSS_IN_RECOVERY = Configuration((2, 2, 2), 3, appends=1, recovery_losses=1, accidents=1)
 
 CHANGE = Configuration((2, 2, 2), 3, acked=1, appends=1, writer_losses=1)
 CHANGE_SLOW = Configuration((2, 2, 2), 3, appends=1, writer_losses=1, slow_store=True)
@@ -193,6 +195,19 @@ TABLE = (
         breaks="PI-3",
     ),
     Row("fence and limbo", LOSS, reaches=BOTH_ENDS),
+    Row("fence and limbo, recovery may replace a bookie", LOSS_IN_RECOVERY, reaches=BOTH_ENDS),
+    Row(
+        "correct, both bookies are replaced under an idle writer",
+        REPLACED,
+        reaches=("w: e1 failed: LedgerFencedError",),
+    ),
+    Row("an empty bookie fences nothing", REPLACED, bookie_rules=Bookies(fence_after_loss=False), breaks="PI-3"),
+    Row(
+        "an empty bookie fences only ledgers that name it",
+        REPLACED,
+        bookie_rules=Bookies(fence_unnamed_after_loss=False),
+        breaks="PI-3",
+    ),
     Row("correct, striped", STRIPED),
     Row("correct, striped", STRIPED_AQ1),
     Row("MU-16: acknowledged out of order", STRIPED_THREE, Rules(confirm_in_order=False), breaks="PI-15"),

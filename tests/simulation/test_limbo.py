@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from bookkeeper.bookie import bookie as bookie_module
-from bookkeeper.bookie.integrity import duties
+from bookkeeper.bookie.integrity import protection
 from bookkeeper.bookie.integrity.full_check import FullCheck
 from bookkeeper.bookie.integrity.protection import protect
 from bookkeeper.bookie.node.exit_code import ExitCode
@@ -114,10 +114,11 @@ def test_s4_without_protection_an_entry_behind_the_end_is_acknowledged(monkeypat
 def test_s4_it_is_not_enough_to_fence_what_is_not_closed(monkeypatch: pytest.MonkeyPatch) -> None:
     """Java's rule."""
 
-    def not_closed(metadata: LedgerMetadata, bookie: BookieId) -> bool:
-        return not metadata.closed and bookie in metadata.last_ensemble[1]
+    def not_closed(metadata: LedgerMetadata, bookie: BookieId, **_: Any) -> protection.Protection:
+        chosen = not metadata.closed and bookie in metadata.last_ensemble[1]
+        return protection.Protection(fence=chosen, limbo=chosen)
 
-    monkeypatch.setattr(duties, "names", not_closed)
+    monkeypatch.setattr(protection, "required", not_closed)
     with pytest.raises(Violation):
         play(lost_fence, settings=UNSYNCED)
 

@@ -33,12 +33,15 @@ from ..metadata.uri import configured_service_uri
 from ..runtime import Runtime, ServiceListener, SocketOptions
 from ..types import BookieId
 from ..version import __version__
+from .integrity.aliases import Aliases
 from .integrity.peers import OpenPeers
 from .integrity.protection import protect
 from .integrity.repair import repair
 from .journal.apply import RecordApplier
 from .journal.journals import Journals
+from .journal.replay import Damage
 from .life import ENDS, SERVES, Life, Phase
+from .lost_files import emptied_directories, reconcile_indexes
 from .node import dirty
 from .node.cookies import Stamp, check_cookies
 from .node.directories import Directories
@@ -71,7 +74,7 @@ class Bookie:
         open_peers: OpenPeers | None = None,
     ) -> None:
         """`driver`: an open driver, which stays the caller's; None: the bookie opens its own. `open_peers` is needed
-        for `dataIntegrityChecking`; without it damage is not mended."""
+        for `dataIntegrityChecking`; without it lost or damaged entries are not copied back."""
         self._runtime = runtime
         self._config = config
         self._given_driver = driver
@@ -172,6 +175,7 @@ class Bookie:
             parts = await self._build()
             await self._listen(parts)
             self._look_at_disks(parts)
+            await self._check_files()
             await parts.storage.open()
             self._life.enter(Phase.RECOVERING)
             await self._recover(parts)
@@ -258,7 +262,7 @@ class Bookie:
         if dirty.was_unclean(self._runtime.files, self._directories.ledger):
             log.warning("the last run did not end orderly")
         lost = dirty.may_be_lost(self._runtime.files, self._directories.ledger)
-        if lost and not self._config.dataIntegrityChecking:
+        if lost and dirty.FILES not in lost and not self._config.dataIntegrityChecking:
             raise ConfigurationError(
                 "the last run acknowledged adds before they were durable and did not end orderly, so that entries may "
                 "be lost: set dataIntegrityChecking=true"
@@ -272,11 +276,30 @@ class Bookie:
             )
         parts.state.on_disks(verdict)
 
+    async def _check_files(self) -> None:
+        """Record a loss of files before anything creates them again."""
+        runtime, directories = self._runtime, self._directories
+        emptied = emptied_directories(runtime.files, directories)
+        if emptied:
+            log.info("no data from an earlier run in %s: checking all ledgers before serving", ", ".join(emptied))
+            self._record_loss()
+        if dirty.FILES in dirty.may_be_lost(runtime.files, directories.ledger):
+            worker = runtime.workers("index-rebuild")
+            try:
+                await worker.submit(reconcile_indexes, runtime, self._config, directories)
+            finally:
+                await worker.close()
+
+    def _record_loss(self) -> None:
+        dirty.record_loss(self._runtime.files, self._directories.ledger)
+
     async def _recover(self, parts: Parts) -> None:
         """Bring what only the journals hold into the storage, and begin the journals anew."""
         replayer = RecordApplier(parts.storage)
-        for journal in parts.journals:
-            await journal.replay(replayer.apply)
+        for journal, root in zip(parts.journals, self._directories.journal, strict=True):
+            replaced = self._stamp is not None and self._stamp.is_missing_in(root)
+            damage = Damage(self._config.skipReplayJournalInvalidRecord or replaced, self._record_loss)
+            await journal.replay(replayer.apply, damage)
         try:
             await parts.checkpointer.flush(compact=True)  # a full disk has room for the next journal then
         except (NoWritableLedgerDirError, OSError) as error:  # the journals have all of it still
@@ -298,22 +321,22 @@ class Bookie:
 
     async def _protect(self, parts: Parts) -> None:
         """If something may have been lost, deny none of it from the first answer on; then write missing cookies."""
-        if not self._config.dataIntegrityChecking:
-            return
         files, ledger_dirs = self._runtime.files, self._directories.ledger
         lost = dirty.may_be_lost(files, ledger_dirs)
-        if dirty.was_unclean(files, ledger_dirs):
+        if self._config.dataIntegrityChecking and dirty.was_unclean(files, ledger_dirs):
             lost += self._may_lose()
-        disk_lost = self._stamp is not None
+        disk_lost = self._stamp is not None or dirty.FILES in lost
         if lost or disk_lost:
             fences = disk_lost or dirty.FENCES in lost
-            await protect(parts.driver, parts.storage, parts.identity.bookie_id, fences_lost=fences)
+            aliases = Aliases(self._runtime, parts.driver.discovery, parts.identity.host, self.port)
+            await protect(parts.driver, parts.storage, parts.identity.bookie_id, fences_lost=fences, aliases=aliases)
         if self._stamp is not None:
+            await parts.checkpointer.flush()  # the mark must not name a journal of a replaced disk any more
             await self._stamp.write()
 
     def _repair(self, parts: Parts) -> None:
         """Get back what was lost, beside serving."""
-        if self._config.dataIntegrityChecking and self._open_peers is not None:
+        if self._open_peers is not None:
             work = repair(
                 self._runtime,
                 self._config,

@@ -19,6 +19,7 @@ from ..client.client import BookKeeper, connect
 from ..config import ClientConfiguration, ServerConfiguration
 from ..errors import ServiceUnavailable
 from ..metadata.memory import MemoryDriver, MemoryStore, StoreFaults
+from ..metadata.records.store import Topic
 from ..peers import ClientPeers
 from ..runtime import Runtime
 from ..types import BookieId
@@ -241,6 +242,12 @@ class SimulatedCluster:
         assert incarnation is not None
         self._watched_end[name] = False
         await self._stop(name, incarnation)
+
+    def format_bookie(self, name: str) -> None:
+        """Kill a bookie, empty its disk and delete its cookie, as `bookieformat -d` does."""
+        self.machine(name).kill()
+        self.machine(name).disk.wipe()
+        self.store.transact(lambda tx: tx.delete(Topic.COOKIES, self.bookie_id(name)))
 
     def expire_session(self, name: str) -> bool:
         """End the session of the bookie or client on a machine, from the store's side."""

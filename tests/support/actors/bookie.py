@@ -7,7 +7,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from bookkeeper.bookie.integrity.protection import required
 from bookkeeper.errors import DataUnknownError, LedgerFencedError, NoSuchEntryError
+from bookkeeper.metadata.ledger_metadata import LedgerMetadata
+from bookkeeper.types import BookieId
 
 from .messages import OK, Add, Added, Answer, Fence, Fenced, Got, Read, Request
 
@@ -28,6 +31,8 @@ class BookieRules:
     """A bookie that may have lost data does not deny entries (off: MU-15)."""
     fence_closed_after_loss: bool = True
     """The fence after a loss covers closed ledgers too: their writers may still be there."""
+    fence_unnamed_after_loss: bool = True
+    """It also covers ledgers whose record no longer names the bookie."""
 
 
 SOUND = BookieRules()
@@ -114,6 +119,13 @@ class Bookie:
         self.fenced = self.rules.fence_after_loss and (not closed or self.rules.fence_closed_after_loss)
         self.promised = self.promised and self.fenced
         self.limbo = self.rules.limbo_after_loss and not closed
+
+    def start_empty(self, metadata: LedgerMetadata) -> None:
+        """Restart with nothing left, protected as the shipped code decides from the ledger's record."""
+        protection = required(metadata, BookieId(self.name), fences_lost=self.rules.fence_unnamed_after_loss)
+        self.lose(closed=metadata.closed)
+        self.fenced = self.fenced and protection.fence
+        self.limbo = self.rules.limbo_after_loss and protection.limbo
 
     # --- looking at it ---
 

@@ -17,7 +17,7 @@ import logging
 from collections.abc import Iterator, Sequence
 
 from ...config import ServerConfiguration
-from ...errors import BookKeeperError, FatalBookieError, NoLedgerError, NoSuchLedger, RejectedError
+from ...errors import BookKeeperError, FatalBookieError, NoLedgerError, NoSuchLedger, ReadError, RejectedError
 from ...metadata.api import LedgerStore
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...runtime import Runtime
@@ -44,6 +44,8 @@ WINDOW = 10_000
 ROOM_SECONDS = 60.0
 """How long a copy waits for room in the storage."""
 
+ACCEPT_LOSS = "dataIntegrityAcceptLossOfLedgers"
+
 
 class FullCheck:
     """Repairs one bookie."""
@@ -61,6 +63,7 @@ class FullCheck:
         self._storage = storage
         self._bookie_id = bookie_id
         self._peers = peers
+        self._accepted_losses = frozenset(config.dataIntegrityAcceptLossOfLedgers)
         self._rate = RateLimit(runtime, config.dataIntegrityRateByBytes)
         self._left: dict[int, None] | None = None  # ledgers to be looked at; None: not listed yet
         self.copied = 0
@@ -82,7 +85,12 @@ class FullCheck:
                 self._end_limbo(ledger_id)
                 del self._left[ledger_id]
         if self._left:
-            log.info("%d ledgers are still to be repaired", len(self._left))
+            log.warning(
+                "%d ledgers are still to be repaired: start the other bookies that store them; if no other copy "
+                "exists, delete the ledgers or list them in %s",
+                len(self._left),
+                ACCEPT_LOSS,
+            )
             return False
         await self._storage.flush()
         await self._storage.set_needs_integrity_check(False)
@@ -102,8 +110,11 @@ class FullCheck:
             if isinstance(result, BaseException):
                 if isinstance(result, FatalBookieError) or not isinstance(result, BookKeeperError):
                     raise result
-                log.warning("ledger %d cannot be repaired yet: %s", ledger_id, result)
-            done.append(result is None)
+                if ledger_id in self._accepted_losses:
+                    log.error("ledger %d leaves limbo incomplete (%s): %s", ledger_id, ACCEPT_LOSS, result)
+                else:
+                    log.warning("ledger %d cannot be repaired yet: %s", ledger_id, result)
+            done.append(result is None or ledger_id in self._accepted_losses)
         return done
 
     async def _repair(self, ledger_id: int) -> None:
@@ -113,7 +124,7 @@ class FullCheck:
         except NoSuchLedger:
             return
         metadata = found.value
-        if not metadata.closed and self._storage.is_limbo(ledger_id):
+        if not metadata.closed and self._storage.is_limbo(ledger_id) and self._storage.is_fenced(ledger_id):
             metadata = await self._peers.recover(found)
         if not duties.names(metadata, self._bookie_id):
             return
@@ -121,6 +132,7 @@ class FullCheck:
             held = await self._storage.held_entries(ledger_id)
         except NoLedgerError:
             return  # garbage collection has taken it
+        failure: BaseException | None = None
         for first in range(0, duties.end(metadata), WINDOW):
             await asyncio.sleep(0)
             missing = duties.missing(metadata, self._bookie_id, held, first, first + WINDOW)
@@ -128,9 +140,14 @@ class FullCheck:
                 copies = await asyncio.gather(
                     *(self._copy(metadata, entry_id) for entry_id in entry_ids), return_exceptions=True
                 )
-                for failure in copies:
-                    if failure is not None:
-                        raise failure
+                for result in copies:
+                    if result is not None and not isinstance(result, ReadError):
+                        raise result
+                    failure = failure or result
+                if failure is not None and None not in copies:  # the peers are probably down
+                    raise failure
+        if failure is not None:  # a single unreadable entry did not hold up those after it
+            raise failure
 
     async def _copy(self, metadata: LedgerMetadata, entry_id: int) -> None:
         entry = await self._peers.fetch(metadata, entry_id)

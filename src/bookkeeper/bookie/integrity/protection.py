@@ -1,28 +1,33 @@
-"""Before a bookie serves that may have lost entries: fence and limbo for every ledger that names it.
+"""Fences and limbo for a bookie that may have lost data. It must serve nothing before `protect` has returned.
 
-Steps 3 to 5 of the room's theory of operation. Nothing may be served before `protect` has returned.
+Steps 3 to 5 of the package's theory of operation. `required` decides by a ledger's record:
 
-The listing of the ledgers must not be an old one: the session with the store has seen all that was stored before this
-bookie started (`node.cookies` sees to that), and what this bookie acknowledged before was in the store by then.
+    state        this bookie is in        fence  limbo
+    OPEN         the last ensemble        yes    yes    it may have lost unconfirmed entries: recover the ledger
+    OPEN         earlier ensembles only   no     yes    no recovery has begun, so there was no fence to lose
+    OPEN         no ensemble              no     no     the writer may still choose it as a replacement
+    IN_RECOVERY  any or no ensemble       yes    yes    recovery writes back to bookies that it records only at close
+    CLOSED       any ensemble             yes    yes
+    CLOSED       no ensemble              yes    no     the old writer still sends to the ensemble that it knew
 
-A ledger may name this bookie no more, although its writer still sends here: a recovery fenced this bookie, could not
-write back to it, and closed the ledger with another one in its place. Together with a bookie that no fence has reached,
-one that forgot its fence would be an ack quorum for the old writer. So where fences may be lost, every closed ledger of
-the cluster is fenced here. Those of others are dropped as over-replicated later.
+The records must be at least as new as the start of this process: whatever the predecessor acknowledged was in the
+metadata store by then. A listing is up to date, and later reads of the same session are no older.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from typing import NamedTuple
 
-from ...errors import NoSuchLedger
+from ...errors import CorruptMetadata, NoSuchLedger
 from ...metadata.api import MetadataDriver
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...protocol.digest import master_key
-from ...types import BookieId
+from ...types import BookieId, LedgerState
 from ..storage.api import LedgerStorage
 from . import duties
+from .aliases import Aliases
 
 log = logging.getLogger(__name__)
 
@@ -33,45 +38,78 @@ METADATA_READS = 300
 """Records of ledgers that are read at once."""
 
 
-async def protect(
-    driver: MetadataDriver, storage: LedgerStorage, bookie_id: BookieId, *, fences_lost: bool = True
-) -> int:
-    """Fence and put in limbo all ledgers that name the bookie; durable at return. Returns how many they are.
+class Protection(NamedTuple):
+    """What to set for one ledger."""
 
-    `fences_lost`: fences may be lost, too; then all closed ledgers are fenced.
-    Raises `MetadataError`, `OSError`, `FatalBookieError`; then the bookie must not serve.
+    fence: bool
+    limbo: bool
+
+
+FULL = Protection(fence=True, limbo=True)
+
+
+def required(metadata: LedgerMetadata, bookie_id: BookieId, *, fences_lost: bool = True) -> Protection:
+    """The table at the top of this module."""
+    named = duties.names(metadata, bookie_id)
+    if metadata.state is LedgerState.OPEN:
+        return Protection(fence=bookie_id in metadata.last_ensemble[1], limbo=named)
+    if metadata.closed:
+        return Protection(fence=named or fences_lost, limbo=named)
+    return FULL
+
+
+async def protect(
+    driver: MetadataDriver,
+    storage: LedgerStorage,
+    bookie_id: BookieId,
+    *,
+    fences_lost: bool = True,
+    aliases: Aliases | None = None,
+) -> int:
+    """Protect all ledgers of the cluster; durable at return. Returns how many were put in limbo.
+
+    `fences_lost`: False if only entries may be lost. Raises `MetadataError`, `OSError`, `FatalBookieError`; then the
+    bookie must not serve.
     """
+
+    async def protect_ledger(ledger_id: int, record: LedgerMetadata | BaseException) -> bool:
+        if isinstance(record, NoSuchLedger):
+            return False
+        if isinstance(record, CorruptMetadata):
+            log.error("ledger %d has unreadable metadata; fencing it and putting it in limbo: %s", ledger_id, record)
+            return _apply(storage, ledger_id, None, FULL)
+        if isinstance(record, BaseException):
+            raise record
+        protection = required(record, bookie_id, fences_lost=fences_lost)
+        if aliases is not None and not record.closed and protection != FULL:
+            for member in record.last_ensemble[1]:
+                if await aliases.includes(member):
+                    protection = FULL
+        return _apply(storage, ledger_id, record.password, protection)
+
+    was_flagged = await storage.needs_integrity_check()
     await storage.set_needs_integrity_check(True)
     count = 0
     async for found in driver.ledgers.ranges(LISTING_SECONDS):
         for start in range(0, len(found.ids), METADATA_READS):
             ledger_ids = found.ids[start : start + METADATA_READS]
-            for metadata in await asyncio.gather(*(_read(driver, ledger_id) for ledger_id in ledger_ids)):
-                if metadata is None:
-                    continue
-                if duties.names(metadata, bookie_id):
-                    _fence(storage, metadata)
-                    storage.set_limbo(metadata.ledger_id, True)
-                    count += 1
-                elif fences_lost and metadata.closed:
-                    _fence(storage, metadata)
+            results = await asyncio.gather(*map(driver.ledgers.read, ledger_ids), return_exceptions=True)
+            for ledger_id, result in zip(ledger_ids, results, strict=True):
+                count += await protect_ledger(ledger_id, result if isinstance(result, BaseException) else result.value)
     await storage.flush()
-    log.warning("entries may have been lost: %d ledgers that name this bookie are fenced and in limbo", count)
+    if count:
+        log.warning("entries may have been lost: %d ledgers are in limbo until copied from other bookies", count)
+    elif not was_flagged:
+        await storage.set_needs_integrity_check(False)
     return count
 
 
-async def _read(driver: MetadataDriver, ledger_id: int) -> LedgerMetadata | None:
-    """None: it has been deleted meanwhile."""
-    try:
-        return (await driver.ledgers.read(ledger_id)).value
-    except NoSuchLedger:
-        return None
-
-
-def _fence(storage: LedgerStorage, metadata: LedgerMetadata) -> None:
-    """Where the key is lost, too, it is made of the password again, if the metadata has it; else it is taken from
-    whoever comes first, as for any new ledger."""
-    ledger_id = metadata.ledger_id
-    if not any(storage.master_key(ledger_id) or b""):
-        storage.set_master_key(ledger_id, b"" if metadata.password is None else master_key(metadata.password))
-    storage.set_fenced(ledger_id)
+def _apply(storage: LedgerStorage, ledger_id: int, password: bytes | None, protection: Protection) -> bool:
+    """Returns whether the ledger was put in limbo. A lost key is derived from the password, if the record has one."""
+    if any(protection) and not any(storage.master_key(ledger_id) or b""):
+        storage.set_master_key(ledger_id, b"" if password is None else master_key(password))
+    if protection.fence:
+        storage.set_fenced(ledger_id)
+    if protection.limbo:
+        storage.set_limbo(ledger_id, True)
+    return protection.limbo

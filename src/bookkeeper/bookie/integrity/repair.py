@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable
 
 from ...config import ServerConfiguration
-from ...errors import BKError, MetadataError
+from ...errors import BKError, ConfigurationError, MetadataError
 from ...metadata.api import MetadataDriver
 from ...runtime import NO_SPACE, Runtime
 from ...types import BookieId
@@ -18,7 +18,8 @@ from .peers import OpenPeers
 log = logging.getLogger(__name__)
 
 ROUND_SECONDS = 3.0
-"""Between two rounds."""
+MAX_ROUND_SECONDS = 30.0
+"""The pause between two rounds doubles from the first value to the second."""
 
 
 async def repair(
@@ -38,11 +39,13 @@ async def repair(
         try:
             async with open_peers(runtime, config, bookie_id) as peers:
                 check = FullCheck(runtime, config, driver.ledgers, storage, bookie_id, peers)
+                pause = ROUND_SECONDS
                 while True:
                     if may_write() and await check.round():
                         return
-                    await asyncio.sleep(ROUND_SECONDS)
-        except (MetadataError, BKError) as error:
+                    await asyncio.sleep(pause)
+                    pause = min(2 * pause, MAX_ROUND_SECONDS)
+        except (MetadataError, BKError, ConfigurationError) as error:
             log.warning("lost entries cannot be looked for now: %s", error)
         except OSError as error:
             if error.errno not in NO_SPACE:

@@ -118,7 +118,7 @@ class Journal:
 
     # --- life ---
 
-    async def replay(self, apply: Apply) -> None:
+    async def replay(self, apply: Apply, damage: Damage | None = None) -> None:
         """Hand every record after the persisted mark to `apply`, in order; moves the mark after each file.
 
         A record whose ledger is unknown to storage and journal is the caller's to skip. Raises `CorruptStorageError` if
@@ -132,7 +132,7 @@ class Journal:
             self._mark,
             apply,
             max_entry=max(LARGEST_ENTRY, 4 * self._config.nettyMaxFrameSizeBytes),
-            damage=Damage(self._config.skipReplayJournalInvalidRecord),
+            damage=damage or Damage(self._config.skipReplayJournalInvalidRecord),
             reached=self._reached,
         )
 

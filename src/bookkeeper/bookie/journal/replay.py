@@ -61,12 +61,15 @@ class Seen(NamedTuple):
 class Damage:
     """What to do about damage: refuse to start, or say so and go on."""
 
-    def __init__(self, skip_invalid: bool) -> None:
+    def __init__(self, skip_invalid: bool, on_skip: Callable[[], None] = lambda: None) -> None:
+        """`on_skip` is called before records are skipped, on the loop or on a worker."""
+        self._on_skip = on_skip
         self._skip_invalid = skip_invalid
 
     def found(self, error: CorruptStorageError) -> None:
         if not self._skip_invalid:
             raise error
+        self._on_skip()
         log.error("%s; it is given up (skipReplayJournalInvalidRecord)", error)
 
 

@@ -48,6 +48,10 @@ class Stamp:
     directories: Directories
     decision: StartDecision
 
+    def is_missing_in(self, root: str) -> bool:
+        """Whether a configured directory has no cookie. Blocks."""
+        return not self.files.exists(f"{current(root)}/{VERSION_FILE}")
+
     async def write(self) -> None:
         """Write them. Raises `MetadataError`, `OSError`; then the next start finds them missing again."""
         await _carry_out(self.files, self.driver, self.bookie_id, self.directories, self.decision)

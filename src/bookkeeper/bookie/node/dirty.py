@@ -22,6 +22,15 @@ ADDS = b"adds were acknowledged before they were durable\n"
 FENCES = b"fences were answered before they were durable\n"
 """And if it does not wait with fences, either."""
 
+FILES = b"files were missing or damaged at startup, and the ledgers are not protected yet\n"
+"""Entries and fences may both be lost. Replaced by `mark` when the bookie begins to serve."""
+
+
+def record_loss(files: Files, ledger_dirs: Sequence[str]) -> None:
+    """Write `FILES` into the markers, atomically and durably. Blocks. Raises `OSError`."""
+    for root in ledger_dirs:
+        files.write_atomically(f"{current(root)}/{DIRTY_FILE}", FILES)
+
 
 def was_unclean(files: Files, ledger_dirs: Sequence[str]) -> bool:
     """Whether the last run left a marker. A directory that cannot be looked at counts as one. Blocks."""
@@ -36,12 +45,12 @@ def was_unclean(files: Files, ledger_dirs: Sequence[str]) -> bool:
 
 
 def may_be_lost(files: Files, ledger_dirs: Sequence[str]) -> bytes:
-    """What may have been lost with the last run, as that one said: `ADDS`, `FENCES`, both, nothing.
+    """What may have been lost with the last run, as that one said: `ADDS`, `FENCES`, `FILES`, several, nothing.
 
     Blocks. Raises `OSError`.
     """
     markers = [f"{current(root)}/{DIRTY_FILE}" for root in ledger_dirs]
-    return max([files.read_bytes(path) for path in markers if files.exists(path)], key=len, default=b"")
+    return b"".join(dict.fromkeys(files.read_bytes(path) for path in markers if files.exists(path)))
 
 
 def mark(files: Files, ledger_dirs: Sequence[str], may_lose: bytes = b"") -> None:

@@ -54,9 +54,7 @@ async def _check_ledger(
     history: History,
     damaged: Callable[[], bool],
 ) -> int:
-    if storage.is_limbo(ledger_id):  # it says so; what it must not forget is that no writer goes on here (BI-24)
-        if not storage.is_fenced(ledger_id):
-            raise Violation(f"{name} has ledger {ledger_id} in limbo, and has not fenced it")
+    if storage.is_limbo(ledger_id):  # it denies nothing; the fences that it confirmed were checked above (BI-24)
         return 0
     if acked and not storage.master_key(ledger_id):
         raise Violation(f"{name} has forgotten the master key of ledger {ledger_id}")

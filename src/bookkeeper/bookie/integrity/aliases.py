@@ -1,0 +1,47 @@
+"""Other bookie ids that lead clients to this bookie.
+
+A request carries no bookie id. A bookie that takes over another one's address under a new id therefore receives the
+requests for the old id: while the old registration lasts, and indefinitely if the old id is itself an address.
+"""
+
+from __future__ import annotations
+
+from ...errors import CorruptMetadata, NoSuchBookie
+from ...metadata.api import BookieDirectory
+from ...runtime import Runtime
+from ...types import BookieId
+
+
+class Aliases:
+    """Resolves bookie ids as a client does, once each."""
+
+    def __init__(self, runtime: Runtime, directory: BookieDirectory, host: str, port: int) -> None:
+        self._runtime = runtime
+        self._directory = directory
+        self._own_hosts = (host, runtime.hostname())
+        self._port = port
+        self._known: dict[BookieId, bool] = {}
+
+    async def includes(self, bookie_id: BookieId) -> bool:
+        """Whether requests for `bookie_id` arrive here. Raises `MetadataError`."""
+        if bookie_id not in self._known:
+            self._known[bookie_id] = await self._leads_here(bookie_id)
+        return self._known[bookie_id]
+
+    async def _leads_here(self, bookie_id: BookieId) -> bool:
+        try:
+            endpoint = (await self._directory.info(bookie_id)).bookie_rpc()
+        except (NoSuchBookie, CorruptMetadata):
+            endpoint = None
+        host, _, port = (bookie_id if endpoint is None else f"{endpoint.host}:{endpoint.port}").rpartition(":")
+        if port != str(self._port):
+            return False
+        # A registered bookie on another address of this machine is a neighbour, not a predecessor.
+        own_hosts = self._own_hosts if endpoint is None else self._own_hosts[:1]
+        return await self._resolve(host) in [await self._resolve(own) for own in own_hosts]
+
+    async def _resolve(self, host: str) -> str:
+        try:
+            return await self._runtime.network.resolve(host.strip("[]"))
+        except OSError:
+            return host

@@ -1,0 +1,64 @@
+"""Detects at startup that a bookie's files are missing, whatever its cookies say.
+
+Operators can delete, generate and copy cookies, so a valid cookie does not prove that the data is there. A bookie that
+has served has a journal in each journal directory, a mark or a DIRTY marker in each ledger directory, and both
+databases in each index directory. If one is missing, the bookie is new or has lost data. It cannot tell which, and
+treats both alike (`integrity`).
+
+Opening the storage and the journals creates these files again. The finding is therefore made durable first
+(`dirty.record_loss`), and stays until the ledgers are protected.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from ..config import ServerConfiguration
+from ..runtime import Files, Runtime
+from .file_names import LEDGERS, LOCATIONS, VERSION_FILE, current, journal_ids
+from .node.directories import Directories
+from .offline import ledgers as offline_ledgers
+from .storage.db_storage import directory_options, memory_budget
+from .storage.entry_log.writer import list_logs
+from .storage.index.rebuild import rebuild_locations
+
+log = logging.getLogger(__name__)
+
+
+def emptied_directories(files: Files, directories: Directories) -> list[str]:
+    """The configured directories that lack files which every earlier run leaves behind. Blocks."""
+    emptied = [root for root in directories.journal if not journal_ids(files.listdir(current(root)))]
+    emptied += [root for root in directories.ledger if _is_blank(files, current(root))]
+    for name in (LEDGERS, LOCATIONS):
+        emptied += [root for root in directories.index if not _has_database(files, current(root), name)]
+    return list(dict.fromkeys(emptied))
+
+
+def reconcile_indexes(runtime: Runtime, config: ServerConfiguration, directories: Directories) -> None:
+    """Make each index agree with its entry logs after one of the two was lost. Blocks; can be repeated after a crash.
+
+    Garbage collection would delete logs without an index, and they may hold the last copy of an entry. An index without
+    logs would list entries that the bookie has to copy back. Raises `CorruptStorageError`, `OSError`.
+    """
+    files = runtime.files
+    options = directory_options(config, memory_budget(runtime, config), len(directories.ledger))
+    for logs, index in zip(map(current, directories.ledger), map(current, directories.index), strict=True):
+        has_ledgers, has_locations = (_has_database(files, index, name) for name in (LEDGERS, LOCATIONS))
+        if not list_logs(files, logs):
+            if has_locations:
+                rebuild_locations(runtime, index, logs, options.locations, ())
+        elif not (has_ledgers and has_locations):
+            log.warning("the index in %s is missing; rebuilding it from the entry logs in %s", index, logs)
+            found: offline_ledgers.Found = {}
+            offline_ledgers.add_logs(runtime, logs, found, lambda path: log.info("reading %s", path))
+            offline_ledgers.write_anew(runtime, index, options.ledgers, found, limbo=False, flags=0)
+            if not has_locations:
+                rebuild_locations(runtime, index, logs, options.locations, found)
+
+
+def _is_blank(files: Files, path: str) -> bool:
+    return all(name == VERSION_FILE or name.endswith(".tmp") for name in files.listdir(path))
+
+
+def _has_database(files: Files, index: str, name: str) -> bool:
+    return files.exists(f"{index}/{name}") or files.exists(f"{index}/{name}.ready")
