@@ -489,6 +489,7 @@ class ServerConfiguration(StoreSettings):
             given["journalDirectories"] = [alias]
         settings = super().from_mapping(given, source=source)
         settings._of_clients.update({key: given[key] for key in ClientConfiguration.model_fields if key in given})
+        settings._of_clients["allocatorPoolingPolicy"] = settings.allocatorPoolingPolicy  # the process is ours
         return settings
 
     @classmethod
@@ -505,6 +506,7 @@ class ClientConfiguration(StoreSettings):
         if reason is not None:
             raise ConfigurationError(f"{source}: {reason}")
 
+    allocatorPoolingPolicy: Literal["PooledDirect", "UnpooledHeap"] = "UnpooledHeap"
     enableBookieAddressTracking: bool = True
     storeSystemTimeAsLedgerCreationTime: bool = False
     enableDigestTypeAutodetection: bool = True

@@ -19,12 +19,12 @@ from collections.abc import Mapping
 from pydantic import BaseModel
 
 NO_TLS = (
-    "there is no TLS yet, and everything would be sent in the clear: remove the line and protect the network in "
-    "another way, or use Apache BookKeeper's"
+    "there is no TLS yet, so traffic would be unencrypted: remove the line and secure the network "
+    "another way, or use Apache BookKeeper"
 )
 NO_AUTHENTICATION = (
-    "there is no authentication yet, and everybody would be let in: remove the line and protect the network in "
-    "another way, or use Apache BookKeeper's"
+    "there is no authentication yet, so anyone could connect: remove the line and secure the network "
+    "another way, or use Apache BookKeeper"
 )
 
 REFUSED: Mapping[str, str] = {
@@ -32,11 +32,10 @@ REFUSED: Mapping[str, str] = {
     "bookieAuthProviderFactoryClass": NO_AUTHENTICATION,
     "authorizedRoles": NO_AUTHENTICATION,
     "permittedStartupUsers": (
-        "the user is not checked yet: remove the line, and let the service manager see to the right user"
+        "the startup user is not checked: remove the line and set the user in your service manager"
     ),
     "httpServerTlsEnable": (
-        "the HTTP server has no TLS yet: remove the line, and let httpServerHost be an address that only a proxy with "
-        "TLS reaches"
+        "the HTTP server has no TLS yet: remove the line and bind httpServerHost to an address behind a TLS proxy"
     ),
 }
 """What a bookie does not start with, why, and what to do."""

@@ -278,7 +278,7 @@ async def test_a_ledger_that_was_looked_at_still_waits_for_its_writer(uri: str) 
     ledger_id = (await run("ledger", "create", uri=uri)).out.strip()
     looked = await run("ledger", "read", ledger_id, uri=uri)
     assert (looked.code, looked.out) == (0, "")
-    assert "waits for its first" in looked.err
+    assert "is reserved for" in looked.err
     assert "nothing to recover" in (await run("ledger", "read", ledger_id, "-r", uri=uri)).error
     assert (await run("ledger", "metadata", ledger_id, uri=uri)).code == 0
     assert (await run("ledger", "append", ledger_id, uri=uri, stdin=b"one\n")).code == 0

@@ -100,7 +100,7 @@ async def test_they_serve_one_is_killed_and_comes_back_and_all_are_stopped(tmp_p
             pids = children(running.process.pid)
             assert len(pids) == INSTANCES
             os.kill(pids[0], signal.SIGKILL)
-            await running.says(r"error: bookie on port \d+ was ended by SIGKILL: it is started again in 1 s")
+            await running.says(r"error: bookie on port \d+ was killed by SIGKILL: restarting it in 1 s")
             await running.says("^all 2 instances serve$", times=2)
             async with bk.open_ledger(ledger.id) as reader:
                 assert [entry.data async for entry in reader.entries()] == [b"on both"]
@@ -134,7 +134,7 @@ async def test_one_that_cannot_start_ends_all_with_its_code(tmp_path: Path) -> N
         code = await running.ended()
     assert code != 0
     (said,) = [line for line in running.said if line.startswith("error: ")]
-    assert f"bookie on port {port + 1} ended with exit code {code} before it served: all are stopped" in said
+    assert f"bookie on port {port + 1} ended with exit code {code} during startup: stopping all instances" in said
 
 
 async def test_settings_that_do_not_go_together_are_one_line(tmp_path: Path) -> None:

@@ -61,7 +61,7 @@ async def test_what_rots_in_a_stopped_bookie_is_found(cluster: LocalCluster) -> 
     code, _, err = await shell(victim, "localconsistencycheck")
     assert (code, err) == (
         1,
-        f"error: {victim.id} is running: stop it first (a killed one is missed after zkTimeout)\n",
+        f"error: {victim.id} is running: stop it first (a killed bookie stays registered for zkTimeout)\n",
     )
     await cluster.terminate(victim)
     code, out, err = await shell(victim, "localconsistencycheck")
@@ -93,7 +93,7 @@ async def test_a_location_index_is_built_anew(cluster: LocalCluster) -> None:
             table.write_bytes(b"")
         code, out, err = await shell(victim, "rebuild-db-ledger-locations-index")
         assert (code, err) == (0, "")
-        assert out == f"{path.parent}: the location index was built anew with {ENTRIES} entries\n"
+        assert out == f"{path.parent}: the location index was rebuilt with {ENTRIES} entries\n"
         assert (path.parent / "locations.damaged").is_dir()
         assert (await shell(victim, "localconsistencycheck"))[0] == 0
         await cluster.restart(victim)
@@ -114,9 +114,9 @@ async def test_a_ledgers_index_is_built_anew_and_fences_all(cluster: LocalCluste
         ids = sorted([closed.id, left_open.id, empty.id])
         assert out.splitlines() == [
             *(f"ledger {ledger_id}" for ledger_id in ids),
-            f"{path.parent}: the ledgers index was built anew with 3 ledgers, all of them fenced",
+            f"{path.parent}: the ledgers index was rebuilt with 3 ledgers, all of them fenced",
         ]
-        assert (await shell(victim, "check-db-ledgers-index"))[1] == "Ledgers index check is done: all is well\n"
+        assert (await shell(victim, "check-db-ledgers-index"))[1] == "Ledgers index check is done: no damage found\n"
         shown = json.loads((await shell(victim, "ledger", str(closed.id), "-m", "--json"))[1].splitlines()[0])
         assert (shown["fenced"], shown["limbo"]) == (True, False)
         await cluster.restart(victim)

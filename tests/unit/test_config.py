@@ -22,7 +22,7 @@ def test_a_bookies_own_client_reads_the_same_file() -> None:
     clients = config.client_settings()
     assert clients.ensemblePlacementPolicy == "ZoneawareEnsemblePlacementPolicy"
     assert (clients.zkTimeout, clients.numChannelsPerBookie, clients.reppDnsResolverClass) == (7000, 2, "a:B")
-    with pytest.raises(ConfigurationError, match=r"settings of clients: numChannelsPerBookie: .*got 'two'"):
+    with pytest.raises(ConfigurationError, match=r"client settings: numChannelsPerBookie: .*got 'two'"):
         ServerConfiguration.from_mapping({"numChannelsPerBookie": "two"}).client_settings()
 
 

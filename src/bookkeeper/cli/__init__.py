@@ -5,7 +5,9 @@ app        all commands, by name
 options    what commands are told: options that several share
 output     how commands speak: tables, plain columns, JSON, one line for an error
 session    how commands reach a cluster, and how they are stopped
-server     `bookie`: run a bookie; settings are its settings
+server     `bookie`: run a bookie
+settings   the settings loader of all commands
+target     names and rechecks the cluster of a destructive command
 instances  `bookie --instances`: several, and who looks after them
 bookies    `bookies ...`: which there are
 ledger     `ledger ...`; append is what its `append` does

@@ -45,15 +45,15 @@ class CommandPlace:
 
 
 COMMANDS = {
-    "bookie": CommandPlace("server", "bookie", "Run one bookie in the foreground, or with --instances several."),
+    "bookie": CommandPlace("server", "bookie", "Run a bookie in the foreground, or several with --instances."),
     "autorecovery": CommandPlace(
-        "server", "autorecovery", "Make the copies of lost bookies again, for as long as this runs."
+        "server", "autorecovery", "Run the autorecovery service, which re-replicates the data of lost bookies."
     ),
     "localbookie": CommandPlace(
         "local.localbookie", "localbookie", "Run a cluster of bookies on this machine until it is stopped."
     ),
     "shell": CommandPlace(
-        "shell", "app", "Make, look at and remove clusters, and look into a bookie's files: BookKeeper's admin shell."
+        "shell", "app", "Administer clusters and inspect a bookie's files, as with BookKeeper's admin shell."
     ),
     "doctor": CommandPlace(
         "doctor.command", "doctor", "Say what is wrong with a cluster, and what to do about it. Changes nothing."
@@ -62,7 +62,7 @@ COMMANDS = {
     "stream": CommandPlace(
         "stream", "app", "Create, append to, read, follow, inspect, truncate and delete streams: logs without an end."
     ),
-    "bookies": CommandPlace("bookies", "app", "What bookies there are."),
+    "bookies": CommandPlace("bookies", "app", "List the bookies of a cluster."),
     "bench": CommandPlace("bench", "app", "Measure appends, reads and tailing."),
     "demo": CommandPlace(
         "local.demo",
@@ -77,7 +77,7 @@ COMMANDS = {
     "spark": CommandPlace(
         "spark", "app", "Export, scrub and measure ledgers, ingest files, offload streams, with Apache Spark."
     ),
-    "version": CommandPlace("app", "version", "Version of this program and of what it stands on."),
+    "version": CommandPlace("app", "version", "Print the versions of this program and its main dependencies."),
 }
 
 
@@ -124,7 +124,7 @@ In another terminal:
 
   [bold]bookkeeper ledger create[/]                    prints the new ledger's id
 
-  [bold]seq 1000 | bookkeeper ledger append 0[/]       one entry a line
+  [bold]seq 1000 | bookkeeper ledger append 0[/]       one entry per line
 
   [bold]bookkeeper ledger read 0[/]
 """,
@@ -147,7 +147,7 @@ def options(
 
 
 def version(as_json: JsonOption = False) -> None:
-    """Version of this program and of what it stands on."""
+    """Print the versions of this program and its main dependencies."""
     import importlib.metadata
 
     parts = {

@@ -15,7 +15,7 @@ from .output import execute, fail, human_bytes, print_json, print_table
 from .session import client_of
 from .settings import ClusterOptions
 
-app = typer.Typer(no_args_is_help=True, help="What bookies there are.")
+app = typer.Typer(no_args_is_help=True, help="List the bookies of a cluster.")
 
 RETRY_SECONDS = 0.2
 
@@ -24,13 +24,11 @@ RETRY_SECONDS = 0.2
 @grouped
 def list_(
     cluster: ClusterOptions,
-    wait: Annotated[
-        int, typer.Option("--wait", "-w", min=0, help="First wait until so many bookies are writable.")
-    ] = 0,
-    timeout: Annotated[float, typer.Option("--timeout", min=0, help="Seconds to wait, at most.")] = 60.0,
+    wait: Annotated[int, typer.Option("--wait", "-w", min=0, help="First wait until N bookies are writable.")] = 0,
+    timeout: Annotated[float, typer.Option("--timeout", min=0, help="Timeout for --wait, in seconds.")] = 60.0,
     as_json: JsonOption = False,
 ) -> None:
-    """List every bookie of the cluster with its state and disk space. Exit code 1 when there is none."""
+    """List all bookies with their state and disk space. Exits with 1 if there are none."""
 
     async def main(runtime: Runtime) -> None:
         if wait:
@@ -55,8 +53,8 @@ def list_(
             )
         if not rows:
             fail(
-                f"no bookie has registered in the cluster at {cluster.address()}: start some with `bookkeeper bookie`; "
-                "if they are just starting, --wait waits for them"
+                f"no bookie has registered in the cluster at {cluster.address()}: start one with `bookkeeper "
+                "bookie`, or pass --wait if they are starting"
             )
 
     execute(main)

@@ -72,10 +72,10 @@ def instances_of(config: ServerConfiguration, count: int, budget_mb: int) -> lis
     """
     if config.bookieId is not None:
         raise ConfigurationError(
-            "--instances with bookieId: several bookies cannot have one id; remove bookieId, their addresses will do"
+            "--instances with bookieId: several bookies cannot share one id; remove bookieId to use host:port ids"
         )
     if config.bookiePort == 0:
-        raise ConfigurationError("--instances with bookiePort=0: set the first port, the others get those that follow")
+        raise ConfigurationError("--instances with bookiePort=0: set the first port; instances use consecutive ports")
     ports = {"bookiePort": config.bookiePort}
     if config.httpServerEnabled:
         ports["httpServerPort"] = config.httpServerPort
@@ -115,8 +115,8 @@ def check_directories(config: ServerConfiguration, files: Files) -> None:
         for root in getattr(config, key) or ():
             if files.is_dir(current(root)):
                 raise ConfigurationError(
-                    f"{key}: {root} has the data of a bookie that ran without --instances: start it as before, or "
-                    "give other directories"
+                    f"{key}: {root} has the data of a bookie that ran without --instances: omit --instances, or use "
+                    "other directories"
                 )
 
 
@@ -149,7 +149,7 @@ async def run_instances(
     instances = instances_of(config, count, memory_budget(runtime, config) // MIB)
     check_directories(config, runtime.files)
     for path in left_out(config, runtime.files, count):
-        _say(sys.stderr, f"warning: {path} is of an instance beyond {count}: it is not started")
+        _say(sys.stderr, f"warning: {path} is not served: it belongs to an instance beyond --instances {count}")
     return await Supervisor(runtime, instances, command, as_environment(shared)).run()
 
 
@@ -192,18 +192,18 @@ class Supervisor:
         """Have it running, until all are to stop."""
         while not self._stop.is_set():
             code = await self._run_once(instance)
-            how = f"was ended by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"
+            how = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"
             if self._stop.is_set():
                 in_start = code == -signal.SIGTERM  # it was told to stop before it listened to that
                 self._codes.append(0 if in_start else _exit_code(code))
                 return
             if not instance.has_served:
-                _say(sys.stderr, f"error: bookie on port {instance.port} {how} before it served: all are stopped")
+                _say(sys.stderr, f"error: bookie on port {instance.port} {how} during startup: stopping all instances")
                 self._culprit = _exit_code(code)
                 self._stop.set()
                 return
             pause = instance.pauses.next()
-            _say(sys.stderr, f"error: bookie on port {instance.port} {how}: it is started again in {pause:g} s")
+            _say(sys.stderr, f"error: bookie on port {instance.port} {how}: restarting it in {pause:g} s")
             try:
                 async with asyncio.timeout(pause):
                     await self._stop.wait()

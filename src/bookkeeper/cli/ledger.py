@@ -44,16 +44,17 @@ from .output import (
 )
 from .session import Stop, client_of, is_reserved, open_reader, stoppable
 from .settings import ClusterOptions
+from .target import announce
 
 app = typer.Typer(no_args_is_help=True, help="Create, append to, read, follow, inspect, list and delete ledgers.")
 
 LedgerId = Annotated[int, typer.Argument(min=0, help="Ledger id.")]
-RawOption = Annotated[bool, typer.Option("--raw", help="Payloads as they are: no newline is added or removed.")]
+RawOption = Annotated[bool, typer.Option("--raw", help="Do not add or strip newlines.")]
 JsonLinesOption = Annotated[
     bool,
-    typer.Option("--json", help="A JSON object a line: entry, length, and data, or data_base64 where it is not text."),
+    typer.Option("--json", help="Print JSON lines with entry, length and data (data_base64 if not UTF-8)."),
 ]
-CountOption = Annotated[int | None, typer.Option("--count", "-n", min=1, help="Only so many entries.")]
+CountOption = Annotated[int | None, typer.Option("--count", "-n", min=1, help="Print at most N entries.")]
 
 
 # --- create ---
@@ -73,25 +74,32 @@ def quorums(ensemble: int, write_quorum: int | None, ack_quorum: int | None) -> 
 def create(
     cluster: ClusterOptions,
     password: PasswordOptions,
-    ensemble: Annotated[int, typer.Option("--ensemble", "-e", min=1, help="Bookies that share the ledger.")] = 3,
+    ensemble: Annotated[
+        int, typer.Option("--ensemble", "-e", min=1, help="Ensemble size: the number of bookies that store the ledger.")
+    ] = 3,
     write_quorum: Annotated[
         int | None,
-        typer.Option("--write-quorum", "-w", min=1, help="Copies of each entry. Default: 3, or fewer bookies."),
+        typer.Option(
+            "--write-quorum", "-w", min=1, help="Replicas of each entry. Default: the ensemble size, at most 3."
+        ),
     ] = None,
     ack_quorum: Annotated[
         int | None,
         typer.Option(
-            "--ack-quorum", "-a", min=1, help="Copies before an append is done. Default: more than half of them."
+            "--ack-quorum",
+            "-a",
+            min=1,
+            help="Replicas that must acknowledge an append. Default: a majority of the write quorum.",
         ),
     ] = None,
-    digest: Annotated[DigestType, typer.Option("--digest", help="How entries are protected.")] = DigestType.CRC32C,
+    digest: Annotated[DigestType, typer.Option("--digest", help="Digest type of the entries.")] = DigestType.CRC32C,
     metadata: Annotated[
         list[str] | None,
         typer.Option("--metadata", "-m", metavar="KEY=VALUE", help="Custom metadata of the ledger. Repeatable."),
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Reserve a ledger and print its id; `ledger append ID` writes it."""
+    """Reserve a ledger and print its id. Write to it with `ledger append`."""
     size, write, ack = quorums(ensemble, write_quorum, ack_quorum)
     key = password.secret()
     custom = {name: value.encode() for name, value in pairs("--metadata", metadata)}
@@ -108,7 +116,7 @@ def create(
                     custom_metadata=custom,
                 )
             except NotEnoughBookiesError as error:
-                fail(f"{error}; `bookkeeper bookies list` shows them, -e and -w ask for fewer")
+                fail(f"{error}; check `bookkeeper bookies list`, or lower -e and -w")
         if as_json:
             print_json({"ledger": ledger_id})
         else:
@@ -126,14 +134,14 @@ def append(
     ledger_id: LedgerId,
     cluster: ClusterOptions,
     password: PasswordOptions,
-    files: Annotated[list[Path] | None, typer.Argument(help="Files to append; none: standard input.")] = None,
+    files: Annotated[list[Path] | None, typer.Argument(help="Files to append. Default: standard input.")] = None,
     raw: RawOption = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Append lines, one entry each (with --raw: each file is one entry), then close the ledger.
+    """Append one entry per line (with --raw, one per file), then close the ledger.
 
-    Each line is sent as it comes. At the end of the input, or after Ctrl-C or SIGTERM, the ledger is closed with all
-    that was taken so far, and the command says how many entries are stored.
+    Lines are sent as they arrive. At the end of the input, or on Ctrl-C or SIGTERM, the command closes the ledger and
+    reports how many entries are stored.
     """
     for path in files or []:
         if not path.is_file():
@@ -147,7 +155,7 @@ def append(
             try:
                 writer = await bk.claim_ledger(ledger_id, password=key)
             except IllegalOpError as error:
-                fail(f"{error}; a ledger is written once: `bookkeeper ledger create` makes another one")
+                fail(f"{error}; a ledger is written once: create another with `bookkeeper ledger create`")
             with stoppable(signal.SIGHUP) as stop:
                 failure = await _write(runtime, writer, sources, raw, config.nettyMaxFrameSizeBytes, stop)
                 return _report(writer, failure, stop, as_json)
@@ -205,13 +213,13 @@ def read(
     cluster: ClusterOptions,
     password: PasswordOptions,
     first: Annotated[int, typer.Option("--from", min=0, help="First entry id.")] = 0,
-    last: Annotated[int | None, typer.Option("--to", min=0, help="Last entry id; default: the last one.")] = None,
+    last: Annotated[
+        int | None, typer.Option("--to", min=0, help="Last entry id. Default: the last confirmed entry.")
+    ] = None,
     count: CountOption = None,
     recover: Annotated[
         bool,
-        typer.Option(
-            "--recover", "-r", help="Recover and close the ledger first, as after its writer died. Fences the writer."
-        ),
+        typer.Option("--recover", "-r", help="Recover the ledger first: fence its writer and close it."),
     ] = False,
     recovery: Annotated[
         bool | None,
@@ -220,9 +228,9 @@ def read(
     raw: RawOption = False,
     as_json: JsonLinesOption = False,
 ) -> None:
-    """Write payloads to standard output, one a line.
+    """Print a ledger's entries, one per line.
 
-    The writer is not disturbed: of a ledger that is being written, what is confirmed so far is read.
+    An open ledger is read up to its last confirmed entry. Its writer is fenced only with --recover.
     """
     if recovery is not None:
         if recover and not recovery:
@@ -231,12 +239,14 @@ def read(
         recover = recovery
     key = password.secret()
     printer = _Printer(raw, as_json)
+    if recover:
+        announce(cluster, f"ledger {ledger_id}")
 
     async def main(runtime: Runtime) -> None:
         async with client_of(cluster, runtime) as bk:
             record = await bk.get_ledger_metadata(ledger_id)
             if recover and is_reserved(record):
-                fail(f"ledger {ledger_id} waits for its first `bookkeeper ledger append`: there is nothing to recover")
+                fail(f"ledger {ledger_id} is reserved for `bookkeeper ledger append`: there is nothing to recover")
             async with await open_reader(bk, ledger_id, key, recover=recover) as reader:
                 await _print_range(reader, first, last, count, printer)
                 if last is None and count is None:
@@ -263,11 +273,11 @@ async def _print_range(
 
 def _say_if_open(reader: LedgerReader, reserved: bool) -> None:
     if reserved:
-        remark(f"ledger {reader.id} is empty: it waits for its first `bookkeeper ledger append`")
+        remark(f"ledger {reader.id} is empty: it is reserved for `bookkeeper ledger append`")
     elif not reader.closed:
         remark(
-            f"ledger {reader.id} is not closed: {entries_text(reader.last_add_confirmed + 1)} confirmed so far; "
-            "`tail` follows its writer, `read --recover` closes it after its writer died"
+            f"ledger {reader.id} is not closed: {entries_text(reader.last_add_confirmed + 1)} confirmed so "
+            "far; use `tail` to follow it, or `read --recover` if its writer has died"
         )
 
 
@@ -278,13 +288,13 @@ def tail(
     cluster: ClusterOptions,
     password: PasswordOptions,
     first: Annotated[
-        int | None, typer.Option("--from", min=0, help="First entry id; default: what comes next.")
+        int | None, typer.Option("--from", min=0, help="First entry id. Default: the next entry to be confirmed.")
     ] = None,
     count: CountOption = None,
     raw: RawOption = False,
     as_json: JsonLinesOption = False,
 ) -> None:
-    """Follow a ledger that is being written, without disturbing its writer; ends when the ledger is closed."""
+    """Print new entries until the ledger is closed. Does not fence the writer."""
     key = password.secret()
     printer = _Printer(raw, as_json)
 
@@ -301,7 +311,7 @@ class _Printer:
 
     def __init__(self, raw: bool, as_json: bool) -> None:
         if raw and as_json:
-            fail("--raw and --json exclude each other", EXIT_USAGE)
+            fail("--raw and --json are mutually exclusive", EXIT_USAGE)
         self._newline = b"" if raw else b"\n"
         self._as_json = as_json
 
@@ -339,7 +349,7 @@ class _Printer:
 @app.command()
 @grouped
 def metadata(ledger_id: LedgerId, cluster: ClusterOptions, as_json: JsonOption = False) -> None:
-    """Show what the metadata store knows of a ledger."""
+    """Show a ledger's metadata."""
 
     async def main(runtime: Runtime) -> None:
         async with client_of(cluster, runtime) as bk:
@@ -399,10 +409,10 @@ def describe(record: LedgerMetadata) -> dict[str, Any]:
 @grouped
 def list_(
     cluster: ClusterOptions,
-    long: Annotated[bool, typer.Option("--long", "-l", help="State, entries, size and copies too.")] = False,
+    long: Annotated[bool, typer.Option("--long", "-l", help="Also show state, entry count, size and quorums.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Print the ids of all ledgers, one a line; with --long a table, with --json their metadata."""
+    """List all ledger ids. With --json, include their metadata."""
 
     async def main(runtime: Runtime) -> None:
         async with client_of(cluster, runtime) as bk:
@@ -442,17 +452,24 @@ def _row(record: LedgerMetadata) -> tuple[str, ...]:
 def delete(
     ledger_ids: Annotated[list[int], typer.Argument(min=0, help="Ledger ids.")],
     cluster: ClusterOptions,
-    force: Annotated[bool, typer.Option("--force", "-f", help="Do not ask.")] = False,
+    force: Annotated[bool, typer.Option("--force", "-f", help="Do not ask for confirmation.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Delete ledgers. Their space on the bookies comes back through garbage collection."""
-    if not force and not typer.confirm(f"Delete {len(ledger_ids)} ledger(s) for good?", err=True):
+    """Delete ledgers. Garbage collection reclaims their disk space later.
+
+    If any id is unknown, no ledger is deleted.
+    """
+    ledger_ids = list(dict.fromkeys(ledger_ids))
+    target = announce(cluster, f"{'ledgers' if ledger_ids[1:] else 'ledger'} {', '.join(map(str, ledger_ids))}")
+    if not force and not typer.confirm(f"Permanently delete {len(ledger_ids)} ledger(s)?", err=True):
         raise typer.Exit(1)
 
     async def main(runtime: Runtime) -> None:
         async with client_of(cluster, runtime) as bk:
+            await target.verify(bk.context.driver)
+            for ledger_id in ledger_ids:  # an unknown id suggests the wrong cluster: delete none
+                await bk.get_ledger_metadata(ledger_id)
             for ledger_id in ledger_ids:
-                await bk.get_ledger_metadata(ledger_id)  # an unknown ledger is a mistake worth reporting
                 await bk.delete_ledger(ledger_id)
 
     execute(main)

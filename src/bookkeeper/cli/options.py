@@ -32,13 +32,13 @@ PasswordOption = Annotated[
         "-p",
         envvar="BOOKKEEPER_PASSWORD",
         show_envvar=True,
-        help="The ledger's password. Others on this machine see it here: the variable and --password-file hide it.",
+        help="Ledger password. Visible in the process list: prefer the variable or --password-file.",
     ),
 ]
 PasswordFileOption = Annotated[
-    Path | None, typer.Option("--password-file", help="A file whose first line is the ledger's password.")
+    Path | None, typer.Option("--password-file", help="Read the ledger password from the first line of this file.")
 ]
-JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON for scripts instead of a table.")]
+JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 
 @dataclass(frozen=True)
@@ -64,7 +64,7 @@ def pairs(flag: str, texts: list[str] | None) -> list[tuple[str, str]]:
     split = [text.partition("=") for text in texts or []]
     for text, (key, equals, _) in zip(texts or [], split, strict=True):
         if not key or not equals:
-            fail(f"{flag} {text}: say KEY=VALUE", EXIT_USAGE)
+            fail(f"{flag} {text}: expected KEY=VALUE", EXIT_USAGE)
     return [(key, value) for key, _, value in split]
 
 

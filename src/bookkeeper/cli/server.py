@@ -44,7 +44,7 @@ class LogLevel(StrEnum):
     ERROR = "ERROR"
 
 
-LogLevelOption = Annotated[LogLevel, typer.Option("--log-level", help="What is logged, to stderr.")]
+LogLevelOption = Annotated[LogLevel, typer.Option("--log-level", help="Minimum level logged to stderr.")]
 MAX_INSTANCES = 64
 """More bookies than a machine has cores are of no use."""
 
@@ -58,10 +58,10 @@ def bookie(
     ledgers: Annotated[str | None, typer.Option("--ledgerdirs", "-l", help="Overrides ledgerDirectories.")] = None,
     uri: Annotated[str | None, typer.Option("--uri", "-u", help="Overrides metadataServiceUri.")] = None,
     read_only: Annotated[
-        bool, typer.Option("--readonly", "--readOnly", "-readOnly", "-r", help="Start read-only and stay so.")
+        bool, typer.Option("--readonly", "--readOnly", "-readOnly", "-r", help="Start read-only and stay read-only.")
     ] = False,
     with_autorecovery: Annotated[
-        bool, typer.Option("--withAutoRecovery", "-withAutoRecovery", help="Overrides autoRecoveryDaemonEnabled.")
+        bool, typer.Option("--withAutoRecovery", "-withAutoRecovery", help="Run autorecovery in the bookie's process.")
     ] = False,
     instances: Annotated[
         int | None,
@@ -69,22 +69,20 @@ def bookie(
             "--instances",
             min=1,
             max=MAX_INSTANCES,
-            help="Run so many bookies, a process each, as one uses one core. They get bookiePort and the ports that "
-            "follow, and folders instance-1, instance-2, ... below each directory.",
+            help="Run N bookie processes; each uses about one core. They use consecutive ports from bookiePort and "
+            "the subdirectories instance-1, instance-2, ... of each directory.",
         ),
     ] = None,
     log_level: LogLevelOption = LogLevel.INFO,
     verbose: VerboseOption = False,
 ) -> None:
-    """Run one bookie in the foreground, or with --instances several.
+    """Run a bookie in the foreground, or several with --instances.
 
-    Settings come from the file, then from environment variables BK_<key>, then from options.
-    SIGTERM, SIGHUP and Ctrl-C stop it cleanly, also while it starts. SIGQUIT prints what all its threads and
-    tasks are doing, and it goes on. Exit codes are BookKeeper's: 0 stopped, 1 bad configuration, 2 could not
-    start or not stop in time, 4 registration failed, 5 disk or journal failed.
+    SIGTERM, SIGHUP and Ctrl-C stop it cleanly. SIGQUIT prints the stacks of all threads and tasks. Exit codes: 0 clean
+    stop, 1 invalid settings, 2 failed to start or to stop in time, 4 registration failed, 5 disk or journal failure.
 
-    With --instances, one that ends before it has served ends all, with its exit code; later it is started again, and
-    the others serve on. A ledger never has two copies on one machine, unless clients set allowCopiesOnOneHost.
+    With --instances, a failure during an instance's first startup stops them all; after that, a failed instance is
+    restarted. Clients place at most one replica of a ledger on a host unless they set allowCopiesOnOneHost.
     """
     level = LogLevel.DEBUG if verbose else log_level
     _log_to_stderr(level)
@@ -128,11 +126,11 @@ def autorecovery(
     log_level: LogLevelOption = LogLevel.INFO,
     verbose: VerboseOption = False,
 ) -> None:
-    """Make the copies of lost bookies again, for as long as this runs.
+    """Run the autorecovery service, which re-replicates the data of lost bookies.
 
-    One process of a cluster is elected to look for lost bookies and damaged ledgers (`bookkeeper shell whoisauditor`);
-    all of them share the copying. Run it on several machines, or in bookies (autoRecoveryDaemonEnabled). While the
-    metadata store cannot be reached it tries again. SIGTERM, SIGHUP and Ctrl-C stop it.
+    One process is elected auditor and finds lost bookies and damaged ledgers; all of them share the copying. Run it on
+    several machines, or inside bookies with autoRecoveryDaemonEnabled. It retries while the metadata store is
+    unreachable. SIGTERM, SIGHUP and Ctrl-C stop it.
     """
     _log_to_stderr(LogLevel.DEBUG if verbose else log_level)
     sources = Sources(conf, ExitCode.INVALID_CONF)
@@ -217,7 +215,7 @@ async def _run(runtime: Runtime, server: Bookie, config: ServerConfiguration, to
     starting = runtime.spawn(server.start(), name="start")
     await asyncio.wait([asked, starting], return_when=asyncio.FIRST_COMPLETED)
     if not starting.done():
-        log.info("asked to stop while it starts")
+        log.info("stop requested during startup")
         starting.cancel()
     try:
         await starting

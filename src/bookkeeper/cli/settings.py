@@ -23,6 +23,12 @@ from ..metadata.uri import configured_service_uri, parse_service_uri
 from .output import EXIT_USAGE, fail, remark
 
 ADDRESS_KEYS = ("metadataServiceUri", "zkServers", "zkLedgersRootPath")
+BOOKIE_KEYS = (
+    *ADDRESS_KEYS,
+    *("bookieId", "bookiePort", "advertisedAddress", "listeningInterface"),
+    *("journalDirectory", "journalDirectories", "ledgerDirectories", "indexDirectories"),
+)
+"""The settings that say which bookie is meant."""
 
 CONF_HELP = "Settings file (bk_server.conf). Default: BOOKIE_CONF. Variables BK_<key> override its keys."
 ConfOption = Annotated[Path | None, typer.Option("--conf", "-c", "-conf", help=CONF_HELP)]
@@ -52,6 +58,12 @@ class Sources:
     def empty(self) -> bool:
         """Whether there is neither a file nor a variable that is a setting."""
         return self._path is None and not self.values
+
+    def relocated(self) -> list[str]:
+        """The `BOOKIE_KEYS` whose value in the file a variable replaces."""
+        aliases = {"journalDirectories": "journalDirectory", "metadataServiceUri": "zkServers"}
+        named = [key for key in BOOKIE_KEYS if key in self.file or aliases.get(key) in self.file]
+        return [key for key in named if self.values.get(key) != self.file.get(key)]
 
     def _read(self, path: Path) -> dict[str, str]:
         try:

@@ -99,7 +99,7 @@ class LoopThread:
     def check_process(self) -> None:
         """Raises `WrongLoopError` in a process that was forked after this thread was made."""
         if self._forks != _forks:
-            raise WrongLoopError("this client belongs to the process that this one was forked from: connect anew here")
+            raise WrongLoopError("this client was created before the process forked: create a new client in the child")
 
     @property
     def inside(self) -> bool:

@@ -28,6 +28,11 @@ EXHAUSTED = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 ACCEPT_PAUSE_SECONDS = 1.0
 """After such a failure no connection is accepted for so long."""
 
+NO_IPV6 = (errno.EAFNOSUPPORT, errno.EPROTONOSUPPORT, errno.EADDRNOTAVAIL)
+
+PORT_ATTEMPTS = 10
+"""Tries to find an ephemeral port that is free for both IPv4 and IPv6."""
+
 _SIOCGIFADDR = 0x8915
 
 
@@ -82,7 +87,7 @@ class Listener(ServiceListener):
             if isinstance(error, OSError):  # the peer is gone already
                 log.debug("a connection ended before it began: %s", error)
             elif isinstance(error, Exception):
-                log.exception("a connection that was accepted cannot begin")
+                log.exception("cannot set up an accepted connection")
             else:
                 raise
 
@@ -95,6 +100,50 @@ class Listener(ServiceListener):
         self._sock.close()
         if self._beginning:
             await asyncio.wait(self._beginning)
+
+
+class _Listeners(ServiceListener):
+    """One listener per address family, on the same port."""
+
+    def __init__(self, listeners: list[Listener]) -> None:
+        self._listeners = listeners
+        self.host, self.port = listeners[0].host, listeners[0].port
+
+    async def close(self) -> None:
+        await asyncio.gather(*(listener.close() for listener in self._listeners))
+
+
+def _wildcards(port: int, backlog: int, options: SocketOptions, attempts: int = PORT_ATTEMPTS) -> list[socket.socket]:
+    """Listen on all IPv4 addresses, and on all IPv6 addresses if the machine has IPv6.
+
+    One dual-stack socket would report IPv4 peers as `::ffff:a.b.c.d`.
+    """
+    first = _listening("0.0.0.0", port, backlog, options)
+    try:
+        return [first, _listening("::", first.getsockname()[1], backlog, options, ipv6_only=True)]
+    except OSError as error:
+        if error.errno in NO_IPV6:
+            return [first]
+        first.close()
+        if port == 0 and error.errno == errno.EADDRINUSE and attempts > 1:
+            return _wildcards(port, backlog, options, attempts - 1)
+        raise
+
+
+def _listening(host: str, port: int, backlog: int, options: SocketOptions, *, ipv6_only: bool = False) -> socket.socket:
+    sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
+    try:
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if ipv6_only:
+            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+        _apply(sock, options)  # accepted connections inherit them
+        sock.bind((host, port))
+        sock.setblocking(False)
+        sock.listen(backlog)
+    except BaseException:
+        sock.close()
+        raise
+    return sock
 
 
 def _apply(sock: socket.socket, options: SocketOptions) -> None:
@@ -143,18 +192,11 @@ class RealNetwork(Network):
         options: SocketOptions = DEFAULT_OPTIONS,
         pause_after: PauseAfter = no_pause,
     ) -> ServiceListener:
-        family = socket.AF_INET if host is None or ":" not in host else socket.AF_INET6
-        sock = socket.socket(family, socket.SOCK_STREAM)
-        try:
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-            _apply(sock, options)  # accepted connections inherit them
-            sock.bind((host or "0.0.0.0", port))
-            sock.setblocking(False)
-            sock.listen(backlog)
-            return Listener(sock, protocol_factory, pause_after)
-        except BaseException:
-            sock.close()
-            raise
+        if host:
+            return Listener(_listening(host, port, backlog, options), protocol_factory, pause_after)
+        return _Listeners(
+            [Listener(sock, protocol_factory, pause_after) for sock in _wildcards(port, backlog, options)]
+        )
 
     async def resolve(self, host: str) -> str:
         infos = await asyncio.get_running_loop().getaddrinfo(host, None, type=socket.SOCK_STREAM)

@@ -49,7 +49,7 @@ def free_port(count: int = 1, *, but: Container[int | None] = ()) -> int:
         if not any(each in but or each in _given for each in wanted) and all(is_free(each) for each in wanted):
             _given.update(wanted)
             return port
-    raise OSError(f"no {count} ports that are free and follow each other between {first} and {last}")
+    raise OSError(f"cannot find {count} consecutive free ports between {first} and {last}")
 
 
 def bounds() -> tuple[int, int]:
@@ -59,7 +59,7 @@ def bounds() -> tuple[int, int]:
         return FIRST_PORT, first_outgoing() - 1
     found = re.fullmatch(r"(\d+)-(\d+)", said)
     if found is None or not 0 < int(found[1]) <= int(found[2]) < 65_536:
-        raise ConfigurationError(f"{PORTS_VARIABLE}={said} is no range of ports, such as 20000-20999")
+        raise ConfigurationError(f"{PORTS_VARIABLE}={said} is not a port range such as 20000-20999")
     return int(found[1]), int(found[2])
 
 

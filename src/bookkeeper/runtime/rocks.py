@@ -227,8 +227,8 @@ class RocksStore(KeyValueStore):
             wrong = self._synced.damage(number, noted[number])
             if wrong is not None:
                 raise CorruptStorageError(
-                    f"{self._path}/{number:06d}.log is damaged at byte {wrong}, and was synced up to byte "
-                    f"{noted[number]}: acknowledged changes are lost in it"
+                    f"{self._path}/{number:06d}.log is damaged at byte {wrong} but was synced up to byte "
+                    f"{noted[number]}: acknowledged changes are lost"
                 )
         if known:
             return DBRecoveryMode.point_in_time()
@@ -292,9 +292,9 @@ class RocksStore(KeyValueStore):
         waited = 0.0
         while any(db.property_int_value(name) for name in _STALLS):
             if waited >= STALL_SECONDS:
-                raise OSError(errno.EIO, f"RocksDB has held writes back for {STALL_SECONDS} s", self._path)
+                raise OSError(errno.EIO, f"RocksDB has stalled writes for {STALL_SECONDS} s", self._path)
             if not waited:
-                log.warning("%s: writes are held back until tables are compacted", self._path)
+                log.warning("%s: writes are stalled until compaction catches up", self._path)
             time.sleep(STALL_STEP_SECONDS)
             waited += STALL_STEP_SECONDS
 
@@ -311,7 +311,7 @@ class RocksStore(KeyValueStore):
             free = self._change.wait_for(lambda: not self._users, REOPEN_SECONDS)
         try:
             if not free:
-                raise OSError(errno.ENOSPC, "cannot be opened anew after a full disk: it is being read", self._path)
+                raise OSError(errno.ENOSPC, "cannot reopen after a full disk: reads are in progress", self._path)
             if self._db is not None:
                 with suppress(Exception):  # it says once more that there was no space
                     self._db.close()
@@ -322,7 +322,7 @@ class RocksStore(KeyValueStore):
             with self._change:
                 self._opening = False
                 self._change.notify_all()
-        log.info("%s: opened anew after a write that found no space", self._path)
+        log.info("%s: reopened after a write failed on a full disk", self._path)
 
     def iterate(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         options = ReadOptions()

@@ -35,7 +35,7 @@ def guarded(what: str) -> Iterator[None]:
     try:
         yield
     except Exception:
-        log.exception("%s: unexpected error; going on", what)
+        log.exception("%s: unexpected error; continuing", what)
     if _cancellations() > before:
         raise asyncio.CancelledError
 
@@ -46,7 +46,7 @@ def call_guarded(what: str, call: Callable[[], object]) -> None:
     try:
         call()
     except Exception:
-        log.exception("%s: unexpected error; going on", what)
+        log.exception("%s: unexpected error; continuing", what)
 
 
 def _cancellations() -> int:

@@ -64,7 +64,7 @@ def test_a_setting_is_changed_where_it_stands_and_added_where_it_does_not() -> N
 async def test_other_ports_for_the_bookies_of_a_folder_are_refused(tmp_path: Path) -> None:
     (port,) = await ports(tmp_path, 1)
     conf = (tmp_path / "b1" / "bk_server.conf").read_text()
-    with pytest.raises(ConfigurationError, match=f"has port {port}, which belongs to its identity"):
+    with pytest.raises(ConfigurationError, match=f"has port {port}, which is part of its identity"):
         await start(tmp_path, 2, port_base=port - 1 if port > 60000 else port + 1)
     assert (tmp_path / "b1" / "bk_server.conf").read_text() == conf
     assert not (tmp_path / "b2").exists()
@@ -103,10 +103,10 @@ def test_the_reason_of_an_end_is_of_this_run(tmp_path: Path) -> None:
         returncode = -9
 
     bookie.process = Ended()  # type: ignore[assignment]
-    assert bookie.how_it_ended() == f"was ended by SIGKILL (log: {bookie.log})"
+    assert bookie.how_it_ended() == f"was killed by SIGKILL (log: {bookie.log})"
     with bookie.log.open("a") as log:
         log.write("error: of today\n")
-    assert bookie.how_it_ended() == "was ended by SIGKILL: error: of today"
+    assert bookie.how_it_ended() == "was killed by SIGKILL: error: of today"
 
 
 def test_a_run_serves_when_it_has_said_so_itself(tmp_path: Path) -> None:

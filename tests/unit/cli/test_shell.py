@@ -131,7 +131,7 @@ def test_what_changes_a_cluster_says_so_in_json(uri: str, tmp_path: Path) -> Non
     ]
     for words, expected in steps:
         code, out, err = shell(*words, *at)
-        assert (code, json.loads(out), err) == (0, expected, "")
+        assert (code, json.loads(out)) == (0, expected), err
     code, out, err = shell("cookie_delete", BOOKIE, *at)
     assert (code, out, bool(err)) == (1, "", True)
 

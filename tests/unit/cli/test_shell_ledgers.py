@@ -128,7 +128,7 @@ def test_what_a_bookie_says_of_itself(cluster: str) -> None:
 
     store(cluster, look)
     code, _, err = shell("endpointinfo", "-b", "nobody:1", "-u", cluster)
-    assert (code, "nobody:1 is not there" in err) == (1, True)
+    assert (code, "cannot look up bookie nobody:1" in err) == (1, True)
 
 
 def test_ledgers_of_a_bookie_are_those_with_entries_on_it(cluster: str) -> None:
@@ -176,7 +176,7 @@ def test_a_record_is_saved_restored_and_deleted(cluster: str, tmp_path: Path) ->
 @pytest.mark.parametrize(
     ("words", "said"),
     [
-        (["-dumptofile", "a", "-restorefromfile", "b"], "exclude"),
+        (["-dumptofile", "a", "-restorefromfile", "b"], "mutually exclusive"),
         (["-restorefromfile", "/none"], "cannot read /none"),
         (["-dumptofile", "/none/there"], "cannot write /none/there"),
     ],
@@ -194,7 +194,7 @@ def test_a_file_that_holds_no_record_is_refused(cluster: str, tmp_path: Path) ->
     file = tmp_path / "saved"
     file.write_bytes(b"no record")
     code, _, err = shell("ledgermetadata", "-l", "7", "-u", cluster, "-restorefromfile", str(file))
-    assert (code, "holds no record" in err) == (2, True)
+    assert (code, "does not contain ledger metadata" in err) == (2, True)
     assert shell("listledgers", "-u", cluster)[1] == ""
 
 

@@ -54,7 +54,7 @@ def test_a_bookie_gets_another_id_in_all_ledgers(cluster: str) -> None:
     code, out, _ = shell(*RENAME, "-dr", "--json", "-u", cluster)
     assert (code, json.loads(out)) == (0, {"issued": 3, "updated": 2, "refused": []})
     assert ensembles(cluster, ids) == [[OLD, THIRD], [THIRD], [THIRD, OLD]]
-    assert shell(*RENAME, "-u", cluster) == (0, "Number of ledgers issued=3, updated=2\n", "")
+    assert shell(*RENAME, "-u", cluster)[:2] == (0, "Number of ledgers issued=3, updated=2\n")
     assert ensembles(cluster, ids) == [[NEW, THIRD], [THIRD], [THIRD, NEW]]
     assert shell(*RENAME, "-u", cluster)[1] == "Number of ledgers issued=3, updated=0\n"
 
@@ -102,7 +102,7 @@ def test_who_sits_at_a_terminal_is_asked(cluster: str, monkeypatch: pytest.Monke
     ids = put(cluster, [OLD])
     monkeypatch.setattr("bookkeeper.cli.shell.renames.agreed", common.sure)
     code, out, err = shell(*RENAME, "-u", cluster, answer="n\n")
-    assert (code, "Are you sure to put" in out, "nothing was changed" in err) == (1, True, True)
+    assert (code, "in all ledgers?" in out, "nothing was changed" in err) == (1, True, True)
     assert ensembles(cluster, ids) == [[OLD]]
     assert shell(*RENAME, "-f", "-u", cluster)[0] == 0
 

@@ -130,7 +130,7 @@ def test_a_bookie_s_cookies_are_removed_when_that_is_meant(conf: Path) -> None:
     assert (code, len(out.splitlines())) == (0, 3)
     assert (stored(conf, IP), in_directories(conf)) == (None, set())
     code, _, err = shell(conf, "updatecookie", "-delete", "force")
-    assert (code, err) == (1, f"error: there is no cookie of {IP}\n")
+    assert (code, err.splitlines()[-1]) == (1, f"error: there is no cookie of {IP}")
 
 
 def test_new_directories_are_not_for_a_storage_that_finds_ledgers_by_place(conf: Path) -> None:

@@ -39,10 +39,10 @@ def test_what_is_taken_or_not_wanted_is_left_out(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(ports, "_given", set())
     others = {*range(FIRST_PORT, first_outgoing())} - {first, first + 1}
     assert free_port(2, but=others) == first
-    with pytest.raises(OSError, match="no 2 ports"):
+    with pytest.raises(OSError, match="cannot find 2"):
         free_port(2, but=others)  # it was given
     monkeypatch.setattr(ports, "is_free", lambda port: False)
-    with pytest.raises(OSError, match=f"no 2 ports that are free and follow each other between {FIRST_PORT} and"):
+    with pytest.raises(OSError, match=f"cannot find 2 consecutive free ports between {FIRST_PORT} and"):
         free_port(2)
 
 
@@ -63,14 +63,12 @@ def test_ports_are_from_the_range_that_the_environment_says(monkeypatch: pytest.
     monkeypatch.setattr(ports, "_given", set())
     monkeypatch.setenv(PORTS_VARIABLE, f"{first}-{first + 2}")
     assert sorted(free_port() for _ in range(3)) == [first, first + 1, first + 2]
-    with pytest.raises(
-        OSError, match=f"no 1 ports that are free and follow each other between {first} and {first + 2}"
-    ):
+    with pytest.raises(OSError, match=f"cannot find 1 consecutive free ports between {first} and {first + 2}"):
         free_port()
 
 
 @pytest.mark.parametrize("text", ["", "20000", "20001-20000", "0-10", "1-65536", "a-b", "20000-20010 "])
 def test_what_is_no_range_is_said(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(PORTS_VARIABLE, text)
-    with pytest.raises(ConfigurationError, match=f"BOOKKEEPER_PORTS={text} is no range of ports, such as 20000-20999"):
+    with pytest.raises(ConfigurationError, match=f"BOOKKEEPER_PORTS={text} is not a port range such as 20000-20999"):
         free_port()

@@ -14,7 +14,9 @@ from ..latency import Histogram
 from ..output import console, execute, human_bytes, print_json, print_table, progress_bar, remark
 from ..session import Stop
 
-SecondsOption = Annotated[float, typer.Option("--seconds", "-s", min=0.1, help="Measured time.")]
+SecondsOption = Annotated[
+    float, typer.Option("--seconds", "-s", min=0.1, help="Duration of the measurement, in seconds.")
+]
 
 
 @dataclass

@@ -48,10 +48,14 @@ T = TypeVar("T")
 ProtocolOption = Annotated[
     str | None, typer.Option("--protocol", help="Wire protocol: auto, v2 or v3. Default: from the settings.")
 ]
-SizeOption = Annotated[int, typer.Option("--size", min=0, help="Bytes of an entry.")]
-EnsembleOption = Annotated[int, typer.Option("--ensemble", "-e", min=1)]
-WriteQuorumOption = Annotated[int | None, typer.Option("--write-quorum", "-w", min=1)]
-AckQuorumOption = Annotated[int | None, typer.Option("--ack-quorum", "-a", min=1)]
+SizeOption = Annotated[int, typer.Option("--size", min=0, help="Entry size in bytes.")]
+EnsembleOption = Annotated[int, typer.Option("--ensemble", "-e", min=1, help="Ensemble size.")]
+WriteQuorumOption = Annotated[
+    int | None, typer.Option("--write-quorum", "-w", min=1, help="Write quorum. Default: the ensemble size, at most 3.")
+]
+AckQuorumOption = Annotated[
+    int | None, typer.Option("--ack-quorum", "-a", min=1, help="Ack quorum. Default: a majority of the write quorum.")
+]
 
 
 async def _create(bk: BookKeeper, ensemble: int, write_quorum: int | None, ack_quorum: int | None) -> LedgerWriter:
@@ -87,18 +91,20 @@ def _connect(runtime: Runtime, cluster: ClusterOptions, protocol: str | None, **
 def write(
     cluster: ClusterOptions,
     size: SizeOption = 100,
-    ledgers: Annotated[int, typer.Option("--ledgers", "-n", min=1, help="Ledgers written at the same time.")] = 1,
-    window: Annotated[int, typer.Option("--window", min=1, help="Appends under way, over all ledgers.")] = 5000,
+    ledgers: Annotated[int, typer.Option("--ledgers", "-n", min=1, help="Number of ledgers written concurrently.")] = 1,
+    window: Annotated[
+        int, typer.Option("--window", min=1, help="Maximum appends in flight across all ledgers.")
+    ] = 5000,
     seconds: SecondsOption = 10.0,
-    warm: Annotated[float, typer.Option("--warm", min=0, help="Seconds before measuring.")] = 3.0,
-    rate: Annotated[int | None, typer.Option("--rate", "-r", min=1, help="Appends a second, at most.")] = None,
+    warm: Annotated[float, typer.Option("--warm", min=0, help="Warm-up time in seconds.")] = 3.0,
+    rate: Annotated[int | None, typer.Option("--rate", "-r", min=1, help="Maximum appends per second.")] = None,
     ensemble: EnsembleOption = 3,
     write_quorum: WriteQuorumOption = None,
     ack_quorum: AckQuorumOption = None,
     protocol: ProtocolOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Append as fast as the window allows; prints rate and latency. With --window 1: one append at a time."""
+    """Measure append throughput and latency. With --window 1, append one entry at a time."""
 
     async def main(runtime: Runtime) -> int:
         async with _connect(runtime, cluster, protocol) as bk:
@@ -219,21 +225,23 @@ async def _feed_slowly(
 
 @grouped
 def read(
-    ledger_id: Annotated[int, typer.Argument(min=0, help="A closed ledger, for example one of `bench write`.")],
+    ledger_id: Annotated[int, typer.Argument(min=0, help="Id of a closed ledger, such as one from `bench write`.")],
     cluster: ClusterOptions,
     seconds: SecondsOption = 10.0,
-    step: Annotated[int, typer.Option("--step", min=1, help="Entries asked for by one read.")] = 1000,
-    window: Annotated[int, typer.Option("--window", min=1, help="Reads under way.")] = 4,
-    batch: Annotated[bool, typer.Option("--batch/--single", help="Batch reads, or a request for each entry.")] = True,
-    ranges: Annotated[bool, typer.Option("--ranges", help="Ranges, however the client asks for them.")] = False,
+    step: Annotated[int, typer.Option("--step", min=1, help="Entries per read.")] = 1000,
+    window: Annotated[int, typer.Option("--window", min=1, help="Maximum reads in flight.")] = 4,
+    batch: Annotated[bool, typer.Option("--batch/--single", help="Use batch reads, or one request per entry.")] = True,
+    ranges: Annotated[
+        bool, typer.Option("--ranges", help="Use range reads and let the client choose the request type.")
+    ] = False,
     once: Annotated[bool, typer.Option("--once", help="Stop at the end of the ledger, or after --seconds.")] = False,
-    limit: Annotated[int | None, typer.Option("--limit", min=1, help="Only so many entries from the start.")] = None,
-    scatter: Annotated[bool, typer.Option("--scatter", help="Reads far from each other, not in a row.")] = False,
-    password: Annotated[str, typer.Option("--password", "-p")] = "bench",
+    limit: Annotated[int | None, typer.Option("--limit", min=1, help="Read only the first N entries.")] = None,
+    scatter: Annotated[bool, typer.Option("--scatter", help="Read scattered ranges instead of sequentially.")] = False,
+    password: Annotated[str, typer.Option("--password", "-p", help="Ledger password.")] = "bench",
     protocol: ProtocolOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Read a ledger from its start to its end, again and again."""
+    """Measure read throughput and latency by reading a ledger repeatedly."""
 
     async def main(runtime: Runtime) -> int:
         async with (
@@ -295,7 +303,7 @@ async def _measure_reads(
 @grouped
 def tail(
     cluster: ClusterOptions,
-    rate: Annotated[int, typer.Option("--rate", "-r", min=1, help="Appends a second.")] = 1000,
+    rate: Annotated[int, typer.Option("--rate", "-r", min=1, help="Appends per second.")] = 1000,
     seconds: SecondsOption = 10.0,
     size: SizeOption = 100,
     ensemble: EnsembleOption = 3,
@@ -304,7 +312,7 @@ def tail(
     protocol: ProtocolOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Append at a fixed rate while another client follows; prints the delay from append to delivery."""
+    """Measure the latency from append to delivery at a tailing reader."""
 
     async def main(runtime: Runtime) -> int:
         result = Result(f"tail at {rate}/s", size)

@@ -28,17 +28,21 @@ from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...config import parse_properties
+from ...config import ServerConfiguration, parse_properties
 from ...errors import BookKeeperError, ConfigurationError
 from ...metadata import open_driver
-from ...metadata.api import Mode
+from ...metadata.api import MetadataDriver, Mode
 from ...runtime import Runtime
-from ...runtime.ports import free_port, is_free
+from ...runtime.ports import HOST, free_port, is_free
 from ...types import BookieId
+from ..settings import BOOKIE_KEYS
 
 START_TIMEOUT_SECONDS = 60.0
 STOP_TIMEOUT_SECONDS = 60.0
 LOOK_SECONDS = 0.05
+
+LOOPBACK = {"listeningInterface": "lo", "httpServerHost": HOST, "prometheusStatsHttpAddress": HOST}
+"""A local cluster has no authentication, so other machines must not reach any of its ports."""
 
 
 class ClusterError(BookKeeperError):
@@ -78,7 +82,7 @@ class BookieProcess:
         """Exit code or signal, and the last thing that this run said."""
         assert self.process is not None
         code = self.process.returncode
-        how = f"was ended by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"
+        how = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"
         said = self._said()
         return f"{how}: {said[-1]}" if said else f"{how} (log: {self.log})"
 
@@ -137,7 +141,7 @@ class LocalCluster:
         self._check_store()
         for bookie in self.bookies:
             _check_port_is_free(bookie.port)
-        driver = open_driver(self.uri, self.runtime)
+        driver = self._driver()
         try:
             await driver.open(create=True)
             await driver.admin.init_new_cluster()
@@ -147,6 +151,20 @@ class LocalCluster:
             self._configure(bookie)
             self._spawn(bookie)
         await self.wait_registered(*self.bookies)
+
+    def _environment(self) -> dict[str, str]:
+        """Variables BK_<key> tune the bookies, but may not point them at another store, address or directory."""
+        own = {f"BK_{key}" for key in (*BOOKIE_KEYS, *LOOPBACK, "allowLoopback", *self.settings)}
+        return {name: value for name, value in os.environ.items() if name not in own}
+
+    def _driver(self) -> MetadataDriver:
+        """A driver with the credentials that the bookies use."""
+        first = self.directory / "b1" / "bk_server.conf"
+        values = _settings(first) if first.exists() else {}
+        values |= ServerConfiguration.environment_values(self._environment())
+        values |= {key: str(value) for key, value in self.settings.items()}
+        store = {key: value for key, value in values.items() if key.startswith("zk")}
+        return open_driver(self.uri, self.runtime, ServerConfiguration.from_mapping(store))
 
     def _take_lock(self) -> None:
         lock = os.open(self.directory / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
@@ -169,8 +187,8 @@ class LocalCluster:
         port = _known_port(directory / "bk_server.conf")
         if port is not None and wanted not in (0, port):
             raise ConfigurationError(
-                f"bookie b{number} in {self.directory} has port {port}, which belongs to its identity: it cannot get "
-                f"port {wanted}; leave out --port-base, or take another folder"
+                f"bookie b{number} in {self.directory} has port {port}, which is part of its identity and cannot "
+                f"change to {wanted}: omit --port-base, or use another directory"
             )
         if port is None:
             port = wanted or self._free_port()
@@ -188,8 +206,8 @@ class LocalCluster:
                 before = _settings(bookie.configuration).get("metadataServiceUri", self.uri)
                 if before.partition(":")[0] != self.uri.partition(":")[0]:
                     raise ConfigurationError(
-                        f"the cluster in {self.directory} has its metadata in {before}: start it as it was started "
-                        "before, with or without --zookeeper"
+                        f"the cluster in {self.directory} has its metadata in {before}: pass --zookeeper only if the "
+                        "cluster was created with it"
                     )
 
     def _configure(self, bookie: BookieProcess) -> None:
@@ -197,7 +215,8 @@ class LocalCluster:
         if bookie.configuration.exists():
             text = bookie.configuration.read_text()
             has = parse_properties(text)
-            for key, value in {"metadataServiceUri": self.uri, **self.settings}.items():
+            missing = {key: value for key, value in LOOPBACK.items() if key not in has}
+            for key, value in {**missing, "metadataServiceUri": self.uri, **self.settings}.items():
                 if has.get(key) != str(value):
                     text = _with_setting(text, key, str(value))
             bookie.configuration.write_text(text)
@@ -207,6 +226,7 @@ class LocalCluster:
             "bookiePort": bookie.port,
             "advertisedAddress": "127.0.0.1",
             "allowLoopback": "true",
+            **LOOPBACK,
             "journalDirectories": bookie.directory / "journal",
             "ledgerDirectories": bookie.directory / "ledgers",
             "dbStorage_writeCacheMaxSizeMb": 64,
@@ -224,6 +244,7 @@ class LocalCluster:
             command = ["bookie", "--conf", str(bookie.configuration)]
             bookie.process = subprocess.Popen(
                 [sys.executable, "-m", "bookkeeper.cli.local.child", str(os.getpid()), *command],
+                env=self._environment(),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -234,7 +255,7 @@ class LocalCluster:
         self, *bookies: BookieProcess, mode: Mode = Mode.WRITABLE, timeout: float = START_TIMEOUT_SECONDS
     ) -> None:
         """Wait until these runs of bookies are registered. Raises `ClusterError` when one dies instead."""
-        driver = open_driver(self.uri, self.runtime)
+        driver = self._driver()
         await driver.open()
         try:
             async with asyncio.timeout(timeout):
@@ -338,7 +359,7 @@ def _with_setting(text: str, key: str, value: str) -> str:
 def _check_port_is_free(port: int) -> None:
     if not is_free(port):
         raise ConfigurationError(
-            f"port {port} is in use: choose other ports with --port-base, or stop what listens there"
+            f"port {port} is in use: choose other ports with --port-base, or stop the process that uses it"
         )
 
 

@@ -66,9 +66,12 @@ class DemoRun:
 
 def demo(
     file: Annotated[
-        Path | None, typer.Argument(help="Input, a line an entry. Default: the sources of Python's standard library.")
+        Path | None,
+        typer.Argument(help="Input file, one entry per line. Default: the sources of Python's standard library."),
     ] = None,
-    keep: Annotated[Path | None, typer.Option("--dir", help="Work here and keep what was written.")] = None,
+    keep: Annotated[
+        Path | None, typer.Option("--dir", help="Working directory, kept afterwards. Default: a temporary directory.")
+    ] = None,
     corrupt: Annotated[bool, typer.Option("--corrupt", hidden=True, help="Damage one entry on every replica.")] = False,
     write_to: Annotated[str | None, typer.Option("--write-to", hidden=True, help="Be the writer process.")] = None,
 ) -> None:
@@ -108,7 +111,9 @@ def default_input(directory: Path) -> Path:
                 if size >= DEFAULT_INPUT_BYTES:
                     break
             if size == before:
-                raise BookKeeperError("Python's standard library has no sources here: say FILE=/path/to/a/large/file")
+                raise BookKeeperError(
+                    "cannot find the sources of Python's standard library: pass a large text file as input"
+                )
     return target
 
 
@@ -210,7 +215,7 @@ async def _ingest(
                 writer.kill()
         await writer.wait()
     if victim is None or ledger_id < 0 or len(run.events) < 2:
-        raise DemoFailure("the writer ended before its time: see the messages above")
+        raise DemoFailure("the writer exited early: see the messages above")
     return ledger_id, victim
 
 
@@ -302,7 +307,7 @@ def _show(
             ("rate", f"{acknowledged / seconds:,.0f} entries/s, p99 {run.p99_ms:.1f} ms"),
             *((f"at {when:.1f} s", what) for when, what in run.events[:2]),
             ("recovered by another process", f"{recovered:,} entries, {human_bytes(data)}, in {read_seconds:.1f} s"),
-            ("back from its journal", f"{victim.id}: {replayed:,} entries"),
+            ("restarted from its journal", f"{victim.id}: {replayed:,} entries"),
             ("read again", f"with {victim.id} serving and {helper.id} killed"),
             ("compared with the input", "byte for byte"),
             ("lost", "0"),
@@ -332,7 +337,7 @@ def _chart(run: DemoRun) -> list[str]:
     marks = {min(width - 1, int(when / step)): mark for (when, _), mark in zip(run.events[:2], "BW", strict=False)}
     return [
         "",
-        "acknowledged entries a second (B: bookie killed, W: writer killed)",
+        "acknowledged entries per second (B: bookie killed, W: writer killed)",
         *sparkline(rates, mark=marks),
         f"{'':11} 0 s{f'{end:.1f} s':>{width - 3}}",
     ]

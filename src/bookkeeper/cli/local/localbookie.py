@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import signal
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
@@ -25,36 +26,39 @@ from .spark_cluster import LocalSpark
 def localbookie(
     count: Annotated[int, typer.Argument(min=1, max=64, help="Number of bookies.")] = 3,
     directory: Annotated[
-        Path | None, typer.Option("--dir", "-d", help="Where the cluster lives; kept. Default: a temporary folder.")
+        Path | None,
+        typer.Option("--dir", "-d", help="Data directory, kept after exit. Default: a temporary directory."),
     ] = None,
     port_base: Annotated[
-        int, typer.Option("--port-base", min=0, max=65000, help="First port; the others follow. 0: free ones.")
+        int,
+        typer.Option(
+            "--port-base", min=0, max=65000, help="First of the bookies' consecutive ports; 0 picks free ports."
+        ),
     ] = 0,
     zookeeper: Annotated[
         bool, typer.Option("--zookeeper", help="Use a real ZooKeeper server (needs a JDK 17+, PySpark and kazoo).")
     ] = False,
-    autorecovery: Annotated[
-        bool, typer.Option("--autorecovery", help="Bookies make the copies of lost ones again.")
-    ] = False,
+    autorecovery: Annotated[bool, typer.Option("--autorecovery", help="Run autorecovery in every bookie.")] = False,
     spark: Annotated[
         int,
-        typer.Option("--spark", min=0, max=16, help="Also a Spark cluster: a master and so many workers (JDK 17+)."),
+        typer.Option("--spark", min=0, max=16, help="Also start a Spark master with N workers (needs a JDK 17+)."),
     ] = 0,
 ) -> None:
     """Run a cluster of bookies on this machine until it is stopped.
 
-    It is up when it prints its metadataServiceUri, and with --spark the address of Spark's master. Ctrl-C stops it; one
-    started with `&` is stopped by `kill %1`. Its bookies never outlive it.
+    The cluster listens on loopback only. It is ready when the command prints its metadataServiceUri. Stop it with
+    Ctrl-C or SIGTERM. Variables BK_<key> apply to its bookies, except for addresses and directories.
 
-    With --dir the cluster's data is kept, and the same command brings it up again, with more bookies if a larger number
-    is given. To remove a cluster, stop it and delete the folder.
+    With --dir the data is kept: run the command again to restart the cluster, with a larger COUNT to add bookies. To
+    remove the cluster, stop it and delete the directory.
     """
     set_up_logging(False)
     with contextlib.ExitStack() as stack:
         if directory is None:
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bookkeeper-")))
         chosen = directory
-        settings = {"autoRecoveryDaemonEnabled": str(autorecovery).lower()}
+        key = "autoRecoveryDaemonEnabled"
+        settings = {key: "true" if autorecovery else os.environ.get(f"BK_{key}", "false")}
         with cli_errors():
             if spark:
                 require_packages()
@@ -123,9 +127,9 @@ def _introduce(cluster: LocalCluster, spark: LocalSpark | None) -> None:
     if spark is not None:
         console.print(f"master={spark.url}", markup=False, soft_wrap=True)
     for name in cluster.left_out:
-        remark(f"{name} of this folder is not started: entries that only it has cannot be read")
+        remark(f"bookie {name} in this directory is not started: entries stored only there are unavailable")
     remark(
-        f"{counted(len(cluster.bookies), 'bookie serves', 'bookies serve')}: "
+        f"{counted(len(cluster.bookies), 'bookie is running', 'bookies are running')}: "
         f"{', '.join(bookie.id for bookie in cluster.bookies)}\n"
         f"connect with:  export BOOKKEEPER_URI='{cluster.uri}'{f' MASTER={spark.url}' if spark else ''}\n"
         + (f"Spark, {counted(spark.workers, 'worker')}: {spark.page}\n" if spark else "")
@@ -144,8 +148,8 @@ async def _watch(cluster: LocalCluster, spark: LocalSpark | None, stop: Stop) ->
         for name in spark.ended() if spark is not None else ():
             if name not in reported:
                 reported.add(name)
-                remark(f"{name} of Spark has ended: see its log in {cluster.directory / 'spark'}")
+                remark(f"Spark's {name} has exited: see its log in {cluster.directory / 'spark'}")
         if all(bookie.name in reported for bookie in cluster.bookies):
-            fail("all bookies have ended", EXIT_USAGE)
+            fail("all bookies have exited", EXIT_USAGE)
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(stop.asked.wait(), 0.5)

@@ -47,7 +47,7 @@ from .offline import renames as cookie_renames
 
 app = typer.Typer(
     no_args_is_help=True,
-    help="Make, look at and remove clusters, and look into a bookie's files: BookKeeper's admin shell.",
+    help="Administer clusters and inspect a bookie's files, as with BookKeeper's admin shell.",
 )
 
 COMMANDS: dict[str, Callable[..., None]] = {

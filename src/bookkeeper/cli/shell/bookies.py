@@ -22,18 +22,16 @@ from .common import ClusterOptions, in_cluster, timed_in_cluster, with_client
 @grouped
 def listbookies(
     cluster: ClusterOptions,
-    readwrite: Annotated[
-        bool, typer.Option("--readwrite", "-readwrite", "-rw", help="Those that take writes.")
+    readwrite: Annotated[bool, typer.Option("--readwrite", "-readwrite", "-rw", help="List writable bookies.")] = False,
+    readonly: Annotated[bool, typer.Option("--readonly", "-readonly", "-ro", help="List read-only bookies.")] = False,
+    every: Annotated[
+        bool, typer.Option("--all", "-all", "-a", help="List all bookies that have a cookie, running or not.")
     ] = False,
-    readonly: Annotated[
-        bool, typer.Option("--readonly", "-readonly", "-ro", help="Those that only serve reads.")
-    ] = False,
-    every: Annotated[bool, typer.Option("--all", "-all", "-a", help="All that have a cookie, running or not.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """List bookies and their addresses: say one of -rw, -ro and -a."""
+    """List bookies and their addresses. Pass one of -rw, -ro and -a."""
     if readwrite + readonly + every != 1:
-        fail("say one of -rw, -ro and -a", EXIT_USAGE)
+        fail("pass exactly one of -rw, -ro and -a", EXIT_USAGE)
 
     async def look(runtime: Runtime, driver: MetadataDriver) -> list[Place]:
         discovery = driver.discovery
@@ -87,7 +85,7 @@ async def _place(runtime: Runtime, driver: MetadataDriver, bookie: BookieId) -> 
 
 @grouped
 def bookieinfo(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
-    """Ask all bookies that run how much space their disks have."""
+    """Show the free and total disk space of all running bookies."""
 
     async def look(
         runtime: Runtime, driver: MetadataDriver, client: BookKeeper
@@ -104,7 +102,7 @@ def bookieinfo(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
     console.print("Free disk space info:")
     for place in places:
         if (info := space.get(place.bookie)) is None:
-            remark(f"{place.bookie} does not answer")
+            remark(f"{place.bookie} did not respond")
         else:
             typer.echo(f"{place}:\tFree: {size_text(info.free)}\tTotal: {size_text(info.total)}")
     typer.echo(f"Total free disk space in the cluster:\t{size_text(free)}")
@@ -113,7 +111,7 @@ def bookieinfo(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
 
 @grouped
 def clusterinfo(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
-    """Say how the cluster stands: its auditor, whether ledgers wait for repair, how many bookies there are."""
+    """Show the auditor, the replication status and the number of bookies."""
 
     found = in_cluster(cluster, cluster_info)
     if not as_json:
@@ -123,17 +121,17 @@ def clusterinfo(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
 
 @grouped
 def endpointinfo(
-    bookie: Annotated[str, typer.Option("--bookieid", "-bookieid", "-b", help="The bookie's id, host:port.")],
+    bookie: Annotated[str, typer.Option("--bookieid", "-bookieid", "-b", help="Bookie id, usually host:port.")],
     cluster: ClusterOptions,
     as_json: JsonOption = False,
 ) -> None:
-    """Print what a running bookie publishes of itself: where it serves, and how."""
+    """Show the endpoints and properties that a running bookie publishes."""
 
     async def look(driver: MetadataDriver) -> BookieServiceInfo:
         try:
             return await driver.discovery.info(BookieId(bookie))
         except MetadataError as error:
-            fail(f"{bookie} is not there: {error}")
+            fail(f"cannot look up bookie {bookie}: {error}")
 
     info = in_cluster(cluster, look)
     if as_json:

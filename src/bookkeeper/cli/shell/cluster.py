@@ -10,14 +10,13 @@ from ...metadata.api import MetadataDriver
 from ...metadata.uri import parse_service_uri
 from ..options import JsonOption, grouped
 from ..output import EXIT_USAGE, console, fail, print_json
+from ..target import announce
 from .common import ClusterOptions, in_cluster, sure, with_store
-
-NO_CLUSTER = ""
 
 
 @grouped
 def initnewcluster(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
-    """Make a new cluster in an empty metadata store. Refuses where there is one."""
+    """Create a cluster in the metadata store. Fails if one exists."""
     where = cluster.address()
 
     async def make(driver: MetadataDriver) -> tuple[bool, str | None]:
@@ -36,27 +35,32 @@ def initnewcluster(cluster: ClusterOptions, as_json: JsonOption = False) -> None
 def metaformat(
     cluster: ClusterOptions,
     non_interactive: Annotated[
-        bool, typer.Option("--nonInteractive", "-nonInteractive", "-n", help="Do not ask; needs --force.")
+        bool,
+        typer.Option(
+            "--nonInteractive",
+            "-nonInteractive",
+            "-n",
+            help="Do not prompt; fail if data exists, unless --force is given.",
+        ),
     ] = False,
     force: Annotated[
-        bool, typer.Option("--force", "-force", "-f", help="With -n: format though there is data.")
+        bool, typer.Option("--force", "-force", "-f", help="With -n, format even if data exists.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Forget all ledgers and bookies of a cluster: all data is lost. Makes the cluster if there is none.
+    """Delete all ledgers and cookies of a cluster, or create the cluster. All data is lost.
 
-    Stop its bookies first: they keep their directories, and refuse to start until those are removed.
+    Stop the bookies first. They keep their files and refuse to start until you run `bookieformat`.
     """
     where = cluster.address()
-
-    async def has_data(driver: MetadataDriver) -> bool:
-        return await driver.admin.prepare_format()
+    target = announce(cluster, "all ledgers and cookies", required=False, create=True)
 
     async def format_(driver: MetadataDriver) -> str | None:
+        await driver.admin.prepare_format()
         await driver.admin.format()
         return await driver.admin.instance_id()
 
-    if with_store(cluster, has_data, create=True):
+    if target.exists:
         if non_interactive and not force:
             fail(f"there is a cluster at {where}: --nonInteractive formats it only with --force")
         if not non_interactive and not sure(
@@ -64,7 +68,7 @@ def metaformat(
             "This may cause data loss."
         ):
             fail("nothing was changed")
-    instance_id = with_store(cluster, format_)
+    instance_id = target.run(format_)
     if as_json:
         print_json({"uri": where, "instance_id": instance_id})
     else:
@@ -80,27 +84,33 @@ def nukeexistingcluster(
             "--zkledgersrootpath",
             "-zkledgersrootpath",
             "-p",
-            help="The path of the metadata service's address, once more, to be sure.",
+            help="Proceed only if the metadata service URI has this root path.",
         ),
     ] = None,
     instance_id: Annotated[
         str | None,
-        typer.Option("--instanceid", "-instanceid", "-i", help="The cluster's instance id, to be sure."),
+        typer.Option(
+            "--instanceid",
+            "-instanceid",
+            "-i",
+            help="Proceed only if the cluster has this instance id (see `whatisinstanceid`).",
+        ),
     ] = None,
-    force: Annotated[bool, typer.Option("--force", "-force", "-f", help="Do not ask.")] = False,
+    force: Annotated[bool, typer.Option("--force", "-force", "-f", help="Do not ask for confirmation.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Remove a cluster from its metadata store, with all its ledgers. Refuses while a bookie is registered.
+    """Remove a cluster and all its ledgers from the metadata store. Fails while a bookie is registered.
 
-    Say which cluster is meant by --instanceid (see `whatisinstanceid`), or say --force; otherwise it is asked.
+    Asks for confirmation unless --instanceid or --force is given.
     """
     where = cluster.address()
     if force and instance_id is not None:
-        fail("--instanceid and --force exclude each other", EXIT_USAGE)
+        fail("--instanceid and --force are mutually exclusive", EXIT_USAGE)
     if root is not None and root.rstrip("/") != parse_service_uri(where).path:
         fail(f"--zkledgersrootpath {root} is not the path of {where}: nothing was changed")
-    found = with_store(cluster, _instance_id)
-    if found == NO_CLUSTER:
+    target = announce(cluster, "all metadata", required=False)
+    found = target.instance_id
+    if not target.exists:
         _print_nuked(where, None, f"there is no cluster at {where}", as_json)
         return
     if instance_id is not None and instance_id != found:
@@ -108,8 +118,11 @@ def nukeexistingcluster(
     certain = force or instance_id is not None
     if not certain and not sure(f"Remove the cluster at {where} (instance id {found}) with all its ledgers?"):
         fail("nothing was changed")
-    if not with_store(cluster, _nuke):
-        fail(f"the cluster at {where} has registered bookies, or something unknown beside it: nothing was changed")
+    if not target.run(_nuke):
+        fail(
+            f"the cluster at {where} has registered bookies or unknown nodes under its root: stop the bookies, "
+            "or remove those nodes; nothing was changed"
+        )
     _print_nuked(where, found, "Successfully nuked existing cluster", as_json)
 
 
@@ -119,11 +132,6 @@ def _print_nuked(where: str, instance_id: str | None, text: str, as_json: bool) 
         print_json({"uri": where, "removed": instance_id})
     else:
         console.print(text, markup=False, soft_wrap=True)
-
-
-async def _instance_id(driver: MetadataDriver) -> str | None:
-    """The cluster's; `NO_CLUSTER` if there is none, None if it has no id."""
-    return await driver.admin.instance_id() if await driver.admin.exists() else NO_CLUSTER
 
 
 async def _nuke(driver: MetadataDriver) -> bool:

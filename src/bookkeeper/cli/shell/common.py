@@ -8,12 +8,12 @@ from typing import Any
 
 from ...autorecovery.daemon import connected
 from ...client.client import BookKeeper
-from ...errors import NotInitialized
 from ...metadata.api import MetadataDriver
 from ...runtime import Runtime
 from ..output import execute
 from ..session import store_of
 from ..settings import ClusterOptions
+from ..target import require_cluster
 
 __all__ = ["ClusterOptions", "agreed", "in_cluster", "sure", "timed_in_cluster", "with_client", "with_store"]
 
@@ -41,10 +41,7 @@ def timed_in_cluster(cluster: ClusterOptions, work: Callable[[Runtime, MetadataD
 
     async def main(runtime: Runtime) -> Any:
         async with store_of(cluster, runtime) as driver:
-            if not await driver.admin.exists():
-                raise NotInitialized(
-                    f"there is no cluster in the metadata store {where}: `bookkeeper shell initnewcluster` makes one"
-                )
+            await require_cluster(driver, where)
             return await work(runtime, driver)
 
     return execute(main)

@@ -17,10 +17,11 @@ from ...metadata.formats.cookie import Cookie, encode_cookie, parse_cookie
 from ...types import BookieId, parse_bookie_id
 from ..options import JsonOption, grouped
 from ..output import EXIT_USAGE, console, fail, print_json
+from ..target import announce
 from .common import ClusterOptions, in_cluster
 
-BookieArgument = Annotated[str, typer.Argument(help="The bookie's id, host:port.")]
-FileOption = Annotated[Path, typer.Option("--cookie-file", "-cf", help="The cookie, as `cookie_get` prints it.")]
+BookieArgument = Annotated[str, typer.Argument(help="Bookie id, usually host:port.")]
+FileOption = Annotated[Path, typer.Option("--cookie-file", "-cf", help="File that contains the cookie.")]
 
 
 @grouped
@@ -44,7 +45,7 @@ def cookie_get(bookie: BookieArgument, cluster: ClusterOptions, as_json: JsonOpt
 def cookie_create(
     bookie: BookieArgument, file: FileOption, cluster: ClusterOptions, as_json: JsonOption = False
 ) -> None:
-    """Give a bookie a cookie. It must have none."""
+    """Store a cookie for a bookie that has none."""
     data = _read(file)
 
     async def create(driver: MetadataDriver) -> None:
@@ -61,7 +62,7 @@ def cookie_create(
 def cookie_update(
     bookie: BookieArgument, file: FileOption, cluster: ClusterOptions, as_json: JsonOption = False
 ) -> None:
-    """Replace a bookie's cookie. It must have one."""
+    """Replace a bookie's cookie in the metadata store."""
     data = _read(file)
 
     async def update(driver: MetadataDriver) -> None:
@@ -71,13 +72,13 @@ def cookie_update(
         except CookieNotFound:
             raise _not_found(bookie) from None
 
-    in_cluster(cluster, update)
+    announce(cluster, f"the cookie of {bookie}").run(update)
     _print_done(bookie, "updated", as_json)
 
 
 @grouped
 def cookie_delete(bookie: BookieArgument, cluster: ClusterOptions, as_json: JsonOption = False) -> None:
-    """Take a bookie's cookie away, so that a new one with this id may begin on empty directories."""
+    """Delete a bookie's cookie from the metadata store, so that it can start with empty directories."""
 
     async def delete(driver: MetadataDriver) -> None:
         try:
@@ -85,7 +86,7 @@ def cookie_delete(bookie: BookieArgument, cluster: ClusterOptions, as_json: Json
         except CookieNotFound:
             raise _not_found(bookie) from None
 
-    in_cluster(cluster, delete)
+    announce(cluster, f"the cookie of {bookie}").run(delete)
     _print_done(bookie, "deleted", as_json)
 
 
@@ -93,23 +94,26 @@ def cookie_delete(bookie: BookieArgument, cluster: ClusterOptions, as_json: Json
 def cookie_generate(
     bookie: BookieArgument,
     journal_dirs: Annotated[
-        str, typer.Option("--journal-dirs", "-journal-dirs", "-j", help="As the bookie's journalDirectories say.")
+        str, typer.Option("--journal-dirs", "-journal-dirs", "-j", help="The bookie's journalDirectories.")
     ],
     ledger_dirs: Annotated[
-        str, typer.Option("--ledger-dirs", "-ledger-dirs", "-l", help="As the bookie's ledgerDirectories say.")
+        str, typer.Option("--ledger-dirs", "-ledger-dirs", "-l", help="The bookie's ledgerDirectories.")
     ],
-    output: Annotated[Path, typer.Option("--output-file", "-output-file", "-o", help="Where the cookie is written.")],
+    output: Annotated[Path, typer.Option("--output-file", "-output-file", "-o", help="File to write.")],
     cluster: ClusterOptions,
     index_dirs: Annotated[
         str | None,
-        typer.Option("--index-dirs", "-index-dirs", "-ix", help="indexDirectories, if the bookie has any of its own."),
+        typer.Option("--index-dirs", "-index-dirs", "-ix", help="The bookie's indexDirectories, if set."),
     ] = None,
     instance_id: Annotated[
-        str | None, typer.Option("--instance-id", "-instance-id", "-i", help="Default: the cluster's.")
+        str | None,
+        typer.Option(
+            "--instance-id", "-instance-id", "-i", help="Cluster instance id. Default: read from the metadata store."
+        ),
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Write the cookie that a bookie with these directories would have to a file, for `cookie_create`."""
+    """Generate a cookie file for `cookie_create`."""
     try:
         named = parse_bookie_id(bookie)
     except ConfigurationError as error:
@@ -157,5 +161,5 @@ def _read(file: Path) -> bytes:
     except OSError as error:
         fail(f"cannot read {file}: {error.strerror}", EXIT_USAGE)
     except CorruptMetadata as error:
-        fail(f"{file} is no cookie: {error}", EXIT_USAGE)
+        fail(f"{file} is not a valid cookie: {error}", EXIT_USAGE)
     return data

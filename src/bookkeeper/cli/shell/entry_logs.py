@@ -24,7 +24,7 @@ def _entry_log(log: str, conf: Path | None, base: int = 10) -> tuple[Path, int]:
     path = as_file(log, LOG_SUFFIX, base)
     if path is None:
         name = log if log.endswith(LOG_SUFFIX) else log_name(int(log, base))
-        path = only_one(name, directories(conf).ledger, "say the file itself")
+        path = only_one(name, directories(conf).ledger, "pass the path of the file")
     log_id = parse_log_name(path.name)
     if log_id is None:
         fail(f"{path} is not the name of an entry log: <hex id>{LOG_SUFFIX}", EXIT_USAGE)
@@ -32,29 +32,31 @@ def _entry_log(log: str, conf: Path | None, base: int = 10) -> tuple[Path, int]:
 
 
 def readlog(
-    log: Annotated[str, typer.Argument(help="The entry log's id (decimal), or its file <hex id>.log.")],
+    log: Annotated[str, typer.Argument(help="Entry log id (decimal), or the path of a .log file.")],
     conf: ConfOption = None,
     message: MessageOption = False,
     ledger_id: Annotated[
         int | None, typer.Option("--ledgerid", "-ledgerid", "-l", min=0, help="Only entries of this ledger.")
     ] = None,
     entry_id: Annotated[
-        int | None, typer.Option("--entryid", "-entryid", "-e", min=0, help="Only this entry; with -l.")
+        int | None, typer.Option("--entryid", "-entryid", "-e", min=0, help="Only this entry; requires -l.")
     ] = None,
-    start: Annotated[int, typer.Option("--startpos", "-startpos", "-sp", min=0, help="Only from here on.")] = 0,
+    start: Annotated[int, typer.Option("--startpos", "-startpos", "-sp", min=0, help="Start at this byte offset.")] = 0,
     end: Annotated[
-        int | None, typer.Option("--endpos", "-endpos", "-ep", min=0, help="Only what begins up to here.")
+        int | None,
+        typer.Option(
+            "--endpos", "-endpos", "-ep", min=0, help="Only records that start at or before this byte offset."
+        ),
     ] = None,
     as_json: JsonLinesOption = False,
 ) -> None:
     """Print the entries in an entry log.
 
-    ByteOffset is where a record begins, 4 bytes before the position that the index has of the entry. A log may hold
-    entries that the index does not know, or has elsewhere: deleted, moved, or left behind by a crash. A log that cannot
-    be read to its end is printed up to there, and the exit code is 1.
+    ByteOffset is the start of a record, 4 bytes before the position stored in the index. The log may contain entries
+    that were deleted, compacted or orphaned by a crash. A damaged log is printed up to the damage, with exit code 1.
     """
     if entry_id is not None and ledger_id is None:
-        fail("an entry is one of a ledger: say -l, too", EXIT_USAGE)
+        fail("an entry id requires a ledger id: pass -l too", EXIT_USAGE)
     path, log_id = _entry_log(log, conf)
 
     async def look(runtime: Runtime) -> None:
@@ -76,23 +78,22 @@ def readlog(
                     about = {"ledger": record.ledger_id, "entry": record.entry_id, "offset": begin, "size": record.size}
                     print_record(about | of_data(body), body, message, as_json)
         if scan.torn and scan.sealed:
-            fail(f"{path} is damaged: it was sealed, and what follows {after} cannot be read as records")
+            fail(f"{path} is damaged: it was sealed, but the data after {after} cannot be read as records")
         if scan.torn:
-            fail(f"{path} was not sealed, and what follows {after} is no whole record: a crash may have cut it short")
+            fail(f"{path} was not sealed and has an incomplete record after {after}: a crash may have truncated it")
 
     execute(look)
 
 
 def readlogmetadata(
-    log: Annotated[str, typer.Argument(help="The entry log's id (hexadecimal, as in its name), or its file <id>.log.")],
+    log: Annotated[str, typer.Argument(help="Entry log id (hexadecimal), or the path of a .log file.")],
     conf: ConfOption = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Print how much of each ledger is in an entry log.
+    """Show the bytes that each ledger occupies in an entry log.
 
-    Sizes are bytes of records, as the log's own list of ledgers says, or a pass over a log that was not sealed.
-    Which of these ledgers are deleted is not looked up: what remains is taken for all. A log that cannot be read to its
-    end is counted up to there, and the exit code is 1.
+    Deleted ledgers are included, so the remaining size equals the total size. A damaged log is counted up to the
+    damage, with exit code 1.
     """
     path, log_id = _entry_log(log, conf, 16)
 
@@ -107,7 +108,7 @@ def readlogmetadata(
         else:
             _print_sizes(log_id, sizes)
         if scan.torn:
-            fail(f"{path} is cut short or damaged: what follows the records that are counted cannot be read")
+            fail(f"{path} is truncated or damaged: only the readable records were counted")
 
     execute(look)
 

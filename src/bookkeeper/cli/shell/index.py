@@ -27,24 +27,23 @@ def ledger(
     ledger_id: Annotated[int, typer.Argument(min=0, help="Ledger id.")],
     conf: ConfOption = None,
     meta: Annotated[
-        bool, typer.Option("--meta", "-meta", "-m", help="What the bookie knows of the ledger, too: key, fence, LAC.")
+        bool, typer.Option("--meta", "-meta", "-m", help="Also show the master key, fenced flag and explicit LAC.")
     ] = False,
     show_keys: KeysOption = False,
     number: Annotated[
         int | None,
-        typer.Option(
-            "--ledgerdir", "-l", min=0, help="Look in this one of the configured directories only, 0 for the first."
-        ),
+        typer.Option("--ledgerdir", "-l", min=0, help="Search only the Nth configured directory, counting from 0."),
     ] = None,
     directory: Annotated[
-        Path | None, typer.Option("--dir", "-dir", help="Or the directory itself that holds `locations` and `ledgers`.")
+        Path | None,
+        typer.Option("--dir", "-dir", help="Search this directory, which contains `locations` and `ledgers`."),
     ] = None,
     as_json: JsonLinesOption = False,
 ) -> None:
-    """Print the entries of a ledger that a bookie has, and where they are.
+    """List a ledger's entries in a bookie's index, with their locations.
 
-    They are those in the index (DbLedgerStorage). What came since the last flush is in the journal only: see
-    `readjournal`. The position is that of the entry in the log, 4 bytes behind the ByteOffset of `readlog`.
+    Entries added since the last flush are only in the journal; see `readjournal`. A position is 4 bytes after the
+    ByteOffset that `readlog` prints.
     """
     roots: list[str | Path] = [directory] if directory is not None else list(directories(conf).index)
     if number is not None:

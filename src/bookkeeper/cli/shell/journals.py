@@ -38,7 +38,7 @@ _META_HEAD = 16
 
 
 def readjournal(
-    journal: Annotated[str, typer.Argument(help="The journal's id (decimal), or its file <hex id>.txn.")],
+    journal: Annotated[str, typer.Argument(help="Journal id (decimal), or the path of a .txn file.")],
     conf: ConfOption = None,
     directory: Annotated[
         Path | None, typer.Option("--dir", "-dir", help="The journal directory, if the bookie has several.")
@@ -47,17 +47,16 @@ def readjournal(
     show_keys: KeysOption = False,
     as_json: JsonLinesOption = False,
 ) -> None:
-    """Print the records of a journal.
+    """Print the records of a journal, as replay would read them.
 
-    What a replay would read is printed, and where it would end. A journal that a crash cut short, or that is damaged,
-    is printed up to there; then comes why it ends, and the exit code is 1. Records of a ledger's master key, fence and
-    explicit LAC are of type META.
+    Master key, fence and explicit LAC records have type META. A truncated or damaged journal is printed up to the
+    damage, with exit code 1.
     """
     path = as_file(journal, JOURNAL_SUFFIX)
     if path is None:
         name = journal if journal.endswith(JOURNAL_SUFFIX) else journal_name(int(journal))
         roots = [directory] if directory is not None else directories(conf).journal
-        path = only_one(name, roots, "say with -dir which one")
+        path = only_one(name, roots, "choose one with -dir")
     ids = journal_ids([path.name])
     if not ids:
         fail(f"{path} is not the name of a journal: <hex id>{JOURNAL_SUFFIX}", EXIT_USAGE)
@@ -74,7 +73,7 @@ def readjournal(
         if scan.skipped:
             complain(f"{path}: skipped {scan.skipped} records of unknown kinds")
         if scan.torn is not None:
-            fail(f"{path} ends at {scan.position}, and what follows is not whole: {scan.torn}")
+            fail(f"{path} ends at {scan.position}, followed by an incomplete record: {scan.torn}")
 
     execute(look)
 
@@ -109,9 +108,9 @@ def _of_journal(record: JournalRecord, show_keys: bool) -> dict[str, Any]:
 
 
 def lastmark(conf: ConfOption = None, as_json: JsonLinesOption = False) -> None:
-    """Print the last mark of each journal: what lies before it is in the ledger storage, and is not replayed.
+    """Print the last log mark of each journal: the position where replay starts.
 
-    The greatest of the copies in the ledger directories. 0 and 0 where there is none: all of the journal is replayed.
+    This is the latest mark in any ledger directory, or 0 and 0 if there is none.
     """
     places = directories(conf)
     roots = [current(root) for root in places.ledger]

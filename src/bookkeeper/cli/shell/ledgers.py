@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import base64
+import os
 from contextlib import aclosing
 from pathlib import Path
 from typing import Annotated, Any
@@ -19,10 +20,12 @@ from ...metadata.formats.ledger import parse, serialize
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...metadata.walking import records
 from ...runtime import Runtime
+from ...runtime.disk.files import RealFiles
 from ...types import BookieId
 from ..ledger import describe
 from ..options import JsonOption, grouped
-from ..output import EXIT_ERROR, EXIT_USAGE, complain, console, fail, print_json
+from ..output import EXIT_ERROR, EXIT_USAGE, complain, console, fail, print_json, remark
+from ..target import announce
 from .common import ClusterOptions, agreed, in_cluster, with_client
 from .records import JsonLinesOption, json_line
 
@@ -32,10 +35,10 @@ LedgerOption = Annotated[int, typer.Option("--ledgerid", "-ledgerid", "-l", min=
 @grouped
 def listledgers(
     cluster: ClusterOptions,
-    meta: Annotated[bool, typer.Option("--meta", "-meta", "-m", help="Their metadata, too.")] = False,
+    meta: Annotated[bool, typer.Option("--meta", "-meta", "-m", help="Also print their metadata.")] = False,
     bookie: Annotated[
         str | None,
-        typer.Option("--bookieid", "-bookieid", help="Only those of which this bookie has entries, or may get some."),
+        typer.Option("--bookieid", "-bookieid", help="Only ledgers that have, or may get, entries on this bookie."),
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -71,19 +74,19 @@ def ledgermetadata(
     ledger_id: LedgerOption,
     cluster: ClusterOptions,
     dump: Annotated[
-        Path | None, typer.Option("--dumptofile", "-dumptofile", help="Save the record there, byte by byte.")
+        Path | None, typer.Option("--dumptofile", "-dumptofile", help="Save the serialized metadata to this file.")
     ] = None,
     restore: Annotated[
-        Path | None, typer.Option("--restorefromfile", "-restorefromfile", help="Put this saved record there.")
+        Path | None, typer.Option("--restorefromfile", "-restorefromfile", help="Restore the metadata from this file.")
     ] = None,
     update: Annotated[
-        bool, typer.Option("--update", "-update", help="With --restorefromfile: also over a record that is there.")
+        bool, typer.Option("--update", "-update", help="With --restorefromfile, overwrite existing metadata.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Print a ledger's metadata, save it to a file, or restore it from one."""
     if dump is not None and restore is not None:
-        fail("--dumptofile and --restorefromfile exclude each other", EXIT_USAGE)
+        fail("--dumptofile and --restorefromfile are mutually exclusive", EXIT_USAGE)
     saved = _saved(restore, ledger_id) if restore is not None else None
 
     async def work(driver: MetadataDriver) -> LedgerMetadata:
@@ -94,7 +97,7 @@ def ledgermetadata(
             _write(dump, serialize(found))
         return found
 
-    record = in_cluster(cluster, work)
+    record = in_cluster(cluster, work) if saved is None else announce(cluster, f"ledger {ledger_id}").run(work)
     if as_json:
         print_json(describe(record))
         return
@@ -107,6 +110,7 @@ async def _restored(driver: MetadataDriver, record: LedgerMetadata, update: bool
     if update:
         try:
             stored = await driver.ledgers.read(record.ledger_id)
+            remark(f"replacing {metadata_line(stored.value)}")
             return (await driver.ledgers.write(record.ledger_id, record, stored.version)).value
         except NoSuchLedger:
             pass
@@ -119,12 +123,17 @@ def _saved(file: Path, ledger_id: int) -> LedgerMetadata:
     except OSError as error:
         fail(f"cannot read {file}: {error.strerror}", EXIT_USAGE)
     except CorruptMetadata as error:
-        fail(f"{file} holds no record of a ledger: {error}", EXIT_USAGE)
+        fail(f"{file} does not contain ledger metadata: {error}", EXIT_USAGE)
 
 
 def _write(file: Path, data: bytes) -> None:
     try:
-        file.write_bytes(data)
+        with file.open("wb") as out:
+            out.write(data)
+            out.flush()
+            if file.is_file():  # it may soon be the only copy; a pipe cannot be synced
+                os.fsync(out.fileno())
+                RealFiles().fsync_dir(str(file.resolve().parent))
     except OSError as error:
         fail(f"cannot write {file}: {error.strerror}")
 
@@ -133,21 +142,28 @@ def _write(file: Path, data: bytes) -> None:
 def readledger(
     ledger_id: LedgerOption,
     cluster: ClusterOptions,
-    first: Annotated[int, typer.Option("--firstentryid", "-firstentryid", "-fe", min=0, help="First entry.")] = 0,
+    first: Annotated[int, typer.Option("--firstentryid", "-firstentryid", "-fe", min=0, help="First entry id.")] = 0,
     last: Annotated[
-        int, typer.Option("--lastentryid", "-lastentryid", "-le", min=-1, help="Last entry. -1: the last confirmed.")
+        int,
+        typer.Option(
+            "--lastentryid", "-lastentryid", "-le", min=-1, help="Last entry id; -1 is the last confirmed entry."
+        ),
     ] = -1,
-    message: Annotated[bool, typer.Option("--msg", "-msg", "-m", help="What is in them, too.")] = False,
+    message: Annotated[bool, typer.Option("--msg", "-msg", "-m", help="Also print the payloads.")] = False,
     recover: Annotated[
         bool,
         typer.Option(
-            "--force-recovery", "-force-recovery", "-r", help="End the ledger first: its writer is fenced off."
+            "--force-recovery", "-force-recovery", "-r", help="Recover the ledger first: fence its writer and close it."
         ),
     ] = False,
-    bookie: Annotated[str | None, typer.Option("--bookie", "-bookie", "-b", help="Only this bookie's copies.")] = None,
+    bookie: Annotated[
+        str | None, typer.Option("--bookie", "-bookie", "-b", help="Read only the replicas on this bookie.")
+    ] = None,
     as_json: JsonLinesOption = False,
 ) -> None:
-    """Print the entries of a ledger, whatever its password is. Its writer is not disturbed, unless --force-recovery."""
+    """Print a ledger's entries without needing its password. Fences the writer only with --force-recovery."""
+    if recover:
+        announce(cluster, f"ledger {ledger_id}")
 
     async def work(_runtime: Runtime, _driver: MetadataDriver, client: BookKeeper) -> int:
         async with client.open_ledger_as_admin(ledger_id, recover=recover) as reader:
@@ -203,17 +219,18 @@ def _print_entry(about: dict[str, Any], data: bytes, message: bool, as_json: boo
 def deleteledger(
     ledger_id: LedgerOption,
     cluster: ClusterOptions,
-    force: Annotated[bool, typer.Option("--force", "-force", "-f", help="Do not ask.")] = False,
+    force: Annotated[bool, typer.Option("--force", "-force", "-f", help="Do not ask for confirmation.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Delete a ledger. Bookies give its space back later."""
+    """Delete a ledger. Garbage collection reclaims its disk space later."""
+    target = announce(cluster, f"ledger {ledger_id}")
     if not force and not agreed(f"Are your sure to delete Ledger : {ledger_id}?"):
         fail("nothing was changed", EXIT_ERROR)
 
     async def delete(driver: MetadataDriver) -> None:
         await driver.ledgers.remove(ledger_id)
 
-    in_cluster(cluster, delete)
+    target.run(delete)
     if as_json:
         print_json({"ledger": ledger_id, "deleted": True})
 

@@ -24,6 +24,18 @@ def configured(conf: Path | None, **overrides: Any) -> ServerConfiguration:
     return required(Sources(conf)).load(**overrides)
 
 
+def configured_for_removal(conf: Path | None) -> ServerConfiguration:
+    """The same for a command that deletes files: variables may not lead away from the bookie of a typed `--conf`."""
+    sources = required(Sources(conf))
+    if conf is not None and (keys := sources.relocated()):
+        fail(
+            f"the variables {', '.join(f'BK_{key}' for key in keys)} contradict {conf}: unset them, or name the file "
+            "in BOOKIE_CONF if they should apply; nothing was changed",
+            EXIT_USAGE,
+        )
+    return sources.load()
+
+
 def required(sources: Sources) -> Sources:
     """End the command if it has no settings: the defaults would describe some other bookie."""
     if sources.empty:
@@ -58,5 +70,5 @@ def only_one(name: str, roots: Sequence[str | Path], advice: str) -> Path:
     if not found:
         fail(f"there is no {name} in {', '.join(str(current_of(root)) for root in roots)}")
     if len(found) > 1:
-        fail(f"there are several, {', '.join(map(str, found))}: {advice}", EXIT_USAGE)
+        fail(f"several files match ({', '.join(map(str, found))}): {advice}", EXIT_USAGE)
     return found[0]

@@ -17,13 +17,13 @@ _ENTRY_HEAD = struct.Struct(">qqqq")
 """Ledger, entry, last confirmed, length: what every entry of a client begins with."""
 
 MessageOption = Annotated[
-    bool, typer.Option("--msg", "-msg", "-m", help="The data of the entries, too: the digest, then what was written.")
+    bool, typer.Option("--msg", "-msg", "-m", help="Also print each entry's digest and payload, in hexadecimal.")
 ]
 KeysOption = Annotated[
     bool,
-    typer.Option("--show-keys", help="Master keys as they are; else a digest. With a key one can write and fence."),
+    typer.Option("--show-keys", help="Print master keys instead of their hashes. A key allows writing and fencing."),
 ]
-JsonLinesOption = Annotated[bool, typer.Option("--json", help="Print JSON for scripts: an object a line.")]
+JsonLinesOption = Annotated[bool, typer.Option("--json", help="Print one JSON object per line.")]
 
 
 def key_text(key: bytes, show: bool) -> str:

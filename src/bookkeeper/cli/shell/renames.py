@@ -17,7 +17,9 @@ from ...runtime.waiting.rate_limit import RateLimit
 from ...types import BookieId, parse_bookie_id
 from ..options import JsonOption, grouped
 from ..output import EXIT_ERROR, EXIT_USAGE, complain, console, fail, print_json, remark
+from ..target import announce
 from .common import ClusterOptions, agreed, timed_in_cluster
+from .offline.place import check_cluster
 
 
 @dataclass(frozen=True)
@@ -25,7 +27,7 @@ class PaceOptions:
     """How fast, how far, and what is said meanwhile."""
 
     per_second: Annotated[
-        int, typer.Option("--updatespersec", "-updatespersec", "-s", help="Ledgers that are changed in a second.")
+        int, typer.Option("--updatespersec", "-updatespersec", "-s", help="Maximum ledger updates per second.")
     ] = 5
     reads: Annotated[
         int | None,
@@ -33,25 +35,22 @@ class PaceOptions:
             "--maxOutstandingReads",
             "-maxOutstandingReads",
             "-r",
-            help="Ledgers that are read side by side; five times --updatespersec, if not said.",
+            help="Maximum concurrent metadata reads. Default: five times --updatespersec.",
         ),
     ] = None
-    limit: Annotated[
-        int | None, typer.Option("--limit", "-limit", "-l", help="Look at so many ledgers, not at all.")
-    ] = None
+    limit: Annotated[int | None, typer.Option("--limit", "-limit", "-l", help="Process at most N ledgers.")] = None
     verbose: Annotated[
         str,
-        typer.Option(
-            "--verbose", "-verbose", "-v", metavar="true|false", help="Say now and then how far it is, to stderr."
-        ),
+        typer.Option("--verbose", "-verbose", "-v", metavar="true|false", help="Report progress on stderr."),
     ] = "false"
     every: Annotated[
-        int, typer.Option("--printprogress", "-printprogress", "-p", help="How often, in seconds, with --verbose.")
+        int, typer.Option("--printprogress", "-printprogress", "-p", help="Seconds between progress reports.")
     ] = 10
     dry_run: Annotated[
-        bool, typer.Option("--dryrun", "-dryrun", "-dr", help="Change nothing; say how many would be changed.")
+        bool,
+        typer.Option("--dryrun", "-dryrun", "-dr", help="Count the ledgers that would be updated; change nothing."),
     ] = False
-    force: Annotated[bool, typer.Option("--force", "-force", "-f", help="Do not ask.")] = False
+    force: Annotated[bool, typer.Option("--force", "-force", "-f", help="Do not ask for confirmation.")] = False
     as_json: JsonOption = False
 
     def check(self) -> None:
@@ -77,43 +76,43 @@ Ids = tuple[BookieId, BookieId]
 def updateledgers(
     cluster: ClusterOptions,
     kind: Annotated[
-        str, typer.Option("--bookieId", "-bookieId", "-b", metavar="hostname|ip", help="What ids are to be made of.")
+        str, typer.Option("--bookieId", "-bookieId", "-b", metavar="hostname|ip", help="Form of the new id.")
     ],
     pace: PaceOptions,
 ) -> None:
-    """Give this machine's bookie its new id in all ledgers, after it went from addresses to host names or back.
+    """Switch this bookie's id between its IP address and its host name in all ledger metadata.
 
-    The configuration must say so already: useHostNameAsBookieID. Its entries stay where they are.
+    Set useHostNameAsBookieID first. No entries are copied.
     """
     if kind not in ("hostname", "ip"):
-        fail("Invalid option value for bookieId: say hostname or ip", EXIT_USAGE)
+        fail("Invalid option value for bookieId: expected hostname or ip", EXIT_USAGE)
     by_name = kind == "hostname"
     config = cluster.settings()
     if config.useHostNameAsBookieID != by_name:
         wanted = f"useHostNameAsBookieID={str(by_name).lower()}"
         fail(f"Expects configuration {wanted} as the option value passed is '{kind}'", EXIT_USAGE)
 
-    async def ids(runtime: Runtime, _driver: MetadataDriver) -> Ids:
+    async def ids(runtime: Runtime, driver: MetadataDriver) -> Ids:
+        await check_cluster(runtime, config, driver)
         new = (await identify(runtime, config)).bookie_id
         before = config.model_copy(update={"useHostNameAsBookieID": not by_name})
         return (await identify(runtime, before)).bookie_id, new
 
-    _rename(cluster, ids, pace, f"Are you sure to make the bookie's id one of {kind} in all ledgers?")
+    _rename(cluster, ids, pace)
 
 
 @grouped
 def update_bookie_in_ledger(
     cluster: ClusterOptions,
     source: Annotated[
-        str, typer.Option("--srcBookie", "-srcBookie", "-sb", help="The id that it had. It must not be running.")
+        str, typer.Option("--srcBookie", "-srcBookie", "-sb", help="Old bookie id. It must not be registered.")
     ],
-    destination: Annotated[str, typer.Option("--destBookie", "-destBookie", "-db", help="The id that it has now.")],
+    destination: Annotated[str, typer.Option("--destBookie", "-destBookie", "-db", help="New bookie id.")],
     pace: PaceOptions,
 ) -> None:
-    """Put another bookie's id in the place of one that was renamed, in all ledgers.
+    """Replace one bookie id with another in all ledger metadata.
 
-    Its entries stay where they are: this is for a bookie that took its directories along. `recover` is for one that is
-    lost.
+    No entries are copied: use this only for a renamed bookie that kept its data. For a lost bookie, use `recover`.
     """
     try:
         old, new = parse_bookie_id(source), parse_bookie_id(destination)
@@ -126,21 +125,26 @@ def update_bookie_in_ledger(
                 raise IllegalOpError(f"Source bookie {old} can't be active")
         return old, new
 
-    _rename(cluster, ids, pace, f"Are you sure to put {new} in the place of {old} in all ledgers?")
+    _rename(cluster, ids, pace)
 
 
 def _rename(
-    cluster: ClusterOptions, find: Callable[[Runtime, MetadataDriver], Awaitable[Ids]], pace: PaceOptions, question: str
+    cluster: ClusterOptions, find: Callable[[Runtime, MetadataDriver], Awaitable[Ids]], pace: PaceOptions
 ) -> None:
     """Find out which id takes the place of which, and see it done. Ends the command if some ledger was left alone."""
     pace.check()
-    if not (pace.force or pace.dry_run) and not agreed(question):
+    cluster.target()
+    old, new = timed_in_cluster(cluster, find)
+    if old == new:
+        fail(f"the bookie id is {old} before and after: there is nothing to update")
+    target = announce(cluster, f"the ledgers of {old}")
+    if not (pace.force or pace.dry_run) and not agreed(f"Replace {old} with {new} in all ledgers?"):
         fail("nothing was changed", EXIT_ERROR)
 
     async def work(runtime: Runtime, driver: MetadataDriver) -> Renamed:
-        old, new = await find(runtime, driver)
-        if old == new:
-            raise IllegalOpError(f"the bookie's id is {old}, before and after")
+        await target.verify(driver)
+        if await find(runtime, driver) != (old, new):
+            raise IllegalOpError("the bookie's address changed while this command ran; nothing was changed")
         reads = pace.reads or 5 * pace.per_second
         rate = RateLimit(runtime, pace.per_second)
         renaming = Renaming(driver, old, new, pace=rate, at_once=reads, dry_run=pace.dry_run)
@@ -155,7 +159,7 @@ def _rename(
         console.print(_text(report))
     if report.refused:
         names = ", ".join(map(str, sorted(report.refused)))
-        complain(f"left alone, as an ensemble has both bookies already: ledgers {names}")
+        complain(f"skipped because an ensemble already contains both bookies: ledgers {names}")
         raise typer.Exit(EXIT_ERROR)
 
 

@@ -26,23 +26,19 @@ ENTRY = bytes(range(100))
 class ShapeOptions:
     """What the ledger is like."""
 
-    ensemble: Annotated[int, typer.Option("--ensemble", "-ensemble", "-e", min=1, help="Bookies.")] = 3
-    write_quorum: Annotated[
-        int, typer.Option("--writeQuorum", "-writeQuorum", "-w", min=1, help="Copies of each entry.")
-    ] = 2
-    ack_quorum: Annotated[
-        int, typer.Option("--ackQuorum", "-ackQuorum", "-a", min=1, help="Copies that are waited for.")
-    ] = 2
+    ensemble: Annotated[int, typer.Option("--ensemble", "-ensemble", "-e", min=1, help="Ensemble size.")] = 3
+    write_quorum: Annotated[int, typer.Option("--writeQuorum", "-writeQuorum", "-w", min=1, help="Write quorum.")] = 2
+    ack_quorum: Annotated[int, typer.Option("--ackQuorum", "-ackQuorum", "-a", min=1, help="Ack quorum.")] = 2
 
 
 @grouped
 def simpletest(
     cluster: ClusterOptions,
     shape: ShapeOptions,
-    count: Annotated[int, typer.Option("--numEntries", "-numEntries", "-n", min=1, help="Entries.")] = 1000,
+    count: Annotated[int, typer.Option("--numEntries", "-numEntries", "-n", min=1, help="Number of entries.")] = 1000,
     as_json: JsonOption = False,
 ) -> None:
-    """Write a ledger, read it, compare, and delete it."""
+    """Test the cluster: write a ledger, verify it and delete it."""
 
     async def work(_runtime: Runtime, _driver: MetadataDriver, client: BookKeeper) -> int:
         writer = await client.create_ledger(
@@ -65,11 +61,13 @@ def simpletest(
 @grouped
 def bookiesanity(
     cluster: ClusterOptions,
-    count: Annotated[int, typer.Option("--entries", "-entries", "-e", min=1, help="Entries.")] = 10,
-    timeout: Annotated[int, typer.Option("--timeout", "-timeout", "-t", min=1, help="Seconds, for all of it.")] = 60,
+    count: Annotated[int, typer.Option("--entries", "-entries", "-e", min=1, help="Number of entries.")] = 10,
+    timeout: Annotated[
+        int, typer.Option("--timeout", "-timeout", "-t", min=1, help="Timeout for the whole test, in seconds.")
+    ] = 60,
     as_json: JsonOption = False,
 ) -> None:
-    """Write a ledger to this machine's bookie, which must run, read it, compare, and delete it. --conf names it."""
+    """Test the running bookie that --conf describes: write a ledger to it, verify it and delete it."""
     config = required(cluster.sources).load()
 
     async def work(runtime: Runtime, driver: MetadataDriver, client: BookKeeper) -> BookieId:

@@ -109,7 +109,7 @@ class KernelSync(BackgroundSync):
         try:
             return cls(loop, calls)
         except (OSError, AttributeError) as error:  # a C library may have no `syscall`
-            log.debug("the kernel does not sync in the background: %s", error)
+            log.debug("asynchronous fsync is unavailable: %s", error)
             return None
 
     def start(self, file: File, done: Callable[[OSError | None], None]) -> bool:

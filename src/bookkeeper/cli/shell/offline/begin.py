@@ -14,20 +14,19 @@ from ...options import JsonOption
 from ...output import execute, fail, print_json
 from ...settings import ConfOption
 from ..common import sure
-from ..places import configured, directories
-from .place import place_of
+from ..places import configured, configured_for_removal
+from .place import announce_files, place_of
 
 
 def initbookie(conf: ConfOption = None, as_json: JsonOption = False) -> None:
-    """Say whether a new bookie with these settings may be started: whether nothing of an older one is left.
+    """Check that a new bookie can start with these settings. Changes nothing.
 
-    Its directories must be empty, it must not be registered, and the store must not have a cookie of it. Nothing is
-    made: the first start does that.
+    Its directories must be empty, and the metadata store must have neither a registration nor a cookie for it.
     """
     config = configured(conf)
 
     async def check(runtime: Runtime) -> str:
-        async with place_of(runtime, config) as place:
+        async with place_of(runtime, config, any_cluster=True) as place:
             full = contents.with_data(runtime.files, place.directories.all)
             if full:
                 raise BookieError(f"not empty: {', '.join(full)}; `bookkeeper shell bookieformat` empties them")
@@ -48,29 +47,38 @@ def initbookie(conf: ConfOption = None, as_json: JsonOption = False) -> None:
 def bookieformat(
     conf: ConfOption = None,
     non_interactive: Annotated[
-        bool, typer.Option("--nonInteractive", "-nonInteractive", "-n", help="Do not ask; needs --force.")
+        bool,
+        typer.Option(
+            "--nonInteractive",
+            "-nonInteractive",
+            "-n",
+            help="Do not prompt; fail if data exists, unless --force is given.",
+        ),
     ] = False,
     force: Annotated[
-        bool, typer.Option("--force", "-force", "-f", help="With -n: format though there is data.")
+        bool, typer.Option("--force", "-force", "-f", help="With -n, format even if data exists.")
     ] = False,
     delete_cookie: Annotated[
         bool,
-        typer.Option("--deleteCookie", "-deleteCookie", "-d", help="Remove the bookie's cookie from the store, too."),
+        typer.Option(
+            "--deleteCookie", "-deleteCookie", "-d", help="Also delete the bookie's cookie from the metadata store."
+        ),
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Remove all data of a stopped bookie: it begins anew, and what it held is missing.
+    """Delete all data in a stopped bookie's journal, ledger and index directories.
 
-    The data in its journal, ledger and index directories goes. With -d the cookie in the store goes afterwards; without
-    it the bookie does not start again. Copies elsewhere come back by re-replication: see `decommissionbookie`.
+    The bookie cannot restart while its cookie is in the metadata store. With -d, it fences its ledgers at the next
+    start and copies them back from other bookies. Entries with no other replica are lost: run `decommissionbookie`
+    first.
     """
-    config = configured(conf)
-    places = directories(conf)
+    config = configured_for_removal(conf)
 
     async def look(runtime: Runtime) -> list[str]:
-        async with place_of(runtime, config) as place:
-            await place.check_stopped()
-            return contents.with_data(runtime.files, places.all)
+        async with place_of(runtime, config, any_cluster=True) as place:
+            await place.check_removal(runtime, of_cookie=delete_cookie)
+            announce_files(config, f"all data of bookie {place.identity.bookie_id}")
+            return contents.with_data(runtime.files, place.directories.all)
 
     full = execute(look)
     if full and non_interactive and not force:
@@ -79,9 +87,11 @@ def bookieformat(
         fail("nothing was changed")
 
     async def format_(runtime: Runtime) -> str:
-        async with place_of(runtime, config) as place:
-            await place.check_stopped()
-            contents.empty(runtime.files, places.all)
+        async with place_of(runtime, config, any_cluster=True) as place:
+            await place.check_removal(runtime, of_cookie=delete_cookie)
+            if contents.with_data(runtime.files, place.directories.all) != full:
+                raise BookieError("the directories changed while this command ran; nothing was removed")
+            contents.empty(runtime.files, place.directories.all)
             name = place.identity.bookie_id
             if delete_cookie:
                 try:

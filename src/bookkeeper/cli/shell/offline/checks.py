@@ -23,21 +23,20 @@ from .place import place_of, telling
 def localconsistencycheck(
     conf: ConfOption = None,
     ids_alone: Annotated[
-        bool, typer.Option("--ids-only", help="Do not ask the metadata store, and so look at ids and not at digests.")
+        bool, typer.Option("--ids-only", help="Check ids but not digests. Needs no metadata store.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Read every entry of a stopped bookie that is in its index, and say which are not what they were.
+    """Verify every indexed entry of a stopped bookie. Exits with 1 if any is damaged.
 
-    Ids must be those that the index has; digests are verified where the metadata store knows the ledger. What came
-    since the last flush is in the journal, and is not looked at. Nothing is mended: a running bookie does that
-    (`localScrubInterval`, `localConsistencyCheckOnStartup`). Exit code 1 if anything is damaged.
+    Checks ids against the index, and digests for ledgers that have metadata. Entries that are only in the journal are
+    not checked. To repair damage, start the bookie with localConsistencyCheckOnStartup=true.
     """
     config = configured(conf)
 
     async def check(runtime: Runtime) -> dict[str, Any]:
         known = {} if ids_alone else await _known(runtime, config)
-        async with telling("looking at") as tell:
+        async with telling("checking") as tell:
             workers = runtime.workers("consistency check")
             try:
                 return await workers.submit(_check_all, runtime, config, known, tell)
@@ -88,7 +87,7 @@ def check_db_ledgers_index(
     verbose: Annotated[bool, typer.Option("--verbose", "-verbose", "-v", help="Print each ledger's id.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Read every record of the `ledgers` database of a stopped bookie. Exit code 1 if one cannot be read."""
+    """Verify the ledgers index of a stopped bookie. Exits with 1 if a record is unreadable."""
     config = configured(conf)
 
     def on_record(ledger_id: int) -> None:
@@ -110,6 +109,6 @@ def check_db_ledgers_index(
         for each in found:
             for ledger_id in each["damaged"]:
                 complain(f"{each['dir']}: the record of ledger {ledger_id} cannot be read")
-        print(f"Ledgers index check is done: {'there is damage' if damaged else 'all is well'}")
+        print(f"Ledgers index check is done: {'damage found' if damaged else 'no damage found'}")
     if damaged:
         raise typer.Exit(EXIT_ERROR)

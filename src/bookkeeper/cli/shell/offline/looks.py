@@ -20,19 +20,19 @@ from ...output import EXIT_USAGE, execute, fail, print_json
 from ...session import driver_of
 from ...settings import ConfOption
 from ..places import configured, directories, only_one
+from .place import check_cluster
 
 
 def listfilesondisc(
     conf: ConfOption = None,
-    journal: Annotated[bool, typer.Option("--journal", "-journal", "-txn", help="The journals.")] = False,
-    entry_log: Annotated[bool, typer.Option("--entrylog", "-entrylog", "-log", help="The entry logs.")] = False,
-    index: Annotated[bool, typer.Option("--index", "-index", "-idx", help="The files of the index.")] = False,
+    journal: Annotated[bool, typer.Option("--journal", "-journal", "-txn", help="List journal files.")] = False,
+    entry_log: Annotated[bool, typer.Option("--entrylog", "-entrylog", "-log", help="List entry logs.")] = False,
+    index: Annotated[
+        bool, typer.Option("--index", "-index", "-idx", help="List index files, including those of RocksDB.")
+    ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Print which files a bookie has: all, or those that are asked for. Those changed last come last.
-
-    The index of DbLedgerStorage is two databases; Java's shell knows index files (.idx) of other storages only.
-    """
+    """List a bookie's files by modification time, oldest first. By default, list all kinds."""
     places = directories(conf)
     every = not (journal or entry_log or index)
 
@@ -77,16 +77,16 @@ def _in_database(path: Path) -> bool:
 
 
 def activeledgers(
-    log_id: Annotated[int, typer.Option("--logId", "-logId", "--logid", "-l", min=0, help="The entry log's id.")],
+    log_id: Annotated[int, typer.Option("--logId", "-logId", "--logid", "-l", min=0, help="Entry log id (decimal).")],
     conf: ConfOption = None,
     timeout: Annotated[
-        int, typer.Option("--timeout", "-timeout", "-t", min=1, help="Milliseconds that the metadata store gets.")
+        int, typer.Option("--timeout", "-timeout", "-t", min=1, help="Metadata store timeout in milliseconds.")
     ] = 10_000,
     as_json: JsonOption = False,
 ) -> None:
-    """Print the ledgers that have entries in an entry log and still exist, and how many bytes of the log are theirs."""
+    """List the ledgers in an entry log that still exist, with the bytes that each occupies."""
     config = configured(conf)
-    path = only_one(log_name(log_id), directories(conf).ledger, "give each directory's bookie a configuration")
+    path = only_one(log_name(log_id), directories(conf).ledger, "choose one directory with BK_ledgerDirectories")
     try:
         uri = configured_service_uri(config)
     except ConfigurationError as error:
@@ -96,6 +96,7 @@ def activeledgers(
         sizes = measure(runtime.files, str(path), log_id, runtime.give_way)
         active = {}
         async with asyncio.timeout(timeout / 1000), driver_of(uri, runtime, config) as driver:
+            await check_cluster(runtime, config, driver)
             for ledger_id, size in sorted(sizes.items()):
                 try:
                     await driver.ledgers.read(ledger_id)

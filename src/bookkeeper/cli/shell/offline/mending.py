@@ -23,20 +23,21 @@ from ...output import counted, entries_text, execute, fail, print_json
 from ...settings import ConfOption
 from ..common import agreed
 from ..places import configured
-from .place import place_of, telling
+from .place import announce_files, place_of, telling
 
 T = TypeVar("T")
 
-ForceOption = Annotated[bool, typer.Option("--force", "-force", "-f", help="Do not ask.")]
+ForceOption = Annotated[bool, typer.Option("--force", "-force", "-f", help="Do not ask for confirmation.")]
 
 
 def rebuild_db_ledger_locations_index(conf: ConfOption = None, as_json: JsonOption = False) -> None:
-    """Build the location index of a stopped bookie anew, from its entry logs.
+    """Rebuild a stopped bookie's location index from its entry logs.
 
-    A bookie that finds this index damaged does it by itself when it starts. What there was is kept as
-    `locations.damaged`. Entries since the last flush come back from the journal at the next start.
+    A bookie does this at startup if the index is damaged. The old index is kept as `locations.damaged`. Entries added
+    since the last flush are replayed from the journal at the next start.
     """
     config = configured(conf)
+    announce_files(config, "the location index")
 
     def rebuild(runtime: Runtime, tell: Callable[[str], None]) -> dict[str, int]:
         options = options_of(runtime, config)
@@ -60,7 +61,7 @@ def rebuild_db_ledger_locations_index(conf: ConfOption = None, as_json: JsonOpti
         print_json(for_each)
         return
     for path, count in for_each.items():
-        print(f"{path}: the location index was built anew with {entries_text(count)}")
+        print(f"{path}: the location index was rebuilt with {entries_text(count)}")
 
 
 async def _on_a_worker(runtime: Runtime, work: Callable[[Runtime, Callable[[str], None]], T]) -> T:
@@ -75,19 +76,17 @@ async def _on_a_worker(runtime: Runtime, work: Callable[[Runtime, Callable[[str]
 def rebuild_db_ledgers_index(
     conf: ConfOption = None,
     force: ForceOption = False,
-    verbose: Annotated[
-        bool, typer.Option("--verbose", "-verbose", "-v", help="Print the id of each ledger that is in it.")
-    ] = False,
+    verbose: Annotated[bool, typer.Option("--verbose", "-verbose", "-v", help="Print each ledger's id.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Build the `ledgers` database of a stopped bookie anew: every ledger is fenced.
+    """Rebuild a stopped bookie's ledgers index from its entry logs, its journals and the metadata store.
 
-    For one that is damaged, so that the bookie does not start. It knows ledgers by its entry logs, its journals, and
-    the metadata store. Which of them were fenced is lost, so all are: who writes to one loses it, as if it were
-    recovered. What there was is kept as `ledgers.damaged`. Explicit LACs are kept as far as journals have them.
+    Use this when a damaged index prevents startup. The fenced flags are lost, so every ledger is fenced and its writer
+    fails. Explicit LACs survive only if a journal has them. The old index is kept as `ledgers.damaged`.
     """
     config = configured(conf)
-    if not force and not agreed("All ledgers of the bookie will be fenced: writers lose theirs. Are you sure?"):
+    announce_files(config, "the ledgers index")
+    if not force and not agreed("All ledgers of the bookie will be fenced, and their writers will fail. Are you sure?"):
         fail("nothing was changed")
 
     async def work(runtime: Runtime) -> dict[str, list[int]]:
@@ -106,7 +105,7 @@ def rebuild_db_ledgers_index(
     for path, ids in found.items():
         for ledger_id in ids if verbose else ():
             print(f"ledger {ledger_id}")
-        print(f"{path}: the ledgers index was built anew with {counted(len(ids), 'ledger')}, all of them fenced")
+        print(f"{path}: the ledgers index was rebuilt with {counted(len(ids), 'ledger')}, all of them fenced")
 
 
 def _rebuild(

@@ -2,23 +2,28 @@
 
 from __future__ import annotations
 
+import fcntl
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
+from pathlib import Path
 
+from ....bookie.file_names import LEDGERS, LOCATIONS, VERSION_FILE, current
 from ....bookie.integrity.duties import names
 from ....bookie.node.directories import Directories
 from ....bookie.node.identity import Identity, identify
 from ....config import ServerConfiguration
-from ....errors import BookieError, CookieNotFound, CorruptMetadata
+from ....errors import BookieError, CookieNotFound, CorruptMetadata, InvalidCookieError
 from ....metadata import configured_service_uri
 from ....metadata.api import MetadataDriver, Mode
+from ....metadata.formats.cookie import parse_cookie
 from ....metadata.ledger_metadata import LedgerMetadata
 from ....metadata.walking import records
 from ....runtime import Runtime
-from ....types import BookieId
-from ...output import progress_bar
+from ....types import BookieId, LedgerState
+from ...output import progress_bar, remark
 from ...session import driver_of
+from ...target import require_cluster
 
 SHOWN_LETTERS = 60
 """Of what is being read, at the end of a progress line."""
@@ -37,12 +42,27 @@ class Place:
         return Directories.of(self.config)
 
     async def check_stopped(self) -> None:
-        """Raises `BookieError` if it is registered: it runs, or did until a moment ago."""
+        """Raises `BookieError` if it is registered or holds its index open: a running bookie may be unregistered."""
         for mode in (Mode.WRITABLE, Mode.READ_ONLY):
             here = (await self.driver.discovery.list(mode)).value
             for name in self.identity.candidates:
                 if name in here:
-                    raise BookieError(f"{name} is running: stop it first (a killed one is missed after zkTimeout)")
+                    raise BookieError(
+                        f"{name} is running: stop it first (a killed bookie stays registered for zkTimeout)"
+                    )
+        for root in self.directories.all:
+            for database in (LEDGERS, LOCATIONS):
+                _check_unlocked(Path(current(root), database))
+
+    async def check_removal(self, runtime: Runtime, *, of_cookie: bool) -> None:
+        """Check before files, and with `of_cookie` the store's cookie, are removed.
+
+        Files of another cluster may be removed: that is the step after `metaformat`. A cookie under the same id in
+        this store then belongs to another bookie, and stays.
+        """
+        await self.check_stopped()
+        if of_cookie and await self.cookies():
+            await check_cluster(runtime, self.config, self.driver)
 
     async def cookies(self) -> dict[BookieId, bytes]:
         """Those that the store has under the ids that this bookie may have had."""
@@ -62,16 +82,52 @@ class Place:
         async for ledger_id, record in records(self.driver.ledgers):
             if isinstance(record, CorruptMetadata):
                 raise record
-            if names(record, self.identity.bookie_id) or (with_fenced and record.state.name != "OPEN"):
+            if names(record, self.identity.bookie_id) or (with_fenced and record.state is not LedgerState.OPEN):
                 found[ledger_id] = record
         return found
 
 
+def _check_unlocked(database: Path) -> None:
+    """RocksDB holds a POSIX write lock on this file while the database is open, in Java bookies too."""
+    with suppress(FileNotFoundError, NotADirectoryError), (database / "LOCK").open("rb") as lock:
+        try:
+            fcntl.lockf(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except (BlockingIOError, PermissionError):
+            raise BookieError(f"another process has {database} open: stop the bookie first") from None
+
+
+async def check_cluster(runtime: Runtime, config: ServerConfiguration, driver: MetadataDriver) -> None:
+    """Raise unless the store holds the cluster that the cookies in the bookie's directories name."""
+    address = configured_service_uri(config)
+    await require_cluster(driver, address)
+    instance_id = await driver.admin.instance_id()
+    for root in Directories.of(config).all:
+        try:
+            cookie = parse_cookie(runtime.files.read_bytes(f"{current(root)}/{VERSION_FILE}"))
+        except (FileNotFoundError, CorruptMetadata):
+            continue  # a new or damaged directory: the others decide
+        if cookie.instance_id not in (None, instance_id):
+            raise InvalidCookieError(
+                f"{root} belongs to the cluster with instance id {cookie.instance_id}, but {address} has instance id "
+                f"{instance_id}: check metadataServiceUri; nothing was changed"
+            )
+
+
+def announce_files(config: ServerConfiguration, what: str) -> None:
+    """Print `what` the command is about to change, also with --force."""
+    remark(f"target: {what} in {', '.join(Directories.of(config).all)}")
+
+
 @asynccontextmanager
-async def place_of(runtime: Runtime, config: ServerConfiguration) -> AsyncIterator[Place]:
-    """Where a bookie with these settings is. Raises `ConfigurationError`, `MetadataError`."""
+async def place_of(runtime: Runtime, config: ServerConfiguration, *, any_cluster: bool = False) -> AsyncIterator[Place]:
+    """The bookie with these settings. Raises `ConfigurationError`, `MetadataError`, `InvalidCookieError`.
+
+    `any_cluster`: skip `check_cluster`, for a command that concludes nothing about the files from the store.
+    """
     identity = await identify(runtime, config)
     async with driver_of(configured_service_uri(config), runtime, config) as driver:
+        if not any_cluster:
+            await check_cluster(runtime, config, driver)
         yield Place(config, driver, identity)
 
 

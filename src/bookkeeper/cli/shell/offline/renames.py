@@ -18,53 +18,64 @@ from ...options import JsonOption
 from ...output import EXIT_USAGE, execute, fail, print_json
 from ...settings import ConfOption
 from ..common import sure
-from ..places import configured
-from .place import Place, place_of
+from ..places import configured, configured_for_removal
+from .place import Place, announce_files, place_of
 
 HOSTNAME = "hostname"
 IP = "ip"
 
 
 def updatecookie(
-    word: Annotated[str | None, typer.Argument(help="`force`, behind -delete: do not ask.")] = None,
+    word: Annotated[str | None, typer.Argument(help="Pass `force` after -delete to skip the confirmation.")] = None,
     conf: ConfOption = None,
     bookie_id: Annotated[
         str | None,
         typer.Option(
-            "--bookieId", "-bookieId", "-b", help="`hostname` or `ip`, as useHostNameAsBookieID in the settings says."
+            "--bookieId",
+            "-bookieId",
+            "-b",
+            help="Change the id to the `hostname` or `ip` form; must match useHostNameAsBookieID.",
         ),
     ] = None,
     expand: Annotated[
         bool,
-        typer.Option("--expandstorage", "-expandstorage", "-e", help="Accept new, empty directories of the settings."),
+        typer.Option(
+            "--expandstorage",
+            "-expandstorage",
+            "-e",
+            help="Accept newly configured empty directories. DbLedgerStorage cannot add ledger directories.",
+        ),
     ] = False,
-    list_: Annotated[bool, typer.Option("--list", "-list", "-l", help="Print the cookies that there are.")] = False,
+    list_: Annotated[bool, typer.Option("--list", "-list", "-l", help="List the cookies.")] = False,
     delete: Annotated[
-        bool, typer.Option("--delete", "-delete", "-d", help="Remove the cookies from the directories and the store.")
+        bool,
+        typer.Option(
+            "--delete", "-delete", "-d", help="Delete the cookies from the directories and the metadata store."
+        ),
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Change the cookies of a stopped bookie, print them, or remove them.
+    """Update, list or delete the cookies of a stopped bookie.
 
-    With -b the cookies in the directories and in the store name the bookie as its settings do now, by its host's name
-    or its address; `updateledgers` does the same for the metadata of ledgers. With -e directories are added, where the
-    storage can have more (DbLedgerStorage cannot).
+    After changing useHostNameAsBookieID, run this with -b, then `updateledgers`.
     """
     if [bookie_id is not None, expand, list_, delete].count(True) != 1:
-        fail("say one of -bookieId, -expandstorage, -list, -delete", EXIT_USAGE)
+        fail("pass exactly one of -bookieId, -expandstorage, -list and -delete", EXIT_USAGE)
     if word is not None and not (delete and word == "force"):
-        fail(f"{word}: only `force` may stand there, behind -delete", EXIT_USAGE)
-    config = configured(conf, allowStorageExpansion=True if expand else None)
+        fail(f"unexpected argument {word}: only `force` is allowed, after -delete", EXIT_USAGE)
+    config = configured_for_removal(conf) if delete else configured(conf, allowStorageExpansion=expand or None)
     if bookie_id is not None:
         _check_naming(bookie_id, config)
+    if delete:
+        announce_files(config, "the cookies in the metadata store and")
     if delete and word is None and not sure("Are you sure to delete the bookie's cookies?"):
         fail("nothing was changed")
 
     async def change(runtime: Runtime) -> dict[str, Any]:
-        async with place_of(runtime, config) as place:
+        async with place_of(runtime, config, any_cluster=list_ or delete) as place:
             if list_:
                 return await _list(runtime, place)
-            await place.check_stopped()
+            await place.check_removal(runtime, of_cookie=delete)
             if bookie_id is not None:
                 old = await rename(runtime.files, place.driver, place.directories, place.identity)
                 return {"bookie": place.identity.bookie_id, "was": old}
@@ -75,7 +86,7 @@ def updatecookie(
 
 def _check_naming(named: str, config: ServerConfiguration) -> None:
     if named not in (HOSTNAME, IP):
-        fail(f"-bookieId {named}: say {HOSTNAME} or {IP}", EXIT_USAGE)
+        fail(f"-bookieId {named}: expected {HOSTNAME} or {IP}", EXIT_USAGE)
     if config.useHostNameAsBookieID is not (named == HOSTNAME):
         wanted = str(named == HOSTNAME).lower()
         fail(f"-bookieId {named} needs useHostNameAsBookieID={wanted} in the settings", EXIT_USAGE)
