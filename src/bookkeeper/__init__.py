@@ -1,6 +1,7 @@
 """A replicated, durable, append-only ledger store: Apache BookKeeper's protocol and formats, in Python.
 
-The names below are loaded when they are first used: a bookie process does not pay for the client.
+Start with `connect` for ledgers or `open_namespace` for streams. `bookkeeper.sync` has blocking equivalents. Public
+names are imported on first use.
 """
 
 from __future__ import annotations

@@ -1,16 +1,12 @@
-"""Every error this package raises, under one base class.
+"""The exceptions of this package. All derive from `BookKeeperError`.
 
-`BookKeeperError` is the root. Below it, by where an error comes from:
-
-- `BKError`: what the client library reports to its user. One class per result code of the public
-  API, with the code, and where known the ledger, entry and bookie it is about. An error that means that time is up is
-  also a `TimeoutError`, one about an argument's type also a `TypeError`.
-- `MetadataError`: what a metadata store reports to the client, the bookie and the tools.
-- `BookieError`: what a bookie's storage and request handling report inside the bookie. Never crosses
-  the wire; the server turns each into a status code.
-- `ProtocolError`: bytes from a peer that are not a legal message.
-- `StreamError`: what streams report; `code` is DistributedLog's number where it has one.
-- `ConfigurationError`: a setting or argument the user should correct.
+- `BKError`: client errors, one class per BookKeeper result code, with the ledger, entry and bookie if known. Timeouts
+  are also `TimeoutError`, and wrong argument types also `TypeError`.
+- `MetadataError`: errors of a metadata driver.
+- `BookieError`: errors inside a bookie. The server converts them to status codes.
+- `ProtocolError`: an invalid message from a peer.
+- `StreamError`: stream errors, with DistributedLog's `code` if there is one.
+- `ConfigurationError`: an invalid setting or argument.
 """
 
 from __future__ import annotations
@@ -24,11 +20,11 @@ class BookKeeperError(Exception):
 
 
 class ConfigurationError(BookKeeperError):
-    """A setting, address or argument is wrong. The text says which, why, and what to do."""
+    """A setting, address or argument is invalid."""
 
 
 class ProtocolError(BookKeeperError):
-    """Bytes from a peer do not form a legal message. The connection they came on must be closed."""
+    """A peer sent an invalid message. The connection must be closed."""
 
 
 class FrameTooLargeError(ProtocolError):
@@ -56,7 +52,7 @@ class BKError(BookKeeperError):
         self.entry_id = entry_id
         self.bookie = bookie
         self.acknowledged: list[int] = []
-        """Ids of the entries that were safe when an `append_many` failed half-way."""
+        """Ids of the entries that were acknowledged before an `append_many` failed."""
 
     def __str__(self) -> str:
         text = super().__str__()
@@ -69,7 +65,7 @@ class BKError(BookKeeperError):
 
 
 class ClientError(BKError):
-    """The request itself is wrong; nothing was executed."""
+    """The request is invalid; nothing was executed."""
 
 
 class IncorrectParameterError(ClientError):
@@ -121,13 +117,16 @@ class LedgerExistError(LedgerStateError):
 
 
 class NoSuchLedgerError(LedgerStateError):
-    """There is no such ledger. The one to catch; of this class itself when it is a bookie that does not know it."""
+    """There is no such ledger.
+
+    Raised directly if a bookie lacks the ledger, and as `NoSuchLedgerOnMetadataError` if the metadata store does.
+    """
 
     code = -7
 
 
 class NoSuchLedgerOnMetadataError(NoSuchLedgerError):
-    """The metadata store does not know the ledger: it was never created, or is deleted."""
+    """The ledger does not exist in the metadata store: it was deleted or never created."""
 
     code = -25
 
@@ -165,7 +164,7 @@ class BookieUnavailableError(BookieRequestError):
 
 
 class RequestTimeoutError(BookieRequestError, TimeoutError):
-    """The bookie did not answer in time."""
+    """The request to the bookie timed out."""
 
     code = -23
 
@@ -177,7 +176,7 @@ class TooManyRequestsError(BookieRequestError):
 
 
 class BackpressureError(TooManyRequestsError):
-    """The writer has as much in flight as it may: wait for appends to complete, or use `append`, which waits."""
+    """Too many appends are in flight: wait for some to complete, or use `append`."""
 
 
 class WriteOnReadOnlyError(BookieRequestError):
@@ -257,7 +256,7 @@ class ZKError(MetadataStoreError):
 
 
 class MetadataTimeoutError(ZKError, TimeoutError):
-    """The metadata store did not answer in time; a change may have happened."""
+    """The metadata request timed out; the change may have been applied."""
 
 
 class MetaStoreError(MetadataStoreError):
@@ -279,13 +278,13 @@ class MetadataSerializationError(MetadataStoreError):
 
 
 class LedgerIdOverflowError(MetadataStoreError):
-    """No more ledger ids."""
+    """The ledger ids are exhausted."""
 
     code = -106
 
 
 class LedgerRecoveryError(BKError):
-    """Ledger recovery failed; the next open tries again."""
+    """Ledger recovery failed; it can be retried."""
 
     code = -10
 
@@ -361,11 +360,11 @@ def from_code(
 
 
 class MetadataError(BookKeeperError):
-    """Base class of what a metadata store reports."""
+    """Base class of metadata driver errors."""
 
 
 class ServiceUnavailable(MetadataError):
-    """The store could not be reached or did not answer; with `maybe_applied` a change may have happened."""
+    """The store is unreachable. If `maybe_applied` is set, the change may have been applied."""
 
     def __init__(self, message: str, *, maybe_applied: bool = False) -> None:
         super().__init__(message)
@@ -373,7 +372,7 @@ class ServiceUnavailable(MetadataError):
 
 
 class StoreTimeout(ServiceUnavailable, TimeoutError):
-    """The store did not answer within `metadataTimeoutSec`."""
+    """The store did not respond within `metadataTimeoutSec`."""
 
     def __init__(self, message: str) -> None:
         super().__init__(message, maybe_applied=True)
@@ -392,11 +391,11 @@ class LedgerExists(MetadataError):
 
 
 class VersionConflict(MetadataError):
-    """Compare-and-set lost: the record has another version."""
+    """A compare-and-set failed because the record has a different version."""
 
 
 class RecordRefused(MetadataError):
-    """The tree of records said no, and nothing was changed; `path` is the record that it is about."""
+    """The store rejected an operation on the record at `path`; nothing was changed."""
 
     def __init__(self, message: str, path: str) -> None:
         super().__init__(message)
@@ -404,7 +403,7 @@ class RecordRefused(MetadataError):
 
 
 class NoSuchRecord(RecordRefused):
-    """There is no record at this path, or none at its parent's."""
+    """The record or its parent does not exist."""
 
 
 class RecordExists(RecordRefused):
@@ -416,7 +415,7 @@ class RecordNotEmpty(RecordRefused):
 
 
 class RecordChanged(RecordRefused, VersionConflict):
-    """The record has another version than was expected."""
+    """The record does not have the expected version."""
 
 
 class CorruptMetadata(MetadataError):
@@ -428,7 +427,7 @@ class SerializationError(MetadataError):
 
 
 class RecordTooLarge(MetadataError):
-    """A record is larger than the store takes; nothing was sent."""
+    """The record exceeds the store's size limit; nothing was sent."""
 
 
 class LedgerIdOverflow(MetadataError):
@@ -464,7 +463,7 @@ class LayoutExists(MetadataError):
 
 
 class LayoutMismatch(MetadataError):
-    """The cluster has another layout than the one asked for."""
+    """The cluster's ledger layout differs from the requested one."""
 
 
 class LockHeld(MetadataError):
@@ -484,14 +483,14 @@ class UnderreplicationIncompatible(MetadataError):
 
 
 class Unsupported(MetadataError):
-    """This store cannot do that."""
+    """The store does not support this operation."""
 
 
 # --- inside a bookie -----------------------------------------------------------------------------
 
 
 class BookieError(BookKeeperError):
-    """Base class of what a bookie's storage and request handling report."""
+    """Base class of errors in a bookie's storage and request handling."""
 
 
 class NoLedgerError(BookieError):
@@ -499,7 +498,7 @@ class NoLedgerError(BookieError):
 
 
 class NoEntryError(BookieError):
-    """This bookie knows the ledger and surely does not hold the entry."""
+    """This bookie has the ledger, but definitely not the entry."""
 
 
 class UnauthorizedAccessError(BookieError):
@@ -511,15 +510,15 @@ class FencedError(BookieError):
 
 
 class FencedAndDeletedError(BookieError):
-    """The ledger was fenced and then deleted here: it must not come back."""
+    """The ledger was fenced and deleted on this bookie, and must not be recreated."""
 
 
 class LimboError(BookieError):
-    """This bookie may have lost data of the ledger and cannot say that something is absent."""
+    """This bookie may have lost entries of the ledger, so it cannot confirm that one is absent."""
 
 
 class RejectedError(BookieError):
-    """The storage has no room for the write and none came up in time."""
+    """The write timed out waiting for storage capacity."""
 
 
 class ReadOnlyError(BookieError):
@@ -531,7 +530,7 @@ class NoWritableLedgerDirError(BookieError):
 
 
 class CorruptStorageError(BookieError):
-    """Stored bytes are not what they must be. Never answered as 'no such entry'."""
+    """Stored data is corrupt. Never reported to clients as a missing entry."""
 
 
 class InvalidCookieError(BookieError):
@@ -539,20 +538,20 @@ class InvalidCookieError(BookieError):
 
 
 class FatalBookieError(BookieError):
-    """The bookie cannot go on (failed sync, lost disk): it stops and recovers from disk at its next start."""
+    """The bookie must stop, for example after a failed sync. It recovers from disk at its next start."""
 
 
 # --- streams (spec streams §14) ------------------------------------------------------------------
 
 
 class StreamError(BookKeeperError):
-    """Base class of what streams report; `code` is DistributedLog's number, or -1."""
+    """Base class of stream errors. `code` is DistributedLog's status code, or -1."""
 
     code: ClassVar[int] = -1
 
 
 class InvalidStreamNameError(StreamError):
-    """No stream can have this name."""
+    """The stream name is invalid."""
 
     code = 602
 
@@ -564,19 +563,19 @@ class StreamNotFoundError(StreamError):
 
 
 class StreamExistsError(StreamError):
-    """There is a stream of this name already."""
+    """A stream with this name already exists."""
 
     code = 522
 
 
 class StreamMetadataError(StreamError):
-    """A record of a stream or namespace makes no sense."""
+    """The metadata of a stream or namespace is invalid."""
 
     code = 506
 
 
 class NamespaceNotBoundError(StreamMetadataError):
-    """There is no namespace at this address: nothing says where its ledgers are."""
+    """No namespace is bound at this address."""
 
 
 class NamespaceExistsError(StreamError):
@@ -588,23 +587,23 @@ class NamespaceNotEmptyError(StreamError):
 
 
 class StreamConflictError(StreamError):
-    """Another client changed the record meanwhile."""
+    """Another client changed the metadata concurrently."""
 
 
 class StreamStateError(StreamError):
-    """What was asked for does not fit the state of the stream."""
+    """The operation is not allowed in the stream's current state."""
 
     code = 600
 
 
 class LockError(StreamError):
-    """The lock of the stream is not held, or stands in the way."""
+    """The stream's lock is not held, or blocks the operation."""
 
     code = 504
 
 
 class NotOwnerError(StreamError):
-    """Another client owns the stream; `owner` is what is known of it, perhaps nothing."""
+    """Another client owns the stream. `owner` identifies it, or is empty if unknown."""
 
     code = 302
 

@@ -1,4 +1,4 @@
-"""Names and constants that every floor uses."""
+"""Types and constants shared by all layers."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def parse_bookie_id(text: str) -> BookieId:
 
 
 class Quorums(NamedTuple):
-    """E, Wq and Aq of a ledger. They do not ascend, and the least of them is at least 1."""
+    """The replication of a ledger: `ensemble_size >= write_quorum >= ack_quorum >= 1`."""
 
     ensemble_size: int
     """Bookies that share the ledger."""
@@ -53,16 +53,16 @@ class Quorums(NamedTuple):
 
 
 class DigestType(Enum):
-    """How entries are protected. Values are the names of the public API."""
+    """The checksum stored with each entry."""
 
     CRC32 = "CRC32"
-    """A check sum: finds damage. 8 bytes for each entry."""
+    """Detects corruption. 8 bytes per entry."""
     MAC = "MAC"
-    """A keyed hash (HMAC-SHA-1): finds damage, and forgery by anyone without the password. 20 bytes."""
+    """HMAC-SHA-1: detects corruption, and forgery by anyone without the password. 20 bytes per entry."""
     CRC32C = "CRC32C"
-    """A check sum that processors compute: finds damage. 4 bytes. The default."""
+    """Detects corruption, with hardware acceleration. 4 bytes per entry. The default."""
     DUMMY = "DUMMY"
-    """None: damage is handed to the reader as data. 0 bytes."""
+    """No checksum: corruption goes undetected."""
 
 
 class WriteFlag(IntFlag):
@@ -75,11 +75,11 @@ class WriteFlag(IntFlag):
 
 
 class LedgerState(IntEnum):
-    """A ledger's life. Values are those of the metadata formats."""
+    """The state of a ledger, with the values used in stored metadata."""
 
     OPEN = 1
     """Its writer may append."""
     IN_RECOVERY = 2
-    """A client is ending it in place of its writer."""
+    """Another client is fencing and closing the ledger."""
     CLOSED = 3
-    """Sealed: it never changes again."""
+    """The entries are final."""

@@ -32,7 +32,7 @@ def check_payloads(payloads: object) -> None:
     """Whether this may be many payloads. Raises `WrongTypeError`."""
     if isinstance(payloads, bytes | bytearray | memoryview | str):
         raise WrongTypeError(
-            f"append_many takes an iterable of entries, and a single {type(payloads).__name__} is none: use append, or "
+            f"append_many takes an iterable of entries, not a single {type(payloads).__name__}: use append, or "
             "put it into a list"
         )
     if not isinstance(payloads, Iterable | AsyncIterable):
@@ -69,7 +69,7 @@ def check_new_ledger_id(ledger_id: int | None) -> None:
         return
     check_integer("the ledger id", ledger_id)
     if not 0 <= ledger_id <= MAX_LEDGER_ID:
-        raise IncorrectParameterError(f"{ledger_id} is no ledger id")
+        raise IncorrectParameterError(f"{ledger_id} is not a valid ledger id")
 
 
 def check_write_flags(write_flags: object) -> None:
@@ -106,7 +106,7 @@ class LedgerShape:
         size, write, ack = self.quorums
         if not size >= write >= ack > 0:
             raise IncorrectParameterError(
-                f"ensemble size {size}, write quorum {write} and ack quorum {ack} must not ascend and be at least 1"
+                f"invalid quorums {size}/{write}/{ack}: need ensemble size >= write quorum >= ack quorum >= 1"
             )
         check_password(self.password)
         check_digest(self.digest)

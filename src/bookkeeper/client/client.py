@@ -97,9 +97,9 @@ class BookieInfo(NamedTuple):
     """Disk space of a bookie, in bytes, over all its ledger directories."""
 
     total: int
-    """Size of the file systems that they are on."""
+    """Capacity of the file systems that hold the ledger directories."""
     free: int
-    """What is left of it."""
+    """Free space on those file systems."""
 
 
 T = TypeVar("T")
@@ -112,18 +112,18 @@ def connect(
     runtime: Runtime | None = None,
     driver: MetadataDriver | None = None,
 ) -> BookKeeper:
-    """A client of the cluster whose metadata store is at `uri`.
+    """Create a client for the cluster whose metadata store is at `uri`.
 
-    Use it as `async with bookkeeper.connect(...) as bk`, or `bk = await bookkeeper.connect(...)` and `await
-    bk.close()` at the end. The call itself does no I/O.
+    Use `async with bookkeeper.connect(...) as bk`, or await the result and call `close` later. The call itself does no
+    I/O.
 
-    - `uri`: `zk://host:2181/ledgers`, `sqlite:///path/meta.db` and so on. None: `metadataServiceUri` of `config`.
-    - `config`: time-outs, limits, placement. None: the defaults. A bookie's settings are not for clients.
-    - `runtime`: clock, network and disk. None: the real ones; tests give a simulated one.
-    - `driver`: a metadata driver of your own, not yet opened, instead of one for `uri`.
+    - `uri`: for example `zk://host:2181/ledgers` or `sqlite:///path/meta.db`. Defaults to `config.metadataServiceUri`.
+    - `config`: client settings, such as timeouts, limits and placement.
+    - `runtime`: clock, network and disk. Tests pass a simulated one.
+    - `driver`: an unopened metadata driver to use instead of `uri`.
 
-    Raises `ConfigurationError` for a bad address or a setting that is not supported. Awaiting or entering the client
-    raises `MetadataStoreError`, after `metadataTimeoutSec` seconds at the latest; then connect again.
+    Raises `ConfigurationError` for an invalid URI or an unsupported setting. Connecting raises `MetadataStoreError` if
+    the store fails or does not respond within `metadataTimeoutSec`; call `connect` again to retry.
     """
     runtime = runtime if runtime is not None else RealRuntime()
     config = config if config is not None else ClientConfiguration.from_mapping({})
@@ -138,15 +138,15 @@ def connect(
 
 
 class BookKeeper:
-    """A client. See the module; make one with `connect`.
+    """A client that creates, opens, lists and deletes ledgers. Create one with `connect`.
 
-    Every operation raises `ClientClosedError` after `close`, and `MetadataStoreError` when the metadata store fails.
+    Operations raise `ClientClosedError` after `close`, and `MetadataStoreError` if the metadata store fails.
     """
 
     def __init__(
         self, runtime: Runtime, config: ClientConfiguration, driver: MetadataDriver, store: str = "(unnamed)"
     ) -> None:
-        """`store` is what errors call the metadata store."""
+        """`store` names the metadata store in error messages."""
         self._runtime = runtime
         self._config = config
         self._store_name = store
@@ -232,10 +232,10 @@ class BookKeeper:
         self._tasks.spawn(room.run(), name="free space of bookies")
 
     async def close(self) -> None:
-        """End the client: outstanding requests fail with `ClientClosedError`, the session ends. Idempotent.
+        """Close the connections and the metadata session. Idempotent.
 
-        Writers are not closed: their ledgers stay open, for recovery. Cancelling it does not stop the end: it goes on
-        by itself, and another call waits for it.
+        Requests in flight fail with `ClientClosedError`. The ledgers of open writers stay open until they are
+        recovered. If this call is cancelled, closing continues in the background; call it again to wait.
         """
         self._home.check()
         self.context.closed = True
@@ -261,7 +261,7 @@ class BookKeeper:
 
     @property
     def service_uri(self) -> str:
-        """Address of its metadata store, as `connect` was told; a remark in brackets if that was given a driver."""
+        """The URI of the metadata store, or a placeholder if `connect` was given only a driver."""
         return self._store_name
 
     def _check_open(self) -> None:
@@ -302,25 +302,22 @@ class BookKeeper:
         custom_metadata: Mapping[str, bytes] | None = None,
         write_flags: WriteFlag = WriteFlag.NONE,
     ) -> Opening[LedgerWriter]:
-        """A new ledger, open for appending.
+        """Create a ledger and return its writer.
 
-        - `ensemble_size`: bookies that share the ledger. Above `write_quorum` entries are striped over them. When one
-          fails, another takes its place.
-        - `write_quorum`: bookies that store each entry; `ensemble_size` at most.
-        - `ack_quorum`: bookies that must have an entry on disk before its append is done. The ledger survives the loss
-          of `ack_quorum - 1` bookies at any moment. With 1 an acknowledged entry may be on a single disk: the loss of
-          that bookie loses it, and recovery of the ledger needs every bookie of the entry's write set to answer.
-        - `password`: needed to open the ledger. Kept in clear in the metadata store.
-        - `digest`: how each entry is protected, and checked when it is read. CRC32C (4 bytes) and CRC32 (8) find
-          damage. MAC (20) also finds forgery by anyone without the password. DUMMY (0) is no protection: damage on a
-          disk or on the way is handed to the reader as data.
-        - `custom_metadata`: names and values kept in the ledger's record, for programs that list ledgers.
-        - `write_flags`: with DEFERRED_SYNC an append is done before its entry is on disk. A power failure may lose it
-          until `force` has made it durable. Readers see entries only after `force`.
+        - `ensemble_size`: the number of bookies that store the ledger. Above `write_quorum`, entries are striped.
+        - `write_quorum`: the number of copies of each entry.
+        - `ack_quorum`: the number of copies that must be on disk before an append completes. Acknowledged entries
+          survive the loss of `ack_quorum - 1` bookies. With 1, recovery needs a response from every bookie of a write
+          set.
+        - `password`: required to open the ledger. Stored in plain text in the metadata store.
+        - `digest`: the checksum that readers verify; see `DigestType`.
+        - `custom_metadata`: application values to store in the ledger's metadata.
+        - `write_flags`: with `DEFERRED_SYNC`, appends complete before they are on disk. Entries become durable and
+          readable only through `force`.
 
-        Raises `IncorrectParameterError` for sizes that do not descend to 1 or more, `NotEnoughBookiesError` when fewer
-        than `ensemble_size` bookies take writes, `LedgerIdOverflowError`. When it is cancelled, a record that was made
-        already is removed again, if the store allows (best effort).
+        Raises `IncorrectParameterError` unless `ensemble_size >= write_quorum >= ack_quorum >= 1`,
+        `NotEnoughBookiesError` if fewer than `ensemble_size` bookies are writable, and `LedgerIdOverflowError`. If the
+        call is cancelled, the client tries to delete the ledger that it created.
         """
 
         async def create() -> LedgerWriter:
@@ -344,12 +341,11 @@ class BookKeeper:
         custom_metadata: Mapping[str, bytes] | None = None,
         write_flags: WriteFlag = WriteFlag.NONE,
     ) -> Opening[LedgerAdvWriter]:
-        """A new ledger whose entry ids the caller chooses, and its own id too if wanted.
+        """Create a ledger whose entry ids are chosen by the caller.
 
-        - `ledger_id`: the id, 0 to 2**63 - 1. None: the store gives the next free one.
-        - the others: as `create_ledger`.
+        - `ledger_id`: 0 to 2**63 - 1. By default, the next free id.
 
-        Raises as `create_ledger`, and `LedgerExistError` if there is a ledger with `ledger_id`.
+        Other arguments and errors are those of `create_ledger`. Raises `LedgerExistError` if `ledger_id` is taken.
         """
 
         async def create() -> LedgerAdvWriter:
@@ -372,15 +368,15 @@ class BookKeeper:
         digest: DigestType = DigestType.CRC32C,
         custom_metadata: Mapping[str, bytes] | None = None,
     ) -> int:
-        """Create a ledger without a writer, and return its id; `claim_ledger` makes its one writer, anywhere.
+        """Create a ledger without a writer and return its id, for a later `claim_ledger`.
 
-        The arguments are those of `create_ledger`; write flags belong to the claim. Raises as `create_ledger`, and
-        `IncorrectParameterError` with `ledgerMetadataVersion` 1 or 2, which have no room for the token of a claim.
+        Arguments and errors are those of `create_ledger`. Raises `IncorrectParameterError` if `ledgerMetadataVersion`
+        is 1 or 2, because those formats cannot store a claim.
         """
         if 0 <= self._config.ledgerMetadataVersion < TOKEN_FORMAT:
             raise IncorrectParameterError(
                 f"reserving a ledger needs ledgerMetadataVersion {TOKEN_FORMAT} or newer: older formats have no "
-                "token by which the one claim is recognised"
+                "field for the claim token"
             )
         custom = {**custom_metadata_of(custom_metadata), RESERVED: b"1"}
         shape = LedgerShape(Quorums(ensemble_size, write_quorum, ack_quorum), password, digest, custom)
@@ -389,15 +385,14 @@ class BookKeeper:
     def claim_ledger(
         self, ledger_id: int, *, password: bytes = b"", write_flags: WriteFlag = WriteFlag.NONE
     ) -> Opening[LedgerWriter]:
-        """Become the writer of a reserved ledger. Only one caller ever does: each claim carries a random token, so that
-        a claimer whose answer was lost cannot take another's record for its own.
+        """Become the writer of a reserved ledger. Only one claim ever succeeds.
 
-        - `ledger_id`: what `reserve_ledger` returned.
-        - `password`: the one that it was reserved with.
-        - `write_flags`: as in `create_ledger`.
+        - `ledger_id`: the result of `reserve_ledger`.
+        - `password`: the password given to `reserve_ledger`.
+        - `write_flags`: see `create_ledger`.
 
-        Raises `NoSuchLedgerOnMetadataError`, `UnauthorizedError`, and `IllegalOpError` if it was claimed already or not
-        reserved.
+        Raises `NoSuchLedgerOnMetadataError`, `UnauthorizedError`, or `IllegalOpError` if the ledger is already claimed
+        or was never reserved.
         """
 
         async def claim() -> LedgerWriter:
@@ -410,7 +405,7 @@ class BookKeeper:
             if stored.value.state is not LedgerState.OPEN or custom.pop(RESERVED, None) is None:
                 raise IllegalOpError("the ledger is not reserved: it has, or had, a writer", ledger_id=ledger_id)
             if stored.value.format_version < TOKEN_FORMAT:
-                raise IllegalOpError("the ledger's metadata format has no room for a claim", ledger_id=ledger_id)
+                raise IllegalOpError("the ledger's metadata format cannot store a claim", ledger_id=ledger_id)
             token = self._runtime.random("ledger-claim").randrange(1, MAX_LEDGER_ID)
             claimed = replace(stored.value, custom_metadata=custom, ctoken=token)
             try:
@@ -490,7 +485,7 @@ class BookKeeper:
         try:
             await self._driver.ledgers.remove(ledger_id, outcome.version)
         except MetadataError as error:
-            log.warning("ledger %d was created for a caller who has gone, and stays: %s", ledger_id, error)
+            log.warning("creation of ledger %d was cancelled, but deleting it failed: %s", ledger_id, error)
 
     def _choose_ensemble(self, shape: LedgerShape) -> list[BookieId]:
         quorums = shape.quorums
@@ -514,19 +509,19 @@ class BookKeeper:
         keep_update_metadata: bool = False,
         recovery: bool | None = None,
     ) -> Opening[LedgerReader]:
-        """A ledger, to be read. It changes nothing and disturbs no writer, unless `recover` asks for it.
+        """Open a ledger for reading. Its writer is not affected unless `recover` is set.
 
-        A ledger that is not closed is open up to its last add confirmed (LAC), asked of the bookies now: entries that
-        are acknowledged but not known to be, usually the last ones, are not seen yet. The reader follows the ledger as
-        it grows: see `LedgerReader.tail` and `read_last_add_confirmed`.
+        An open ledger is readable up to the last add confirmed (LAC) known to the bookies, which may lag behind the
+        writer. Use `LedgerReader.tail` or `read_last_add_confirmed` to see later entries.
 
-        - `password`: the one that the ledger was created with.
-        - `digest`: only for stores whose records name none. None: what the record says.
-        - `recover`: end a ledger that is not closed first, as `recover_ledger` does. It fences the writer off.
-        - `keep_update_metadata`: follow the metadata of a closed ledger, too. Re-replication may move its fragments.
+        - `password`: the ledger's password.
+        - `digest`: needed only for old metadata that records no digest type.
+        - `recover`: fence the writer and close the ledger first; see `recover_ledger`.
+        - `keep_update_metadata`: watch the metadata of a closed ledger, instead of reloading it after a failed read.
+        - `recovery`: deprecated alias of `recover`.
 
         Raises `NoSuchLedgerOnMetadataError`, `UnauthorizedError` for a wrong password, `DigestMismatchError`,
-        `ReadError`, `RequestTimeoutError`; with `recover` also `LedgerRecoveryError` (try again).
+        `ReadError` or `RequestTimeoutError`. Recovery may raise `LedgerRecoveryError` and can be retried.
         """
         recover = recover_argument(recover, recovery)
 
@@ -548,14 +543,13 @@ class BookKeeper:
         digest: DigestType | None = None,
         keep_update_metadata: bool = False,
     ) -> Opening[LedgerReader]:
-        """End a ledger for good, and open it to be read: `open_ledger` with `recover`.
+        """Fence the ledger's writer, close the ledger and open it for reading.
 
-        For a ledger whose writer is gone. A writer that is alive after all is fenced off: its next append fails. Then
-        every entry that was acknowledged is found, the ledger is closed behind the last one, and is never written
-        again. A ledger that is closed already is only opened. The arguments are those of `open_ledger`.
+        The closed ledger contains every acknowledged entry. If the writer is still running, its next append fails. A
+        ledger that is already closed is only opened.
 
-        To find the end, `write_quorum - ack_quorum + 1` bookies of a write set must answer: all of them where the ack
-        quorum is 1. When fewer do, it raises `LedgerRecoveryError`; the next call tries again. Raises as `open_ledger`.
+        Finding the last entry needs responses from `write_quorum - ack_quorum + 1` bookies of each write set; otherwise
+        this raises `LedgerRecoveryError` and can be retried. Arguments and other errors are those of `open_ledger`.
         """
         return self.open_ledger(
             ledger_id, password=password, digest=digest, recover=True, keep_update_metadata=keep_update_metadata
@@ -564,10 +558,9 @@ class BookKeeper:
     def open_ledger_as_admin(
         self, ledger_id: int, *, recover: bool = False, keep_update_metadata: bool = False, recovery: bool | None = None
     ) -> Opening[LedgerReader]:
-        """`open_ledger` with the password and digest type that the metadata names: for re-replication and tools.
+        """Open a ledger with the password and digest type stored in its metadata.
 
-        `recover` and `keep_update_metadata` are those of `open_ledger`. Raises as `open_ledger`, but never
-        `UnauthorizedError` for a wrong password.
+        Intended for repair and administration tools. Arguments and errors are those of `open_ledger`.
         """
         recover = recover_argument(recover, recovery)
 
@@ -626,18 +619,21 @@ class BookKeeper:
     # --- ledgers ---
 
     async def delete_ledger(self, ledger_id: int) -> None:
-        """Remove a ledger's metadata; the bookies reclaim its space later. Deleting what is not there is a success.
+        """Delete a ledger, if it exists. Bookies reclaim its space at a later garbage collection.
 
-        Handles that are open keep working for a while. Raises `IncorrectParameterError` for an id below zero.
+        Open handles may keep working until then. Raises `IncorrectParameterError` for a negative id.
         """
         check_integer("the ledger id", ledger_id)
         if ledger_id < 0:
-            raise IncorrectParameterError(f"{ledger_id} is no ledger id")
+            raise IncorrectParameterError(f"{ledger_id} is not a valid ledger id")
         self._check_open()
         await self._metadata(self._driver.ledgers.remove(ledger_id, ANY), ledger_id)
 
     async def list_ledgers(self) -> AsyncGenerator[int, None]:
-        """The ids of all ledgers, ascending. One created or deleted meanwhile may or may not be among them."""
+        """Iterate over all ledger ids in ascending order.
+
+        Ledgers created or deleted during the iteration may or may not be included.
+        """
         self._check_open()
         try:
             async for bucket in self._driver.ledgers.ranges():
@@ -647,44 +643,48 @@ class BookKeeper:
             raise self._as_client_error(error, None) from error
 
     async def get_ledger_metadata(self, ledger_id: int) -> LedgerMetadata:
-        """A ledger's record, without opening it. Raises `NoSuchLedgerOnMetadataError`."""
+        """Return a ledger's metadata without opening the ledger.
+
+        With `fresh`, the result reflects every completed change, even if the metadata server in use lags. Raises
+        `NoSuchLedgerOnMetadataError`.
+        """
         return (await self.get_versioned_metadata(ledger_id)).value
 
     async def get_versioned_metadata(self, ledger_id: int) -> Versioned[LedgerMetadata]:
-        """A ledger's record and its version in the store. Raises `NoSuchLedgerOnMetadataError`."""
+        """Like `get_ledger_metadata`, but include the version in the store."""
         check_ledger_id(ledger_id)
         self._check_open()
         return await self._metadata(self._driver.ledgers.read(ledger_id), ledger_id)
 
     async def is_closed(self, ledger_id: int) -> bool:
-        """Whether the ledger is sealed. Raises `NoSuchLedgerOnMetadataError`."""
+        """Return whether the ledger is closed. Raises `NoSuchLedgerOnMetadataError`."""
         return (await self.get_ledger_metadata(ledger_id)).closed
 
     # --- bookies ---
 
     async def writable_bookies(self) -> set[BookieId]:
-        """Bookies that take writes."""
+        """Return the bookies that are registered as writable."""
         self._check_open()
         return set((await self._metadata(self._driver.discovery.list(Mode.WRITABLE))).value)
 
     async def readonly_bookies(self) -> set[BookieId]:
-        """Bookies that only serve reads."""
+        """Return the bookies that are registered as read-only."""
         self._check_open()
         return set((await self._metadata(self._driver.discovery.list(Mode.READ_ONLY))).value)
 
     async def all_bookies(self) -> set[BookieId]:
-        """All bookies that belong to the cluster, running or not."""
+        """Return all bookies of the cluster, including stopped ones."""
         self._check_open()
         return set((await self._metadata(self._driver.discovery.list_all())).value)
 
     async def bookie_info(self) -> dict[BookieId, BookieInfo]:
-        """Disk space of the running bookies; one that does not answer is absent."""
+        """Return the disk space of each registered bookie that responds."""
         running = sorted(await self.writable_bookies() | await self.readonly_bookies())
         answers = await asyncio.gather(*map(self.bookie_space, running))
         return {bookie: info for bookie, info in zip(running, answers, strict=True) if info is not None}
 
     async def bookie_space(self, bookie: BookieId) -> BookieInfo | None:
-        """Disk space of one bookie; None if it does not answer."""
+        """Return the disk space of one bookie, or None if it does not respond."""
         try:
             response = await self._ask(bookie, GetBookieInfoRequest(TOTAL_CAPACITY | FREE_SPACE))
         except ClientClosedError:
@@ -695,7 +695,10 @@ class BookKeeper:
         return BookieInfo(response.total_disk_capacity or 0, response.free_disk_space or 0)
 
     async def list_entries_of(self, ledger_id: int, bookie: BookieId) -> Availability:
-        """Which entries of a ledger one bookie holds. Raises `NoSuchLedgerError` if it knows nothing of it."""
+        """Return the ids of the ledger's entries that one bookie stores.
+
+        Raises `NoSuchLedgerError` if the bookie does not have the ledger.
+        """
         self._check_open()
         response = await self._ask(bookie, GetListOfEntriesRequest(ledger_id))
         assert isinstance(response, GetListOfEntriesResponse)
@@ -710,6 +713,6 @@ class BookKeeper:
         return response
 
     async def metadata_service_available(self) -> bool:
-        """Whether the metadata store answers."""
+        """Return whether the metadata store responds."""
         self._home.check()
         return not self.context.closed and self._connected and await self._driver.is_available()

@@ -198,7 +198,7 @@ class ClientContext:
     def end_resting(self) -> None:
         """Tell the writers that rest that the client has ended."""
         for writer in list(self.resting):
-            with guarded("end of a writer with its client"):
+            with guarded("stopping a writer of a closed client"):
                 writer.client_closed()
 
     def clock(self, interval: float) -> SharedClock:

@@ -8,17 +8,14 @@ from typing import NamedTuple
 
 
 class LedgerEntry(NamedTuple):
-    """One entry. `bytes(entry)` is its payload and `len(entry)` the payload's size; it is always true.
-
-    A tuple, because a read makes one for every entry and nothing immutable is cheaper to make.
-    """
+    """An entry of a ledger. `bytes(entry)` is the payload and `len(entry)` its size. Always truthy."""
 
     ledger_id: int
     """The ledger that it belongs to."""
     entry_id: int
-    """Its place there, counted from 0."""
+    """The position in the ledger, starting at 0."""
     data: bytes
-    """The payload, as it was appended. Its digest was right."""
+    """The payload, verified against its digest."""
     ledger_length: int
     """Payload bytes of the ledger up to and including this entry, in the order of the add calls (not this entry's
     size)."""
@@ -50,9 +47,9 @@ _new_entry = tuple.__new__
 
 
 class LastConfirmedAndEntry(NamedTuple):
-    """The answer to a long poll: the last add confirmed, and the entry asked for if it is confirmed already."""
+    """The result of a long poll."""
 
     last_add_confirmed: int
     """The last entry known to be confirmed; -1 if none is."""
     entry: LedgerEntry | None
-    """The entry asked for; None if it is not confirmed yet, or lies behind the end of a closed ledger."""
+    """The requested entry. None if it is not confirmed yet, or is past the end of a closed ledger."""

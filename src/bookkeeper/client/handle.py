@@ -34,12 +34,12 @@ class LedgerHandle:
 
     @property
     def metadata(self) -> LedgerMetadata:
-        """The ledger's metadata as this handle knows it."""
+        """The cached metadata of the ledger."""
         return self._versioned.value
 
     @property
     def closed(self) -> bool:
-        """Whether the ledger is sealed, as far as this handle knows."""
+        """Whether the ledger is closed, according to the cached metadata."""
         return self._versioned.value.closed
 
     @property
@@ -56,7 +56,7 @@ class LedgerHandle:
         return ""
 
     def adopt_metadata(self, new: Versioned[LedgerMetadata]) -> bool:
-        """Take over metadata that was read or written, if it is newer. Returns whether it was."""
+        """Internal: replace the cached metadata if `new` is newer. Returns whether it was."""
         old = self._versioned
         if new.version <= old.version:
             return False

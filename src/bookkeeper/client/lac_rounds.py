@@ -137,4 +137,4 @@ class LacRounds:
         return places
 
     def _tell(self, writer: QuietWriter) -> None:
-        call_guarded("LAC of a quiet writer", writer.quiet)
+        call_guarded("explicit LAC of an idle writer", writer.quiet)

@@ -21,10 +21,9 @@ H = TypeVar("H", bound=Handle)
 
 
 class Opening(Coroutine[Any, Any, H], Generic[H]):
-    """A coroutine that opens a handle: `await` it, or enter it with `async with`, which closes the handle at the end.
+    """A coroutine that opens a handle. Await it, or use `async with` to close the handle on exit.
 
-    A coroutine in every way: tasks, `asyncio.gather` and `asyncio.wait_for` take it, Python warns when it is never
-    awaited, and awaiting it twice is a `RuntimeError`.
+    It can be passed to `asyncio.create_task`, `gather` and `wait_for`, and awaited only once.
     """
 
     __slots__ = ("_handle", "_name", "_work")
@@ -45,15 +44,15 @@ class Opening(Coroutine[Any, Any, H], Generic[H]):
         return self._name
 
     def send(self, value: Any) -> Any:
-        """Part of being a coroutine."""
+        """Resume the coroutine."""
         return self._work.send(value)
 
     def throw(self, *error: Any) -> Any:
-        """Part of being a coroutine."""
+        """Raise an exception inside the coroutine."""
         return self._work.throw(*error)
 
     def close(self) -> None:
-        """Forget it, unopened."""
+        """Discard the coroutine without opening the handle."""
         self._work.close()
 
     def __await__(self) -> Generator[Any, None, H]:

@@ -73,7 +73,7 @@ TAIL_BACKOFF = Backoff(first=0.05, longest=5.0)
 
 
 class ReadableLedger(LedgerHandle):
-    """The reads of an open ledger; readers and writers have them. Values of properties are local: nothing is asked."""
+    """Read operations shared by readers and writers. Properties return cached values and do no I/O."""
 
     def __init__(
         self, context: ClientContext, metadata: Versioned[LedgerMetadata], digest: Digest, master_key: bytes
@@ -122,16 +122,14 @@ class ReadableLedger(LedgerHandle):
     # --- entries ---
 
     async def read(self, first: int, last: int) -> list[LedgerEntry]:
-        """Entries `first` to `last`, inclusive; both must be confirmed.
+        """Read the confirmed entries `first` to `last`, inclusive.
 
-        All or nothing, and all in memory: for a long range use `entries`. Each entry's digest is checked. A replica
-        that is damaged, late (`readEntryTimeoutSec` seconds) or gone is passed over for the next one.
+        The whole range is held in memory; use `entries` for long ranges. Digests are verified. If a replica is corrupt,
+        unavailable or slow, the next one is tried.
 
-        Many entries are asked for in batches where the bookies can do it, else each by a request of its own.
-
-        Raises `IncorrectParameterError` for a range that there is not, `ReadError` beyond the LAC. Otherwise the error
-        of the first entry that no replica could give (spec client §9.3): `NoSuchEntryError`, `NoSuchLedgerError`,
-        `DigestMismatchError`, `BookieUnavailableError`, `RequestTimeoutError`, `UnauthorizedError` and others.
+        Raises `IncorrectParameterError` for an invalid range and `ReadError` beyond the LAC. If no replica can serve an
+        entry, raises its error, such as `NoSuchEntryError`, `NoSuchLedgerError`, `DigestMismatchError`,
+        `BookieUnavailableError`, `RequestTimeoutError` or `UnauthorizedError`.
         """
         self._check_range(first, last)
         self._check_confirmed(last)
@@ -140,11 +138,11 @@ class ReadableLedger(LedgerHandle):
         return entries if error is None else await self._read_again(first, last, error)
 
     async def read_entry(self, entry_id: int) -> LedgerEntry:
-        """One confirmed entry. Raises as `read`."""
+        """Read one confirmed entry. Raises the errors of `read`."""
         return (await self.read(entry_id, entry_id))[0]
 
     async def read_last_entry(self) -> LedgerEntry:
-        """The last confirmed entry, after asking for the newest LAC. Raises `NoSuchEntryError` when there is none."""
+        """Refresh the LAC and read that entry. Raises `NoSuchEntryError` if there is none."""
         lac = await self._newest_lac()
         if lac < 0:
             raise NoSuchEntryError("the ledger has no confirmed entry", ledger_id=self.id)
@@ -155,9 +153,9 @@ class ReadableLedger(LedgerHandle):
         return await self.read_last_add_confirmed()
 
     async def read_unconfirmed(self, first: int, last: int) -> list[LedgerEntry]:
-        """`read` without a look at the LAC: an entry seen so may still disappear if its writer fails.
+        """Like `read`, but allow entries beyond the LAC, which may disappear if the writer fails.
 
-        Raises as `read`, and `NoSuchEntryError` for what is not written yet.
+        Raises `NoSuchEntryError` for an entry that has not been written.
         """
         self._check_range(first, last)
         self._check_open()
@@ -165,21 +163,20 @@ class ReadableLedger(LedgerHandle):
         return entries if error is None else await self._read_again(first, last, error)
 
     async def batch_read(self, start: int, *, max_count: int, max_size: int = 0) -> list[LedgerEntry]:
-        """Some confirmed entries from `start` on, at least one.
+        """Read one or more consecutive confirmed entries, beginning at `start`.
 
-        - `max_count`: so many at most; 1 or more.
-        - `max_size`: about so many bytes of payload at most, but one entry always. 0: as many as fit a frame
-          (`nettyMaxFrameSizeBytes`).
+        - `max_count`: the maximum number of entries; at least 1.
+        - `max_size`: the approximate maximum of payload bytes; one entry is always returned. 0 means
+          `nettyMaxFrameSizeBytes`.
 
-        One request where the bookies can do it, or a few side by side for many entries; else one for each entry. Raises
-        as `read`.
+        Uses batch requests if the bookies support them. Raises the errors of `read`.
         """
         self._check_batch(start, max_count)
         self._check_confirmed(start)
         return await self._batch(start, min(max_count, self.last_add_confirmed - start + 1), max_size, in_parts=True)
 
     async def batch_read_unconfirmed(self, start: int, *, max_count: int, max_size: int = 0) -> list[LedgerEntry]:
-        """`batch_read` without a look at the LAC. Raises as `read_unconfirmed`."""
+        """Like `batch_read`, but allow entries beyond the LAC; see `read_unconfirmed`."""
         self._check_batch(start, max_count)
         if max_size < 0:
             raise IncorrectParameterError(f"max_size {max_size} is negative", ledger_id=self.id)
@@ -188,18 +185,14 @@ class ReadableLedger(LedgerHandle):
     def entries(
         self, first: int = 0, last: int | None = None, *, window: int = 1024, window_bytes: int = 4 << 20
     ) -> AsyncGenerator[LedgerEntry, None]:
-        """All entries from `first` to `last`, in order.
+        """Iterate over the entries `first` to `last`, reading ahead.
 
-        - `last`: inclusive. None: the LAC that this handle knows now. No bookie is asked for a newer one, and entries
-          confirmed later are not given (`tail` gives them).
-        - `window_bytes`: reads ahead about so many bytes, going by the size of entries seen before.
-        - `window`: so many entries at most, where each needs a request of its own.
+        - `last`: inclusive. Defaults to the cached LAC; use `tail` for entries that are confirmed later.
+        - `window`: the maximum number of single-entry requests in flight.
+        - `window_bytes`: the approximate number of bytes to read ahead.
 
-        To leave the loop early, use `contextlib.aclosing`; else requests under way go on until the iterator is
-        collected.
-
-        Raises `ReadError` for a `last` beyond the LAC, `IncorrectParameterError`. An entry that cannot be read raises
-        its error, as `read` would, in its place: those before it were given.
+        If you may leave the loop early, use `contextlib.aclosing` to stop the read-ahead. Raises the errors of `read`,
+        after yielding the entries that precede the unreadable one.
         """
         last = self._end_of_range(first, last)
         entry_id = attrgetter("entry_id")
@@ -209,14 +202,13 @@ class ReadableLedger(LedgerHandle):
     def read_arrow(
         self, first: int = 0, last: int | None = None, *, window: int = 1024, window_bytes: int = 4 << 20
     ) -> AsyncGenerator[pa.RecordBatch, None]:
-        """What `entries` gives, as Arrow record batches: for programs that want columns, not objects.
+        """Like `entries`, but yield Arrow record batches.
 
-        The columns are `ledger_id`, `entry_id`, `payload`, `length` (payload bytes of the ledger up to and including
-        the entry) and `last_confirmed` (what the writer knew when it sent the entry): all int64 but the payload, which
-        is binary. A batch is what one answer of a bookie had, so its size varies; it is never empty. Every entry's
-        digest is checked. Arguments and bounds are those of `entries`.
+        The columns are `ledger_id`, `entry_id`, `payload`, `length` (cumulative payload bytes) and `last_confirmed`
+        (the writer's LAC when it sent the entry). `payload` is binary and the others are int64. Batches vary in size
+        and are never empty. Digests are verified.
 
-        Raises as `entries`, and `ConfigurationError` if numpy or pyarrow is not installed (the extra `arrow`).
+        Raises `ConfigurationError` if the `arrow` extra is not installed.
         """
         last = self._end_of_range(first, last)
         columns = _load_columns()(self._reads, self._check_open, self._look_again)
@@ -228,36 +220,33 @@ class ReadableLedger(LedgerHandle):
         if last is None:
             last = self.last_add_confirmed
         if first < 0 or last < INVALID_ENTRY_ID:
-            raise IncorrectParameterError(f"there are no entries {first} to {last}", ledger_id=self.id)
+            raise IncorrectParameterError(f"invalid entry range {first} to {last}", ledger_id=self.id)
         self._check_confirmed(last)
         return last
 
     def __aiter__(self) -> AsyncGenerator[LedgerEntry, None]:
-        """All entries confirmed by now, in order."""
+        """Iterate over all entries up to the cached LAC."""
         return self.entries()
 
     async def tail(
         self, first: int = 0, *, poll_timeout: float = 3.0, parallel: bool = False
     ) -> AsyncGenerator[LedgerEntry, None]:
-        """Entries from `first` on as they become confirmed; ends when the ledger is closed and its last one was given.
+        """Yield entries as they are confirmed, until the ledger is closed and fully read.
 
-        Bookies learn from the next append that an entry is confirmed. The last entry of a writer that pauses comes when
-        the writer announces it (`explicitLacInterval`, 300 milliseconds by default).
+        An entry becomes visible with the writer's next append, or after the writer's `explicitLacInterval`.
 
-        - `first`: may be beyond the end; waits until it is there.
-        - `poll_timeout`: seconds that a bookie is asked to hold a question for news; 0.1 at least. Not a limit of the
-          wait: an idle ledger is asked again and again.
-        - `parallel`: ask all replicas at once: news come sooner, and cost more requests.
+        - `first`: the first entry id. It need not exist yet.
+        - `poll_timeout`: the duration of each long poll in seconds, at least 0.1. It does not limit the total wait.
+        - `parallel`: poll all replicas at once, for lower latency at the cost of more requests.
 
-        Raises `IncorrectParameterError`. Errors of waiting are retried with growing pauses, and raised after
-        `tailRetryLimit` in a row; errors of reading entries are raised as `read` does, and
-        `NoSuchLedgerOnMetadataError` when the ledger is deleted meanwhile.
+        Failed polls are retried with backoff, up to `tailRetryLimit` times in a row. Raises the errors of `read`, and
+        `NoSuchLedgerOnMetadataError` if the ledger is deleted.
         """
         if first < 0:
             raise IncorrectParameterError(f"entry {first} is negative", ledger_id=self.id)
         if not poll_timeout >= 0:
             raise IncorrectParameterError(
-                f"poll_timeout {poll_timeout} is no time to wait: give seconds, zero or more", ledger_id=self.id
+                f"poll_timeout must be zero or more seconds, not {poll_timeout}", ledger_id=self.id
             )
         poll_timeout = max(poll_timeout, TAIL_SHORTEST_POLL)
         next_id = first
@@ -313,17 +302,14 @@ class ReadableLedger(LedgerHandle):
     # --- last add confirmed ---
 
     async def read_last_add_confirmed(self) -> int:
-        """Ask the bookies for the LAC; raises the local one.
+        """Fetch the LAC from the bookies, update the cached value and return it.
 
-        Raises `UnauthorizedError`, or the last bookie's error when too few answered.
+        Raises `UnauthorizedError`, or the last bookie's error if too few respond.
         """
         return await self._read_lac(explicit=not self._context.bookies.v2_only)
 
     async def read_explicit_last_add_confirmed(self) -> int:
-        """As `read_last_add_confirmed`, and in every protocol mode also what the writer announced without an entry.
-
-        Raises as `read_last_add_confirmed`.
-        """
+        """Like `read_last_add_confirmed`, but include the explicit LAC even with `protocol=v2`."""
         return await self._read_lac(explicit=True)
 
     async def _read_lac(self, *, explicit: bool) -> int:
@@ -334,9 +320,9 @@ class ReadableLedger(LedgerHandle):
         return self.last_add_confirmed
 
     async def try_read_last_add_confirmed(self) -> int:
-        """Ask the bookies for the LAC and take the first that is news; without news the local one.
+        """Return the first higher LAC that a bookie reports, or else the cached one.
 
-        Raises `LedgerRecoveryError` when no bookie gives a valid answer, `UnauthorizedError`.
+        Raises `UnauthorizedError`, or `LedgerRecoveryError` if no bookie sends a valid response.
         """
         self._check_open()
         if not self.metadata.closed:
@@ -347,11 +333,15 @@ class ReadableLedger(LedgerHandle):
     async def read_last_add_confirmed_and_entry(
         self, entry_id: int, *, poll_timeout: float | None = None, parallel: bool = False, timeout: float | None = None
     ) -> LastConfirmedAndEntry:
-        """The LAC, and entry `entry_id` as soon as it is confirmed; without it after about `poll_timeout` seconds.
+        """Wait until an entry is confirmed, then return the LAC and the entry.
 
-        An entry known to be confirmed is read at once; one behind the end of a closed ledger is None at once. The
-        replicas are asked one by one, or all at once with `parallel`. Raises as `read`, and the last bookie's
-        error when none could be asked.
+        The entry is None if the poll expires, or if the ledger is closed before `entry_id`.
+
+        - `poll_timeout`: the seconds to wait. Required.
+        - `parallel`: poll all replicas at once.
+        - `timeout`: deprecated alias of `poll_timeout`.
+
+        Raises the errors of `read`.
         """
         poll_timeout = poll_timeout_argument(poll_timeout, timeout)
         if entry_id < 0:
@@ -383,7 +373,7 @@ class ReadableLedger(LedgerHandle):
     # --- metadata ---
 
     async def refresh_metadata(self) -> LedgerMetadata:
-        """Read the ledger's metadata again and adopt it if it is newer. Raises `MetadataStoreError`."""
+        """Reload the ledger's metadata and return it. Raises `MetadataStoreError`."""
         self._check_open()
         try:
             self.adopt_metadata(await self._context.driver.ledgers.read(self.id))
@@ -401,7 +391,7 @@ class ReadableLedger(LedgerHandle):
 
     def _check_range(self, first: int, last: int) -> None:
         if first < 0 or first > last:
-            raise IncorrectParameterError(f"there are no entries {first} to {last}", ledger_id=self.id)
+            raise IncorrectParameterError(f"invalid entry range {first} to {last}", ledger_id=self.id)
 
     def _check_batch(self, start: int, max_count: int) -> None:
         if start < 0 or max_count < 1:

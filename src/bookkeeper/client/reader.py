@@ -22,10 +22,10 @@ WATCH_AGAIN = 1.0
 
 
 class LedgerReader(ReadableLedger):
-    """An open ledger, to read from. `BookKeeper.open_ledger` makes one.
+    """A read handle, returned by `BookKeeper.open_ledger`.
 
-    An async context manager: leaving it closes the reader, which never fails. One that follows a ledger and is dropped
-    without `close` stops following, with a `ResourceWarning`.
+    Use it with `async with`, or call `close`. A reader that is garbage collected while it watches the ledger's metadata
+    emits a `ResourceWarning`.
     """
 
     def __init__(
@@ -43,7 +43,7 @@ class LedgerReader(ReadableLedger):
 
     @property
     def length(self) -> int:
-        """Payload bytes of the ledger. Of an open ledger what LAC reads brought: may lag, or be 0."""
+        """The total payload bytes. For an open ledger, the value may lag or be 0."""
         return self._length
 
     def _heard_of_lac(self, lac: int, length: int) -> None:
@@ -64,7 +64,7 @@ class LedgerReader(ReadableLedger):
             self._watch = self._context.tasks.spawn(following, name=f"watch ledger {self.id}")
 
     async def close(self) -> None:
-        """Stop following the metadata. The ledger itself is not touched. Idempotent."""
+        """Stop watching the metadata. Does not close the ledger. Idempotent."""
         if self._watch is not None:
             self._watch.cancel()
             await asyncio.wait([self._watch])
@@ -101,7 +101,7 @@ async def _follow(reader: weakref.ref[LedgerReader], ledger_id: int, context: Cl
                 _tell(reader(), versioned)
             return  # the ledger was deleted
         except Exception:
-            log.exception("watch of ledger %d: unexpected error; going on", ledger_id)
+            log.exception("watch of ledger %d: unexpected error; retrying", ledger_id)
         await asyncio.sleep(WATCH_AGAIN)
 
 

@@ -298,7 +298,9 @@ class _Attempt:
             adds.carry_out(adds.keeper.on_no_spare(adds.keeper.ensemble))
             return
         except Exception as error:  # a placement policy may raise anything
-            log.warning("ledger %d: no bookie was chosen to replace one", self._ledger_id, exc_info=True)
+            log.warning(
+                "ledger %d: the placement policy failed to choose a replacement", self._ledger_id, exc_info=True
+            )
             adds.carry_out(GiveUp(error.code if isinstance(error, BKError) else UnexpectedError.code))
             return
         if new != adds.keeper.ensemble:

@@ -161,7 +161,7 @@ class StoreIds:
         self._calls = calls
 
     async def allocate(self) -> int:
-        return await self._calls.make(self._ids.allocate(), "taking a ledger id")
+        return await self._calls.make(self._ids.allocate(), "allocating a ledger id")
 
 
 class StoreDirectory:
@@ -178,7 +178,7 @@ class StoreDirectory:
         return await self._calls.make(self._directory.list_all(), "listing all bookies")
 
     async def info(self, bookie_id: BookieId) -> BookieServiceInfo:
-        return await self._calls.make(self._directory.info(bookie_id), f"asking for the address of {bookie_id}")
+        return await self._calls.make(self._directory.info(bookie_id), f"looking up the address of {bookie_id}")
 
     def watch(self, mode: Mode) -> AsyncGenerator[Versioned[frozenset[BookieId]], None]:
         return self._directory.watch(mode)
@@ -234,7 +234,9 @@ class StoreTree(RecordTree):
         return await self._calls.make(self._tree.commit(operations), f"changing {where}")
 
     async def enter(self, directory: str, name: Callable[[int], str], data: bytes = b"") -> Member:
-        return await self._calls.make(self._tree.enter(directory, name, data), f"taking a place in {directory}")
+        return await self._calls.make(
+            self._tree.enter(directory, name, data), f"creating an ephemeral node in {directory}"
+        )
 
 
 class ClientStore:
@@ -264,6 +266,6 @@ class ClientStore:
     async def is_available(self) -> bool:
         """Whether the store answers."""
         try:
-            return await self._calls.make(self._driver.is_available(), "asking whether it is there")
+            return await self._calls.make(self._driver.is_available(), "checking availability")
         except StoreTimeout:
             return False

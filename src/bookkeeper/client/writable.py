@@ -73,7 +73,7 @@ _get_running_loop = asyncio._get_running_loop
 
 
 class WritableLedger(ReadableLedger):
-    """See the module. An `AddOwner`."""
+    """Operations shared by `LedgerWriter` and `LedgerAdvWriter`."""
 
     __slots__ = ("_awake", "_loop", "_plain")  # what each append needs lies together
 
@@ -143,7 +143,7 @@ class WritableLedger(ReadableLedger):
         return awake
 
     def rest(self) -> bool:
-        """Called by the pipeline: nothing was appended for a while. Whether the writer rests now."""
+        """Internal: release the pipeline of an idle writer. Returns whether it was released."""
         awake = self._awake
         if awake is None or self._state is not WriterState.OPEN or self._context.closed or not awake.at_rest:
             return False
@@ -154,21 +154,21 @@ class WritableLedger(ReadableLedger):
         return True
 
     def client_closed(self) -> None:
-        """Called when the client ends while this writer rests."""
+        """Internal: the client was closed while this writer was idle."""
         self.give_up(ClientClosedError.code, withdraw=False)
 
     # --- what it knows ---
 
     @property
     def last_add_confirmed(self) -> int:
-        """The last entry that is sure to be readable; -1 if none. With DEFERRED_SYNC only `force` moves it."""
+        """The id of the last readable entry, or -1. With `DEFERRED_SYNC`, only `force` advances it."""
         if self.metadata.closed:
             return self.metadata.last_entry_id
         return self._window.lac
 
     @property
     def last_add_pushed(self) -> int:
-        """The highest entry id handed out; -1 if none."""
+        """The highest entry id assigned so far, or -1."""
         return self._window.lap
 
     @property
@@ -178,17 +178,16 @@ class WritableLedger(ReadableLedger):
 
     @property
     def closed(self) -> bool:
-        """Whether this writer takes no more appends, or knows the ledger to be sealed."""
+        """Whether the writer has stopped accepting appends, or the ledger is known to be closed."""
         return self._state.ended or super().closed
 
     @property
     def failure(self) -> BKError | None:
-        """Why this writer ended by itself; None while it works, and when it or its client was closed."""
+        """The error that stopped this writer. None while it works, and after a normal close."""
         return self._awake.adds.end.failure if self._awake is not None else None
 
     async def wait_closed(self) -> None:
-        """Wait until the writer has ended: closed, or ended by itself (see `failure`) and its ledger sealed if that was
-        possible."""
+        """Wait until the writer is closed or has failed, and any attempt to close the ledger is over."""
         if not self._has_ended:
             self._end_heard = self._end_heard or asyncio.Event()
             await self._end_heard.wait()
@@ -218,7 +217,7 @@ class WritableLedger(ReadableLedger):
 
     @property
     def largest_payload(self) -> int:
-        """Bytes that fit into an entry (`nettyMaxFrameSizeBytes`)."""
+        """The maximum payload size in bytes, derived from `nettyMaxFrameSizeBytes`."""
         return self._largest_payload
 
     def _add_version(self, write_flags: WriteFlag) -> int:
@@ -270,10 +269,10 @@ class WritableLedger(ReadableLedger):
             await self._appending.gate.enter(size, entry_id)
 
     async def flush(self) -> int:
-        """Wait until everything pushed before this call is acknowledged; returns the id of the last entry pushed.
+        """Wait until all earlier appends are acknowledged, and return the last entry id.
 
-        On an advanced writer that means that all gaps below it are filled. Raises the error of the first append that
-        failed, also when it failed before this call.
+        With `LedgerAdvWriter`, all gaps below that id must be filled. Raises the error of the first failed append, even
+        if it failed before this call.
         """
         self._context.home.check()
         if self._awake is None and not self._state.ended:
@@ -284,10 +283,10 @@ class WritableLedger(ReadableLedger):
         return await adds.confirmed(self._window.lap)
 
     async def force(self) -> None:
-        """Make everything acknowledged before this call durable on all bookies of the ensemble (DEFERRED_SYNC).
+        """Make the acknowledged entries of a `DEFERRED_SYNC` writer durable, and advance the LAC.
 
-        Then, and only then, the LAC covers it. Raises `LedgerClosedError`, or the first bookie's error: then call it
-        again. Waits `addEntryTimeoutSec` seconds for a bookie.
+        Waits for every bookie of the ensemble. Raises `LedgerClosedError`, or a bookie's error, after which it can be
+        retried.
         """
         self._context.home.check()
         if self._state.ended:
@@ -316,7 +315,7 @@ class WritableLedger(ReadableLedger):
     # --- ensemble changes ---
 
     def change_ensemble(self, change: AskForChange) -> None:
-        """Called by the pipeline: put an ensemble without these bookies into the metadata."""
+        """Internal: start replacing failed bookies."""
         if self._context.closed:
             self.give_up(ClientClosedError.code, withdraw=False)
             return
@@ -380,7 +379,7 @@ class WritableLedger(ReadableLedger):
     # --- the end ---
 
     def give_up(self, code: int, withdraw: bool) -> None:
-        """Called by the pipeline: it cannot go on."""
+        """Internal: the pipeline has failed."""
         if self._state.ended:
             return
         if withdraw or code == ClientClosedError.code:
@@ -443,18 +442,15 @@ class WritableLedger(ReadableLedger):
             self._happened(WriterEvent.NO_STORE if away else WriterEvent.REFUSED)
 
     async def close(self, *, drain: bool = False) -> None:
-        """Seal the ledger at its last confirmed entry.
+        """Close the ledger at its LAC. With `drain`, wait for pending appends first.
 
-        - `drain`: wait for pending appends first; the error of one that fails is raised after the ledger is sealed.
-          Without it they fail with `LedgerClosedError`.
+        Without `drain`, pending appends fail with `LedgerClosedError`. With it, the error of a failed append is raised
+        after the ledger is closed, and cancelling the wait leaves the writer open. With `DEFERRED_SYNC`, call `force`
+        first: entries after the last `force` are not part of the closed ledger.
 
-        A second call waits for, and reports, the outcome of the first.
-
-        When the metadata store could not be reached the next call tries again. Cancelled while it drains, the writer is
-        as it was.
-
-        Raises `MetadataVersionError` when another client closed the ledger at another entry, `LedgerFencedError` when
-        another client is recovering it, `MetadataStoreError`.
+        Later calls report the result of the first, or retry if the metadata store was unreachable. Raises
+        `MetadataVersionError` if another client closed the ledger at a different entry, `LedgerFencedError` if another
+        client is recovering it, and `MetadataStoreError`.
         """
         self._context.home.check()
         failure = await self._drain() if drain else None

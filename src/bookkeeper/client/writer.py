@@ -25,28 +25,26 @@ ENTRY_BYTES = 64
 
 
 class LedgerWriter(WritableLedger):
-    """The writer of one ledger; ids count up from 0. Make one with `BookKeeper.create_ledger`.
+    """The writer of a ledger, returned by `BookKeeper.create_ledger`. Entry ids start at 0.
 
-    As an async context manager it seals the ledger at the end. Cancelling an `append` does not withdraw the entry: it
-    has its id and may become part of the ledger.
+    Leaving `async with` closes the ledger. A cancelled append may still become part of the ledger.
     """
 
     _ahead = 0  # bytes sent since many appends last let the loop turn
 
     async def append(self, data: bytes | bytearray | memoryview) -> int:
-        """Append an entry and wait until its ack quorum has it, and all before it; returns its id.
+        """Append an entry and return its id, once it and all earlier entries are acknowledged.
 
-        - `data`: the payload, `largest_payload` bytes at most; may be empty. What is not `bytes` is copied, so the
-          caller may change it afterwards.
+        - `data`: 0 to `largest_payload` bytes. Mutable buffers are copied.
 
-        Waits, first come first served, while `maxPendingAddEntries` or `maxPendingAddBytes` are in flight. A bookie
-        that fails or is late (`addEntryTimeoutSec` seconds) is replaced meanwhile. It has no time limit of its own: use
-        `asyncio.timeout`, or `addEntryQuorumTimeoutSec` seconds, which ends the writer.
+        Waits for capacity while `maxPendingAddEntries` or `maxPendingAddBytes` are in flight. A bookie that fails or
+        exceeds `addEntryTimeoutSec` is replaced; without a spare, the writer continues while the ack quorum holds. To
+        limit the total wait, use `asyncio.timeout`, or set `addEntryQuorumTimeoutSec`, whose expiry stops the writer.
 
-        Raises `IncorrectParameterError` for what is too large, `WrongTypeError` for what is no payload; no id was used,
-        and the writer goes on. All others end the writer: `LedgerFencedError` (another client recovers the ledger),
-        `NotEnoughBookiesError`, `AddEntryQuorumTimeoutError`, `WriteError`, `UnauthorizedError`, `IllegalOpError`;
-        afterwards `LedgerClosedError`. An entry that failed so may still be part of the ledger.
+        Raises `IncorrectParameterError` for an oversized payload and `WrongTypeError` for a wrong type; the writer
+        stays usable. `LedgerFencedError`, `NotEnoughBookiesError`, `AddEntryQuorumTimeoutError`, `WriteError`,
+        `UnauthorizedError` and `IllegalOpError` stop the writer: the entry may or may not be in the ledger, and later
+        appends raise `LedgerClosedError`.
         """
         payload = self._checked(data)
         awake = self._appending
@@ -57,10 +55,10 @@ class LedgerWriter(WritableLedger):
         return await future
 
     def append_nowait(self, data: bytes | bytearray | memoryview) -> asyncio.Future[int]:
-        """Append an entry; the future gets its id when it is acknowledged, or the error that `append` would raise.
+        """Start an append and return a future for the entry id. Ids follow the order of the calls.
 
-        The entry has its id when this returns: order of calls is order of ids. Raises `BackpressureError` when
-        `append` would wait, and at once what `append` raises for its `data`.
+        Raises `BackpressureError` if the writer is at capacity, and rejects an invalid payload immediately. Other
+        errors of `append` are set on the future.
         """
         context = self._context
         if (  # `_checked`, without a call
@@ -79,11 +77,7 @@ class LedgerWriter(WritableLedger):
         return future
 
     async def append_soon(self, data: bytes | bytearray | memoryview) -> asyncio.Future[int]:
-        """Wait only until there is room, then append; the future gets the entry's id when it is acknowledged.
-
-        For many appends in flight: `append_nowait` that waits instead of raising `BackpressureError`. `data` as in
-        `append`. Raises what `append` raises before anything is sent; the future has the rest.
-        """
+        """Like `append_nowait`, but wait for capacity instead of raising `BackpressureError`."""
         payload = self._checked(data)
         awake = self._appending
         if not awake.gate.try_enter():
@@ -93,15 +87,13 @@ class LedgerWriter(WritableLedger):
         return future
 
     async def append_many(self, payloads: Iterable[Payload] | AsyncIterable[Payload]) -> list[int]:
-        """Append many entries, sending without waiting for each; returns their ids when all are acknowledged.
+        """Append entries in a pipeline and return their ids, once all are acknowledged.
 
-        - `payloads`: what `append` takes, many of it, from an iterable or an asynchronous one. It is read as there is
-          room, so it may be endless.
+        - `payloads`: an iterable or async iterable, consumed as capacity becomes available.
 
-        Raises the error of the first that fails, with its id as `entry_id`; its `acknowledged` are the ids of those
-        before it, which are safe. Raises `LedgerClosedError` when the ledger ended with all that were sent acknowledged
-        and some not yet sent. When `payloads` itself raises, gives something that is no payload, or this is cancelled,
-        what came before is on its way with ids of its own; `flush` waits for it.
+        Raises the error of the first failed entry, or `LedgerClosedError` if the ledger closes before all are sent. The
+        error's `acknowledged` lists the ids that are stored. If `payloads` raises or yields an invalid item, or the
+        call is cancelled, earlier entries stay in flight; `flush` waits for them.
         """
         check_payloads(payloads)
         ids: list[int] = []
@@ -115,7 +107,7 @@ class LedgerWriter(WritableLedger):
         return ids
 
     async def send_many(self, payloads: Iterable[Payload], ids: list[int]) -> None:
-        """The first half of `append_many`, for `bookkeeper.sync`: everything is on its way; `ids` gets the ids."""
+        """Internal: send the entries of `append_many` and add their ids to `ids`."""
         with self._telling(ids):
             for data in payloads:
                 payload = self._checked(data)  # `_send`, without a coroutine for each entry
@@ -127,7 +119,7 @@ class LedgerWriter(WritableLedger):
                 ids.append(awake.adds.push(payload))
 
     async def confirm_many(self, ids: list[int]) -> None:
-        """The second half: wait until they are acknowledged."""
+        """Internal: wait until the entries of `send_many` are acknowledged."""
         with self._telling(ids):
             if ids:
                 await self._adds.confirmed(ids[-1])
@@ -165,32 +157,27 @@ class LedgerWriter(WritableLedger):
 
 
 class LedgerAdvWriter(WritableLedger):
-    """The writer of a ledger whose entry ids are chosen by the caller. Make one with `create_ledger_adv`.
+    """A writer whose entry ids are chosen by the caller, returned by `create_ledger_adv`.
 
-    Ids may come in any order; an entry is acknowledged when all ids below it are. While too much is in flight the
-    lowest id that waits is sent next, and the one that all others wait for at once. The lengths recorded in entries
-    follow the order of sending.
+    Entries may be written in any order, and are acknowledged in id order. Under backpressure, the lowest waiting id is
+    sent first. The cumulative lengths stored in entries follow the order of sending.
     """
 
     _chooses_ids = True
 
     async def write(self, entry_id: int, data: bytes | bytearray | memoryview) -> int:
-        """Write an entry and wait until it and all below it are acknowledged; returns its id.
+        """Write an entry and return its id, once it and all lower ids are acknowledged.
 
-        - `entry_id`: 0 or more, each once, in any order. An entry is acknowledged when all below it are: a gap holds
-          back everything above it.
-        - `data`: as in `LedgerWriter.append`.
+        - `entry_id`: an unused id, 0 or greater. A gap delays all entries above it.
+        - `data`: see `LedgerWriter.append`.
 
-        Raises as `LedgerWriter.append`, and `DuplicateEntryIdError`, and `IncorrectParameterError` for a negative id.
+        Raises the errors of `LedgerWriter.append`, `DuplicateEntryIdError`, and `IncorrectParameterError` for a
+        negative id.
         """
         return await (await self.write_soon(entry_id, data))
 
     async def write_soon(self, entry_id: int, data: bytes | bytearray | memoryview) -> asyncio.Future[int]:
-        """Wait only until there is room, then write; the future gets the id when it and all below are acknowledged.
-
-        For keeping many writes in flight without holding back the caller: `write_nowait` that waits instead of raising
-        `BackpressureError`.
-        """
+        """Like `write_nowait`, but wait for capacity instead of raising `BackpressureError`."""
         check_integer("the entry id", entry_id)
         payload = self._checked(data)
         if not self._appending.gate.try_enter(entry_id):
@@ -200,10 +187,7 @@ class LedgerAdvWriter(WritableLedger):
         return future
 
     def write_nowait(self, entry_id: int, data: bytes | bytearray | memoryview) -> asyncio.Future[int]:
-        """As `write`, but without waiting: the future gets the id, or the error that `write` would raise.
-
-        Raises `BackpressureError` when `write` would wait to be sent.
-        """
+        """Start a write and return a future for its result. Raises `BackpressureError` at capacity."""
         check_integer("the entry id", entry_id)
         payload = self._checked(data)
         if not self._appending.gate.try_enter(entry_id):

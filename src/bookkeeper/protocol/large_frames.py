@@ -47,7 +47,7 @@ def fault_of(start: bytes, size: int) -> str:
         header_size, at = read_varint(start, 1)
         header = Header.FromString(start[at : at + header_size])
     except (NotProtobuf, DecodeError):
-        return "a header that is not one"
+        return "invalid request header"
     if header.operation != Operation.ADD_ENTRY:
         return f"a request of {size} bytes that is not an add"
     try:

@@ -153,7 +153,7 @@ def read_varint(data: bytes, at: int, longest: int = _LONGEST) -> tuple[int, int
         if byte < 0x80:
             return value & _MASK64, end
         shift += 7
-    raise NotProtobuf("it ends inside a number" if at + longest > len(data) else f"a number of over {longest} bytes")
+    raise NotProtobuf("truncated varint" if at + longest > len(data) else f"a number of over {longest} bytes")
 
 
 def tag(number: int, wire_type: int) -> bytes:

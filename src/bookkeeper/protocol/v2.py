@@ -255,7 +255,7 @@ def _checked_key(key: bytes) -> bytes:
 
 def _refuse(impossible: bool, what: str) -> None:
     if impossible:
-        raise ValueError(f"v2 cannot say {what}")
+        raise ValueError(f"v2 does not support {what}")
 
 
 # --- the data path ---------------------------------------------------------------------------------------------

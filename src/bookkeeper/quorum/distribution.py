@@ -24,7 +24,7 @@ class Distribution:
 
     def __init__(self, ensemble_size: int, write_quorum: int, ack_quorum: int) -> None:
         if not ensemble_size >= write_quorum >= ack_quorum >= 1:
-            raise ValueError(f"quorums {ensemble_size}/{write_quorum}/{ack_quorum} do not descend to 1")
+            raise ValueError(f"invalid quorums {ensemble_size}/{write_quorum}/{ack_quorum}: need E >= Wq >= Aq >= 1")
         self.ensemble_size = ensemble_size
         self.write_quorum = write_quorum
         self.ack_quorum = ack_quorum

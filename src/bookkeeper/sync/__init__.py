@@ -1,4 +1,4 @@
-"""The client for code without an event loop: notebooks, scripts, Spark tasks (spec client §14.6).
+"""The blocking API, for scripts, notebooks and Spark tasks.
 
     import bookkeeper.sync
 
@@ -9,27 +9,14 @@
             for entry in reader:
                 print(entry.id, entry.data)
 
-The same names, arguments and errors as the asynchronous classes, whose documentation holds here too; coroutines
-became calls, asynchronous iterators plain ones, futures those of `concurrent.futures`.
+Names, arguments and errors match the asyncio API. Futures are `concurrent.futures.Future` objects.
 
-Theory of operation
-
-- One thread with an event loop runs the client. Every call is posted there, so the objects may be used from any
-  number of threads, iterators too. A call from the loop's own thread would wait for itself: `WrongLoopError`. A forked
-  process has no such thread: there every call is a `WrongLoopError`; connect anew in it.
-- Every call takes `timeout` in seconds (None: no limit). When it is over, or at Ctrl-C, the operation is cancelled as
-  the asynchronous one would be, and `TimeoutError` raised. What was sent may still take effect: an entry may become
-  part of the ledger, a `close` of a ledger or of the client goes on by itself, and calling it again waits for its end.
-- After `close` of the client every call raises `ClientClosedError`, and so do calls that wait.
-- Going to the loop and back costs more than an append. So appends are gathered (`appends`); iterators run ahead of
-  their caller by a bounded number of entries and bytes, and hand them over in runs (`iterator`).
-
-client    what `bookkeeper.client.client` has
-ledger    readers and writers
-streams   what `bookkeeper.streams` has
-blocking  calls from any thread to the loop's, and waiting for them
-appends   appends of many threads come to the one writer in order and in bulk
-iterator  plain iterators over asynchronous ones
+- A background thread runs the client, and any number of threads may share its objects. Blocking calls from that thread
+  (in a future's callback, for example) or from a forked process raise `WrongLoopError`.
+- Calls accept a `timeout` in seconds and raise `TimeoutError` when it expires. A timeout or Ctrl-C cancels the
+  operation, but requests already sent may take effect, and `close` continues in the background.
+- Once the client is closed, waiting and new calls raise `ClientClosedError`.
+- Switching threads costs more than an append, so appends are batched and iterators read ahead, within bounds.
 """
 
 from .client import BookKeeper, connect

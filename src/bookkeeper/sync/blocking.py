@@ -31,7 +31,7 @@ class Deadline:
 
     def passed(self, what: str) -> TimeoutError:
         """The error when it is over."""
-        return TimeoutError(f"not done within {self._seconds:g} s: {what}")
+        return TimeoutError(f"timed out after {self._seconds:g} s: {what}")
 
 
 @contextlib.contextmanager
@@ -68,7 +68,7 @@ class Blocking:
         """Raises `WrongLoopError` where waiting for the loop would be for ever."""
         self._thread.check_process()
         if self._thread.inside:
-            raise WrongLoopError("a blocking call from the event loop's own thread would wait for itself")
+            raise WrongLoopError("a blocking call from the event loop's own thread would deadlock")
 
     def _submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         """Run a coroutine over there."""

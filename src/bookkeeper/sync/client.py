@@ -29,10 +29,9 @@ def connect(
     driver: MetadataDriver | None = None,
     timeout: float | None = None,
 ) -> BookKeeper:
-    """Connect to a cluster. Close the client in the end, best by `with`.
+    """Connect to a cluster. Use the client in a `with` block, or call `close`.
 
-    The arguments are those of `bookkeeper.connect`; `timeout` is in seconds. Raises what `bookkeeper.connect` and
-    awaiting it raise, and `TimeoutError`.
+    Arguments and errors are those of `bookkeeper.connect`. Raises `TimeoutError` after `timeout` seconds.
     """
     thread = LoopThread("bookkeeper-sync")
 
@@ -47,10 +46,9 @@ def connect(
 
 
 class BookKeeper(ClosedAtExit, Blocking):
-    """A client. Make one with `connect`.
+    """The blocking equivalent of `bookkeeper.BookKeeper`. Create one with `connect`.
 
-    Every call takes a `timeout` in seconds (None: no limit) and then raises `TimeoutError`. The rest is as in
-    `bookkeeper.BookKeeper`: arguments, results, errors.
+    Calls accept a `timeout` in seconds (default: no limit) and raise `TimeoutError` when it expires.
     """
 
     def __init__(self, client: aio.BookKeeper, thread: LoopThread) -> None:
@@ -62,13 +60,13 @@ class BookKeeper(ClosedAtExit, Blocking):
 
     @property
     def service_uri(self) -> str:
-        """Address of its metadata store, as `connect` was told; a remark in brackets if that was given a driver."""
+        """The URI of the metadata store, or a placeholder if `connect` was given only a driver."""
         return self._client.service_uri
 
     def close(self, *, timeout: float | None = None) -> None:
-        """End the client and its thread. Writers are not closed. Idempotent.
+        """Close the client and stop its thread. Does not close the ledgers of open writers. Idempotent.
 
-        When `timeout` is over the end goes on; another call waits for it.
+        After a timeout, closing continues in the background; call it again to wait.
         """
         self._may_wait()
         if not self._thread.ended:
@@ -88,7 +86,7 @@ class BookKeeper(ClosedAtExit, Blocking):
         write_flags: WriteFlag = WriteFlag.NONE,
         timeout: float | None = None,
     ) -> LedgerWriter:
-        """A new ledger, open for appending."""
+        """Create a ledger and return its writer."""
         opening = self._client.create_ledger(
             ensemble_size=ensemble_size,
             write_quorum=write_quorum,
@@ -113,7 +111,7 @@ class BookKeeper(ClosedAtExit, Blocking):
         write_flags: WriteFlag = WriteFlag.NONE,
         timeout: float | None = None,
     ) -> LedgerAdvWriter:
-        """A new ledger whose entry ids, and if wanted its own id, are chosen by the caller."""
+        """Create a ledger whose entry ids are chosen by the caller."""
         opening = self._client.create_ledger_adv(
             ledger_id=ledger_id,
             ensemble_size=ensemble_size,
@@ -137,7 +135,7 @@ class BookKeeper(ClosedAtExit, Blocking):
         custom_metadata: Mapping[str, bytes] | None = None,
         timeout: float | None = None,
     ) -> int:
-        """Create a ledger without a writer, and return its id; `claim_ledger` makes its one writer."""
+        """Create a ledger without a writer and return its id, for a later `claim_ledger`."""
         reserving = self._client.reserve_ledger(
             ensemble_size=ensemble_size,
             write_quorum=write_quorum,
@@ -156,7 +154,7 @@ class BookKeeper(ClosedAtExit, Blocking):
         write_flags: WriteFlag = WriteFlag.NONE,
         timeout: float | None = None,
     ) -> LedgerWriter:
-        """Become the writer of a reserved ledger."""
+        """Become the writer of a reserved ledger. Only one claim ever succeeds."""
         opening = self._client.claim_ledger(ledger_id, password=password, write_flags=write_flags)
         return LedgerWriter(self._call(opening, timeout), self._thread, self._client.context.config)
 
@@ -171,7 +169,7 @@ class BookKeeper(ClosedAtExit, Blocking):
         recovery: bool | None = None,
         timeout: float | None = None,
     ) -> LedgerReader:
-        """A ledger, to be read up to its last add confirmed; with `recover` it is ended first."""
+        """Open a ledger for reading. Its writer is not affected unless `recover` is set."""
         opening = self._client.open_ledger(
             ledger_id,
             password=password,
@@ -190,7 +188,7 @@ class BookKeeper(ClosedAtExit, Blocking):
         keep_update_metadata: bool = False,
         timeout: float | None = None,
     ) -> LedgerReader:
-        """End a ledger whose writer is gone, for good, and open it to be read."""
+        """Fence the ledger's writer, close the ledger and open it for reading."""
         return self.open_ledger(
             ledger_id,
             password=password,
@@ -201,45 +199,45 @@ class BookKeeper(ClosedAtExit, Blocking):
         )
 
     def delete_ledger(self, ledger_id: int, *, timeout: float | None = None) -> None:
-        """Remove a ledger's metadata; its space comes back later."""
+        """Delete a ledger, if it exists. Bookies reclaim its space at a later garbage collection."""
         self._call(self._client.delete_ledger(ledger_id), timeout)
 
     def list_ledgers(self, *, timeout: float | None = None) -> BlockingIterator[int]:
-        """The ids of all ledgers, ascending. `timeout` is for each id."""
+        """Iterate over all ledger ids in ascending order. `timeout` applies to each item."""
         return BlockingIterator(self._thread, self._client.list_ledgers, timeout)
 
     def get_ledger_metadata(self, ledger_id: int, *, timeout: float | None = None) -> LedgerMetadata:
-        """A ledger's record, without opening it."""
+        """Return a ledger's metadata without opening the ledger."""
         return self._call(self._client.get_ledger_metadata(ledger_id), timeout)
 
     def is_closed(self, ledger_id: int, *, timeout: float | None = None) -> bool:
-        """Whether the ledger is sealed."""
+        """Return whether the ledger is closed. Raises `NoSuchLedgerOnMetadataError`."""
         return self._call(self._client.is_closed(ledger_id), timeout)
 
     def writable_bookies(self, *, timeout: float | None = None) -> set[BookieId]:
-        """Bookies that take writes."""
+        """Return the bookies that are registered as writable."""
         return self._call(self._client.writable_bookies(), timeout)
 
     def readonly_bookies(self, *, timeout: float | None = None) -> set[BookieId]:
-        """Bookies that only serve reads."""
+        """Return the bookies that are registered as read-only."""
         return self._call(self._client.readonly_bookies(), timeout)
 
     def all_bookies(self, *, timeout: float | None = None) -> set[BookieId]:
-        """All bookies that belong to the cluster, running or not."""
+        """Return all bookies of the cluster, including stopped ones."""
         return self._call(self._client.all_bookies(), timeout)
 
     def bookie_space(self, bookie: BookieId, *, timeout: float | None = None) -> BookieInfo | None:
-        """Disk space of one bookie; None if it does not answer."""
+        """Return the disk space of one bookie, or None if it does not respond."""
         return self._call(self._client.bookie_space(bookie), timeout)
 
     def bookie_info(self, *, timeout: float | None = None) -> dict[BookieId, BookieInfo]:
-        """Disk space of the running bookies; one that does not answer is absent."""
+        """Return the disk space of each registered bookie that responds."""
         return self._call(self._client.bookie_info(), timeout)
 
     def list_entries_of(self, ledger_id: int, bookie: BookieId, *, timeout: float | None = None) -> Availability:
-        """Which entries of a ledger one bookie holds."""
+        """Return the ids of the ledger's entries that one bookie stores."""
         return self._call(self._client.list_entries_of(ledger_id, bookie), timeout)
 
     def metadata_service_available(self, *, timeout: float | None = None) -> bool:
-        """Whether the metadata store answers."""
+        """Return whether the metadata store responds."""
         return self._call(self._client.metadata_service_available(), timeout)

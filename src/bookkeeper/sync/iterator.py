@@ -27,7 +27,7 @@ READ_AHEAD_BYTES = 4 << 20
 
 
 class BlockingIterator(ClosedAtExit, Blocking, Generic[T]):
-    """A plain iterator over an asynchronous one. Leaving it early: `close`, or use it in `with`."""
+    """A thread-safe iterator that reads ahead. To stop early, call `close` or use `with`."""
 
     def __init__(
         self, thread: LoopThread, iterate: Callable[[], AsyncGenerator[T, None]], timeout: float | None
@@ -62,7 +62,7 @@ class BlockingIterator(ClosedAtExit, Blocking, Generic[T]):
                 self._taking = self._submit(self._pump.take())
             taking = self._taking
         try:
-            run = self._wait(taking, Deadline(self._timeout), "the next call goes on waiting for it")
+            run = self._wait(taking, Deadline(self._timeout), "the next call resumes waiting")
         except BaseException:
             if taking.done():
                 self.close()

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 
 class Readable(Blocking):
-    """The reads of a ledger."""
+    """Read operations shared by readers and writers."""
 
     def __init__(self, ledger: ReadableLedger, thread: LoopThread) -> None:
         super().__init__(thread)
@@ -44,12 +44,12 @@ class Readable(Blocking):
 
     @property
     def metadata(self) -> LedgerMetadata:
-        """The ledger's metadata as this handle knows it."""
+        """The cached metadata of the ledger."""
         return self._ledger.metadata
 
     @property
     def closed(self) -> bool:
-        """Whether the ledger is sealed, as far as this handle knows."""
+        """Whether the ledger is closed, according to the cached metadata."""
         return self._ledger.closed
 
     @property
@@ -63,31 +63,31 @@ class Readable(Blocking):
         return self._ledger.length
 
     def read(self, first: int, last: int, *, timeout: float | None = None) -> list[LedgerEntry]:
-        """Confirmed entries `first` to `last`, inclusive."""
+        """Read the confirmed entries `first` to `last`, inclusive."""
         return self._call(self._ledger.read(first, last), timeout)
 
     def read_entry(self, entry_id: int, *, timeout: float | None = None) -> LedgerEntry:
-        """One confirmed entry."""
+        """Read one confirmed entry. Raises the errors of `read`."""
         return self._call(self._ledger.read_entry(entry_id), timeout)
 
     def read_last_entry(self, *, timeout: float | None = None) -> LedgerEntry:
-        """The last confirmed entry."""
+        """Refresh the LAC and read that entry. Raises `NoSuchEntryError` if there is none."""
         return self._call(self._ledger.read_last_entry(), timeout)
 
     def read_unconfirmed(self, first: int, last: int, *, timeout: float | None = None) -> list[LedgerEntry]:
-        """`read` without a look at the LAC."""
+        """Like `read`, but allow entries beyond the LAC, which may disappear if the writer fails."""
         return self._call(self._ledger.read_unconfirmed(first, last), timeout)
 
     def batch_read(
         self, start: int, *, max_count: int, max_size: int = 0, timeout: float | None = None
     ) -> list[LedgerEntry]:
-        """Some confirmed entries from `start` on, at least one."""
+        """Read one or more consecutive confirmed entries, beginning at `start`."""
         return self._call(self._ledger.batch_read(start, max_count=max_count, max_size=max_size), timeout)
 
     def batch_read_unconfirmed(
         self, start: int, *, max_count: int, max_size: int = 0, timeout: float | None = None
     ) -> list[LedgerEntry]:
-        """`batch_read` without a look at the LAC."""
+        """Like `batch_read`, but allow entries beyond the LAC; see `read_unconfirmed`."""
         return self._call(self._ledger.batch_read_unconfirmed(start, max_count=max_count, max_size=max_size), timeout)
 
     def entries(
@@ -99,7 +99,7 @@ class Readable(Blocking):
         window_bytes: int = 4 << 20,
         timeout: float | None = None,
     ) -> BlockingIterator[LedgerEntry]:
-        """Entries from `first` to `last` (None: the LAC of now), in order. `timeout` is for each wait."""
+        """Iterate over the entries `first` to `last`, reading ahead. `timeout` applies to each item."""
         return BlockingIterator(
             self._thread,
             lambda: self._ledger.entries(first, last, window=window, window_bytes=window_bytes),
@@ -115,7 +115,7 @@ class Readable(Blocking):
         window_bytes: int = 4 << 20,
         timeout: float | None = None,
     ) -> BlockingIterator[pa.RecordBatch]:
-        """What `entries` gives, as Arrow record batches. `timeout` is for each wait."""
+        """Like `entries`, but yield Arrow record batches. `timeout` applies to each item."""
         return BlockingIterator(
             self._thread,
             lambda: self._ledger.read_arrow(first, last, window=window, window_bytes=window_bytes),
@@ -128,71 +128,77 @@ class Readable(Blocking):
     def tail(
         self, first: int = 0, *, poll_timeout: float = 3.0, parallel: bool = False, timeout: float | None = None
     ) -> BlockingIterator[LedgerEntry]:
-        """Entries as they become confirmed, until the ledger is closed. `timeout` is for each wait."""
+        """Yield entries as they are confirmed, until the ledger is closed and fully read. `timeout` applies to each
+        item.
+        """
         return BlockingIterator(
             self._thread, lambda: self._ledger.tail(first, poll_timeout=poll_timeout, parallel=parallel), timeout
         )
 
     def read_last_add_confirmed(self, *, timeout: float | None = None) -> int:
-        """Ask the bookies for the LAC."""
+        """Fetch the LAC from the bookies, update the cached value and return it."""
         return self._call(self._ledger.read_last_add_confirmed(), timeout)
 
     def try_read_last_add_confirmed(self, *, timeout: float | None = None) -> int:
-        """Ask the bookies for the LAC and take the first news."""
+        """Return the first higher LAC that a bookie reports, or else the cached one."""
         return self._call(self._ledger.try_read_last_add_confirmed(), timeout)
 
     def read_explicit_last_add_confirmed(self, *, timeout: float | None = None) -> int:
-        """Ask the bookies for the LAC, explicit ones too."""
+        """Like `read_last_add_confirmed`, but include the explicit LAC even with `protocol=v2`."""
         return self._call(self._ledger.read_explicit_last_add_confirmed(), timeout)
 
     def read_last_add_confirmed_and_entry(
         self, entry_id: int, *, poll_timeout: float | None = None, parallel: bool = False, timeout: float | None = None
     ) -> LastConfirmedAndEntry:
-        """The LAC, and the entry as soon as it is confirmed; without it after about `poll_timeout` seconds."""
+        """Wait up to `poll_timeout` seconds for an entry. Returns the LAC, and the entry or None.
+
+        `timeout` limits the whole call. Passing it without `poll_timeout` is deprecated, and sets the polling time
+        instead.
+        """
         if poll_timeout is None:
             poll_timeout, timeout = poll_timeout_argument(None, timeout), None
         polling = self._ledger.read_last_add_confirmed_and_entry(entry_id, poll_timeout=poll_timeout, parallel=parallel)
         return self._call(polling, timeout)
 
     def refresh_metadata(self, *, timeout: float | None = None) -> LedgerMetadata:
-        """Read the ledger's metadata again."""
+        """Reload the ledger's metadata and return it. Raises `MetadataStoreError`."""
         return self._call(self._ledger.refresh_metadata(), timeout)
 
 
 class LedgerReader(ClosedAtExit, Readable):
-    """An open ledger, to read from; `bookkeeper.LedgerReader` says what each call means and raises.
+    """The blocking equivalent of `bookkeeper.LedgerReader`.
 
-    Every call takes a `timeout` in seconds (None: no limit) and then raises `TimeoutError`.
+    Calls accept a `timeout` in seconds (default: no limit) and raise `TimeoutError` when it expires.
     """
 
     _ledger: aio_reader.LedgerReader
 
     def close(self, *, timeout: float | None = None) -> None:
-        """Stop following the metadata. Idempotent."""
+        """Stop watching the metadata. Does not close the ledger. Idempotent."""
         with contextlib.suppress(ClientClosedError):  # the client's end was the reader's too
             self._call(self._ledger.close(), timeout)
 
 
 class Writer(Readable):
-    """What both kinds of writers share."""
+    """Operations shared by `LedgerWriter` and `LedgerAdvWriter`."""
 
     _ledger: aio_writer.LedgerWriter | aio_writer.LedgerAdvWriter
     _queue: AppendQueue
 
     @property
     def last_add_pushed(self) -> int:
-        """The highest entry id handed out; -1 if none."""
+        """The highest entry id assigned so far, or -1."""
         return self._ledger.last_add_pushed
 
     def flush(self, *, timeout: float | None = None) -> int:
-        """Wait until everything appended so far is acknowledged; its last id."""
+        """Wait until all earlier appends are acknowledged, and return the last entry id."""
         deadline = Deadline(timeout)
         self._queue.pass_mark(deadline)
         self._call(self._queue.sent(), deadline.left())
         return self._call(self._ledger.flush(), deadline.left())
 
     def force(self, *, timeout: float | None = None) -> None:
-        """Make durable what was acknowledged."""
+        """Make the acknowledged entries of a `DEFERRED_SYNC` writer durable, and advance the LAC."""
         self._call(self._ledger.force(), timeout)
 
     def __enter__(self) -> Self:
@@ -204,9 +210,9 @@ class Writer(Readable):
         self.close(drain=kind is None)
 
     def close(self, *, drain: bool = False, timeout: float | None = None) -> None:
-        """Seal the ledger; `drain` waits for pending appends first.
+        """Close the ledger at its LAC. With `drain`, wait for pending appends first.
 
-        When `timeout` is over while it is being sealed, that goes on; another call waits for the outcome.
+        If `timeout` expires during the metadata update, closing continues; call it again for the result.
         """
         deadline = Deadline(timeout)
         if drain:
@@ -215,10 +221,9 @@ class Writer(Readable):
 
 
 class LedgerWriter(Writer):
-    """A ledger to append to. Appends of one thread get their ids in the order of the calls, whichever they are.
+    """The blocking equivalent of `bookkeeper.LedgerWriter`. Each thread's appends keep their order.
 
-    `bookkeeper.LedgerWriter` says what each call means and raises. `timeout` is in seconds (None: no limit); then
-    `TimeoutError` is raised.
+    Calls accept a `timeout` in seconds (default: no limit) and raise `TimeoutError` when it expires.
     """
 
     _ledger: aio_writer.LedgerWriter
@@ -228,52 +233,50 @@ class LedgerWriter(Writer):
         self._queue = AppendQueue(thread, _InOrder(ledger), config, ledger.largest_payload, ordered=True)
 
     def append(self, data: Payload, *, timeout: float | None = None) -> int:
-        """Append an entry; its id, once it is acknowledged.
+        """Append an entry and return its id, once it is acknowledged.
 
-        When `timeout` is over the entry is not appended if it had no room yet; else it may become part of the ledger.
+        After a timeout, the entry may still become part of the ledger, unless it was still waiting for capacity.
         """
         deadline = Deadline(timeout)
         post = Post(self._queue.checked(data))
         self._queue.post_when_there_is_room(post, deadline)
         try:
-            return int(self._wait(post.future, deadline, "the entry is on its way and may become part of the ledger"))
+            return int(self._wait(post.future, deadline, "the entry is in flight and may become part of the ledger"))
         except BaseException:
             self._queue.withdraw(post)
             raise
 
     def append_nowait(self, data: Payload) -> concurrent.futures.Future[int]:
-        """Append without waiting; the future gets the id when the entry is acknowledged.
+        """Start an append and return a future for the entry id.
 
-        Raises `BackpressureError` at once, and appends nothing, when `maxPendingAddEntries` or `maxPendingAddBytes`
-        of this writer are on their way; `IncorrectParameterError` for what is no entry, or too large. What was
-        accepted fails only with the writer, and all behind it fails too.
+        Raises `BackpressureError` if `maxPendingAddEntries` or `maxPendingAddBytes` are in flight, and
+        `IncorrectParameterError` for an invalid payload. An accepted entry fails only if the writer fails, together
+        with all later entries.
         """
         post = Post(self._queue.checked(data))
         self._queue.post(post)
         return post.future
 
     def append_soon(self, data: Payload, *, timeout: float | None = None) -> concurrent.futures.Future[int]:
-        """`append_nowait` that waits for room: for keeping many appends under way. `timeout` is for the room."""
+        """Like `append_nowait`, but wait up to `timeout` seconds for capacity."""
         post = Post(self._queue.checked(data))
         self._queue.post_when_there_is_room(post, Deadline(timeout))
         return post.future
 
     def append_many(self, payloads: Iterable[Payload], *, timeout: float | None = None) -> list[int]:
-        """Append many entries; their ids, once all are acknowledged.
+        """Append entries in a pipeline and return their ids, once all are acknowledged.
 
-        `payloads` is consumed here, on the caller's thread, in pieces as there is room. When it raises, or time is
-        over, what it gave before is on its way; `flush` waits for it. An error of an append tells in its
-        `acknowledged` which of these entries are safe.
+        `payloads` is consumed on the calling thread. If it raises or the timeout expires, earlier entries stay in
+        flight; `flush` waits for them. If an append fails, the error's `acknowledged` lists the ids that are stored.
         """
         check_payloads(payloads)
         return append_all(self._queue, payloads, Deadline(timeout))
 
 
 class LedgerAdvWriter(Writer):
-    """A ledger to write to under ids of the caller's.
+    """The blocking equivalent of `bookkeeper.LedgerAdvWriter`.
 
-    `bookkeeper.LedgerAdvWriter` says what each call means and raises. `timeout` is in seconds (None: no limit); then
-    `TimeoutError` is raised.
+    Calls accept a `timeout` in seconds (default: no limit) and raise `TimeoutError` when it expires.
     """
 
     _ledger: aio_writer.LedgerAdvWriter
@@ -283,14 +286,13 @@ class LedgerAdvWriter(Writer):
         self._queue = AppendQueue(thread, _ById(ledger), config, ledger.largest_payload, ordered=False)
 
     def write(self, entry_id: int, data: Payload, *, timeout: float | None = None) -> int:
-        """Write an entry; its id, once it is acknowledged."""
+        """Write an entry and return its id, once it and all lower ids are acknowledged."""
         return self._call(self._ledger.write(entry_id, self._queue.checked(data)), timeout)
 
     def write_nowait(self, entry_id: int, data: Payload) -> concurrent.futures.Future[int]:
-        """Write without waiting; the future gets the id when the entry is acknowledged.
+        """Start a write and return a future for the entry id.
 
-        Raises `BackpressureError` at once, as `LedgerWriter.append_nowait`, but never for the entry that the others
-        wait for.
+        Raises `BackpressureError` at capacity, except for the lowest unacknowledged id.
         """
         check_integer("the entry id", entry_id)
         post = Post(self._queue.checked(data), entry_id)

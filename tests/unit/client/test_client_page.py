@@ -25,10 +25,10 @@ def examples() -> dict[str, Any]:
 async def test_a_program_goes_on_after_a_restart(cluster: FakeCluster) -> None:
     names = examples()
     before, after = await cluster.connect(), await cluster.connect()
-    first = await names["go_on"](before, "orders", b"s")
+    first = await names["resume"](before, "orders", b"s")
     assert [await first.append(b"%d" % i) for i in range(10)] == list(range(10))
-    other = await names["go_on"](before, "other", b"s")
-    second = await names["go_on"](after, "orders", b"s")
+    other = await names["resume"](before, "other", b"s")
+    second = await names["resume"](after, "orders", b"s")
     assert await names["ledgers_of"](after, "orders") == [first.id, second.id]
     async with after.open_ledger(first.id, password=b"s") as reader:
         assert reader.closed
@@ -42,4 +42,8 @@ async def test_a_program_goes_on_after_a_restart(cluster: FakeCluster) -> None:
 
 
 def test_settings_of_the_page_are_settings() -> None:
-    assert examples()["announcing"].explicitLacInterval == 50
+    assert examples()["low_latency"].explicitLacInterval == 50
+
+
+async def test_first_example_reads_what_it_wrote(cluster: FakeCluster) -> None:
+    assert await examples()["round_trip"](await cluster.connect()) == [b"hello"]

@@ -291,7 +291,7 @@ async def test_a_lac_that_nobody_takes_is_told_at_the_next_progress_without_wait
             bookie.other_status = Status.EIO
         await writer.append(b"x")
         await until(lambda: writer._appending.explicit_lac._pauses.failures >= 2)
-        assert caplog.text.count("was not told") == 1
+        assert caplog.text.count("sending explicit LAC") == 1
         for bookie in world.bookies.values():
             bookie.other_status = None
         writer._appending.explicit_lac._pauses.failures = 100

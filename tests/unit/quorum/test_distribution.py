@@ -43,7 +43,7 @@ def test_ids_beyond_32_bits_are_not_narrowed() -> None:
 
 @pytest.mark.parametrize("quorum", [(2, 3, 1), (3, 2, 3), (3, 2, 0)])
 def test_quorums_must_descend_to_one(quorum: tuple[int, int, int]) -> None:
-    with pytest.raises(ValueError, match="do not descend"):
+    with pytest.raises(ValueError, match="invalid quorums"):
         Distribution(*quorum)
 
 

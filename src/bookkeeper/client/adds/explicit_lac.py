@@ -181,7 +181,7 @@ class ExplicitLac:
             return
         if not self._pauses.failures:
             log.warning(
-                "ledger %d: LAC %d was not told: %s; trying again", self._ledger_id, self._told, from_code(code)
+                "ledger %d: sending explicit LAC %d failed: %s; retrying", self._ledger_id, self._told, from_code(code)
             )
         self._refused, self._told = self._told, before
         if self._started:

@@ -61,6 +61,6 @@ class FreeSpace:
             if free is not None:
                 self.known[bookie] = free
             elif bookie not in self.known:
-                log.info("bookie %s does not say how much room it has", bookie)
+                log.info("bookie %s did not report its free space", bookie)
         for gone in self.known.keys() - set(self._bookies.writable):
             del self.known[gone]

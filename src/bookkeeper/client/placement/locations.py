@@ -60,13 +60,13 @@ class Locations:
                 if config.enforceMinNumRacksPerWriteQuorum:
                     if isinstance(error, ConfigurationError):
                         raise
-                    raise ConfigurationError(f"the resolver of locations does not start: {error!r}") from error
-                log.warning("%s: all bookies count as being in %s", error, self._default)
+                    raise ConfigurationError(f"the location resolver failed to start: {error!r}") from error
+                log.warning("%s: assuming that all bookies are in %s", error, self._default)
                 self._resolver = None
         if self._resolver is None:
             if config.enforceMinNumRacksPerWriteQuorum:
                 raise ConfigurationError(
-                    "enforceMinNumRacksPerWriteQuorum needs to know racks: set networkTopologyScriptFileName or "
+                    "enforceMinNumRacksPerWriteQuorum needs rack locations: set networkTopologyScriptFileName or "
                     "reppDnsResolverClass"
                 )
             return
@@ -119,11 +119,11 @@ class Locations:
             log.warning("the resolver failed for %s", ", ".join(hosts), exc_info=True)
             return None
         if len(answers) != len(hosts):
-            log.warning("the resolver gave %d locations for %d hosts", len(answers), len(hosts))
+            log.warning("the resolver returned %d locations for %d hosts", len(answers), len(hosts))
             return None
         odd = [answer for answer in answers if not (answer is None or isinstance(answer, str))]
         if odd:
-            log.warning("the resolver gave %r, which is no location", odd[0])
+            log.warning("the resolver returned an invalid location: %r", odd[0])
             return None
         return answers
 

@@ -53,7 +53,7 @@ def policy_class(config: ClientConfiguration) -> type[EnsemblePlacementPolicy]:
     found = POLICIES.get(name.rpartition(".")[2])
     if found is None:
         raise ConfigurationError(
-            f"ensemblePlacementPolicy={name}: give one of {', '.join(POLICIES)}, or module:Class for a class of yours"
+            f"ensemblePlacementPolicy={name}: give one of {', '.join(POLICIES)}, or module:Class for a custom class"
         )
     return found
 
@@ -215,8 +215,8 @@ class EnsemblePlacement:
         writable = self.bookies.writable
         if not self._share_hosts and len(writable) > (hosts := len({host_of(bookie) for bookie in writable})):
             raise NotEnoughBookiesError(
-                f"{refusal}. The {len(writable)} writable bookies are on {hosts} machines, and a ledger has one on "
-                "each at most, unless allowCopiesOnOneHost=true"
+                f"{refusal}. The {len(writable)} writable bookies are on {hosts} machines, and an ensemble may use "
+                "only one bookie per machine; add machines or set allowCopiesOnOneHost=true"
             )
         raise refusal
 

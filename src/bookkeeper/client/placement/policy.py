@@ -22,7 +22,7 @@ from .topology import Topology
 
 
 class Adherence(IntEnum):
-    """How well an ensemble stands."""
+    """How well an ensemble satisfies a placement policy."""
 
     FAIL = 1
     MEETS_SOFT = 3
@@ -30,20 +30,17 @@ class Adherence(IntEnum):
 
 
 class EnsemblePlacementPolicy(ABC):
-    """Base of the policies, and of an operator's own: `ensemblePlacementPolicy=module:Class`."""
+    """Base class of placement policies. Select a subclass with `ensemblePlacementPolicy=module:Class`."""
 
     default_location: ClassVar[str] = "/default-rack"
-    """The place of a bookie whose place is unknown."""
+    """The location assumed for a bookie that cannot be resolved."""
     prefers_own_region: ClassVar[bool] = False
     """Whether replicas of the client's own region are read first."""
 
     def __init__(
         self, topology: Topology, draw: Draw, config: ClientConfiguration, local_location: str | None = None
     ) -> None:
-        """`local_location`: where the client itself stands, if known and if it matters.
-
-        Raises `ConfigurationError` for settings that contradict each other.
-        """
+        """`local_location` is the client's location. Raises `ConfigurationError` for conflicting settings."""
         self.topology = topology
         self.draw = draw
         self.config = config
@@ -53,7 +50,7 @@ class EnsemblePlacementPolicy(ABC):
     def new_ensemble(
         self, quorums: Quorums, custom_metadata: Mapping[str, bytes], excluded: Collection[BookieId]
     ) -> list[BookieId]:
-        """Bookies for a ledger, all different, none of `excluded`."""
+        """Choose distinct bookies for a new ledger, outside `excluded`."""
 
     @abstractmethod
     def replace(
@@ -64,14 +61,14 @@ class EnsemblePlacementPolicy(ABC):
         index: int,
         excluded: Collection[BookieId],
     ) -> BookieId:
-        """A bookie for `ensemble[index]`: none of `excluded`, none of the ensemble."""
+        """Choose a replacement for `ensemble[index]`, outside `excluded` and the ensemble."""
 
     def write_set_adherence(self, places: Sequence[Place], quorums: Quorums) -> Adherence:  # noqa: ARG002
-        """How well a write set stands whose members are at these locations; None: that one is gone."""
+        """Rate a write set by the locations of its bookies. None stands for an unavailable bookie."""
         return Adherence.MEETS_STRICT
 
     def adherence(self, ensemble: Sequence[BookieId], quorums: Quorums) -> Adherence:
-        """How well an ensemble stands: as its worst write set does. Bookies that are gone count for nothing."""
+        """Rate an ensemble by its worst write set, ignoring unavailable bookies."""
         places = [self.topology.rack(bookie) for bookie in ensemble]
         return min(
             (self.write_set_adherence(write_set, quorums) for write_set in windows(places, quorums.write_quorum)),
@@ -81,10 +78,10 @@ class EnsemblePlacementPolicy(ABC):
     def replace_to_adhere(
         self, quorums: Quorums, ensemble: Sequence[BookieId], excluded: Collection[BookieId]
     ) -> list[BookieId]:
-        """The ensemble, with as few others in it as possible, so that it stands at least softly.
+        """Return an ensemble rated at least `MEETS_SOFT`, with as few changes as possible.
 
-        None of `excluded` is taken; members may change places. Raises `NotEnoughBookiesError` if no bookies fit,
-        `IncorrectParameterError` for quorums that no ensemble can serve.
+        Members may change positions, and `excluded` bookies are not added. Raises `NotEnoughBookiesError` if there is
+        no such ensemble, and `IncorrectParameterError` for unsupported quorums.
         """
         places = [self.topology.rack(bookie) for bookie in ensemble]
         spare: dict[str, list[BookieId]] = {}
@@ -99,7 +96,7 @@ class EnsemblePlacementPolicy(ABC):
             {index for index, bookie in enumerate(ensemble) if bookie in members},
         )
         if changes is None:
-            raise not_enough(f"no {len(ensemble)} bookies stand as the policy asks for", self.topology.bookies)
+            raise not_enough(f"no {len(ensemble)} bookies satisfy the placement policy", self.topology.bookies)
         for index in sorted(changes):  # who leaves a place may be needed in another one
             if ensemble[index] in members:
                 spare.setdefault(places[index] or self.default_location, []).append(ensemble[index])
@@ -109,22 +106,23 @@ class EnsemblePlacementPolicy(ABC):
         return chosen
 
     def acked_adheres(self, acked: Sequence[BookieId], quorums: Quorums) -> bool:  # noqa: ARG002
-        """Whether an entry that these stored is in enough fault domains."""
+        """Return whether the acknowledging bookies span enough fault domains."""
         return True
 
     # --- for policies ---
 
     def candidates(self, excluded: Collection[BookieId], within: str = "") -> list[BookieId]:
-        """The bookies of a rack or region that may be taken."""
+        """Return the eligible bookies of a rack or region."""
         return [bookie for bookie in self.topology.leaves(within) if bookie not in excluded]
 
     def take(self, count: int, excluded: Collection[BookieId], within: str = "") -> list[BookieId]:
-        """That many, wherever they stand. Raises `NotEnoughBookiesError`."""
+        """Choose `count` eligible bookies at random. Raises `NotEnoughBookiesError`."""
         found = self.candidates(excluded, within)
         if len(found) < count:
             writable = len(self.topology.leaves(within))
             raise NotEnoughBookiesError(
-                f"{count} bookies needed; of {writable} writable ones {len(found)} may be taken"
+                f"{count} bookies needed; {len(found)} of {writable} writable bookies are eligible. "
+                "Add bookies or use a smaller ensemble"
             )
         return self.draw.some(found, count)
 

@@ -87,7 +87,7 @@ class Quarantine:
         try:
             allowed = await self._allowed()
         except MetadataError as error:
-            log.warning("health check: the metadata store does not say whether it is enabled: %s", error)
+            log.warning("health check: cannot read its enabled flag from the metadata store: %s", error)
             return
         if not allowed:
             self._until.clear()

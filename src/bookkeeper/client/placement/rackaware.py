@@ -73,7 +73,7 @@ class RackawareEnsemblePlacementPolicy(EnsemblePlacementPolicy):
         needed = self._min_racks(quorums)
         if len(self.topology.racks(self._within)) < 2:
             if self._enforced and needed > 1:
-                raise not_enough("write sets must have two racks, and there are not two", self._all())
+                raise not_enough("write sets must span two racks, but fewer are available", self._all())
             return self.take(quorums.ensemble_size, refused, self._within)
         coverage = RackCoverage(quorums, needed)
         chosen: list[BookieId] = []
@@ -135,7 +135,7 @@ class RackawareEnsemblePlacementPolicy(EnsemblePlacementPolicy):
         for choice in (same, unused, [] if self._enforced else found):
             if choice:
                 return self.draw.some(choice, 1)[0]
-        raise not_enough("no bookie is left to replace one", self._all())
+        raise not_enough("no replacement bookie is available", self._all())
 
     def write_set_adherence(self, places: Sequence[Place], quorums: Quorums) -> Adherence:
         racks = {*places} - {None}

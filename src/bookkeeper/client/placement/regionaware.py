@@ -135,8 +135,8 @@ class RegionAwareEnsemblePlacementPolicy(EnsemblePlacementPolicy):
                 return [filled[region].pop(0) for region in seats]
         spread = ", ".join(f"{region}: {capacity}" for region, capacity in capacities.items()) or "none"
         raise not_enough(
-            f"{quorums.ensemble_size} bookies, any {quorums.ack_quorum} of a write set in "
-            f"{max(self._durability, 1)} regions, are too many for what may be taken ({spread})",
+            f"cannot place {quorums.ensemble_size} bookies so that any {quorums.ack_quorum} of a write set span "
+            f"{max(self._durability, 1)} regions (eligible: {spread})",
             self.topology.bookies,
         )
 
@@ -185,7 +185,7 @@ class RegionAwareEnsemblePlacementPolicy(EnsemblePlacementPolicy):
                 return self._region(region).replace(quorums, custom_metadata, ensemble, index, excluded)
             except NotEnoughBookiesError:
                 continue
-        raise not_enough("no region has a bookie to replace one", self.topology.bookies)
+        raise not_enough("no region has a replacement bookie", self.topology.bookies)
 
     def _region_of(self, bookie: BookieId) -> str | None:
         rack = self.topology.last_rack(bookie)

@@ -27,20 +27,20 @@ SCRIPT = "ScriptBasedMapping"
 
 
 class DNSToSwitchMapping(ABC):
-    """Finds locations."""
+    """Maps hosts to locations, such as `/rack1`."""
 
     use_host_name = False
-    """Whether it is asked with host names; else with IP addresses."""
+    """Whether `resolve` receives host names instead of IP addresses."""
 
     async def start(self) -> None:  # noqa: B027 - most have nothing to prepare
-        """Called once, before anything is asked. Raises `ConfigurationError` if it cannot work."""
+        """Called once before `resolve`. Raise `ConfigurationError` if the resolver cannot work."""
 
     @abstractmethod
     async def resolve(self, names: Sequence[str]) -> Sequence[str | None]:
         """The location of each host; None for one that is not known."""
 
     def on_rack_change(self, listener: Callable[[Sequence[str]], None]) -> None:  # noqa: B027 - most never notice
-        """Call `listener` with hosts whose location has changed; with none: any may have."""
+        """Register a listener to call with the hosts that have moved. An empty list means all hosts."""
 
 
 class ScriptBasedMapping(DNSToSwitchMapping):
@@ -90,7 +90,7 @@ def make_resolver(runtime: Runtime, config: ClientConfiguration) -> DNSToSwitchM
         found = load_class("reppDnsResolverClass", name, DNSToSwitchMapping)  # type: ignore[type-abstract]
         return found()
     if name.rpartition(".")[2] != SCRIPT:
-        raise ConfigurationError(f"reppDnsResolverClass={name}: give {SCRIPT}, or module:Class for a class of yours")
+        raise ConfigurationError(f"reppDnsResolverClass={name}: give {SCRIPT}, or module:Class for a custom class")
     if config.networkTopologyScriptFileName:
         return ScriptBasedMapping(runtime, config)
     return None
@@ -104,5 +104,5 @@ def load_class(setting: str, name: str, base: type[T]) -> type[T]:
     except (ImportError, AttributeError) as error:
         raise ConfigurationError(f"{setting}={name}: {error}") from None
     if not (isinstance(found, type) and issubclass(found, base)):
-        raise ConfigurationError(f"{setting}={name} is no {base.__name__}")
+        raise ConfigurationError(f"{setting}={name} is not a subclass of {base.__name__}")
     return found

@@ -71,7 +71,7 @@ class Topology:
         depth = next((rack.count("/") for rack in self._racks), location.count("/"))
         if location.count("/") != depth:
             raise ConfigurationError(
-                f"bookie {bookie} is at {location}, where other locations have {depth} parts: no ledger is put there"
+                f"bookie {bookie} is at {location}, where other locations have {depth} parts: it will get no ledgers"
             )
         self._locations[bookie] = location
         self._racks.setdefault(location, {})[bookie] = None

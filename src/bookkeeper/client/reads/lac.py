@@ -144,5 +144,5 @@ class TryLacRead(_EnsembleRead):
             self._succeed()
         elif self._waiting == 0:
             self._fail(
-                LedgerRecoveryError("no bookie of the ensemble gave a valid answer", ledger_id=self._reads.ledger_id)
+                LedgerRecoveryError("no bookie of the ensemble sent a valid response", ledger_id=self._reads.ledger_id)
             )

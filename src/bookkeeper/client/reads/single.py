@@ -221,7 +221,7 @@ class SingleReads:
         """Tell a read that was taken over what the first replica says."""
         attempt = call.taken_over.pop(answer[0], None)
         if attempt is not None:
-            with guarded(f"answer of bookie {call.bookie} to a read"):
+            with guarded(f"response of bookie {call.bookie} to a read"):
                 attempt.sink.on_answers(attempt, [answer])
 
     # --- silence ---

@@ -89,7 +89,7 @@ def deliver(calls: Iterable[ReadCall]) -> None:
         try:
             call.deliver()
         except Exception:
-            log.exception("answers of bookie %s to reads: unexpected error", call.bookie)
+            log.exception("responses of bookie %s to reads: unexpected error", call.bookie)
 
 
 LONGEST_ROW = 256

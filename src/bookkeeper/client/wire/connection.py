@@ -294,7 +294,7 @@ class Connection(asyncio.Protocol):
         """A tick has passed: expire what is overdue. `add_timeout`: ticks that adds wait."""
         now = self._clock.tick
         if self._attempt is not None and self._attempt.overdue(now):
-            self._cannot_connect("no answer in time")
+            self._cannot_connect("timed out")
             return
         if self._progress.heard:
             self._timeouts = None
@@ -397,8 +397,8 @@ class Connection(asyncio.Protocol):
 
     def failed_on_answer(self, error: Exception) -> None:
         """A caller failed. What else came with its answer may be lost: all callers are told so."""
-        log.error("answers of bookie %s: unexpected error", self.bookie, exc_info=error)
-        self.lose(BookieUnavailableError(f"cannot take an answer: {error!r}", bookie=self.bookie))
+        log.error("responses of bookie %s: unexpected error", self.bookie, exc_info=error)
+        self.lose(BookieUnavailableError(f"cannot process a response: {error!r}", bookie=self.bookie))
 
     def _deliver_acks(self, acks: Acks) -> None:
         """Nothing else came with them, as nearly always: each row goes to its ledger as it stands."""

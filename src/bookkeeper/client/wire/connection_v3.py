@@ -153,7 +153,7 @@ class V3Connection(Connection):
     def _refused(self, response: HeaderOnlyResponse) -> None:
         """An add was refused without saying which: all of them are lost."""
         if response.status == Status.EUA:
-            self.lose(UnauthorizedError("the bookie wants authentication", bookie=self.bookie))
+            self.lose(UnauthorizedError("the bookie requires authentication", bookie=self.bookie))
             return
         raise ProtocolError(f"an add was refused with status {response.status} and without its ids")
 

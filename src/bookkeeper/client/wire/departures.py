@@ -142,7 +142,7 @@ class Departures:
             try:
                 leave()
             except Exception:
-                log.exception("some of what was gathered for bookies cannot be sent: unexpected error")
+                log.exception("cannot send batched requests: unexpected error")
         connections, self._connections = self._connections, []
         self.due = False
         for write in connections:

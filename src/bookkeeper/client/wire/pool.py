@@ -275,7 +275,7 @@ class ConnectionPool:
         self._dialer.arrivals.tell()
         self._clock.stop()
         for channel in list(self._channels):
-            with guarded("end of a writer with its client"):
+            with guarded("stopping a writer of a closed client"):
                 channel.end(ClientClosedError(ledger_id=channel.ledger_id, bookie=channel.bookie))
         for connection in self.connections:
             connection.close(ClientClosedError(bookie=connection.bookie))

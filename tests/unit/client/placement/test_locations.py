@@ -166,7 +166,7 @@ async def test_a_script_that_does_not_run_is_done_without(script: Path, caplog: 
     locations, _ = await locations_of(Directory("a"), networkTopologyScriptFileName=str(script))
     await locations.locate([A])
     assert locations.of(A) == "/default-rack"
-    assert "all bookies count as being in /default-rack" in caplog.text
+    assert "all bookies are in /default-rack" in caplog.text
 
 
 class Broken(Plan):

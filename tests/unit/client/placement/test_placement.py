@@ -85,7 +85,7 @@ def test_an_ensemble_is_different_writable_bookies_that_are_not_excluded(
             possible = {f"b{i}" for i in range(available)} - {f"b{i}" for i in excluded}
             refused = [f"b{i}" for i in sorted(excluded)]
             if len(possible) < wanted:
-                with pytest.raises(NotEnoughBookiesError, match=f"of {available} writable ones"):
+                with pytest.raises(NotEnoughBookiesError, match=f"of {available} writable bookies"):
                     world.ensemble(wanted, *refused)
                 return
             ensemble = world.ensemble(wanted, *refused)
@@ -242,9 +242,9 @@ async def test_a_policy_of_ones_own() -> None:
         ({"ensemblePlacementPolicy": "com.example.Mine"}, "give one of DefaultEnsemblePlacementPolicy, Rackaware"),
         ({"ensemblePlacementPolicy": "no.such.module:Mine"}, "No module named"),
         ({"ensemblePlacementPolicy": f"{HERE}.support:Nobody"}, "Nobody"),
-        ({"ensemblePlacementPolicy": f"{HERE}.support:Plan"}, "is no EnsemblePlacementPolicy"),
+        ({"ensemblePlacementPolicy": f"{HERE}.support:Plan"}, "is not a subclass of EnsemblePlacementPolicy"),
         ({"reppDnsResolverClass": "com.example.Mine"}, "give ScriptBasedMapping"),
-        ({"reppDnsResolverClass": f"{HERE}.support:ids"}, "is no DNSToSwitchMapping"),
+        ({"reppDnsResolverClass": f"{HERE}.support:ids"}, "is not a subclass of DNSToSwitchMapping"),
         ({"enforceMinNumRacksPerWriteQuorum": True}, "set networkTopologyScriptFileName"),
         (
             {"enforceMinNumRacksPerWriteQuorum": True, "networkTopologyScriptFileName": "/no/such/script"},
