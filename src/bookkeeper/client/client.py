@@ -588,6 +588,8 @@ class BookKeeper:
     ) -> LedgerReader:
         if recover and not metadata.value.closed:
             metadata = await self._recover(metadata, digest, key)
+        elif not metadata.value.closed:  # a stale record would hide the end of a ledger that is closed by now
+            metadata = await self.get_versioned_metadata(metadata.value.ledger_id, fresh=True)
         reader = LedgerReader(self.context, metadata, digest, key)
         try:
             if follow or not reader.closed:
@@ -642,23 +644,23 @@ class BookKeeper:
         except MetadataError as error:
             raise self._as_client_error(error, None) from error
 
-    async def get_ledger_metadata(self, ledger_id: int) -> LedgerMetadata:
+    async def get_ledger_metadata(self, ledger_id: int, *, fresh: bool = False) -> LedgerMetadata:
         """Return a ledger's metadata without opening the ledger.
 
         With `fresh`, the result reflects every completed change, even if the metadata server in use lags. Raises
         `NoSuchLedgerOnMetadataError`.
         """
-        return (await self.get_versioned_metadata(ledger_id)).value
+        return (await self.get_versioned_metadata(ledger_id, fresh=fresh)).value
 
-    async def get_versioned_metadata(self, ledger_id: int) -> Versioned[LedgerMetadata]:
+    async def get_versioned_metadata(self, ledger_id: int, *, fresh: bool = False) -> Versioned[LedgerMetadata]:
         """Like `get_ledger_metadata`, but include the version in the store."""
         check_ledger_id(ledger_id)
         self._check_open()
-        return await self._metadata(self._driver.ledgers.read(ledger_id), ledger_id)
+        return await self._metadata(self._driver.ledgers.read(ledger_id, fresh=fresh), ledger_id)
 
     async def is_closed(self, ledger_id: int) -> bool:
         """Return whether the ledger is closed. Raises `NoSuchLedgerOnMetadataError`."""
-        return (await self.get_ledger_metadata(ledger_id)).closed
+        return (await self.get_ledger_metadata(ledger_id, fresh=True)).closed
 
     # --- bookies ---
 

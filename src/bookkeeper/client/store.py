@@ -129,8 +129,9 @@ class StoreLedgers:
     async def create(self, ledger_id: int, metadata: LedgerMetadata) -> Versioned[LedgerMetadata]:
         return await self._calls.make(self._ledgers.create(ledger_id, metadata), f"creating ledger {ledger_id}")
 
-    async def read(self, ledger_id: int) -> Versioned[LedgerMetadata]:
-        return await self._calls.make(self._ledgers.read(ledger_id), f"reading the record of ledger {ledger_id}")
+    async def read(self, ledger_id: int, *, fresh: bool = False) -> Versioned[LedgerMetadata]:
+        reading = self._ledgers.read(ledger_id, fresh=fresh)
+        return await self._calls.make(reading, f"reading the record of ledger {ledger_id}")
 
     async def write(self, ledger_id: int, metadata: LedgerMetadata, expected: Version) -> Versioned[LedgerMetadata]:
         writing = self._ledgers.write(ledger_id, metadata, expected)
@@ -254,6 +255,10 @@ class ClientStore:
     async def open(self) -> None:
         """Connect."""
         await self._calls.make(self._driver.open(), "connecting")
+
+    async def instance_id(self) -> str | None:
+        """The instance id of the cluster that the store holds now."""
+        return await self._calls.make(self._driver.admin.instance_id(), "reading the instance id")
 
     def end_calls(self) -> None:
         """End what is under way with `ServiceUnavailable`; nothing begins any more."""

@@ -206,9 +206,11 @@ class BookKeeper(ClosedAtExit, Blocking):
         """Iterate over all ledger ids in ascending order. `timeout` applies to each item."""
         return BlockingIterator(self._thread, self._client.list_ledgers, timeout)
 
-    def get_ledger_metadata(self, ledger_id: int, *, timeout: float | None = None) -> LedgerMetadata:
+    def get_ledger_metadata(
+        self, ledger_id: int, *, fresh: bool = False, timeout: float | None = None
+    ) -> LedgerMetadata:
         """Return a ledger's metadata without opening the ledger."""
-        return self._call(self._client.get_ledger_metadata(ledger_id), timeout)
+        return self._call(self._client.get_ledger_metadata(ledger_id, fresh=fresh), timeout)
 
     def is_closed(self, ledger_id: int, *, timeout: float | None = None) -> bool:
         """Return whether the ledger is closed. Raises `NoSuchLedgerOnMetadataError`."""

@@ -55,7 +55,7 @@ class EnsembleChange:
         except NotEnoughBookiesError:
             # What we know of the bookies and of the ledger may be a moment behind: the one must not end a ledger, and
             # where another client has ended it, the writer is to hear that, not that bookies are missing.
-            stored = await self._context.driver.ledgers.read(self._ledger.id)
+            stored = await self._context.driver.ledgers.read(self._ledger.id, fresh=True)
             await self._context.placement.refresh()
         try:
             return await self._update(stored)
