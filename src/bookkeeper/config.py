@@ -89,7 +89,7 @@ def _nearest(key: str, known: Iterable[str]) -> str | None:
 
 
 class Settings(BaseModel):
-    """Base of the two configurations: builds itself from key-value texts, with errors that say what to do."""
+    """Base class of the immutable, validated configurations."""
 
     model_config = ConfigDict(extra="ignore", frozen=True, validate_default=False)
 
@@ -111,11 +111,11 @@ class Settings(BaseModel):
         return settings
 
     def refuse_promises(self, source: str = "configuration") -> None:
-        """Raises `ConfigurationError` for a setting whose promise is not kept yet. A bookie does so when it starts."""
+        """Raise `ConfigurationError` for an unsupported security setting. A bookie checks its own at startup."""
 
     @classmethod
     def from_file(cls, path: str, *, text: str, environ: Mapping[str, str] | None = None, **overrides: Any) -> Self:
-        """Build from the text of a properties file, `BK_*` variables and overrides; the later win."""
+        """Build from the text of a properties file, `BK_*` variables and overrides; later sources win."""
         try:
             values: dict[str, Any] = dict(parse_properties(text))
         except ConfigurationError as error:
@@ -136,7 +136,7 @@ class Settings(BaseModel):
             if key in known or key == "journalDirectory":  # the old name of journalDirectories
                 found[key] = value
             elif near := _nearest(key, known):
-                log.warning("the environment variable %s is no setting; did you mean BK_%s?", name, near)
+                log.warning("the environment variable %s is not a setting; did you mean BK_%s?", name, near)
         return found
 
     def changed_settings(self) -> dict[str, str]:
@@ -200,31 +200,45 @@ IGNORED_KEYS: frozenset[str] = frozenset(_JAVA_ONLY.split())
 
 
 class StoreSettings(Settings):
-    """What bookies and clients say alike: of the metadata store (spec metadata §11), and of memory."""
+    """Settings shared by bookies and clients (spec metadata §11)."""
 
     allocatorPoolingPolicy: Literal["PooledDirect", "UnpooledHeap"] = "PooledDirect"
-    """Whether the process keeps memory of large objects that it freed, up to 64 MB, for the next ones (glibc), instead
-    of giving it back to the system each time: PooledDirect. Once kept it stays so for the whole process."""
+    """`PooledDirect` makes glibc keep freed memory for the life of the process: faster for large entries, but more
+    resident memory. `UnpooledHeap` leaves the allocator alone."""
     metadataServiceUri: str | None = None
+    """Metadata store, such as `zk://zk1:2181;zk2:2181/ledgers` or `sqlite:///path/meta.db`."""
     zkServers: str | None = None
+    """Deprecated. Comma-separated ZooKeeper servers, used if `metadataServiceUri` is unset."""
     zkLedgersRootPath: str = "/ledgers"
+    """Deprecated. Root path of the cluster, used with `zkServers`."""
     zkTimeout: int = Field(10000, gt=0)
+    """Metadata session timeout in ms. Also limits connecting to ZooKeeper and each request."""
     zkEnableSecurity: bool = False
+    """Create ZooKeeper nodes with ACLs that restrict them to their creator; see `zkAuth`."""
     zkRequestRateLimit: float = 0
+    """Maximum ZooKeeper requests per second; 0 is unlimited."""
     zkRetryBackoffStartMs: int | None = Field(None, gt=0)
+    """Initial backoff before a ZooKeeper request is retried. Default: `zkTimeout`."""
     zkRetryBackoffMaxMs: int | None = Field(None, gt=0)
+    """Maximum backoff between retries. Default: `zkTimeout`."""
     zkRetryBackoffMaxRetries: int = Field(2**31 - 1, ge=0)
+    """Maximum retries of a ZooKeeper request that got no response."""
     zkMaxOutstandingRequests: int = Field(64, gt=0, le=200)
-    """Requests to ZooKeeper under way at once; further ones wait. Not a Java key."""
+    """Maximum ZooKeeper requests in flight; further requests wait. Not a Java key."""
     zkJuteMaxBuffer: int = Field(1_048_575, ge=4096)
-    """The `jute.maxbuffer` of the ZooKeeper servers: the largest request that they take, in bytes. Not a Java key."""
+    """Largest request that the ZooKeeper servers accept (their `jute.maxbuffer`), in bytes. Not a Java key."""
     zkAuth: str | None = Field(None, repr=False)
-    """Who we are to ZooKeeper, `scheme:credentials`, as in `digest:user:password`. Not a Java key."""
+    """ZooKeeper credentials as `scheme:credentials`, such as `digest:user:password`. Not a Java key."""
     ledgerManagerType: str | None = None
+    """Deprecated. Node layout if the URI names none: `flat`, `hierarchical` or `longhierarchical`."""
     allowShadedLedgerManagerFactoryClass: bool = False
+    """Accept a ledger manager class name that has the shading prefix."""
     shadedLedgerManagerFactoryClassPrefix: str = "dlshade."
+    """Prefix stripped from shaded class names."""
     ledgerManagerFactoryClass: str | None = None
+    """Deprecated. Java class name of the node layout, used with `zkServers`."""
     ledgerMetadataVersion: int = -1
+    """Metadata format of new ledgers, 1 to 3; -1 is the latest."""
 
 
 class ServerConfiguration(StoreSettings):
@@ -232,250 +246,383 @@ class ServerConfiguration(StoreSettings):
 
     # identity and network
     bookieId: str | None = None
+    """Stable id of this bookie. Default: `host:port`."""
     bookiePort: int = Field(3181, ge=0, le=65535)
+    """TCP port for clients."""
     allowEphemeralPorts: bool = False
+    """Allow `bookiePort=0`, which picks a free port and requires `bookieId`."""
     advertisedAddress: str | None = None
+    """Host name or address published to clients. Default: the address of `listeningInterface`, else of the host
+    name."""
     listeningInterface: str | None = None
+    """Network interface, such as `eth0`. If set, the bookie listens only on the address it publishes; otherwise on all
+    IPv4 and IPv6 addresses."""
     useHostNameAsBookieID: bool = False
+    """Publish the host name instead of the IP address, unless `advertisedAddress` is set."""
     useShortHostName: bool = False
+    """Cut that host name at its first dot."""
     allowLoopback: bool = False
+    """Allow publishing a loopback address."""
     nettyMaxFrameSizeBytes: int = Field(5242880, ge=1024)
+    """Maximum protocol frame size, which limits the entry size. Use the same value on clients and bookies."""
     serverTcpNoDelay: bool = True
+    """Set TCP_NODELAY on connections."""
     serverSockKeepalive: bool = True
+    """Enable TCP keepalive."""
     serverTcpKeepIdle: int = -1
+    """Idle seconds before the first keepalive probe; -1 is the system default."""
     serverTcpKeepIntvl: int = -1
+    """Seconds between keepalive probes; -1 is the system default."""
     serverTcpKeepCnt: int = -1
+    """Failed probes before a connection is dropped; -1 is the system default."""
     serverWriteBufferLowWaterMark: int = Field(393216, gt=0)
+    """Unsent bytes on a connection below which backpressure ends."""
     serverWriteBufferHighWaterMark: int = Field(524288, gt=0)
+    """Unsent bytes on a connection above which backpressure starts."""
     permittedStartupUsers: StringList | None = None
+    """Users allowed to start the bookie."""
 
     # limits
     maxPendingReadRequestsPerThread: int = 10000
+    """Times the thread count: the limit of queued reads per connection; 0 is unlimited."""
     numReadWorkerThreads: int = Field(8, gt=0)
+    """Threads that read from ledger storage."""
     numHighPriorityWorkerThreads: int = 8
+    """Concurrency reserved for fencing and recovery reads."""
     maxAddsInProgressLimit: int = 0
+    """Maximum adds in progress before backpressure; 0 is unlimited."""
     maxReadsInProgressLimit: int = 0
+    """Maximum reads in progress before backpressure; 0 is unlimited."""
     maxBatchReadSize: int = Field(5242880, gt=0)
+    """Maximum bytes in a batch read response."""
     waitTimeoutOnResponseBackpressureMs: int = 60000
-    """A peer that has taken none of its answers for so long is given up. Java's default is -1, which is never."""
+    """Timeout for a client that reads none of its responses. Java's default is -1 (none)."""
     closeChannelOnResponseTimeout: bool = True
-    """How it is given up: its connection is closed; or, as is Java's default, its answers are dropped."""
+    """On that timeout, close the connection. If false (Java's default), drop the responses."""
     requestMemoryMaxSizeMb: int | None = Field(None, gt=0)
-    """Memory of requests and answers of all connections together: frames that have begun, requests that wait, answers
-    that are not taken. Unset: a quarter of the budget of the caches; never less than 16 of the largest frames. Beyond
-    it, connections of the peer that holds most are closed. Not a Java key."""
+    """Memory for buffered requests and responses, at least 16 maximum-size frames. Above it, connections of the peer
+    that holds the most are closed. Default: a quarter of `directMemoryBudgetMb`. Not a Java key."""
     peerLoopSharePercent: int = Field(12, gt=0, le=100)
-    """Of the event loop's time, that a peer (all that comes from one address) has in any case. One that wants more has
-    to wait in the first milliseconds after each request of a peer that wants less. 100: none waits; peers still take
-    turns. Not a Java key."""
+    """Share of event loop time guaranteed to each client address. A peer above it briefly yields to lighter peers; 100
+    disables this. Not a Java key."""
     maxConnections: int = Field(10000, gt=0)
-    """Connections served at once, as far as the process may have open files; beyond it the longest idle one is closed,
-    or the new one. Not a Java key."""
+    """Maximum connections, within the open file limit. Above it, the longest idle or the new connection is closed. Not
+    a Java key."""
     maxConnectionsPerPeer: int = 0
-    """Of these, connections from one address; 0: three quarters. Not a Java key."""
+    """Maximum connections from one address; 0 is three quarters of the total. Not a Java key."""
     reservedFileDescriptors: int | None = Field(None, ge=0)
-    """Open files that are kept from connections, for journals, entry logs and indexes; unset: half of what the process
-    may have (`ulimit -Hn`), at most 1024. Not a Java key."""
+    """File descriptors reserved for storage. Default: half of `ulimit -Hn`, at most 1024. Not a Java key."""
     firstRequestTimeoutMs: int = Field(60000, gt=0)
-    """A connection that has sent nothing for so long since it was opened is closed. Not a Java key."""
+    """Close a new connection that sends nothing within this time. Not a Java key."""
     idleConnectionEvictionMs: int = Field(60000, ge=0)
-    """A connection with nothing asked for so long may be closed when there is no room for a new one, and only then.
-    Not a Java key."""
+    """Idle time after which a connection may be evicted at the connection limit. Not a Java key."""
     maxLongPolls: int = Field(50000, gt=0)
-    """Waiting long polls of the bookie. A connection may have a quarter of what is left of them, or 16; more get
+    """Maximum pending long polls. A connection may use a quarter of the remainder, or 16; more fail with
     ETOOMANYREQUESTS. Not a Java key."""
     maxLongPollsPerLedger: int = Field(20000, gt=0)
-    """The same of one ledger. Not a Java key."""
+    """Maximum pending long polls per ledger. Not a Java key."""
     maxLongPollsPerConnection: int = Field(10000, gt=0)
-    """Waiting long polls of one connection; more get ETOOMANYREQUESTS. Not a Java key."""
+    """Maximum pending long polls per connection. Not a Java key."""
     longPollMaxTimeoutMs: int = Field(600000, gt=0)
-    """Longest wait of a long poll, whatever the client asks for. Not a Java key."""
+    """Upper limit on the timeout that a long poll requests. Not a Java key."""
     frameCompletionTimeoutMs: int = Field(30000, gt=0)
-    """A started frame must be complete within this time, or its connection is closed. Not a Java key."""
+    """Close a connection whose partial frame is not completed within this time. Not a Java key."""
     ledgerHandleCacheSize: int = Field(100000, gt=0)
-    """Ledgers whose key, fence and LAC are kept at hand; idle ones beyond it are dropped. Not a Java key."""
+    """Ledgers whose master key, fenced flag and LAC are cached. Not a Java key."""
     shutdownTimeoutMs: int = Field(60000, gt=0)
-    """At an orderly stop, the longest wait for everything to be written and closed; then the process ends as it is, and
-    the next start replays the journal. Not a Java key."""
+    """Timeout for a clean shutdown. After it the process exits, and the next start replays the journal. Not a Java
+    key."""
     shutdownDrainTimeoutMs: int = Field(2000, ge=0)
-    """At an orderly stop, the longest wait for adds in flight before connections are closed. Not a Java key."""
+    """Time allowed at shutdown for adds in flight before connections are closed. Not a Java key."""
 
-    # directories, disks, state
+    # disks and data integrity
     journalDirectories: StringList = Field(default_factory=lambda: ["/tmp/bk-txn"])
+    """Directories for journals, one journal each. `journalDirectory` is the deprecated name."""
     ledgerDirectories: StringList = Field(default_factory=lambda: ["/tmp/bk-data"])
+    """Directories for entry logs."""
     indexDirectories: StringList | None = None
+    """Directories for indexes, one per ledger directory. Default: the ledger directories."""
     allowStorageExpansion: bool = False
+    """Accept new empty directories at startup. DbLedgerStorage cannot add ledger directories."""
     allowMultipleDirsUnderSameDiskPartition: bool = True
+    """Allow several directories of one kind on the same file system."""
     diskUsageThreshold: float = Field(0.95, gt=0, lt=1)
+    """Used fraction of a disk above which its directory is full."""
     diskUsageWarnThreshold: float = Field(0.90, gt=0, lt=1)
+    """Used fraction above which a directory is almost full."""
     diskUsageLwmThreshold: float | None = None
+    """Used fraction below which full directories become writable again. Default: `diskUsageThreshold`."""
     diskCheckInterval: int = Field(10000, gt=0)
+    """Interval between disk usage checks, in ms."""
     readOnlyModeEnabled: bool = True
+    """Become read-only when disks are full. If false, the bookie shuts down."""
     readOnlyModeOnAnyDiskFullEnabled: bool = True
+    """Become read-only when any directory is full, not only when all are."""
     forceReadOnlyBookie: bool = False
+    """Start read-only and stay read-only."""
     persistBookieStatusEnabled: bool = False
+    """Keep the read-only status across restarts."""
     localConsistencyCheckOnStartup: bool = False
-    """Look at all entries right after the start, beside serving."""
+    """Verify all entries in the background after startup."""
     localScrubInterval: int = 0
-    """Seconds between two runs of the scrubber, give or take half of them; 0 or less: none."""
+    """Seconds between scrubber runs, with 50% jitter; 0 disables them."""
     localScrubRateLimit: float = Field(60, ge=0)
-    """Entries that the scrubber looks at in a second; 0: no limit."""
+    """Entries that the scrubber verifies per second; 0 is unlimited."""
     localRepairQueueSize: int = Field(10_000, ge=0)
-    """Damaged entries that wait to be fetched from other bookies, at most; 0: damage is only reported. Not a Java key.
-    """
+    """Maximum damaged entries queued for repair from other bookies; 0 only reports damage. Not a Java key."""
     sanityCheckMetricsEnabled: bool = False
+    """Publish the result of a periodic sanity test."""
     dataIntegrityChecking: bool = False
+    """Detect possible data loss at startup, fence the affected ledgers and copy missing entries from other bookies.
+    Needed to run safely without a synced journal."""
     dataIntegrityStampMissingCookies: bool = False
+    """With `dataIntegrityChecking`, start and repair when a directory has lost its cookie."""
     dataIntegrityAcceptLossOfLedgers: Annotated[list[int], BeforeValidator(_split)] = Field(default_factory=list)
     """Ids of ledgers whose lost entries this bookie stops waiting for. It reports them as absent, so recovery can close
     the ledger, possibly before acknowledged entries. Not a Java key."""
     dataIntegrityRateByBytes: int = Field(-1, ge=-1)
-    """How many bytes a second a bookie copies from others at most, to make up for entries that it lost; -1: no limit.
-    Not a Java key."""
+    """Maximum bytes per second copied to restore lost entries; -1 is unlimited. Not a Java key."""
 
     # journal
     journalFormatVersionToWrite: int = Field(6, ge=4, le=6)
+    """Format of new journal files, 4 to 6. Only 6 stores explicit LACs."""
     journalMaxSizeMB: int = Field(2048, gt=0)
+    """Size at which a journal file is rolled."""
     journalMaxBackups: int = Field(5, ge=0)
+    """Journal files kept after they are checkpointed."""
     journalPreAllocSizeMB: int = Field(16, gt=0)
+    """Step in which journal space is preallocated."""
     journalRemoveFromPageCache: bool = True
+    """Drop synced journal data from the page cache."""
     journalSyncData: bool = True
+    """Sync the journal before acknowledging. If false, a power failure can lose acknowledged entries on this bookie."""
     journalWriteData: bool = True
+    """Write entries to the journal. If false, a crash loses unflushed entries on this bookie; requires
+    `dataIntegrityChecking`."""
     journalMaxGroupWaitMSec: int = 2
+    """Upper limit on the wait for more records in a group commit; 0 disables waiting."""
     journalBufferedWritesThreshold: int = 524288
+    """Bytes at which a group commit batch is full."""
     journalBufferedEntriesThreshold: int = 0
+    """Records at which a batch is full; 0 is `journalQueueSize`."""
     journalFlushWhenQueueEmpty: bool = False
+    """Write a batch without waiting for more records."""
     journalAlignmentSize: int = 512
+    """Batches are padded to a multiple of this many bytes; a multiple of 512."""
     journalQueueSize: int = Field(10000, gt=0)
+    """Maximum records queued per journal before backpressure."""
     journalMaxMemorySizeMb: int | None = None
+    """Memory for the queues of all journals. Default: 5% of the machine's memory."""
     journalPageCacheFlushIntervalMSec: int = 1000
+    """Interval between syncs when `journalSyncData` is false."""
     skipReplayJournalInvalidRecord: bool = False
+    """Start despite a damaged journal by skipping the rest of the file. Can lose acknowledged entries."""
 
     # ledger storage
     ledgerStorageClass: str = "org.apache.bookkeeper.bookie.storage.ldb.DbLedgerStorage"
+    """Storage engine. Only DbLedgerStorage is available. Java defaults to another engine, so set this explicitly if a
+    Java bookie may use the directories."""
     flushInterval: int = Field(10000, gt=0)
+    """Interval between checkpoints of ledger storage, in ms."""
     logSizeLimit: int = Field(1 << 30, ge=0, le=1 << 30)
+    """Size in bytes at which an entry log is sealed; at most 1 GiB."""
     minUsableSizeForEntryLogCreation: int | None = None
+    """Free bytes needed to create an entry log when all directories are full. Default: `logSizeLimit`."""
     minUsableSizeForIndexFileCreation: int = 100 << 20
+    """Free bytes needed to create an index file."""
     minUsableSizeForHighPriorityWrites: int | None = None
+    """Free bytes needed to accept recovery writes on full disks. Default: `minUsableSizeForEntryLogCreation`."""
     minUsableSizeForJournalWrites: int | None = Field(None, ge=0)
-    """Bytes left on a journal's disk, below which the bookie is read-only; unset: four times journalPreAllocSizeMB. Not
-    a Java key."""
+    """Free bytes on a journal disk below which the bookie is read-only. Default: four times `journalPreAllocSizeMB`.
+    Not a Java key."""
     directMemoryBudgetMb: int | None = Field(None, gt=0)
-    """Memory of which caches get shares by default, where Java takes its maximum direct memory; unset: a quarter of the
-    machine's memory, at most 2048. Not a Java key."""
+    """Memory budget that sizes the caches, like Java's maximum direct memory. Default: a quarter of the machine's
+    memory, at most 2048. Not a Java key."""
     dbStorage_writeCacheMaxSizeMb: int | None = Field(None, gt=0)
+    """Total write cache size. Default: a quarter of the memory budget."""
     dbStorage_readAheadCacheMaxSizeMb: int | None = Field(None, gt=0)
+    """Total read cache size. Default: a quarter of the memory budget."""
     dbStorage_readAheadCacheBatchSize: int = Field(100, ge=0)
+    """Entries read ahead after a cache miss."""
     dbStorage_readAheadCacheBatchBytesSize: int = -1
+    """Maximum bytes read ahead; -1 is the upper limit, a quarter of a directory's read cache."""
     dbStorage_maxThrottleTimeMs: int = Field(10000, ge=0)
+    """Time an add waits for write cache space before it is rejected."""
     dbStorage_directIOEntryLogger: AutoBool = "auto"
-    """Whether entry logs are written past the page cache (O_DIRECT): true, false, or auto (not a Java value), which is
-    while a directory flushes for most of the time, entries are of 4 KB and more on average, and few are read from the
-    logs. The format stays the same."""
+    """Write entry logs with O_DIRECT; the format is unchanged. `auto` (not a Java value) does so under sustained writes
+    of entries averaging 4 KB or more, with few reads."""
     dbStorage_reservedSpaceMb: int = Field(64, ge=0)
-    """Kept in each index directory for what must be written on a full disk (fences, deletions, a start); at most 1/32
-    of the file system. Not a Java key."""
+    """Space reserved per index directory for fencing, deletion and startup on a full disk; at most 1/32 of the file
+    system. Not a Java key."""
     dbStorage_rocksDB_blockCacheSize: int | None = Field(None, ge=0, le=MAX_ROCKS_BYTES)
+    """Bytes of block cache per location index. Default: a tenth of the memory budget, split across directories."""
     dbStorage_rocksDB_writeBufferSizeMB: int = Field(16, gt=0, le=MAX_ROCKS_MB)
-    """Java's default is 64: with up to four of them, that would be as much memory as all caches."""
+    """Size of each of up to four memtables. Java's default is 64."""
     dbStorage_rocksDB_sstSizeInMB: int = Field(64, gt=0, le=MAX_ROCKS_MB)
+    """Target size of the location index's SST files."""
     dbStorage_rocksDB_blockSize: int = Field(65536, gt=0, le=1 << 30)
+    """Block size of the location index, in bytes."""
     dbStorage_rocksDB_bloomFilterBitsPerKey: int = 10
+    """Bloom filter bits per key of the location index."""
     dbStorage_rocksDB_numFilesInLevel0: int = Field(16, gt=0, le=10_000)
-    """From how many files of the size of a write buffer on RocksDB merges them into those that it has. Java's default
-    is 4, of buffers four times as large."""
+    """Level 0 files that trigger a compaction. Java's default is 4, with larger memtables."""
     dbStorage_rocksDB_maxSizeInLevel1MB: int = Field(256, gt=0, le=MAX_ROCKS_MB)
+    """Target size of level 1."""
     dbStorage_rocksDB_lz4CompressionEnabled: bool = True
+    """Compress the location index with LZ4."""
 
     # garbage collection and compaction
     gcWaitTime: int = Field(600000, gt=0)
+    """Interval between garbage collection passes, in ms."""
     gcMetadataOpRateLimit: float = 1000
+    """Maximum metadata operations per second during garbage collection."""
     gcEntryLogMetadataCacheMaxLedgers: int = Field(1_000_000, ge=0)
-    """Ledgers, added up over all entry logs, of which garbage collection remembers how many bytes a log has: about 90
-    bytes of memory each. For logs beyond it reads that again in each pass. Not a Java key."""
+    """Cached (entry log, ledger) sizes, about 90 bytes each. The rest are reread in each pass. Not a Java key."""
     gcOverreplicatedLedgerWaitTime: int = 86400000
+    """Interval in ms between removals of ledgers that no longer list this bookie; 0 disables them."""
     gcOverreplicatedLedgerMaxConcurrentRequests: int = Field(1000, gt=0)
+    """Concurrent metadata requests of that check."""
     verifyMetadataOnGC: bool = False
+    """Recheck a ledger's metadata before deleting its data."""
     isForceGCAllowWhenNoSpace: bool = False
+    """Keep compacting when disks are full."""
     forceAllowCompaction: bool = False
+    """Allow forced compaction even if its interval is disabled."""
     minorCompactionThreshold: float = 0.2
+    """Minor compaction rewrites entry logs whose live fraction is below this; 0 disables it."""
     minorCompactionInterval: int = 3600
+    """Seconds between minor compactions; 0 disables them."""
     minorCompactionMaxTimeMillis: int = -1
+    """Time limit of a minor compaction; -1 is unlimited."""
     majorCompactionThreshold: float = 0.8
+    """Major compaction rewrites entry logs whose live fraction is below this; 0 disables it."""
     majorCompactionInterval: int = 86400
+    """Seconds between major compactions; 0 disables them."""
     majorCompactionMaxTimeMillis: int = -1
+    """Time limit of a major compaction; -1 is unlimited."""
     isThrottleByBytes: bool = False
+    """Throttle compaction by bytes instead of entries."""
     compactionRate: float = 1000
+    """Deprecated. The default of `compactionRateByEntries`."""
     compactionRateByEntries: float | None = None
+    """Entries compacted per second. Default: `compactionRate`."""
     compactionRateByBytes: float = 1000000
+    """Bytes compacted per second, with `isThrottleByBytes`."""
     compactionMaxOutstandingRequests: int = Field(100000, gt=0)
+    """Entries compacted between flushes."""
     entryLocationCompactionInterval: int = -1
+    """Seconds between full compactions of the location index; -1 disables them."""
     useTransactionalCompaction: bool = False
+    """Make compaction crash-safe."""
     useTargetEntryLogSizeForGc: bool = False
+    """Measure a log's live fraction against `logSizeLimit`, so that small logs are merged."""
 
     # security
     bookieAuthProviderFactoryClass: str | None = None
+    """Authentication provider for incoming connections."""
     authorizedRoles: StringList | None = None
+    """Client certificate roles allowed to connect."""
     tlsProviderFactoryClass: str | None = None
+    """Provider that enables TLS."""
     tlsClientAuthentication: bool = False
+    """Require client certificates."""
     tlsKeyStoreType: str = "JKS"
+    """Format of the key store."""
     tlsKeyStore: str | None = None
+    """Path of the key store."""
     tlsKeyStorePasswordPath: str | None = None
+    """File with the key store's password."""
     tlsTrustStoreType: str = "JKS"
+    """Format of the trust store."""
     tlsTrustStore: str | None = None
+    """Path of the trust store."""
     tlsTrustStorePasswordPath: str | None = None
+    """File with the trust store's password."""
     tlsCertificatePath: str | None = None
+    """Path of the certificate."""
     tlsCertFilesRefreshDurationSeconds: int = Field(0, ge=0)
+    """Interval between certificate reloads."""
     tlsEnabledCipherSuites: StringList | None = None
+    """Allowed cipher suites."""
     tlsEnabledProtocols: StringList | None = None
+    """Allowed TLS versions."""
 
     # statistics and HTTP
     statsProviderClass: str | None = None
+    """Any value enables the standalone Prometheus endpoint, unless `httpServerEnabled` serves the metrics."""
     prometheusStatsHttpEnable: bool = True
+    """If false, do not start the standalone Prometheus endpoint."""
     prometheusStatsHttpAddress: str = "0.0.0.0"
+    """Listen address of that endpoint."""
     prometheusStatsHttpPort: int = Field(8000, ge=0, le=65535)
+    """Port of that endpoint."""
     prometheusStatsLatencyRolloverSeconds: int = Field(60, gt=0)
+    """Window over which latency quantiles are computed."""
     exposeDefaultJVMMetrics: bool = True
+    """Publish process metrics, such as CPU time and memory."""
     httpServerEnabled: bool = False
+    """Serve the HTTP admin API and `/metrics`. The API has no authentication."""
     httpServerPort: int = Field(8080, ge=0, le=65535)
+    """Port of the HTTP server."""
     httpServerHost: str = "0.0.0.0"
+    """Listen address of the HTTP server; `0.0.0.0` is all IPv4 and IPv6 addresses."""
     httpServerAllowedHosts: str = ""
     """Comma-separated host names that browsers may use to reach the HTTP API, besides IP addresses, localhost and the
     names of this host; `*` allows all. Not a Java key."""
     httpServerTlsEnable: bool = False
+    """Serve HTTPS."""
 
-    # auto-recovery in the bookie's process
+    # autorecovery
     autoRecoveryDaemonEnabled: bool = False
+    """Run autorecovery in the bookie's process."""
     auditorPeriodicCheckInterval: int = 604800
+    """Seconds between checks that read sample entries of all ledgers; 0 disables them."""
     auditorPeriodicBookieCheckInterval: int = 86400
+    """Seconds between periodic audits for lost bookies; 0 disables them."""
     auditorPeriodicPlacementPolicyCheckInterval: int = 0
+    """Seconds between placement policy checks; 0 disables them."""
     auditorReplicasCheckInterval: int = 0
+    """Seconds between checks of the entry lists that bookies report; 0 disables them."""
     auditorLedgerVerificationPercentage: int = Field(0, ge=0, le=100)
+    """Percentage of a fragment's entries checked besides the first and last."""
     auditorMaxNumberOfConcurrentOpenLedgerOperations: int = Field(500, gt=0)
+    """Ledgers that the auditor checks concurrently."""
     auditorAcquireConcurrentOpenLedgerOperationsTimeOutMSec: int = Field(120000, gt=0)
+    """Timeout for waiting at that limit."""
     inFlightReadEntryNumInLedgerChecker: int = -1
+    """Maximum reads in flight per bookie in a ledger check; -1 is the upper limit, 512."""
     lostBookieRecoveryDelay: int = Field(0, ge=0)
+    """Seconds before a missing bookie's data is re-replicated. Initial value only: change it with `shell
+    lostbookierecoverydelay`."""
     underreplicatedLedgerRecoveryGracePeriod: int = 0
+    """Seconds after which the placement check reports an under-replicated ledger as overdue; 0 disables this."""
     repairedPlacementPolicyNotAdheringBookieEnabled: bool = False
+    """Move replicas of closed ledgers that violate the placement policy."""
     openLedgerRereplicationGracePeriod: int = 30000
+    """Time in ms that a writer gets to replace a lost bookie before its ledger is fenced."""
     lockReleaseOfFailedLedgerGracePeriod: int = 300000
+    """Maximum backoff in ms before a ledger whose repair failed is retried."""
     rwRereplicateBackoffMs: int = Field(5000, gt=0)
+    """Pause of a replication worker after a metadata store failure."""
     rwLedgersAtOnce: int = Field(4, gt=0, le=100)
-    """Ledgers that a replication worker makes whole at the same time."""
+    """Ledgers that a replication worker repairs concurrently. Not a Java key."""
     rereplicationEntryBatchSize: int = Field(10, gt=0)
+    """Entries in the first batch of a copy; later batches adapt."""
     replicationRateByBytes: int = -1
-    """Bytes that a process copies in a second; not positive: see `replicationTimeShare`."""
+    """Maximum bytes re-replicated per second and process; with -1, `replicationTimeShare` applies."""
     replicationTimeShare: float = Field(1.0, gt=0, le=1)
-    """Of the time, in which a process copies where there is no rate; 1: as fast as it goes."""
+    """Fraction of the time that a worker spends copying when `replicationRateByBytes` is unset; 1 is fastest. Not a
+    Java key."""
     zkReplicationTaskRateLimit: float = 0
+    """Under-replicated ledgers that a worker takes from ZooKeeper per second; 0 is unlimited."""
     storeSystemTimeAsLedgerUnderreplicatedMarkTime: bool = True
+    """Record when a ledger was marked under-replicated."""
 
     _of_clients: dict[str, Any] = PrivateAttr(default_factory=dict)
     """What was given for clients, as it was given."""
 
     def client_settings(self) -> ClientConfiguration:
-        """Of the clients inside a bookie's process, from the same file. Raises `ConfigurationError`."""
+        """The client settings from the same sources. Raises `ConfigurationError`."""
         return ClientConfiguration.from_mapping(self._of_clients, source="client settings")
 
     @classmethod
@@ -507,107 +654,177 @@ class ClientConfiguration(StoreSettings):
             raise ConfigurationError(f"{source}: {reason}")
 
     allocatorPoolingPolicy: Literal["PooledDirect", "UnpooledHeap"] = "UnpooledHeap"
+    """The client library leaves the allocator alone unless this is `PooledDirect`. Commands use the bookie's
+    default."""
     enableBookieAddressTracking: bool = True
+    """Watch ZooKeeper for changes of bookie addresses."""
     storeSystemTimeAsLedgerCreationTime: bool = False
+    """Store the client's clock as a ledger's creation time."""
     enableDigestTypeAutodetection: bool = True
+    """Open ledgers with the digest type in their metadata. If false, requesting another type fails."""
     protocol: str = Field("auto", pattern="^(auto|v2|v3)$")
+    """Wire protocol: `v2`, `v3`, or `auto` to choose per operation. Not a Java key."""
     useV2WireProtocol: bool = False
+    """If true, overrides `protocol` with `v2`."""
     nettyMaxFrameSizeBytes: int = Field(5242880, ge=1024)
+    """Maximum protocol frame size, which limits the entry size. Use the same value on clients and bookies."""
     numChannelsPerBookie: int = Field(1, gt=0)
+    """Connections per bookie and protocol version."""
     clientConnectTimeoutMillis: int = Field(10000, gt=0)
+    """Timeout for connecting to a bookie."""
     clientTcpNoDelay: bool = True
+    """Set TCP_NODELAY on connections."""
     clientSockKeepalive: bool = True
+    """Enable TCP keepalive."""
     clientSendBufferSize: int | None = Field(None, ge=0)
+    """SO_SNDBUF in bytes. Default: the system's."""
     clientReceiveBufferSize: int | None = Field(None, ge=0)
+    """SO_RCVBUF in bytes. Default: the system's."""
     clientTcpUserTimeoutMillis: int | None = Field(None, ge=0)
+    """TCP_USER_TIMEOUT: how long sent data may stay unacknowledged."""
     tcpKeepIdle: int | None = None
+    """Idle seconds before the first keepalive probe."""
     tcpKeepIntvl: int | None = None
+    """Seconds between keepalive probes."""
     tcpKeepCnt: int | None = None
+    """Failed probes before a connection is dropped."""
     clientWriteBufferLowWaterMark: int = Field(393216, gt=0)
+    """Unsent bytes on a connection below which backpressure ends."""
     clientWriteBufferHighWaterMark: int = Field(524288, gt=0)
+    """Unsent bytes on a connection above which backpressure starts."""
     maxOutstandingRequestsPerChannel: int = Field(100000, gt=0)
-    """Requests, adds aside, that may wait for an answer on one connection; more fail with TooManyRequests."""
+    """Maximum requests in flight per connection, adds excluded; more fail with TooManyRequests."""
     bookieAddressResolverEnabled: bool = True
-    """False: a bookie's id is always taken for its `host:port`."""
+    """Look up bookie addresses in the metadata store. If false, ids are parsed as `host:port`."""
     readTimeout: int = 5
+    """Deprecated. The default of the add and read timeouts, in seconds."""
     addEntryTimeoutSec: float | None = None
+    """Timeout of an add on one bookie. Default: `readTimeout`."""
     readEntryTimeoutSec: float | None = None
+    """Timeout of a read on one bookie. Default: `readTimeout`."""
     addEntryQuorumTimeoutSec: float = -1
+    """Time for an append to reach its ack quorum before the writer fails; -1 is unlimited."""
     timeoutMonitorIntervalSec: float | None = None
+    """Interval between checks for timed-out requests. Default: derived from the timeouts."""
     getBookieInfoTimeoutSecs: float = 5
+    """Timeout of a disk space request."""
     metadataTimeoutSec: float = 60
-    """Longest wait for one answer of the metadata store; zero or less: for ever. Not a Java key."""
+    """Timeout of one metadata operation; 0 is unlimited. Not a Java key."""
     speculativeReadTimeout: int = 2000
+    """Delay in ms before a slow read is also sent to another replica; 0 disables this."""
     firstSpeculativeReadTimeout: int | None = None
+    """Delay in ms before the first speculative read. Default: `speculativeReadTimeout`."""
     maxSpeculativeReadTimeout: int | None = None
+    """Maximum delay in ms between speculative reads. Default: `speculativeReadTimeout`."""
     speculativeReadTimeoutBackoffMultiplier: float = 2.0
+    """Factor by which that delay grows."""
     firstSpeculativeReadLACTimeout: int = 1500
+    """Delay in ms before a long poll is also sent to another bookie; 0 disables this."""
     maxSpeculativeReadLACTimeout: int = 5000
+    """Maximum delay in ms between speculative long polls."""
     speculativeReadLACTimeoutBackoffMultiplier: float = 2.0
+    """Factor by which that delay grows."""
     reorderReadSequenceEnabled: bool = True
+    """Try slow and unavailable bookies last when reading."""
     stickyReadSEnabled: bool = False
+    """Read a ledger from one bookie if its ensemble size equals its write quorum. The spelling is Java's."""
     readEntriesWindow: int = Field(1024, gt=0)
-    """Entry reads that one range read keeps outstanding."""
+    """Maximum entries in flight per range read."""
     readEntriesWindowBytes: int = Field(4 << 20, gt=0)
-    """The same in bytes, going by the size of the entries read before; one entry at least."""
+    """Maximum bytes in flight per range read, estimated from earlier entries."""
     tailRetryLimit: int = Field(10, ge=0)
-    """Failed waits in a row, until following an open ledger gives up."""
+    """Consecutive failed polls before tailing fails."""
     enableBookieFailureTracking: bool = True
+    """Remember slow bookies for read ordering."""
     bookieFailureHistoryExpirationMSec: int = Field(60000, ge=0)
-    """How long a bookie that was slow to answer is asked last."""
+    """How long a slow bookie is tried last."""
     bookieHealthCheckEnabled: bool = False
+    """Quarantine bookies with many errors: new ensembles avoid them if possible."""
     bookieHealthCheckIntervalSeconds: float = Field(60, gt=0)
+    """Interval over which errors are counted."""
     bookieErrorThresholdPerInterval: int = Field(100, gt=0)
+    """Errors per interval that trigger quarantine."""
     bookieQuarantineTimeSeconds: float = Field(1800, ge=0)
+    """Duration of a quarantine."""
     bookieQuarantineRatio: float = Field(1.0, ge=0, le=1)
+    """Probability that this client quarantines a bookie at the threshold."""
     bookieConnectionErrorQuarantineEnabled: bool = False
+    """Count connection errors toward quarantine."""
     batchReadEnabled: bool = True
+    """Read several entries per request where possible."""
     recoveryReadBatchSize: int = Field(1, gt=0)
+    """Entries in the first read of ledger recovery; later batches grow."""
     delayEnsembleChange: bool = False
+    """Replace a failed bookie only if the ack quorum needs it or the bookie is read-only."""
     maxNumEnsembleChanges: int = 2**31 - 1
+    """Maximum ensemble changes before a writer fails."""
     opportunisticStriping: bool = False
+    """If bookies are scarce, shrink a new ensemble, at most to the write quorum."""
     explicitLacInterval: int = Field(300, ge=0)
-    """Milliseconds that a writer is quiet, until it tells the bookies its LAC, so that readers of the open ledger see
-    its last entry; twice as long after the last append at most. 0: never."""
+    """Idle time in ms before a writer publishes its LAC, so that readers see the last entry within twice this time; 0
+    disables this."""
     throttle: int = Field(0, ge=0)
+    """Maximum appends per second and writer; 0 is unlimited."""
     maxPendingAddBytes: int = Field(64 << 20, gt=0)
-    """Bytes of frames that one writer may have without an answer from every bookie asked; more appends wait."""
+    """Maximum bytes per writer that await a response from any bookie; further appends wait."""
     maxPendingAddEntries: int = Field(50000, gt=0)
-    """The same in entries."""
+    """Maximum entries per writer that await a response from any bookie."""
     disabledEnsembleChangeResendMillis: int = Field(500, gt=0)
-    """Pause before a failed bookie is tried again while `disable_ensemble_change` is on."""
+    """Pause before a failed bookie is retried while ensemble changes are disabled."""
     enforceMinNumFaultDomainsForWrite: bool = False
+    """Complete an append only when its acknowledgements span the minimum number of racks or zones."""
 
     # placement
     ensemblePlacementPolicy: str = "org.apache.bookkeeper.client.RackawareEnsemblePlacementPolicy"
-    """A policy by the name of its Java class, with or without the package, or `module:Class` for one of one's own."""
+    """Placement policy: a Java class name, with or without its package, or your own `module:Class`."""
     reppDnsResolverClass: str = "org.apache.bookkeeper.net.ScriptBasedMapping"
-    """The same for who knows where bookies stand."""
+    """Resolver of bookie locations: a Java class name or your own `module:Class`."""
     networkTopologyScriptFileName: str | None = None
+    """Script that prints a location, such as `/rack1`, for each IP address argument."""
     networkTopologyScriptNumberArgs: int = Field(100, gt=0)
+    """Maximum addresses per run of the script."""
     networkTopologyScriptTimeoutMillis: int = Field(10000, gt=0)
-    """How long one run of the script may take. Not a Java key."""
+    """Timeout of one run of the script. Not a Java key."""
     networkTopologyStabilizePeriodSeconds: float = Field(0, ge=0)
+    """How long an unregistered bookie remains a fallback for placement."""
     ignoreLocalNodeInPlacementPolicy: bool = False
+    """Ignore the client's own location in placement."""
     useHostnameResolveLocalNodePlacementPolicy: bool = False
+    """Resolve the client's location by host name instead of IP address."""
     allowCopiesOnOneHost: bool = False
-    """Whether a ledger may have two bookies of one machine, which are lost together. A bookie's machine is the host in
-    its id; one with a `bookieId` of its own, or on a loopback address, counts as a machine. Not a Java key."""
+    """Allow two bookies of one host in an ensemble. A bookie with a custom `bookieId` or a loopback address counts as a
+    separate host. Not a Java key."""
     minNumRacksPerWriteQuorum: int = Field(2, gt=0)
+    """Racks that each write quorum should span."""
     enforceMinNumRacksPerWriteQuorum: bool = False
+    """Fail placement instead of using fewer racks."""
     reppRegionsToWrite: RegionList | None = None
+    """Regions that the region-aware policy uses, separated by `;` or `,`. Default: all."""
     reppMinimumRegionsForDurability: int | None = Field(None, ge=0)
+    """Regions that must hold an acknowledged entry. Default: 2 with `reppRegionsToWrite`, else 0."""
     reppEnableDurabilityEnforcementInReplace: bool = True
+    """Also enforce that minimum when replacing a bookie."""
     minNumZonesPerWriteQuorum: int = Field(2, gt=0)
+    """Zones that each write quorum must span."""
     desiredNumZonesPerWriteQuorum: int = Field(3, gt=0)
+    """Zones that each write quorum should span."""
     enforceStrictZoneawarePlacement: bool = True
+    """Enforce the zone rules. If false, the zone-aware policy picks bookies at random."""
     diskWeightBasedPlacementEnabled: bool = False
+    """Weight the choice of bookies by free disk space."""
     bookieMaxMultipleForWeightBasedPlacement: float = Field(3, ge=0)
+    """Maximum weight of a bookie, as a multiple of the median."""
     getBookieInfoIntervalSeconds: float = Field(86400, gt=0)
+    """Interval between polls of free disk space."""
     getBookieInfoRetryIntervalSeconds: float = Field(60, gt=0)
+    """Delay before a failed poll is retried."""
     readReorderThresholdPendingRequests: int = Field(0, ge=0)
+    """Pending requests at which reads prefer a less busy bookie; 0 disables this."""
     ensembleRandomReadReordering: bool = False
+    """Read from equally ranked bookies in random order."""
 
     # security
     tlsProviderFactoryClass: str | None = None
+    """Provider that enables TLS."""
     clientAuthProviderFactoryClass: str | None = None
+    """Authentication provider for connections to bookies."""

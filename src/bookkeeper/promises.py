@@ -9,7 +9,7 @@ Every known setting is one of four:
   something else than its default;
 - always so (`ALWAYS_SO`): what it asks for is what happens anyway.
 
-A test goes through all settings and holds them against these lists; docs/not-there-yet.md says the same to operators.
+A test goes through all settings and holds them against these lists; docs/settings.md marks them for operators.
 """
 
 from __future__ import annotations

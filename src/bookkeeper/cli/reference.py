@@ -11,139 +11,182 @@ import inspect
 import itertools
 import re
 import sys
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from pydantic.fields import FieldInfo
 
-from .. import config
-from ..config import IGNORED_KEYS, ClientConfiguration, ServerConfiguration, Settings
-from ..promises import REFUSED, REFUSED_BY_CLIENTS, WITHOUT_EFFECT
+from ..config import IGNORED_KEYS, ClientConfiguration, ServerConfiguration, Settings, StoreSettings
+from ..promises import ALWAYS_SO, REFUSED, REFUSED_BY_CLIENTS, WITHOUT_EFFECT, as_written
 from .app import COMMANDS
+
+SHARED_BY = 4
+"""An option that this many commands declare identically is described once."""
+
+COMMANDS_INTRO = """# Commands
+
+Generated from `bookkeeper COMMAND --help` by `make docs`. Results go to stdout; progress and errors go to stderr.
+Exit codes, unless a command states its own: 0 success, 1 failure, 2 invalid usage or settings, 130 Ctrl-C, 143 SIGTERM.
+[Settings](settings.md) explains how a command finds its cluster. The options that `shell` shares with Java's shell
+also work with one dash (`-force`).
+
+Destructive commands print their target, even with `--force`. Tools for a stopped bookie refuse to rely on a
+metadata store whose instance id differs from the one in the bookie's directories.
+
+## Common options
+
+A command accepts those that its usage line lists.
+"""
+
+SETTINGS_INTRO = """# Settings
+
+Generated from `src/bookkeeper/config.py` by `make docs`. The keys are those of Apache BookKeeper's `bk_server.conf`.
+Lists are comma-separated. An unknown key causes a warning.
+
+## Sources
+
+Commands merge three sources key by key. Later sources win:
+
+1. The file named by `--conf` (`--bookie-conf` for Spark jobs), else by `BOOKIE_CONF`.
+2. Variables `BK_<key>`. An empty variable restores the default, but never clears a security setting.
+3. Options, such as `--uri`.
+
+`BOOKKEEPER_URI` is the default for `--uri`. With `--conf`, and for `bookie`, `autorecovery` and the tools for a
+bookie's files, it applies only if the settings name no metadata service. A destructive command refuses to run if the
+environment selects a different cluster than `--conf`; pass `--uri` to choose one.
+
+`localbookie` and the demos create their own cluster. They ignore `BOOKIE_CONF`, `BOOKKEEPER_URI` and variables for
+addresses and directories. The library reads none of these sources: pass `ClientConfiguration.from_mapping({...})`.
+
+In the tables, *Refused* marks an unimplemented security feature: enabling it is an error. *No effect* marks a setting
+that is accepted with a warning. *Always on* applies whatever the value.
+"""
+
+
+def all_commands() -> dict[str, Any]:
+    """Every command and group by its path, such as `ledger read`."""
+
+    def walk(path: str, command: Any) -> Iterator[tuple[str, Any]]:
+        yield path, command
+        for name, child in getattr(command, "commands", {}).items():
+            yield from walk(f"{path} {name}", child)
+
+    return dict(pair for name, home in COMMANDS.items() for pair in walk(name, home.load(name)))
 
 
 def commands_page() -> str:
     """Every command, its arguments and options."""
-    sections = [section for name, home in COMMANDS.items() for section in _command(name, home.load(name))]
-    head = (
-        "# Commands\n\n"
-        "What `bookkeeper COMMAND --help` says, on one page (written by `make docs`). Results go to stdout, remarks\n"
-        "and errors to stderr, an error in one line. Exit codes: 0 done, 1 not done, 2 wrong usage or settings, 130\n"
-        "and 143 stopped by Ctrl-C and SIGTERM. Where stdout is not a terminal, tables are plain columns.\n"
-    )
-    return "\n".join([head, *sections])
+    commands = all_commands()
+    options = [param for command in commands.values() for param in _visible(command) if not _is_argument(param)]
+    shared: dict[str, str] = {}
+    for (name, item), count in Counter((param.opts[0], _item(param)) for param in options).most_common():
+        if count >= SHARED_BY:
+            shared.setdefault(name, item)
+    sections = [_command(path, command, set(shared.values())) for path, command in commands.items()]
+    return "\n".join([COMMANDS_INTRO, *sorted(shared.values()), "", *sections])
 
 
-def _command(path: str, command: Any) -> Iterator[str]:
-    children = getattr(command, "commands", None)
-    lines = [f"## {path}" if " " not in path else f"### {path}", "", _plain(command.help or ""), ""]
-    if children is not None:
-        yield "\n".join(lines)
-        for name, child in children.items():
-            yield from _command(f"{path} {name}", child)
-        return
-    arguments = [param for param in command.params if param.param_type_name == "argument"]
-    usage = " ".join(["bookkeeper", path, "[OPTIONS]", *map(_argument, arguments)])
-    lines += ["```", usage, "```", ""]
-    rows = [_row(param) for param in command.params if param.name != "help" and not getattr(param, "hidden", False)]
-    if rows:
-        lines += ["| | default | |", "|---|---|---|", *rows, ""]
-    yield "\n".join(lines)
+def _visible(command: Any) -> list[Any]:
+    return [param for param in command.params if param.name != "help" and not getattr(param, "hidden", False)]
 
 
-def _argument(param: Any) -> str:
-    name = (param.metavar or param.name).upper().strip("[]")
-    text = f"{name}..." if param.nargs == -1 else name
+def _is_argument(param: Any) -> bool:
+    return bool(param.param_type_name == "argument")
+
+
+def _command(path: str, command: Any, shared: set[str]) -> str:
+    parts = [f"### {path}" if " " in path else f"## {path}", _plain(command.help or "")]
+    if not hasattr(command, "commands"):
+        params = _visible(command)
+        own = [param for param in params if _item(param) not in shared]
+        words = ["bookkeeper", path, *map(_argument, filter(_is_argument, own))]
+        words += [_optional(param, param.opts[0]) for param in params if param not in own]
+        if not all(map(_is_argument, own)):
+            words.append("[OPTIONS]")
+        parts += [f"`{' '.join(words)}`", "\n".join(map(_item, own))]
+    return "\n\n".join(filter(None, parts)) + "\n"
+
+
+def _optional(param: Any, text: str) -> str:
     return text if param.required else f"[{text}]"
 
 
-def _row(param: Any) -> str:
-    if param.param_type_name == "argument":
-        names = f"`{param.name.upper()}`"
-    else:
-        names = ", ".join(f"`{name}`" for name in [*param.opts, *param.secondary_opts])
-    about = _cell(param.help or "")
+def _argument_name(param: Any) -> str:
+    name: str = (param.metavar or param.name).upper().removesuffix("...")
+    return name[1:-1] if name.startswith("[") else name
+
+
+def _argument(param: Any) -> str:
+    return _optional(param, _argument_name(param) + ("..." if param.nargs == -1 else ""))
+
+
+def _item(param: Any) -> str:
+    names = [name for name in (*param.opts, *param.secondary_opts) if f"-{name}" not in param.opts]
+    if _is_argument(param):
+        names = [_argument_name(param)]
+    elif not param.is_flag:
+        choices = "|".join(str(getattr(each, "value", each)) for each in getattr(param.type, "choices", ()))
+        kind = "N" if param.type.name.startswith(("int", "float")) else "PATH" if param.type.name == "path" else "TEXT"
+        names[-1] += f" {param.metavar or choices or kind}"
+    about = [_plain(param.help or "")]
+    default = getattr(param.default, "value", param.default)
+    if param.required and not _is_argument(param):
+        about.append("Required.")
+    elif not param.required and default not in (None, "") and default is not False:
+        about.append(f"Default: `{as_written(default)}`.")
     if param.envvar:
-        about += f"{'' if about.endswith('.') else ';'} variable `{param.envvar}`"
-    return f"| {names} | {_default(param)} | {about} |"
-
-
-def _default(param: Any) -> str:
-    if param.required:
-        return "required"
-    value = getattr(param.default, "value", param.default)
-    if value is None or value is False or value == "":
-        return ""
-    return f"`{value}`" if value is not True else "on"
+        about.append(f"Variable: `{param.envvar}`.")
+    return f"- `{', '.join(names)}`: {' '.join(about)}"
 
 
 def _plain(text: str) -> str:
     """Help without its markup, a paragraph a line."""
-    paragraphs = inspect.cleandoc(text).split("\n\n")
+    paragraphs = inspect.cleandoc(text).replace("<", "&lt;").split("\n\n")
     return "\n\n".join(" ".join(re.sub(r"\[/?(?:bold)?\]", "", each).split()) for each in paragraphs)
 
 
 def settings_page() -> str:
-    """Every setting, its default, and what is said of it where it is defined."""
+    """Every setting with its default and description."""
+    ignored = ", ".join(f"`{key}`" for key in sorted(IGNORED_KEYS, key=str.lower))
     return "\n".join(
         [
-            "# Settings",
-            "",
-            "Written by `make docs` from `src/bookkeeper/config.py`. Names and meanings are those of Apache\n"
-            "BookKeeper's `bk_server.conf`, whose files are read as they are. An environment variable `BK_<key>` goes\n"
-            "before the file, an option of `bookkeeper bookie` before both. A key that is not known is reported, with\n"
-            "the nearest one that is. What is marked as refused or idle is not there yet: see\n"
-            "[What is not there yet](not-there-yet.md).",
-            "",
-            "## A bookie's",
-            "",
-            *_settings(ServerConfiguration),
-            "## A client's",
-            "",
-            "Given in code, `ClientConfiguration.from_mapping({...})`; a bookie's own client reads them from its file.",
-            "",
-            *_settings(ClientConfiguration),
-            "## Accepted, without a meaning here",
-            "",
-            "They are about threads, buffers and libraries of the Java program:\n"
-            + ", ".join(f"`{key}`" for key in sorted(IGNORED_KEYS, key=str.lower))
-            + ".",
-            "",
+            SETTINGS_INTRO.rstrip(),
+            *_tables("Bookies and clients", StoreSettings),
+            *_tables("Bookie", ServerConfiguration),
+            *_tables("Client", ClientConfiguration),
+            f"\n## Ignored Java settings\n\nThese keys are accepted without a warning and have no effect: {ignored}.\n",
         ]
     )
 
 
-def _settings(kind: type[Settings]) -> Iterator[str]:
-    documented = _documentation(kind)
-    refused = REFUSED if kind is ServerConfiguration else REFUSED_BY_CLIENTS
-    idle = WITHOUT_EFFECT if kind is ServerConfiguration else frozenset[str]()
-    yield "| setting | default | |"
-    yield "|---|---|---|"
-    for key, field in kind.model_fields.items():
-        mark = "*refused* " if key in refused else "*idle* " if key in idle else ""
-        yield f"| `{key}` | {_field_default(field)} | {mark}{_cell(documented.get(key, ''))} |"
-    yield ""
+def _tables(title: str, kind: type[Settings]) -> Iterator[str]:
+    """One table for each comment that heads a group of settings in the class."""
+    headings = {key: text for text, key in re.findall(r"(?m)^    # (.+)\n    (\w+):", inspect.getsource(kind))}
+    marks = dict.fromkeys([*REFUSED, *REFUSED_BY_CLIENTS], "*Refused.* ")
+    marks |= dict.fromkeys(WITHOUT_EFFECT, "*No effect.* ") | dict.fromkeys(ALWAYS_SO, "*Always on.* ")
+    for number, (key, text) in enumerate(descriptions(kind).items()):
+        if number == 0 or key in headings:
+            yield f"\n## {title}: {headings[key]}\n" if key in headings else f"\n## {title}\n"
+            yield "| Setting | Default | Description |\n|---|---|---|"
+        yield f"| `{key}` | {_field_default(kind.model_fields[key])} | {marks.get(key, '')}{_cell(text)} |"
 
 
 def _field_default(field: FieldInfo) -> str:
     value = field.get_default(call_default_factory=True)
-    if value is None:
-        return ""
-    if isinstance(value, bool):
-        return f"`{str(value).lower()}`"
-    return f"`{','.join(value)}`" if isinstance(value, list) else f"`{value}`"
+    return "" if value in (None, "", []) else f"`{as_written(value)}`"
 
 
-def _documentation(kind: type[Settings]) -> dict[str, str]:
-    """The text below each setting in the source."""
-    tree = ast.parse(inspect.getsource(config))
-    body = next(node.body for node in tree.body if isinstance(node, ast.ClassDef) and node.name == kind.__name__)
+def descriptions(kind: type[Settings]) -> dict[str, str]:
+    """The docstrings of the settings that this class itself declares."""
+    (definition,) = ast.parse(inspect.getsource(kind)).body
+    assert isinstance(definition, ast.ClassDef)
     found = {}
-    for node, following in itertools.pairwise(body):
+    for node, following in itertools.pairwise(definition.body):
         if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name) and isinstance(following, ast.Expr):
             found[node.target.id] = str(ast.literal_eval(following.value))
-    return found
+    return {key: text for key, text in found.items() if key in kind.model_fields}
 
 
 def _cell(text: str) -> str:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from rich.console import Console
 
+from bookkeeper.cli import output
 from bookkeeper.cli.ledger import date_text, quorums
 from bookkeeper.cli.output import counted, entries_text, print_table
 from bookkeeper.errors import LedgerClosedError, NoSuchLedgerOnMetadataError
@@ -50,3 +52,20 @@ def test_an_error_names_the_ledger_once() -> None:
     assert str(NoSuchLedgerOnMetadataError("there is no ledger 999", ledger_id=999)) == "there is no ledger 999"
     assert str(LedgerClosedError("no", ledger_id=99)) == "no (ledger 99)"
     assert str(LedgerClosedError("as ledger 999", ledger_id=99)) == "as ledger 999 (ledger 99)"
+
+
+@pytest.mark.parametrize(
+    ("value", "shown"),
+    [(r"C:\[/data]", r"C:\[/data]"), (r"\[a-z]+", r"\[a-z]+"), ("[b]:x:", "[b]:x:"), ("\x1b[2J", r"\x1b[2J")],
+)
+def test_user_text_is_printed_literally_on_a_terminal(value, shown, monkeypatch, capsys):
+    monkeypatch.setattr(Console, "is_terminal", True)
+    print_table(value, ["a wide column"], [(value,)])
+    output.console.print(value)
+    output.complain(value)
+    output.remark(value)
+    bar = output.progress_bar()
+    bar.add_task(value)
+    output.notes.print(bar.get_renderable())
+    out, err = capsys.readouterr()
+    assert (out.count(shown), err.count(shown)) == (3, 3)
