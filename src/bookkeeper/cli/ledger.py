@@ -42,7 +42,7 @@ from .output import (
     remark,
     text_of,
 )
-from .session import Stop, client_of, is_reserved, open_reader, stoppable
+from .session import Stop, client_of, is_reserved, open_reader, stoppable, store_of
 from .settings import ClusterOptions
 from .target import announce
 
@@ -54,7 +54,7 @@ JsonLinesOption = Annotated[
     bool,
     typer.Option("--json", help="Print JSON lines with entry, length and data (data_base64 if not UTF-8)."),
 ]
-CountOption = Annotated[int | None, typer.Option("--count", "-n", min=1, help="Print at most N entries.")]
+CountOption = Annotated[int | None, typer.Option("--count", "-n", min=1, metavar="N", help="Print at most N entries.")]
 
 
 # --- create ---
@@ -465,8 +465,8 @@ def delete(
         raise typer.Exit(1)
 
     async def main(runtime: Runtime) -> None:
-        async with client_of(cluster, runtime) as bk:
-            await target.verify(bk.context.driver)
+        async with client_of(cluster, runtime) as bk, store_of(cluster, runtime) as driver:
+            await target.verify(driver)
             for ledger_id in ledger_ids:  # an unknown id suggests the wrong cluster: delete none
                 await bk.get_ledger_metadata(ledger_id)
             for ledger_id in ledger_ids:

@@ -13,6 +13,7 @@ import re
 import sys
 from collections import Counter
 from collections.abc import Iterator
+from enum import Enum
 from pathlib import Path
 from typing import Any
 
@@ -122,14 +123,18 @@ def _argument(param: Any) -> str:
     return _optional(param, _argument_name(param) + ("..." if param.nargs == -1 else ""))
 
 
+def _value_name(default: object) -> str:
+    if isinstance(default, Enum):
+        return "|".join(str(choice.value) for choice in type(default))
+    return "N" if isinstance(default, int | float) else "VALUE"
+
+
 def _item(param: Any) -> str:
     names = [name for name in (*param.opts, *param.secondary_opts) if f"-{name}" not in param.opts]
     if _is_argument(param):
         names = [_argument_name(param)]
     elif not param.is_flag:
-        choices = "|".join(str(getattr(each, "value", each)) for each in getattr(param.type, "choices", ()))
-        kind = "N" if param.type.name.startswith(("int", "float")) else "PATH" if param.type.name == "path" else "TEXT"
-        names[-1] += f" {param.metavar or choices or kind}"
+        names[-1] += f" {param.metavar or _value_name(param.default)}"
     about = [_plain(param.help or "")]
     default = getattr(param.default, "value", param.default)
     if param.required and not _is_argument(param):

@@ -69,6 +69,7 @@ def bookie(
             "--instances",
             min=1,
             max=MAX_INSTANCES,
+            metavar="N",
             help="Run N bookie processes; each uses about one core. They use consecutive ports from bookiePort and "
             "the subdirectories instance-1, instance-2, ... of each directory.",
         ),

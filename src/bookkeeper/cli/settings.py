@@ -31,7 +31,7 @@ BOOKIE_KEYS = (
 """The settings that say which bookie is meant."""
 
 CONF_HELP = "Settings file (bk_server.conf). Default: BOOKIE_CONF. Variables BK_<key> override its keys."
-ConfOption = Annotated[Path | None, typer.Option("--conf", "-c", "-conf", help=CONF_HELP)]
+ConfOption = Annotated[Path | None, typer.Option("--conf", "-c", "-conf", metavar="FILE", help=CONF_HELP)]
 UriOption = Annotated[
     str | None,
     typer.Option(
@@ -176,7 +176,7 @@ class SparkClusterOptions:
             help="Metadata service URI. Default: from --bookie-conf, else BOOKKEEPER_URI, else the other settings.",
         ),
     ] = None
-    bookie_conf: Annotated[Path | None, typer.Option("--bookie-conf", help=CONF_HELP)] = None
+    bookie_conf: Annotated[Path | None, typer.Option("--bookie-conf", metavar="FILE", help=CONF_HELP)] = None
 
     @cached_property
     def cluster(self) -> ClusterOptions:

@@ -235,7 +235,9 @@ def read(
         bool, typer.Option("--ranges", help="Use range reads and let the client choose the request type.")
     ] = False,
     once: Annotated[bool, typer.Option("--once", help="Stop at the end of the ledger, or after --seconds.")] = False,
-    limit: Annotated[int | None, typer.Option("--limit", min=1, help="Read only the first N entries.")] = None,
+    limit: Annotated[
+        int | None, typer.Option("--limit", min=1, metavar="N", help="Read only the first N entries.")
+    ] = None,
     scatter: Annotated[bool, typer.Option("--scatter", help="Read scattered ranges instead of sequentially.")] = False,
     password: Annotated[str, typer.Option("--password", "-p", help="Ledger password.")] = "bench",
     protocol: ProtocolOption = None,

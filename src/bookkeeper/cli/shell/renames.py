@@ -38,7 +38,9 @@ class PaceOptions:
             help="Maximum concurrent metadata reads. Default: five times --updatespersec.",
         ),
     ] = None
-    limit: Annotated[int | None, typer.Option("--limit", "-limit", "-l", help="Process at most N ledgers.")] = None
+    limit: Annotated[
+        int | None, typer.Option("--limit", "-limit", "-l", metavar="N", help="Process at most N ledgers.")
+    ] = None
     verbose: Annotated[
         str,
         typer.Option("--verbose", "-verbose", "-v", metavar="true|false", help="Report progress on stderr."),
