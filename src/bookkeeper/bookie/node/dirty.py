@@ -59,12 +59,7 @@ def mark(files: Files, ledger_dirs: Sequence[str], may_lose: bytes = b"") -> Non
     `may_lose`: what this run may lose, `ADDS` and `FENCES`.
     """
     for root in ledger_dirs:
-        path = current(root)
-        with files.open(f"{path}/{DIRTY_FILE}", "w+") as file:
-            if may_lose:
-                file.pwrite(may_lose, 0)
-                file.fdatasync()
-        files.fsync_dir(path)
+        files.write_atomically(f"{current(root)}/{DIRTY_FILE}", may_lose)
 
 
 def clear(files: Files, ledger_dirs: Sequence[str]) -> None:
