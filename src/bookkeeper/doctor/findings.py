@@ -56,6 +56,25 @@ def examine(picture: Picture) -> list[Finding]:
 # --- data ---
 
 
+def restored(picture: Picture) -> Finding | None:
+    status = picture.restore
+    if status is None:
+        return None
+    what = f"garbage collection is suspended because the metadata store was restored ({status.hold.value.reason})"
+    at_risk = any(report.orphan_count or report.unlisted_count for report in status.reports.values())
+    if at_risk:
+        advice = (
+            "restore a newer backup if there is one. Otherwise save what you need (see docs/backup.md), then run "
+            "`bookkeeper metadata resume-gc --force`, which lets the bookies delete these copies"
+        )
+    elif status.unreported:
+        advice = "start all bookies, then run `bookkeeper doctor` again"
+    else:
+        advice = "every ledger on the bookies has metadata; run `bookkeeper metadata resume-gc`"
+    severity = Severity.DANGER if at_risk else Severity.WARNING
+    return Finding("metadata-restored", severity, "; ".join([what, *status.risks()]), advice)
+
+
 def unreadable(picture: Picture) -> Finding | None:
     return _ledgers(
         picture.ledgers.unreadable,
@@ -289,6 +308,7 @@ def no_health_check(picture: Picture) -> Finding | None:
 
 CHECKS: tuple[Callable[[Picture], Finding | None], ...] = (
     not_initialised,
+    restored,
     unreadable,
     unrecoverable,
     corrupt,

@@ -10,6 +10,7 @@ from ..client.client import BookKeeper
 from ..errors import CorruptMetadata, NotInitialized
 from ..metadata.api import MetadataDriver, Mode
 from ..metadata.ledger_metadata import LedgerMetadata
+from ..metadata.restores import RestoreRecords
 from ..metadata.walking import records
 from ..runtime import Runtime
 from ..types import BookieId
@@ -36,6 +37,7 @@ async def look(
     with suppress(NotInitialized):  # no auditor has run yet
         picture.delay = await driver.underreplication.get_lost_bookie_recovery_delay()
     picture.health_check = await driver.flags.health_check_enabled()
+    picture.restore = await RestoreRecords(driver, await driver.admin.instance_id()).status()
     async with aclosing(driver.underreplication.list()) as marks:
         async for mark in marks:
             picture.marked.add(mark.ledger_id)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from ..metadata.restores import HoldStatus
 from ..types import BookieId
 
 EXAMPLES = 5
@@ -94,6 +95,8 @@ class Picture:
     """Ledgers that are marked for repair."""
     oldest_mark_ms: int | None = None
     health_check: bool = True
+    restore: HoldStatus | None = None
+    """Set while garbage collection is suspended after a restore of the metadata store."""
     ledgers: Ledgers = field(default_factory=Ledgers)
 
     @property

@@ -307,6 +307,33 @@ class ClusterAdmin(Protocol):
         """False if bookies are alive or unknown data was found."""
 
 
+class RestoreStore(Protocol):
+    """What backup and restore need beyond the other contracts."""
+
+    @property
+    def directory(self) -> str:
+        """The tree path of the records of `metadata.restores`."""
+
+    async def next_id(self) -> int:
+        """The current value of the ledger id counter; no id is allocated."""
+
+    async def skip_ids(self, issued: int, held: Sequence[int] = ()) -> None:
+        """Move the counter well past its value, `issued`, and the `held` ids it could reach (`metadata.id_blocks`)."""
+
+    async def export_ledger(self, ledger_id: int) -> tuple[bytes, int] | None:
+        """The stored bytes and the creation time in ms; None if there is no such ledger."""
+
+    async def import_ledger(self, ledger_id: int, data: bytes) -> None:
+        """Store exported bytes. May be repeated."""
+
+    async def set_instance_id(self, expected: str | None, instance_id: str) -> None:
+        """Replace the id `expected` (None: there is none) and pin the driver to the new one. Raises
+        `ClusterMismatch`."""
+
+    async def prepare(self, source: LedgerLayout | None) -> None:
+        """Create the structure of an empty cluster, with the layout `source` if that suits store and address."""
+
+
 class MetadataDriver(Protocol):
     """One connection (session) to a metadata store. Make one with `bookkeeper.metadata.open_driver`."""
 
@@ -330,6 +357,8 @@ class MetadataDriver(Protocol):
     def flags(self) -> ClusterFlags: ...
     @property
     def admin(self) -> ClusterAdmin: ...
+    @property
+    def restores(self) -> RestoreStore: ...
     @property
     def tree(self) -> RecordTree:
         """Records of other kinds (`metadata.tree`)."""

@@ -47,7 +47,10 @@ from ..errors import (
     SessionLost,
 )
 from .api import Version
+from .records.ledgers import ID_COUNTER, next_id_of
 from .records.store import END, PERMANENT, SCAN_LIMIT, Change, Changes, Record, Topic, Transaction
+from .records.store_client import instance_of
+from .sqlite_ids import IdHighWater
 
 T = TypeVar("T")
 
@@ -134,6 +137,8 @@ class SqliteFile:
         self._boot_id = boot_id
         self._clock_ms = clock_ms
         self._db: sqlite3.Connection | None = None
+        self._opened: tuple[int | None, int] | None = None
+        """The file's inode and the busy timeout, between `open` and `close`."""
         self._data_version = -1
         self._seen: Version = 0
         """The last change of other connections that `poll` has told."""
@@ -172,6 +177,24 @@ class SqliteFile:
             db.close()
             raise
         self._db = db
+        self._opened = (_inode(self.path), busy_timeout_ms)
+
+    def _follow_path(self) -> None:
+        """If the file was removed or replaced, stop answering from the old one, and open the new one."""
+        opened = self._opened
+        if opened is None:
+            return
+        inode = _inode(self.path)
+        if inode == opened[0] and self._db is not None:
+            return
+        self.close()
+        self._opened = opened
+        if inode is None:
+            raise ServiceUnavailable(
+                f"metadata file {self.path} was removed; restore it with `bookkeeper metadata restore FILE`"
+            )
+        self.open(opened[1], create=False)
+        self._news = None
 
     def _prepare(self, db: sqlite3.Connection) -> None:
         mode = db.execute("PRAGMA journal_mode=WAL").fetchone()[0]
@@ -199,6 +222,7 @@ class SqliteFile:
 
     def close(self) -> None:
         """Idempotent. Sessions of ours that were not ended look like those of a dead process."""
+        self._opened = None
         for lock in self._locks.values():
             os.close(lock)
         self._locks.clear()
@@ -216,6 +240,10 @@ class SqliteFile:
             with self._transaction(write=write) as db:
                 for call in calls:
                     changes += self._run_one(db, call)
+                tx = _SqliteTransaction(self, db)
+                counter = (tx.instance(), next_id_of(tx)) if (Topic.CLUSTER, ID_COUNTER) in changes else None
+            if counter is not None:
+                IdHighWater(self.path, self.root).raise_to(*counter)
         except Exception as error:
             for call in calls:
                 if call.error is None:
@@ -283,8 +311,8 @@ class SqliteFile:
             ).fetchall()
         self._data_version = data_version
         self._seen = last
-        if len(rows) < missed:
-            self._news = None  # some were pruned
+        if len(rows) != missed:
+            self._news = None  # some were pruned, or the database was restored
         else:
             self._add_news([(topic, key) for root, topic, key in rows if root == self.root])
 
@@ -292,6 +320,7 @@ class SqliteFile:
 
     def start_session(self, timeout_ms: int) -> int:
         """A new session, whose lock we hold before others can see it."""
+        self._follow_path()
         lock = -1
         try:
             with self._transaction() as db:
@@ -315,6 +344,8 @@ class SqliteFile:
     def renew_session(self, session: int, timeout_ms: int) -> bool:
         """False if it has ended."""
         self._sweep()
+        if not self.owns(session):
+            return False
         with self._transaction() as db:
             cursor = db.execute(
                 "UPDATE sessions SET deadline_ms = ? WHERE id = ?", (self._clock_ms() + timeout_ms, session)
@@ -326,13 +357,20 @@ class SqliteFile:
 
     def end_session(self, session: int) -> None:
         """End one of ours."""
+        if not self.owns(session):
+            return
         with self._transaction() as db:
             changes = self._remove_session(db, session)
         self._add_news(changes)
         self._unlock(session)
 
+    def owns(self, session: int) -> bool:
+        """In a file that was replaced, the number of an earlier session may belong to another process."""
+        return session in self._locks
+
     def _sweep(self) -> None:
         """Remove ended sessions and their records."""
+        self._follow_path()
         db = self._db
         if db is None:
             raise ServiceUnavailable("the metadata driver is not open")
@@ -415,6 +453,13 @@ def _is_unlocked(path: str) -> bool:
     return True
 
 
+def _inode(path: str) -> int | None:
+    try:
+        return os.stat(path).st_ino
+    except OSError:
+        return None
+
+
 def _unlink(path: str) -> None:
     with contextlib.suppress(FileNotFoundError):
         os.unlink(path)
@@ -448,6 +493,7 @@ def record_change(db: sqlite3.Connection, root: str, topic: str, key: str, wall_
 class _SqliteTransaction(Transaction):
     def __init__(self, file: SqliteFile, db: sqlite3.Connection) -> None:
         self._db = db
+        self._file = file
         self._root = file.root
         self._wall_ms = file.wall_ms
         self.changes: list[Change] = []
@@ -460,7 +506,7 @@ class _SqliteTransaction(Transaction):
         return None if row is None else _record(row)
 
     def put(self, topic: Topic, key: str, data: bytes, *, session: int = PERMANENT) -> Version:
-        if session != PERMANENT and not self._is_live(session):
+        if session != PERMANENT and not (self._file.owns(session) and self._is_live(session)):
             raise SessionLost("the session with the metadata store has ended")
         version = self._changed(topic, key)
         self._db.execute(
@@ -502,6 +548,12 @@ class _SqliteTransaction(Transaction):
             "SELECT revision FROM topics WHERE root = ? AND topic = ?", (self._root, topic)
         ).fetchone()
         return int(row[0]) if row is not None else 0
+
+    def instance(self) -> bytes:
+        return (instance_of(self) or "").encode()
+
+    def id_high_water(self) -> int:
+        return IdHighWater(self._file.path, self._root).read(self.instance())
 
     def _is_live(self, session: int) -> bool:
         return self._db.execute("SELECT 1 FROM sessions WHERE id = ?", (session,)).fetchone() is not None

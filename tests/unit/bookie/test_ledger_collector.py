@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -47,7 +48,7 @@ class FakeStore:
         if self.fail_listing_after is not None:
             raise ServiceUnavailable("listing failed")
 
-    async def read(self, ledger_id: int) -> Versioned[LedgerMetadata]:
+    async def read(self, ledger_id: int, *, fresh: bool = False) -> Versioned[LedgerMetadata]:
         if ledger_id in self.failing_reads:
             raise self.failing_reads[ledger_id]
         misses = self.found_again.get(ledger_id, 0)
@@ -76,6 +77,7 @@ class FakeLock:
     def __init__(self, store: FakeStore, ledger_id: int) -> None:
         self._store = store
         self._ledger_id = ledger_id
+        self.lost = asyncio.Event()
 
     async def release(self) -> None:
         self._store.locked.remove(self._ledger_id)

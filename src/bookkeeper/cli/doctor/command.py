@@ -7,7 +7,6 @@ from typing import Annotated, Any
 import typer
 
 from ...autorecovery.daemon import connected
-from ...config import ServerConfiguration
 from ...doctor.findings import Finding, Severity, examine
 from ...doctor.look import look
 from ...doctor.picture import Picture, Worth
@@ -15,8 +14,7 @@ from ...errors import BookKeeperError, NotInitialized
 from ...runtime import Runtime
 from ..options import JsonOption, grouped
 from ..output import EXIT_ERROR, EXIT_USAGE, console, counted, execute, fail, print_json, progress_bar, text_of
-from ..settings import bookie_settings
-from ..shell.common import ClusterOptions
+from ..settings import ClusterOptions
 
 EXIT_UNSEEN = EXIT_USAGE
 """The cluster could not be looked at."""
@@ -58,7 +56,7 @@ def doctor(
     to be done, 1 if something does, 2 if the cluster could not be looked at.
     """
     uri = cluster.address()
-    config = bookie_settings(cluster.conf, EXIT_USAGE) if cluster.conf else ServerConfiguration.from_mapping({})
+    config = cluster.settings()
 
     async def main(runtime: Runtime) -> Picture:
         try:

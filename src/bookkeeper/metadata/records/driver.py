@@ -10,10 +10,12 @@ from ...errors import MetadataError
 from ...runtime import Runtime
 from ..api import LedgerLayout, SessionEvent, Unsubscribe
 from ..identity import ClusterMismatch
+from ..restores import Hold, RestoreRecords
 from ..tree import TransactionLimits
 from .bookies import Cookies, Discovery, Registration
 from .cluster import Admin, ClusterFlags, Layouts
 from .ledgers import LedgerIds, Ledgers
+from .restores import Restores
 from .store import RecordStore, Transaction
 from .store_client import StoreClient
 from .tree import Tree
@@ -55,8 +57,8 @@ class RecordDriver:
         self._link = link
         self._opened = False
         self.layout = Layouts(link, layout)
-        self.ledgers = Ledgers(link)
-        self.ids = LedgerIds(link)
+        self.ledgers = Ledgers(link, self._check_recoverable)
+        self.ids = LedgerIds(link, self._counter_went_back)
         self.registration = Registration(link)
         self.discovery = Discovery(link)
         self.cookies = Cookies(link)
@@ -67,6 +69,15 @@ class RecordDriver:
         self.flags = ClusterFlags(link)
         self.admin = Admin(link, layout)
         self.tree = Tree(link, limits)
+        self.restores = Restores(link, layout)
+
+    async def _counter_went_back(self) -> None:
+        hold = Hold("a client saw the ledger id counter go back", self._link.runtime.wall_ms())
+        await RestoreRecords(self, self._link.pin.instance_id).suspend_gc(hold)
+        await self.restores.skip_ids(0)
+
+    async def _check_recoverable(self, ledger_id: int) -> None:
+        await RestoreRecords(self, self._link.pin.instance_id).check_recoverable(ledger_id)
 
     async def open(self, *, create: bool = False) -> None:
         """Connect and start the session. Raises `ServiceUnavailable`, `LayoutMismatch`, `ConfigurationError`, and

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
 
 from ...errors import CorruptMetadata, LedgerExists, LedgerIdOverflow, MetadataError, NoSuchLedger, VersionConflict
-from ...types import MAX_LEDGER_ID
+from ...types import MAX_LEDGER_ID, LedgerState
 from ..api import ANY, LedgerRange, Version, Versioned
 from ..formats import ledger as ledger_serde
 from ..ledger_metadata import LedgerMetadata
@@ -37,7 +37,8 @@ def _parse(ledger_id: int, record: Record) -> LedgerMetadata:
 class Ledgers:
     """Component `ledgers` (see `metadata.api.LedgerStore`)."""
 
-    def __init__(self, link: StoreClient) -> None:
+    def __init__(self, link: StoreClient, before_recovery: Callable[[int], Awaitable[None]]) -> None:
+        self._before_recovery = before_recovery
         self._link = link
         self._random = link.runtime.random("ledger-ctoken")
 
@@ -76,6 +77,8 @@ class Ledgers:
 
     async def write(self, ledger_id: int, metadata: LedgerMetadata, expected: Version) -> Versioned[LedgerMetadata]:
         """Compare-and-set. Raises `VersionConflict`, `NoSuchLedger`."""
+        if metadata.state is LedgerState.IN_RECOVERY:
+            await self._before_recovery(ledger_id)
         key, data = ledger_key(ledger_id), ledger_serde.serialize(metadata)
 
         def write(tx: Transaction) -> Version:
@@ -145,21 +148,31 @@ def _check(tx: Transaction, ledger_id: int, key: str, expected: Version) -> None
         raise VersionConflict(f"ledger {ledger_id} has version {record.version}, not {expected}")
 
 
-class LedgerIds:
-    """Component `ids`: a counter."""
+def next_id_of(tx: Transaction) -> int:
+    """The value of the id counter."""
+    record = tx.get(Topic.CLUSTER, ID_COUNTER)
+    return int(record.data) if record is not None else 0
 
-    def __init__(self, link: StoreClient) -> None:
+
+class LedgerIds:
+    """Component `ids`: a counter. `on_restore` moves it on when it is found below its high-water mark."""
+
+    def __init__(self, link: StoreClient, on_restore: Callable[[], Awaitable[None]]) -> None:
         self._link = link
+        self._on_restore = on_restore
 
     async def allocate(self) -> int:
         """The next id. An attempt without an answer may cost one. Raises `LedgerIdOverflow`."""
 
-        def allocate(tx: Transaction) -> int:
-            record = tx.get(Topic.CLUSTER, ID_COUNTER)
-            next_id = int(record.data) if record is not None else 0
+        def allocate(tx: Transaction) -> int | None:
+            next_id = next_id_of(tx)
+            if next_id < tx.id_high_water():
+                return None
             if next_id > MAX_LEDGER_ID:
                 raise LedgerIdOverflow("all ledger ids are used up")
             tx.put(Topic.CLUSTER, ID_COUNTER, b"%d" % (next_id + 1))
             return next_id
 
-        return await self._link.change("ids.allocate", allocate)
+        while (ledger_id := await self._link.change("ids.allocate", allocate)) is None:
+            await self._on_restore()
+        return ledger_id

@@ -100,6 +100,10 @@ class Transaction(ABC):
     def revision(self, topic: Topic) -> Version:
         """The version of the topic's last change, removals included; 0 if there never was one."""
 
+    def id_high_water(self) -> int:
+        """The highest value the ledger id counter has had, if the store keeps it outside its records; else 0."""
+        return 0
+
 
 class RecordStore(ABC):
     """One client's access to a store."""

@@ -17,6 +17,7 @@ from ...errors import Unsupported
 from ...runtime.api import Runtime
 from ...runtime.tasks import TaskScope
 from ..api import SessionEvent, Unsubscribe
+from ..restores import RestoreRecords
 from ..uri import ServiceUri
 from .admin import ZooKeeperAdmin, ZooKeeperFlags
 from .cookies import ZooKeeperCookies
@@ -27,6 +28,7 @@ from .ledgers import ZooKeeperLedgers
 from .registration import ZooKeeperRegistry
 from .repair.auditor import ZooKeeperAuditorElection
 from .repair.underreplication import ZooKeeperUnderreplication
+from .restores import ZooKeeperRestores
 from .session.client import ZooKeeper
 from .session.watching import Pacer
 from .settings import ZooKeeperSettings
@@ -49,7 +51,9 @@ class ZooKeeperDriver:
         self._listeners: dict[object, Callable[[SessionEvent], None]] = {}
         self._opened = False
         self.layout = ZooKeeperLayout(zk, uri.manager, settings)
-        self.ledgers = ZooKeeperLedgers(zk, self.layout, runtime.random("zookeeper-token"), pacer)
+        self.ledgers = ZooKeeperLedgers(
+            zk, self.layout, runtime.random("zookeeper-token"), pacer, self._check_recoverable
+        )
         self.ids = ZooKeeperLedgerIds(zk, self.layout, tasks)
         self.registration = ZooKeeperRegistry(zk, settings.timeout_ms / 1000, tasks, pacer)
         self.discovery = ZooKeeperDirectory(zk, AddressCache(zk, settings.address_tracking, tasks, pacer), pacer)
@@ -59,8 +63,12 @@ class ZooKeeperDriver:
         self.flags = ZooKeeperFlags(zk)
         self.admin = ZooKeeperAdmin(zk, self.layout, runtime.uuid)
         self.tree = ZooKeeperTree(zk, settings.max_packet, tasks, pacer)
+        self.restores = ZooKeeperRestores(zk, self.layout, self.ids, self.tree, runtime.wall_ms)
         self._rights = (self.underreplication.locks, self.tree.members, self.auditor.votes)
         """In the order in which they hear of the session."""
+
+    async def _check_recoverable(self, ledger_id: int) -> None:
+        await RestoreRecords(self, self.zk.pin.instance_id).check_recoverable(ledger_id)
 
     async def open(self, *, create: bool = False) -> None:  # noqa: ARG002  (servers are never ours to make)
         """Connect. Does not require an initialised cluster. Raises `ServiceUnavailable`."""

@@ -11,9 +11,12 @@ from __future__ import annotations
 
 import logging
 import re
+from collections.abc import Sequence
 
 from ...errors import LedgerIdOverflow, MetadataError, ServiceUnavailable
 from ...runtime.tasks import TaskScope
+from ..id_blocks import BLOCK_BITS, unused_block
+from ..tree import Create, Delete, Operation, parent_of
 from .layout import ZooKeeperLayout
 from .session.client import NoNode, Refused, ZooKeeper
 
@@ -24,6 +27,12 @@ ID_LIMIT = 2**31 - 1
 
 KEPT_HOBS = 3
 """So many of the newest `HOB-` nodes are kept, for clients that still draw from them."""
+
+SHORT_MARGIN = 10_000
+SHORT_REACH = 1_000_000
+SKIP_AT_ONCE = 500
+"""Managers without long ids can only skip ids by using them up: `SHORT_MARGIN` beyond the highest one known, counting
+ledgers up to `SHORT_REACH` ahead of the counter, `SKIP_AT_ONCE` in a transaction."""
 
 _HOB = re.compile(r"HOB-(\d{1,10})", re.ASCII)
 _NUMBER = re.compile(r"-?\d+", re.ASCII)
@@ -46,16 +55,53 @@ class ZooKeeperLedgerIds:
         self._long_root = zk.root + "/idgen-long"
         self._layout = layout
         self._tasks = tasks
-        self._long: bool | None = None  # None: not known yet; True is for ever
+        self._long: bool | None = None  # None: not known yet
         self._hobs: list[int] | None = None  # ascending; None: to be read
+        self._changes = 0
+
+    def _forget(self) -> None:
+        """Another process may have moved the counter, or the store may have been restored."""
+        self._long = self._hobs = None
+        self._changes += 1
+
+    async def peek(self) -> int:
+        """See `RestoreStore.next_id`."""
+        manager = await self._layout.open()
+        await self._zk.sync(self._root)
+        hobs = await self._list_hobs() if manager.long_ids else []
+        counter = self._hob_path(hobs[-1]) if hobs else parent_of(f"{self._root}/{manager.id_prefix}")
+        stat = await self._zk.exists(counter)
+        # cversion counts creations and deletions, in 32 bits; sequence numbers count creations only.
+        created = 0 if stat is None else ((stat.cversion + stat.numChildren) & 0xFFFFFFFF) // 2
+        return (hobs[-1] if hobs else 0) << BLOCK_BITS | created
+
+    async def skip(self, issued: int, held: Sequence[int], now_ms: int) -> None:
+        """See `RestoreStore.skip_ids`."""
+        manager = await self._layout.open()
+        current = await self.peek()
+        issued = max(issued, current)
+        if manager.long_ids:
+            await self._add_hob(unused_block(issued, held, now_ms))
+            self._forget()
+            return
+        target = SHORT_MARGIN + max([issued, *(each for each in held if each < issued + SHORT_REACH)])
+        if target >= ID_LIMIT:
+            raise LedgerIdOverflow(f"ledger id {target} does not fit the {manager.type} layout; use zk+hierarchical")
+        prefix = f"{self._root}/{manager.id_prefix}"
+        await self._draw_from(prefix)
+        use_one: list[Operation] = [Create(f"{prefix}skip"), Delete(f"{prefix}skip")]
+        for _ in range(current, target, SKIP_AT_ONCE):
+            await self._zk.transact(use_one * SKIP_AT_ONCE)
 
     async def allocate(self) -> int:
         manager = await self._layout.open()
         prefix = f"{self._root}/{manager.id_prefix}"
         if not manager.long_ids:
             return await self._draw_from(prefix)
-        if self._long is None:
-            self._long = await self._zk.exists(self._long_root) is not None
+        while self._long is None:
+            changes = self._changes
+            found = await self._zk.exists(self._long_root, self._forget) is not None
+            self._long = found if changes == self._changes else None
         if not self._long:
             try:
                 return await self._draw_from(prefix)
@@ -67,7 +113,11 @@ class ZooKeeperLedgerIds:
     async def _allocate_long(self) -> int:
         while True:
             if not self._hobs:
-                self._hobs = await self._list_hobs()
+                changes = self._changes
+                listed = await self._list_hobs()
+                if changes != self._changes:
+                    continue
+                self._hobs = listed
             if not self._hobs:
                 await self._add_hob(1)
                 continue
@@ -92,7 +142,7 @@ class ZooKeeperLedgerIds:
 
     async def _list_hobs(self) -> list[int]:
         try:
-            names, _ = await self._zk.children(self._long_root)
+            names, _ = await self._zk.children(self._long_root, self._forget)
         except NoNode:
             return []
         return sorted(int(match[1]) for name in names if (match := _HOB.fullmatch(name)))

@@ -1,7 +1,7 @@
 """The LAYOUT node, the managers it can name, and the rule for opening a cluster (spec metadata §4.3).
 
 Opening: the stored layout decides; a manager named by the address must agree with it. Where there is none yet, the
-first to come writes it, be it a reader. The answer is kept for the life of the driver.
+first to come writes it, be it a reader. The answer is kept until the cluster may have been restored.
 """
 
 from __future__ import annotations
@@ -88,12 +88,20 @@ class ZooKeeperLayout:
         self._named = named
         self._settings = settings
         self._manager: Manager | None = None
+        self._outdated = zk.instance_outdated
 
     @property
     def configured(self) -> Manager:
         """What a new cluster gets."""
         kind = self._named or self._settings.ledger_manager_type
         return manager_of_type(kind) if kind else HIERARCHICAL
+
+    def for_restore(self, source: LedgerLayout | None) -> Manager:
+        """The configured manager if there is one, else that of the cluster that was backed up."""
+        if source is not None and not (self._named or self._settings.ledger_manager_type):
+            with contextlib.suppress(Unsupported):  # another kind of store
+                return manager_of_layout(source, self._settings.shaded_prefix)
+        return self.configured
 
     async def read(self) -> LedgerLayout | None:
         try:
@@ -132,15 +140,16 @@ class ZooKeeperLayout:
 
         Raises `NotInitialized`, `LayoutMismatch`, `Unsupported`, `CorruptMetadata`, `ConfigurationError`.
         """
-        if self._manager is None:
+        if self._manager is None or self._outdated.is_set():
             await self.ensure(self.configured)
         assert self._manager is not None
         return self._manager
 
     async def ensure(self, first: Manager) -> None:
         """Like `open`, with the manager that a cluster without a layout gets."""
+        outdated = self._zk.instance_outdated
         layout = await self.read() or await self._create_first(first)
-        self._manager = self._agreed(layout)
+        self._manager, self._outdated = self._agreed(layout), outdated
 
     async def open_any(self) -> Manager:
         """The stored manager, whether or not it is the configured one; the configured one if none is stored."""

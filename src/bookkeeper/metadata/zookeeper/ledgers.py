@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import replace
 from random import Random
 
@@ -34,6 +34,7 @@ from ...errors import (
     ServiceUnavailable,
     VersionConflict,
 )
+from ...types import LedgerState
 from ..api import ANY, LedgerRange, Version, Versioned
 from ..formats.ledger import parse, serialize
 from ..ledger_metadata import LedgerMetadata
@@ -51,7 +52,15 @@ TOKEN_LIMIT = 2**63 - 1
 class ZooKeeperLedgers:
     """Ledger records (`LedgerStore`)."""
 
-    def __init__(self, zk: ZooKeeper, layout: ZooKeeperLayout, random: Random, pacer: Pacer) -> None:
+    def __init__(
+        self,
+        zk: ZooKeeper,
+        layout: ZooKeeperLayout,
+        random: Random,
+        pacer: Pacer,
+        before_recovery: Callable[[int], Awaitable[None]],
+    ) -> None:
+        self._before_recovery = before_recovery
         self._zk = zk
         self._root = zk.root
         self._layout = layout
@@ -95,6 +104,8 @@ class ZooKeeperLedgers:
         return _record(ledger_id, data, stat)
 
     async def write(self, ledger_id: int, metadata: LedgerMetadata, expected: Version) -> Versioned[LedgerMetadata]:
+        if metadata.state is LedgerState.IN_RECOVERY:
+            await self._before_recovery(ledger_id)
         data = serialize(metadata)
         path = await self._path(ledger_id)
         try:

@@ -12,14 +12,14 @@ A ledger is deleted here only for one of two reasons, each with two independent 
   ledger's replication lock, so that no replication to this bookie is under way.
 
 The local ledgers are taken before the listing begins: a ledger created while it runs is no candidate. Each deletion
-is logged with its proof.
+is logged with its proof. After the proofs, `store_guard` must confirm that the store has not gone back in time.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 from ....config import ServerConfiguration
 from ....errors import LockHeld, MetadataError, NoSuchLedger
@@ -35,6 +35,10 @@ SESSION_TIMEOUTS = 2
 """The age guard in session timeouts: a server that lags more has lost its session."""
 
 
+DELETE_AT_ONCE = 200
+"""Ledgers that are deleted on one confirmation of the store."""
+
+
 class LedgerCollector:
     """Deletes the local ledgers that this bookie need not hold any more."""
 
@@ -47,8 +51,10 @@ class LedgerCollector:
         bookie_id: BookieId,
         local: Callable[[], Sequence[int]],
         delete: Callable[[int], None],
+        allowed: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
-        """`local`: the ids of all local ledgers; `delete`: forget one."""
+        """`local`: the ids of all local ledgers; `delete`: forget one; `allowed`: whether the store is trusted."""
+        self._allowed = allowed
         self._runtime = runtime
         self._store = ledgers
         self._underreplication = underreplication
@@ -70,17 +76,23 @@ class LedgerCollector:
             try:
                 await self._collect_overreplicated()
             except MetadataError as error:
-                log.warning("ledgers that live elsewhere are kept for now: %s", error)
+                log.warning("over-replicated ledgers are kept for now: %s", error)
         candidates = await self._not_listed()
         candidates = [ledger_id for ledger_id in candidates if await self._is_gone(ledger_id)]
-        if not candidates:
+        if not candidates or not await self._may_delete():
             return
         await asyncio.sleep(self._age_guard)
-        for ledger_id in candidates:
-            if await self._is_gone(ledger_id):
+        for start in range(0, len(candidates), DELETE_AT_ONCE):
+            gone = [each for each in candidates[start : start + DELETE_AT_ONCE] if await self._is_gone(each)]
+            if not await self._may_delete():
+                return
+            for ledger_id in gone:
                 log.info("ledger %d is deleted here: not listed, and twice not found in the metadata store", ledger_id)
                 self._delete(ledger_id)
                 self.deleted += 1
+
+    async def _may_delete(self) -> bool:
+        return self._allowed is None or await self._allowed()
 
     async def _not_listed(self) -> list[int]:
         """Local ledgers that a complete listing of the store does not have."""
@@ -120,7 +132,11 @@ class LedgerCollector:
             except LockHeld:
                 continue
             try:
-                if await self._lives_elsewhere(ledger_id):
+                if (
+                    await self._lives_elsewhere(ledger_id, fresh=True)
+                    and await self._may_delete()
+                    and not lock.lost.is_set()
+                ):
                     log.info(
                         "ledger %d is deleted here: closed, and this bookie is in none of its ensembles", ledger_id
                     )
@@ -128,10 +144,10 @@ class LedgerCollector:
             finally:
                 await lock.release()
 
-    async def _lives_elsewhere(self, ledger_id: int) -> bool:
+    async def _lives_elsewhere(self, ledger_id: int, *, fresh: bool = False) -> bool:
         await self._rate.take(1)
         try:
-            metadata: LedgerMetadata = (await self._store.read(ledger_id)).value
+            metadata: LedgerMetadata = (await self._store.read(ledger_id, fresh=fresh)).value
         except MetadataError:
             return False  # also when it is gone: that is decided with the other proofs
         return metadata.closed and all(self._bookie_id not in members for members in metadata.ensembles.values())

@@ -1,0 +1,216 @@
+"""Detects that the metadata store has gone back in time, and protects this bookie's data from it (spec safety MF-9).
+
+Whenever its set of ledgers or the id counter has changed, the bookie raises a sequence number, first in the store and
+then on disk. A store with a smaller number or a smaller id counter was restored. Ledgers newer than the last check are
+covered by a second rule, applied at start-up and after a reconnect: a local ledger just ahead of the counter that has
+no metadata and was not known as an application's choice.
+
+The response is ordered so that a crash repeats it: suspend garbage collection for the whole cluster, move the id
+counter past every local ledger, and only then raise the sequence number. During a hold the bookie fences its ledgers
+that have no metadata, so that neither their old writer nor a new ledger with the same id can add to them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from enum import Enum, auto
+
+from ....errors import CorruptMetadata, MetadataError, NoSuchLedger, RecordRefused, ServiceUnavailable
+from ....metadata.api import MetadataDriver, SessionEvent
+from ....metadata.restores import Hold, RestoreRecords, Witness
+from ....metadata.walking import AT_ONCE, concurrently
+from ....runtime import Runtime
+from ....types import BookieId
+from .store_mark import StoreMark, read_mark, write_mark
+
+log = logging.getLogger(__name__)
+
+CHECK_SECONDS = 10.0
+RETRY_SECONDS = 1.0
+START_ATTEMPTS = 3
+
+NEAR_IDS = 10_000
+"""A local ledger less than this far ahead of the id counter may have got its id from the counter."""
+
+REPORTED_IDS = 20
+"""Ledger ids of each kind in a report; the log has all of them."""
+
+
+MAX_DIVERGED = 20_000
+"""Keeps a report well below ZooKeeper's limit for one node."""
+
+
+class _Status(Enum):
+    """What the store says about a local ledger."""
+
+    LISTED = auto()
+    ORPHAN = auto()
+    UNLISTED_CLOSED = auto()
+    UNLISTED_OPEN = auto()
+
+
+class StoreGuard:
+    """Call `start` before the bookie registers, then keep `run` running."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        driver: MetadataDriver,
+        bookie_id: BookieId,
+        directories: Sequence[str],
+        local: Callable[[], Sequence[int]],
+        fence: Callable[[int], None],
+    ) -> None:
+        """`directories`: where the mark is kept; `local`: the ids of all local ledgers; `fence`: fence one."""
+        self._runtime = runtime
+        self._driver = driver
+        self._bookie_id = bookie_id
+        self._directories = directories
+        self._local = local
+        self._fence = fence
+        self._lock = asyncio.Lock()
+        self._wake = asyncio.Event()
+        self._records: RestoreRecords | None = None
+        self._mark = self._saved = StoreMark("")
+        self._witnessed: object = None  # the ledgers and counter that the mark covers
+        self._report = Witness()
+        self._connections = 1
+        self._connections_checked = 0
+
+    async def start(self) -> None:
+        """The first check. Raises `MetadataError`."""
+        instance_id = await self._driver.admin.instance_id()
+        self._mark = read_mark(self._runtime.files, self._directories, f"{instance_id} {self._bookie_id}")
+        self._records = RestoreRecords(self._driver, instance_id)
+        for attempts_left in reversed(range(START_ATTEMPTS)):
+            try:
+                await self._check()
+                break
+            except (ServiceUnavailable, RecordRefused):  # a write of the previous run may still have been in flight
+                if not attempts_left:
+                    raise
+        self._saved = self._mark
+        write_mark(self._runtime.files, self._directories, self._saved)
+
+    async def run(self) -> None:
+        """Check periodically and after every reconnect, until cancelled."""
+        lane = self._runtime.workers("store-guard")
+        subscriptions = (
+            self._driver.add_session_listener(self._on_session),
+            self._driver.registration.on_registration_lost(self._wake.set),
+        )
+        failing = False
+        try:
+            while True:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(RETRY_SECONDS if failing else CHECK_SECONDS):
+                        await self._wake.wait()
+                self._wake.clear()
+                try:
+                    await self._check()
+                    failing = False
+                except MetadataError as error:
+                    if not failing:
+                        log.warning("no ledgers are deleted until the metadata store can be verified: %s", error)
+                    failing = True
+                if self._saved != self._mark:
+                    self._saved = self._mark
+                    await lane.submit(write_mark, self._runtime.files, self._directories, self._saved)
+        finally:
+            for unsubscribe in subscriptions:
+                unsubscribe()
+            await lane.close()
+
+    async def allows_deletion(self) -> bool:
+        """Whether what the store has said so far may be used to delete ledgers. Raises `MetadataError`."""
+        return self._records is not None and await self._check() is None
+
+    def _on_session(self, _event: SessionEvent) -> None:
+        self._connections += 1
+        self._wake.set()
+
+    async def _check(self) -> Hold | None:
+        """Compare the store with the mark and advance both. Returns the hold in force."""
+        records, restores = self._records, self._driver.restores
+        assert records is not None
+        async with self._lock:
+            connections = self._connections
+            local = self._local()  # before the counter is read, so that their ids are below it
+            next_id = await restores.next_id()
+            stored = await records.witness(self._bookie_id)
+            sequence = 0 if stored is None else stored.value.sequence
+            if reason := await self._sign_of_restore(sequence, next_id, local):
+                await records.suspend_gc(Hold(f"bookie {self._bookie_id} {reason}", self._runtime.wall_ms()))
+                await restores.skip_ids(self._mark.next_id, local)
+                next_id = await restores.next_id()
+            hold = await records.hold()
+            if hold is not None and (reason or hold.value.time_ms != self._report.hold_ms):
+                self._report = await self._survey(hold.value, local)
+            state = (len(local), sum(local), next_id, self._report)
+            if reason or state != self._witnessed:
+                sequence = max(sequence + 1, self._mark.sequence + 1, self._runtime.wall_ms())
+                witness = replace(self._report, sequence=sequence)
+                await records.write_witness(self._bookie_id, witness, None if stored is None else stored.version)
+                self._mark = StoreMark(self._mark.owner, sequence, next_id, _just_ahead(local, next_id))
+                self._witnessed = state
+            self._connections_checked = connections
+            return None if hold is None else hold.value
+
+    async def _sign_of_restore(self, sequence: int, next_id: int, local: Sequence[int]) -> str | None:
+        if sequence < self._mark.sequence:
+            return "has seen a newer state of the metadata store"
+        if next_id < self._mark.next_id:
+            return f"saw the ledger id counter go back from {self._mark.next_id} to {next_id}"
+        if self._connections != self._connections_checked:
+            for ledger_id in sorted(set(_just_ahead(local, next_id)).difference(self._mark.chosen_ids)):
+                if await self._status(ledger_id) is _Status.ORPHAN:
+                    return f"holds ledger {ledger_id}, whose id the metadata store has not issued"
+        return None
+
+    async def _survey(self, hold: Hold, local: Sequence[int]) -> Witness:
+        """Find the local ledgers that garbage collection would delete, and fence those without metadata."""
+        log.error(
+            "garbage collection is suspended because the metadata store was restored (%s); run `bookkeeper doctor`",
+            hold.reason,
+        )
+        orphans, unlisted, diverged = [], [], []
+        ordered = sorted(local)
+        for start in range(0, len(ordered), AT_ONCE):
+            ids = ordered[start : start + AT_ONCE]
+            for ledger_id, status in zip(ids, await concurrently(map(self._status, ids)), strict=True):
+                if status is _Status.ORPHAN:
+                    log.warning("ledger %d is kept and fenced: it has no metadata", ledger_id)
+                    self._fence(ledger_id)
+                    orphans.append(ledger_id)
+                elif status is not _Status.LISTED:
+                    log.warning("ledger %d is kept: its metadata does not list this bookie", ledger_id)
+                    unlisted.append(ledger_id)
+                    if status is _Status.UNLISTED_OPEN:
+                        diverged.append(ledger_id)
+        return Witness(
+            hold_ms=hold.time_ms,
+            orphan_count=len(orphans),
+            orphans=orphans[-REPORTED_IDS:],
+            unlisted_count=len(unlisted),
+            unlisted=unlisted[-REPORTED_IDS:],
+            diverged=diverged[-MAX_DIVERGED:],
+        )
+
+    async def _status(self, ledger_id: int) -> _Status:
+        try:
+            metadata = (await self._driver.ledgers.read(ledger_id)).value
+        except NoSuchLedger:
+            return _Status.ORPHAN
+        except CorruptMetadata:
+            return _Status.LISTED  # garbage collection keeps it in any case
+        if any(self._bookie_id in ensemble for ensemble in metadata.ensembles.values()):
+            return _Status.LISTED
+        return _Status.UNLISTED_CLOSED if metadata.closed else _Status.UNLISTED_OPEN
+
+
+def _just_ahead(local: Sequence[int], next_id: int) -> list[int]:
+    return [ledger_id for ledger_id in local if next_id <= ledger_id < next_id + NEAR_IDS]

@@ -1,0 +1,58 @@
+"""What a bookie last saw of the metadata store: `current/STORE_MARK` in each ledger directory.
+
+Two lines: a JSON object with `"v": 1` and the fields of `StoreMark`, and its CRC-32 in hex. All calls block.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import zlib
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field
+
+from ....runtime import Files
+
+log = logging.getLogger(__name__)
+
+NAME = "STORE_MARK"
+FORMAT = 1
+
+
+@dataclass(frozen=True, slots=True)
+class StoreMark:
+    """Written only after the store has confirmed it, so the store is never behind it unless it was restored."""
+
+    owner: str
+    """Instance id and bookie id."""
+    sequence: int = 0
+    next_id: int = 0
+    chosen_ids: list[int] = field(default_factory=list)
+    """Local ledgers just ahead of `next_id`. Applications chose those ids, so they are no sign of a restore."""
+
+
+def read_mark(files: Files, directories: Sequence[str], owner: str) -> StoreMark:
+    """The newest intact mark of `owner`, or an empty one."""
+    marks = [StoreMark(owner)]
+    for directory in directories:
+        try:
+            body, checksum = files.read_bytes(f"{directory}/{NAME}").splitlines()
+            values = json.loads(body)
+            if int(checksum, 16) != zlib.crc32(body) or values.pop("v") != FORMAT:
+                raise ValueError("wrong checksum or format version")
+            marks.append(StoreMark(**values))
+        except FileNotFoundError:
+            continue
+        except (OSError, ValueError) as error:
+            log.warning("ignoring %s in %s: %s", NAME, directory, error)
+    return max((mark for mark in marks if mark.owner == owner), key=lambda mark: mark.sequence)
+
+
+def write_mark(files: Files, directories: Sequence[str], mark: StoreMark) -> None:
+    """A failure is only logged: garbage collection must still run on a full disk."""
+    body = json.dumps({"v": FORMAT, **asdict(mark)}).encode()
+    for directory in directories:
+        try:
+            files.write_atomically(f"{directory}/{NAME}", b"%s\n%08x\n" % (body, zlib.crc32(body)))
+        except OSError as error:
+            log.warning("cannot write %s in %s: %s", NAME, directory, error)

@@ -1,0 +1,172 @@
+"""Writes and verifies a backup file.
+
+The cluster may be running. Records are read before the records they refer to: streams, ledgers, cookies, and the id
+counter last. The file gets its name only after it was synced and read back.
+"""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import AsyncGenerator, Iterator, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+from pathlib import Path
+from typing import BinaryIO
+
+from ...errors import CookieNotFound, CorruptMetadata, NotInitialized, SerializationError, ServiceUnavailable
+from ...metadata.api import MetadataDriver
+from ...metadata.formats import ledger as ledger_format
+from ...metadata.formats.backup import (
+    BackupError,
+    BackupWriter,
+    Cluster,
+    Cookie,
+    End,
+    Header,
+    Ledger,
+    Line,
+    Mark,
+    TreeNode,
+    parse_backup,
+)
+from ...metadata.walking import AT_ONCE, batches, concurrently
+from ...runtime import Runtime
+from .namespaces import belongs_to, find_namespaces, read_namespace
+
+LONGEST_LINE = 128 * 1024 * 1024
+"""Bytes; more than the largest record of any store takes in Base64."""
+
+
+@dataclass(slots=True)
+class Contents:
+    """What a verified backup holds."""
+
+    header: Header
+    sha256: str = ""
+    ledgers: int = 0
+    open_ledgers: int = 0
+    cookies: int = 0
+    namespaces: list[str] = field(default_factory=list)
+
+
+def read_lines(file: BinaryIO) -> Iterator[Line]:
+    """Parse the file from its start. Raises `BackupError`."""
+    file.seek(0)
+    return parse_backup(iter(partial(file.readline, LONGEST_LINE), b""))
+
+
+def verify(file: BinaryIO) -> Contents:
+    """Read the whole file. Raises `BackupError`."""
+    lines = read_lines(file)
+    header = next(lines)
+    assert isinstance(header, Header)
+    contents = Contents(header)
+    for line in lines:
+        if isinstance(line, Ledger):
+            contents.ledgers += 1
+            contents.open_ledgers += line.open
+        elif isinstance(line, Cookie):
+            contents.cookies += 1
+        elif isinstance(line, TreeNode) and line.path == line.namespace:
+            contents.namespaces.append(line.path)
+        elif isinstance(line, End):
+            contents.sha256 = line.sha256
+    return contents
+
+
+async def back_up(
+    runtime: Runtime, driver: MetadataDriver, uri: str, path: Path, namespaces: Sequence[str] | None = None
+) -> tuple[Contents, list[str]]:
+    """Write a backup; returns its contents and the namespaces left out because they belong to another cluster.
+
+    `namespaces`: None searches the whole store. Raises `MetadataError`, `OSError`.
+    """
+    if not await driver.admin.exists():
+        raise NotInitialized(f"there is no cluster at {uri}; check the address")
+    instance_id = await driver.admin.instance_id() or ""
+    header = Header(instance_id=instance_id, time_ms=runtime.wall_ms(), layout=await driver.layout.read())
+    path = path.resolve()
+    _check_destination(path, instance_id)
+    foreign = []
+    if namespaces is None:
+        try:
+            namespaces = await find_namespaces(driver.tree)
+        except ServiceUnavailable as error:
+            raise BackupError(
+                f"cannot search for stream namespaces: {error}; list them with --namespace, or pass --no-streams"
+            ) from None
+        foreign = [each for each in namespaces if not await belongs_to(driver.tree, each, uri, instance_id)]
+    descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".partial", dir=path.parent)
+    try:
+        with open(descriptor, "w+b") as file:  # noqa: ASYNC230  (the command has nothing else to do)
+            writer = BackupWriter(file.write)
+            writer.add(header)
+            async with aclosing(_records(driver, sorted(set(namespaces) - set(foreign)))) as records:
+                async for record in records:
+                    writer.add(record)
+            writer.finish()
+            file.flush()
+            os.fsync(descriptor)
+            contents = verify(file)
+        runtime.files.rename(temporary, str(path))
+    except BaseException:
+        with suppress(FileNotFoundError):
+            runtime.files.unlink(temporary)
+        raise
+    runtime.files.fsync_dir(str(path.parent))
+    return contents, foreign
+
+
+def _check_destination(path: Path, instance_id: str) -> None:
+    """A scheduled backup of a cluster that was re-initialised by mistake must not replace the last good one."""
+    if not path.parent.is_dir():
+        raise BackupError(f"directory {path.parent} does not exist")
+    if not path.exists():
+        return
+    if path.is_file():
+        if not path.stat().st_size:
+            return
+        with path.open("rb") as file, suppress(BackupError):
+            header = next(read_lines(file))
+            if isinstance(header, Header) and header.instance_id == instance_id:
+                return
+    raise BackupError(f"{path} exists and is not a backup of cluster {instance_id}; choose another file name")
+
+
+async def _records(driver: MetadataDriver, namespaces: Sequence[str]) -> AsyncGenerator[Line, None]:
+    for namespace in namespaces:
+        for node in await read_namespace(driver.tree, namespace):
+            yield node
+    async with aclosing(driver.underreplication.list()) as marks:
+        async for mark in marks:
+            yield Mark(id=mark.ledger_id, replicas=mark.replicas)
+    async with aclosing(batches(driver.ledgers, AT_ONCE)) as listed:
+        async for ids in listed:
+            for ledger_id, found in zip(ids, await concurrently(map(driver.restores.export_ledger, ids)), strict=True):
+                if found is not None:
+                    yield _ledger(ledger_id, *found)
+    for bookie in sorted((await driver.discovery.list_all()).value):
+        with suppress(CookieNotFound):
+            yield Cookie(bookie=bookie, data=(await driver.cookies.read(bookie)).value)
+    delay = None
+    with suppress(NotInitialized):  # no auditor has run yet
+        delay = await driver.underreplication.get_lost_bookie_recovery_delay()
+    yield Cluster(
+        health_check=await driver.flags.health_check_enabled(),
+        autorecovery=await driver.underreplication.is_enabled(),
+        recovery_delay=delay,
+        next_id=await driver.restores.next_id(),
+    )
+
+
+def _ledger(ledger_id: int, data: bytes, ctime_ms: int) -> Ledger:
+    """Move the creation time into the record, unless rewriting the record would change anything else."""
+    try:
+        metadata = ledger_format.parse(data, ledger_id, ctime_ms)
+        if ledger_format.serialize(metadata) == data:
+            data = ledger_format.serialize(replace(metadata, store_ctime=True))
+    except (CorruptMetadata, SerializationError):
+        return Ledger(id=ledger_id, open=False, data=data)
+    return Ledger(id=ledger_id, open=not metadata.closed, data=data)

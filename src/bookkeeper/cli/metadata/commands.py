@@ -1,0 +1,134 @@
+"""The subcommands of `bookkeeper metadata`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Annotated, BinaryIO
+
+import typer
+
+from ...errors import NotInitialized
+from ...metadata.formats.backup import BackupError
+from ...metadata.restores import RestoreRecords
+from ...runtime import Runtime
+from ..options import grouped
+from ..output import EXIT_USAGE, console, counted, execute, fail, remark
+from ..session import store_of
+from ..settings import ClusterOptions
+from .backup import Contents, back_up, verify
+from .restore import restore
+
+app = typer.Typer(help="Back up and restore the metadata store.", no_args_is_help=True, add_completion=False)
+
+FileArgument = Annotated[Path, typer.Argument(metavar="FILE", help="The backup file.")]
+NamespacesOption = Annotated[
+    list[str] | None,
+    typer.Option("--namespace", metavar="PATH", help="Back up this stream namespace instead of searching. Repeatable."),
+]
+
+
+@app.command("backup")
+@grouped
+def backup_command(
+    file: FileArgument,
+    cluster: ClusterOptions,
+    namespaces: NamespacesOption = None,
+    no_streams: Annotated[bool, typer.Option("--no-streams", help="Leave out all stream namespaces.")] = False,
+) -> None:
+    """Write the cluster's metadata, including its streams, to FILE. The cluster may be running."""
+    if namespaces and no_streams:
+        fail("--namespace and --no-streams cannot be combined", EXIT_USAGE)
+    uri = cluster.address()
+
+    async def main(runtime: Runtime) -> None:
+        async with store_of(cluster, runtime) as driver:
+            contents, foreign = await back_up(runtime, driver, uri, file, [] if no_streams else namespaces or None)
+        for path in foreign:
+            remark(f"skipped namespace {path}: it is bound to another cluster or address; --namespace includes it")
+        _print(f"wrote {file}: {_describe(contents)}")
+
+    execute(main)
+
+
+@app.command("verify")
+def verify_command(file: FileArgument) -> None:
+    """Check a backup's checksum and show what it holds."""
+    with _verified(file) as (_, contents):
+        _print(f"intact: {_describe(contents)}")
+
+
+@app.command("restore")
+@grouped
+def restore_command(file: FileArgument, cluster: ClusterOptions) -> None:
+    """Load FILE into an empty metadata store of any kind. Run it again to complete an interrupted restore."""
+    uri = cluster.target()
+    with _verified(file) as (opened, contents):
+
+        async def main(runtime: Runtime) -> list[str]:
+            async with store_of(cluster, runtime, create=True) as driver:
+                return await restore(runtime, driver, uri, opened, contents)
+
+        for path in execute(main):
+            remark(f"kept namespace {path} as the store has it; it may refer to ledgers created after the backup")
+    _print(f"restored to {uri}: {_describe(contents)}")
+    _print(
+        "Garbage collection is suspended. Start the bookies and run `bookkeeper doctor` before you start clients; "
+        "then run `bookkeeper metadata resume-gc`."
+    )
+
+
+@app.command("resume-gc")
+@grouped
+def resume_gc_command(
+    cluster: ClusterOptions,
+    force: Annotated[
+        bool, typer.Option("--force", help="Resume even if bookies will delete data or have not reported.")
+    ] = False,
+) -> None:
+    """Let bookies delete ledgers again after a restore."""
+    uri = cluster.target()
+
+    async def main(runtime: Runtime) -> None:
+        async with store_of(cluster, runtime) as driver:
+            if not await driver.admin.exists():
+                raise NotInitialized(f"there is no cluster at {uri}; check the address")
+            records = RestoreRecords(driver, await driver.admin.instance_id())
+            status = await records.status()
+            if status is None:
+                _print(f"garbage collection is not suspended at {uri}")
+                return
+            for risk in (risks := status.risks()):
+                remark(risk)
+            if risks and not force:
+                raise BackupError(f"resuming at {uri} may delete this data for good; save it, then pass --force")
+            await records.resume_gc(status.hold.version)
+            _print(f"garbage collection resumed at {uri}")
+
+    execute(main)
+
+
+@contextmanager
+def _verified(path: Path) -> Iterator[tuple[BinaryIO, Contents]]:
+    try:
+        with path.open("rb") as file:
+            yield file, verify(file)
+    except OSError as error:
+        fail(f"cannot read {path}: {error.strerror or error}")
+    except BackupError as error:
+        fail(f"{path}: {error}")
+
+
+def _describe(contents: Contents) -> str:
+    taken = datetime.fromtimestamp(contents.header.time_ms / 1000, UTC)
+    return (
+        f"cluster {contents.header.instance_id} as of {taken:%Y-%m-%d %H:%M:%S} UTC, "
+        f"{counted(contents.ledgers, 'ledger')} ({contents.open_ledgers} open), {counted(contents.cookies, 'bookie')}, "
+        f"{counted(len(contents.namespaces), 'stream namespace')}"
+    )
+
+
+def _print(text: str) -> None:
+    console.print(text, soft_wrap=True)

@@ -1,0 +1,93 @@
+"""Loads a verified backup into a store that holds no data.
+
+The first step sets the instance id to a placeholder that names the backup, and the last one sets the real id. In
+between, drivers refuse the store, so nobody takes a record that is still missing for deleted. Every step may be
+repeated: running the command again completes an interrupted restore.
+"""
+
+from __future__ import annotations
+
+from contextlib import aclosing, suppress
+from itertools import groupby, islice
+from typing import BinaryIO
+
+from ...errors import AlreadyDisabled, AlreadyEnabled, CookieExists
+from ...metadata.api import MetadataDriver
+from ...metadata.formats.backup import BackupError, Cluster, Cookie, End, Ledger, Line, Mark, TreeNode
+from ...metadata.identity import RESTORING
+from ...metadata.restores import Hold, RestoreRecords
+from ...metadata.walking import AT_ONCE, concurrently
+from ...runtime import Runtime
+from ...types import parse_bookie_id
+from .backup import Contents, read_lines
+from .namespaces import belongs_to, is_bound, rebound, write_namespace
+
+
+async def check_target(driver: MetadataDriver, uri: str, contents: Contents) -> str | None:
+    """The instance id that a restore would replace. Raises `BackupError` if the store holds data."""
+    found = await driver.admin.instance_id()
+    if found == RESTORING + contents.sha256:
+        return found
+    if found is not None and found.startswith(RESTORING):
+        raise BackupError(
+            f"{uri} holds an incomplete restore of another backup (checksum {found.removeprefix(RESTORING)}); "
+            "complete it with that file, or restore to an empty store"
+        )
+    if await driver.admin.exists():
+        async with aclosing(driver.ledgers.ranges()) as ranges:
+            has_ledgers = await anext(ranges, None) is not None
+        if has_ledgers or (await driver.discovery.list_all()).value:
+            which = "this cluster" if found == contents.header.instance_id else f"another cluster ({found})"
+            raise BackupError(
+                f"{uri} already holds ledgers or bookies of {which}, and a restore never overwrites metadata; restore "
+                "to a new address, or back that cluster up and remove it with `bookkeeper shell nukeexistingcluster`"
+            )
+    for path in contents.namespaces:
+        node, listing = await driver.tree.get(path, fresh=True), await driver.tree.children(path)
+        if is_bound(node) and await belongs_to(driver.tree, path, uri, contents.header.instance_id):
+            continue
+        if (node and node.data) or (listing and listing.names):
+            raise BackupError(f"cannot restore namespace {path}: the store holds other data there; remove it first")
+    return found
+
+
+async def restore(runtime: Runtime, driver: MetadataDriver, uri: str, file: BinaryIO, contents: Contents) -> list[str]:
+    """Returns the namespaces that were kept because the store still had them. Raises `MetadataError`, `OSError`."""
+    header, placeholder = contents.header, RESTORING + contents.sha256
+    await driver.restores.set_instance_id(await check_target(driver, uri, contents), placeholder)
+    await driver.restores.prepare(header.layout)
+    kept = []
+    for path, lines in groupby(read_lines(file), lambda line: line.namespace if isinstance(line, TreeNode) else None):
+        if path is None:
+            while batch := list(islice(lines, AT_ONCE)):
+                await concurrently(_apply(driver, line, contents) for line in batch)
+        elif (node := await driver.tree.get(path, fresh=True)) and is_bound(node):
+            await driver.tree.write(path, rebound(node.data, uri), node.version)
+            kept.append(path)
+        else:
+            await write_namespace(driver.tree, [line for line in lines if isinstance(line, TreeNode)], uri)
+    hold = Hold("`bookkeeper metadata restore` loaded a backup", runtime.wall_ms())
+    await RestoreRecords(driver, header.instance_id).suspend_gc(hold)
+    await driver.restores.set_instance_id(placeholder, header.instance_id)
+    return kept
+
+
+async def _apply(driver: MetadataDriver, line: Line, contents: Contents) -> None:
+    repair = driver.underreplication
+    match line:
+        case Ledger():
+            await driver.restores.import_ledger(line.id, line.data)
+        case Cookie():
+            with suppress(CookieExists):
+                await driver.cookies.create(parse_bookie_id(line.bookie), line.data)
+        case Mark():
+            await repair.mark(line.id, line.replicas)
+        case Cluster():
+            await driver.restores.skip_ids(line.next_id)
+            await driver.flags.set_health_check(line.health_check)
+            with suppress(AlreadyEnabled, AlreadyDisabled):
+                await (repair.enable() if line.autorecovery else repair.disable())
+            if line.recovery_delay is not None:
+                await repair.set_lost_bookie_recovery_delay(line.recovery_delay)
+        case End() if line.sha256 != contents.sha256:
+            raise BackupError("the backup file changed during the restore; run the command again with the original")

@@ -1,0 +1,162 @@
+"""The metadata backup file: one JSON object per line. The format is described in docs/backup.md. No I/O."""
+
+from __future__ import annotations
+
+import hashlib
+from base64 import b64decode, b64encode
+from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
+from collections.abc import Callable, Iterable, Iterator
+from typing import Annotated, Literal
+
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, PlainSerializer, TypeAdapter, ValidationError
+
+from ...errors import MetadataError
+from ...types import MAX_LEDGER_ID
+from ..api import LedgerLayout
+
+VERSION = 1
+
+LedgerId = Annotated[int, Field(ge=0, le=MAX_LEDGER_ID)]
+Data = Annotated[
+    bytes,
+    BeforeValidator(lambda value: b64decode(value, validate=True) if isinstance(value, str) else value),
+    PlainSerializer(lambda value: b64encode(value).decode(), return_type=str),
+]
+
+
+class BackupError(MetadataError):
+    """A backup cannot be written, read or restored."""
+
+
+class _Line(BaseModel):
+    model_config = ConfigDict(frozen=True)
+
+
+class _Signature(_Line):
+    kind: Literal["bookkeeper-metadata-backup"]
+    version: int
+
+
+class Header(_Line):
+    """The first line."""
+
+    kind: Literal["bookkeeper-metadata-backup"] = "bookkeeper-metadata-backup"
+    version: int = VERSION
+    instance_id: str
+    time_ms: int
+    layout: LedgerLayout | None
+
+
+class Cluster(_Line):
+    """The id counter and the cluster-wide switches."""
+
+    kind: Literal["cluster"] = "cluster"
+    next_id: LedgerId
+    health_check: bool
+    autorecovery: bool
+    recovery_delay: int | None
+
+
+class Ledger(_Line):
+    """Ledger metadata in its stored format."""
+
+    kind: Literal["ledger"] = "ledger"
+    id: LedgerId
+    open: bool
+    data: Data
+
+
+class Cookie(_Line):
+    """A bookie's cookie."""
+
+    kind: Literal["cookie"] = "cookie"
+    bookie: str
+    data: Data
+
+
+class Mark(_Line):
+    """An under-replication mark."""
+
+    kind: Literal["mark"] = "mark"
+    id: LedgerId
+    replicas: tuple[str, ...]
+
+
+class TreeNode(_Line):
+    """A persistent record of a stream namespace."""
+
+    kind: Literal["node"] = "node"
+    namespace: str
+    path: str
+    stamp: int
+    data: Data
+
+
+class End(_Line):
+    """The last line: the SHA-256 of all earlier lines."""
+
+    kind: Literal["end"] = "end"
+    sha256: str
+
+
+Line = Header | Cluster | Ledger | Cookie | Mark | TreeNode | End
+
+_BODY: TypeAdapter[Line] = TypeAdapter(
+    Annotated[Cluster | Ledger | Cookie | Mark | TreeNode | End, Field(discriminator="kind")]
+)
+
+
+class BackupWriter:
+    """Encodes lines and passes them to `write`."""
+
+    def __init__(self, write: Callable[[bytes], object]) -> None:
+        self._write = write
+        self._digest = hashlib.sha256()
+
+    def add(self, line: Line) -> None:
+        data = line.model_dump_json().encode() + b"\n"
+        self._digest.update(data)
+        self._write(data)
+
+    def finish(self) -> None:
+        self.add(End(sha256=self._digest.hexdigest()))
+
+
+def parse_header(text: bytes) -> Header:
+    """Raises `BackupError`."""
+    if text.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
+        raise BackupError("the file is UTF-16, but a backup is UTF-8; convert it back or use the original")
+    if text.startswith(b"\x1f\x8b"):
+        raise BackupError("the file is compressed with gzip; decompress it first")
+    try:
+        version = _Signature.model_validate_json(text).version
+        if version != VERSION:
+            raise BackupError(f"the backup has format version {version}; this release reads version {VERSION}")
+        return Header.model_validate_json(text)
+    except ValidationError:
+        raise BackupError("the first line is not a header written by `bookkeeper metadata backup`") from None
+
+
+def parse_backup(lines: Iterable[bytes]) -> Iterator[Line]:
+    """Every line from `Header` to `End`. The file is intact only if the iteration ends without `BackupError`.
+
+    Line endings, blank lines and a byte order mark do not affect the checksum.
+    """
+    digest = hashlib.sha256()
+    line: Line | None = None
+    for number, raw in enumerate(lines, 1):
+        text = raw.removeprefix(BOM_UTF8).strip()
+        if not text:
+            continue
+        if isinstance(line, End):
+            raise BackupError(f"line {number} follows the end of the backup; was something appended to the file?")
+        try:
+            line = parse_header(text) if line is None else _BODY.validate_json(text)
+        except ValidationError:
+            raise BackupError(f"line {number} is damaged or truncated; use another copy of the backup") from None
+        if isinstance(line, End) and line.sha256 != digest.hexdigest():
+            raise BackupError("checksum mismatch: the file was edited or damaged; use another copy of the backup")
+        digest.update(text + b"\n")
+        yield line
+    if not isinstance(line, End):
+        raise BackupError(f"the file is {'empty' if line is None else 'truncated'}; use another copy of the backup")
