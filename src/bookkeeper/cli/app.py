@@ -62,6 +62,7 @@ COMMANDS = {
     "stream": CommandPlace(
         "stream", "app", "Create, append to, read, follow, inspect, truncate and delete streams: logs without an end."
     ),
+    "metadata": CommandPlace("metadata", "app", "Back up and restore the metadata store."),
     "bookies": CommandPlace("bookies", "app", "List the bookies of a cluster."),
     "bench": CommandPlace("bench", "app", "Measure appends, reads and tailing."),
     "demo": CommandPlace(
