@@ -8,9 +8,23 @@ from pathlib import Path
 import pytest
 
 from tests.support.metadata_stores import FACTORIES, StoreUnderTest
+from tests.support.scale import scaled
 from tests.support.zookeeper_store import ZooKeeperUnderTest
 
 ZOOKEEPER = "zookeeper"
+
+
+LONG_ON = {
+    "test_whoever_comes_next_finishes_what_died_at_any_step": ("sqlite", ZOOKEEPER),
+    "test_a_slow_listener_does_not_cost_the_session": ("memory", "sqlite"),
+}
+"""Slow tests, and the stores on which only `make test-long` runs them."""
+
+
+def pytest_itemcollected(item):
+    stores = LONG_ON.get(item.originalname)
+    if stores and item.callspec.params["store"] in stores:
+        item.add_marker(pytest.mark.long)
 
 
 @pytest.fixture(
@@ -26,6 +40,8 @@ async def store(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
         found = ZooKeeperUnderTest(tmp_path, request.getfixturevalue("zookeeper_server"))
     else:
         found = FACTORIES[request.param](tmp_path)
+    found.many = scaled(1_200, found.many)
+    found.many_segments = scaled(1_200, found.many_segments)
     await found.setup()
     yield found
     await found.teardown()

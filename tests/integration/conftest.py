@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from bookkeeper.cli.local.cluster import LocalCluster
+from bookkeeper.runtime.loop_thread import LoopThread
 from bookkeeper.runtime.real import RealRuntime
 
 SMALL = {"dbStorage_writeCacheMaxSizeMb": 16, "dbStorage_readAheadCacheMaxSizeMb": 8, "flushInterval": 1000}
@@ -24,3 +25,16 @@ async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
     """Four bookies on the embedded metadata store."""
     async with LocalCluster(RealRuntime(), tmp_path, 4, settings=SMALL) as running:
         yield running
+
+
+@pytest.fixture(scope="module")
+def shared_uri(tmp_path_factory):
+    """The URI of three bookies with default settings, for a module whose tests do not stop or damage them."""
+    thread = LoopThread("test-cluster")
+    shared = LocalCluster(RealRuntime(), tmp_path_factory.mktemp("cluster"), 3)
+    try:
+        thread.submit(shared.start()).result()
+        yield shared.uri
+    finally:
+        thread.submit(shared.stop()).result()
+        thread.stop()

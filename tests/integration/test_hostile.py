@@ -5,10 +5,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from bench.hostile import KINDS, compare
 from bookkeeper.runtime.real import RealRuntime
 
 
+@pytest.mark.long
 async def test_a_good_client_is_served_beside_hostile_connections_of_every_kind() -> None:
     """SEC-3, SEC-20, SEC-22, SEC-23, BI-26, RT-26."""
     lines: list[str] = []

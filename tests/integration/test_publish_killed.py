@@ -21,12 +21,15 @@ import bookkeeper
 from bookkeeper.metadata import LedgerMetadata, open_driver
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams.namespace import Namespace
+from bookkeeper.streams.publishing import publisher
 from bookkeeper.streams.publishing.drafts import SegmentDraft
 from bookkeeper.streams.publishing.marker import PublishKey, State
 from bookkeeper.streams.publishing.publisher import MOST_AT_ONCE, Publisher
 from bookkeeper.types import BookieId, LedgerState
+from tests.support.scale import scaled
 
-SEGMENTS = 5000
+PART_SIZE = scaled(20, MOST_AT_ONCE)
+SEGMENTS = 5 * PART_SIZE
 FIRST_LEDGER = 100
 STREAM, SINK = "much", "nightly"
 KEY = PublishKey(SINK, 0, "one fingerprint")
@@ -61,6 +64,7 @@ def die() -> NoReturn:
 
 async def publish_and_die(uri: str, part: int, moment: str) -> None:
     """The process that is killed."""
+    publisher.MOST_AT_ONCE = PART_SIZE
     real = Publisher._publish_part
 
     async def fatal(self: Publisher, intent, some, locks) -> bool:  # type: ignore[no-untyped-def]
@@ -84,7 +88,7 @@ async def publish_and_die(uri: str, part: int, moment: str) -> None:
         (4, "after", "whoever cleans up"),
     ],
 )
-async def test_a_publish_of_five_thousand_segments_is_finished_by_another_process(
+async def test_a_publish_in_five_parts_is_finished_by_another_process(
     tmp_path: Path, part: int, moment: str, successor: str
 ) -> None:
     uri = f"sqlite://{tmp_path}/meta.db"
@@ -97,13 +101,13 @@ async def test_a_publish_of_five_thousand_segments_is_finished_by_another_proces
         marker = await namespace.last_published(SINK)
         assert marker is not None
         done = part + (moment == "after")
-        parts = SEGMENTS // MOST_AT_ONCE
+        parts = SEGMENTS // PART_SIZE
         assert (marker.state, marker.next, marker.parts) == (
             State.DONE if done == parts else State.PUBLISHING,
             done,
             parts,
         )
-        assert len((await namespace.info(STREAM)).segments) == done * MOST_AT_ONCE
+        assert len((await namespace.info(STREAM)).segments) == done * PART_SIZE
         if successor == "the same key":
             published = await namespace.publish_segments(drafts(), KEY)
             assert published.streams == {STREAM: (1, SEGMENTS)}

@@ -8,13 +8,9 @@ import os
 import signal
 import sys
 from asyncio.subprocess import PIPE, Process
-from collections.abc import AsyncIterator
-from pathlib import Path
 
 import pytest
 
-from bookkeeper.cli.local.cluster import LocalCluster
-from bookkeeper.runtime.real import RealRuntime
 from tests.support.commands import run_command
 
 
@@ -50,9 +46,10 @@ class Shell:
 
 
 @pytest.fixture
-async def shell(tmp_path: Path) -> AsyncIterator[Shell]:
-    async with LocalCluster(RealRuntime(), tmp_path, 3) as cluster:
-        yield Shell(cluster.uri)
+def shell(shared_uri: str, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Shell:
+    """Each test has its own namespace."""
+    monkeypatch.setenv("BOOKKEEPER_NAMESPACE", f"/{request.node.name}")
+    return Shell(shared_uri)
 
 
 async def test_a_stream_from_its_beginning_to_its_end(shell: Shell) -> None:

@@ -22,6 +22,7 @@ from bookkeeper.errors import CorruptStorageError
 from bookkeeper.runtime import File
 from bookkeeper.runtime.api import Buffer
 from bookkeeper.runtime.disk.files import RealFile, RealFiles
+from tests.support.scale import scaled
 from tests.support.storage import entry, record
 
 FILES = RealFiles()
@@ -464,7 +465,7 @@ def test_sealed_direct_io_log_with_zeros_behind_its_map(tmp_path: Path) -> None:
         assert not found.torn
 
 
-@settings(max_examples=100)
+@settings(max_examples=scaled(25, 100))
 @given(st.binary(max_size=300))
 def test_any_bytes_scan_without_an_exception(tmp_path_factory: pytest.TempPathFactory, data: bytes) -> None:
     """SEC-38."""

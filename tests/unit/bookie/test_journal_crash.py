@@ -17,6 +17,7 @@ from bookkeeper.bookie.journal.journal import Journal
 from bookkeeper.simulation.world.world import World
 from tests.support.java_journal import entry
 from tests.support.journals import JournalMachine, append
+from tests.support.scale import scaled
 
 
 class Model:
@@ -95,7 +96,7 @@ lives = st.lists(
 
 
 @given(seed=st.integers(0, 2**32), lives=lives, flush_every=st.integers(3, 40), backups=st.integers(0, 1))
-@settings(max_examples=150)
+@settings(max_examples=scaled(37, 150))
 def test_nothing_acknowledged_is_lost(
     seed: int, lives: list[tuple[list[tuple[int, int]], int, bool]], flush_every: int, backups: int
 ) -> None:

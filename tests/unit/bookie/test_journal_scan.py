@@ -28,6 +28,7 @@ from bookkeeper.errors import CorruptStorageError
 from tests.support import golden, java_journal
 from tests.support.disk import file_of
 from tests.support.java_journal import entry
+from tests.support.scale import scaled
 
 from .test_journal_format import E0, KEY, LAC, vector_file
 
@@ -227,7 +228,7 @@ def test_zeros_that_end_aligned_are_not_ledger_0_either() -> None:
 
 
 @given(st.data())
-@settings(max_examples=200)
+@settings(max_examples=scaled(50, 200))
 def test_any_torn_sealed_file_gives_the_longest_prefix_of_whole_batches(data: st.DataObject) -> None:
     """JH-8, BI-4, BI-9, DF-1."""
     sizes = data.draw(st.lists(st.lists(st.integers(32, 1400), min_size=1, max_size=4), min_size=1, max_size=5))
@@ -248,7 +249,7 @@ def test_any_torn_sealed_file_gives_the_longest_prefix_of_whole_batches(data: st
 
 
 @given(st.data())
-@settings(max_examples=200)
+@settings(max_examples=scaled(50, 200))
 def test_a_torn_java_file_gives_only_batches_that_look_whole(data: st.DataObject) -> None:
     sizes = data.draw(st.lists(st.lists(st.integers(32, 400), min_size=1, max_size=4), min_size=1, max_size=5))
     payloads = [[entry(7, number * 10 + i, size) for i, size in enumerate(batch)] for number, batch in enumerate(sizes)]
@@ -309,7 +310,7 @@ def test_nothing_behind_the_end_that_the_next_file_tells_is_read() -> None:
 
 
 @given(st.integers(0, 3072 * 8 - 1))
-@settings(max_examples=300)
+@settings(max_examples=scaled(75, 300))
 def test_a_flipped_bit_is_never_served(bit: int) -> None:
     """BI-22 for a file whose end the next one tells: right records, or refusal."""
     image = bytearray(sealed(THREE_BATCHES, SYNCED, allocate=4096))

@@ -305,13 +305,26 @@ async def test_when_answers_use_up_the_memory_those_who_take_none_are_disconnect
 
 
 async def test_a_peer_that_reads_slowly_is_kept_and_one_that_does_not_is_cut_off(tmp_path: Path) -> None:
-    """SEC-22."""
+    """SEC-22. The test fires the backpressure timer itself."""
+    timeout_seconds, timers = 4321, []
+
+    class ManualTimeouts(GatedRuntime):
+        def call_later(self, delay, callback, *args):
+            if delay == timeout_seconds:
+                timers.append(callback)
+            return super().call_later(delay, callback, *args)
+
+    def closed_by_timeout():
+        if timers:
+            timers.pop()()
+        return connection.gone
+
     settings = {
-        "waitTimeoutOnResponseBackpressureMs": 1000,
+        "waitTimeoutOnResponseBackpressureMs": timeout_seconds * 1000,
         "serverWriteBufferLowWaterMark": 1000,
         "serverWriteBufferHighWaterMark": 16 << 20,
     }
-    async with running_bookie(tmp_path, **settings) as bookie, RawClient.to(bookie) as writer:
+    async with running_bookie(tmp_path, ManualTimeouts(), **settings) as bookie, RawClient.to(bookie) as writer:
         for i in range(20):
             await writer.v2(add(1, i, b"x" * 100_000))
         loop = asyncio.get_running_loop()
@@ -320,13 +333,16 @@ async def test_a_peer_that_reads_slowly_is_kept_and_one_that_does_not_is_cut_off
             await loop.sock_sendall(slow, b"".join(v2.encode_request(read(1, i % 20)) for i in range(1000)))
             await until(lambda: any(c.output_full for c in bookie.connections()))
             (connection,) = [c for c in bookie.connections() if c.output_full]
-            for _ in range(40):
-                for _ in range(4):
+            transport = connection._transport
+            for _ in range(3):
+                unsent = transport.get_write_buffer_size()
+                while transport.get_write_buffer_size() >= unsent:
                     await loop.sock_recv(slow, 1 << 16)
-                await asyncio.sleep(0.06)
+                    await asyncio.sleep(0)
+                timers.pop()()
+                assert not transport.is_closing()
             assert connection.output_full
-            assert not connection.gone
-            await until(lambda: connection.gone)
+            await until(closed_by_timeout)
 
 
 async def test_a_fence_needs_no_permit(tmp_path: Path) -> None:
@@ -451,14 +467,15 @@ async def test_large_frames_begin_only_when_there_is_memory_and_slow_ones_lose_t
 
 async def test_a_frame_is_not_late_while_the_bookie_does_not_read_on(tmp_path: Path) -> None:
     runtime = GatedRuntime()
-    settings = {"frameCompletionTimeoutMs": 100, "journalMaxMemorySizeMb": 1}
+    settings = {"frameCompletionTimeoutMs": 2000, "journalMaxMemorySizeMb": 1}
     async with running_bookie(tmp_path, runtime, **settings) as bookie, RawClient.to(bookie) as client:
         runtime.hold_syncs()
         adds = b"".join(v2.encode_add_request(KEY, entry(1, i, b"x" * 300_000)) for i in range(20))
         sending = asyncio.ensure_future(send_in_pieces(client, adds))
         await blocked(bookie)
         (connection,) = bookie.connections()
-        await asyncio.sleep(0.5)
+        late = connection.quiet_ticks + 6  # the bookie checks four times per timeout
+        await until(lambda: connection.gone or connection.quiet_ticks >= late)
         assert not connection.gone
         runtime.sync_gate.set()
         for _ in range(20):

@@ -253,12 +253,15 @@ async def test_who_has_few_polls_may_have_one_more_when_others_have_all_there_ar
     polls.close()
 
 
-async def test_polls_end_at_their_deadlines_and_in_order() -> None:
+async def test_polls_end_at_their_deadlines_and_in_order(monkeypatch) -> None:
     polls, new_handle = long_polls()
     handle = new_handle()
     ended: list[int] = []
-    for number, timeout in enumerate((0.03, 0.01, 0.02)):
-        polls.wait(handle, 0, timeout, lambda _, number=number: ended.append(number))  # type: ignore[misc]
+    now = RealRuntime().now()
+    with monkeypatch.context() as stopped_clock:
+        stopped_clock.setattr(RealRuntime, "now", lambda _: now)
+        for number, timeout in enumerate((0.03, 0.01, 0.02)):
+            polls.wait(handle, 0, timeout, lambda _, number=number: ended.append(number))  # type: ignore[misc]
     async with asyncio.timeout(20):
         while len(ended) < 3:
             await asyncio.sleep(0.001)

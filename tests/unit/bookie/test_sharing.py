@@ -36,6 +36,7 @@ from bookkeeper.bookie.sharing.turns import (
 )
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.runtime.real import RealRuntime
+from tests.support.scale import scaled
 from tests.support.waiting import loop_turns
 
 # --- shares ---
@@ -102,7 +103,7 @@ async def test_who_goes_away_leaves_nothing_taken() -> None:
     assert (shares.used, shares.awaited) == (0, False)
 
 
-@settings(max_examples=100)
+@settings(max_examples=scaled(25, 100))
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(0, 2), st.integers(1, 7)), max_size=40), st.randoms())
 def test_nothing_is_lost_and_nobody_waits_when_all_is_free(wishes: list[tuple[int, int, int]], rng: object) -> None:
     async def main() -> None:

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from bookkeeper.bookie.storage.db_storage import DbLedgerStorage
 from bookkeeper.errors import FatalBookieError, NoEntryError, NoLedgerError
+from tests.support.scale import scaled
 from tests.support.storage import KEY, StorageMachine, entry
 
 SMALL_LOGS = 4096
@@ -604,7 +605,7 @@ class Mirror:
             assert await storage.last_entry(ledger_id) == held[max(held)]
 
 
-@settings(max_examples=200)
+@settings(max_examples=scaled(50, 200))
 @given(operations, st.integers(0, 2**32), st.integers(1, 2))
 def test_the_storage_is_a_dictionary(plan: list[tuple[str, int, int]], seed: int, directories: int) -> None:
     mirror = Mirror()

@@ -18,6 +18,7 @@ from bookkeeper.client.reads import arrow
 from bookkeeper.errors import BKError, ConfigurationError, IncorrectParameterError, ReadError
 from bookkeeper.protocol.messages import BatchReadRequest, ReadRequest, Status
 from tests.support.fake_bookie import CLOSE, FakeCluster, fake_cluster
+from tests.support.scale import scaled
 
 from .support import make_ledger, payload
 
@@ -80,7 +81,7 @@ async def compare(data: st.DataObject) -> None:
         assert columns == plain
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=scaled(25, 100), deadline=None)
 @given(st.data())
 def test_columns_hold_what_entries_are(data: st.DataObject) -> None:
     """Striped or not, with ensemble changes, damaged and missing copies, and entries that are lost."""

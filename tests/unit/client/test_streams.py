@@ -22,6 +22,7 @@ from bookkeeper.protocol import v2, v3
 from bookkeeper.protocol.messages import AddResponse, ReadResponse, Response, Status
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.types import BookieId
+from tests.support.scale import scaled
 
 BOOKIE = BookieId("b:1")
 LEDGERS = 3
@@ -102,7 +103,7 @@ def scripts(draw: st.DrawFn) -> Script:
     st.lists(st.one_of(st.integers(1, 60), st.integers(500, 4000)), min_size=1),
     st.lists(st.integers(1, ENTRIES - 1)),
 )
-@settings(max_examples=100)
+@settings(max_examples=scaled(25, 100))
 def test_answers_are_the_same_however_they_arrive(
     version: int, script: Script, cuts: list[int], calls: list[int]
 ) -> None:

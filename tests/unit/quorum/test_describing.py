@@ -15,6 +15,7 @@ from bookkeeper.quorum.reading import EntryRead
 from bookkeeper.quorum.recovery import Backlog, LedgerRecovery
 from bookkeeper.quorum.window import SHOWN, PendingWindow
 from bookkeeper.types import BookieId, LedgerState
+from tests.support.scale import scaled
 
 BOOKIES = tuple(BookieId(f"b{i}") for i in range(1, 10))
 UNAVAILABLE, NO_ENTRY, READ_ONLY = -8, -13, -104
@@ -161,7 +162,7 @@ STEPS = st.lists(
 )
 
 
-@settings(max_examples=300)
+@settings(max_examples=scaled(75, 300))
 @given(st.sampled_from([(3, 3, 2), (3, 2, 2), (5, 3, 2), (1, 1, 1)]), STEPS, st.booleans())
 def test_whatever_happens_to_a_keeper_its_relations_hold(
     quorum: tuple[int, int, int], steps: list[tuple[str, int, list[int], int]], delay: bool

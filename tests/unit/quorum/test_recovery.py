@@ -23,6 +23,7 @@ from bookkeeper.quorum.recovery import (
 )
 from bookkeeper.types import BookieId
 from tests.support.planted import SAFE, ProtocolRules, UnfencedRead, WriteBackWithOwnLac, planted
+from tests.support.scale import scaled
 
 B1, B2, B3, B4 = (BookieId(f"b{i}") for i in range(1, 5))
 OK, NE, NL, NA, TO, BAD, EUA, LIMBO = 0, -13, -7, -8, -23, -5, -102, -108
@@ -300,7 +301,7 @@ def test_closing_ensembles_replace_or_follow_the_last_one() -> None:
 # --- the end is found where it must be ---
 
 
-@settings(max_examples=200)
+@settings(max_examples=scaled(50, 200))
 @given(st.data())
 def test_every_acknowledged_entry_is_recovered_or_recovery_fails(data: st.DataObject) -> None:
     """PI-3, RI-1: Copies on any bookies, any of them silent: never closed below what an ack quorum holds."""

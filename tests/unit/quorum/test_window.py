@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from bookkeeper.quorum.distribution import Distribution
 from bookkeeper.quorum.window import PendingWindow
 from tests.support.planted import SAFE, ProtocolRules, planted
+from tests.support.scale import scaled
 
 QUORUMS = [(1, 1, 1), (2, 2, 1), (2, 2, 2), (3, 3, 2), (3, 2, 2), (3, 2, 1), (4, 3, 2), (5, 3, 2)]
 
@@ -365,7 +366,7 @@ STEPS = st.lists(
 )
 
 
-@settings(max_examples=500)
+@settings(max_examples=scaled(125, 500))
 @given(st.sampled_from(QUORUMS), STEPS, st.booleans())
 def test_the_window_agrees_with_the_naive_model(
     quorum: tuple[int, int, int], steps: list[tuple[str, int, list[int]]], advanced: bool

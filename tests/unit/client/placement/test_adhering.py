@@ -18,6 +18,7 @@ from bookkeeper.client.placement.regionaware import RegionAwareEnsemblePlacement
 from bookkeeper.client.placement.zoneaware import ZoneawareEnsemblePlacementPolicy as Zoneaware
 from bookkeeper.errors import IncorrectParameterError, NotEnoughBookiesError
 from bookkeeper.types import BookieId, Quorums
+from tests.support.scale import scaled
 
 from .support import ids, make, places
 
@@ -60,7 +61,7 @@ def held_against_all(policy: EnsemblePlacementPolicy, quorums: Quorums, data: st
 COUNTS = st.lists(st.integers(0, 3), min_size=3, max_size=3).filter(lambda counts: 1 <= sum(counts) <= 5)
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=scaled(37, 150), deadline=None)
 @given(st.data(), st.sampled_from(QUORUMS), COUNTS, st.integers(1, 3), st.booleans())
 def test_racks_the_fewest_changes_that_do(
     data: st.DataObject, quorums: Quorums, counts: list[int], least: int, enforced: bool
@@ -70,14 +71,14 @@ def test_racks_the_fewest_changes_that_do(
     held_against_all(make(Rackaware, locations, seed=data.draw(st.integers(0, 99)), **config), quorums, data)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=scaled(25, 100), deadline=None)
 @given(st.data(), st.sampled_from([Quorums(3, 3, 3), Quorums(4, 4, 3), Quorums(4, 3, 3)]), COUNTS)
 def test_regions_the_fewest_changes_that_do(data: st.DataObject, quorums: Quorums, counts: list[int]) -> None:
     locations = places(r1_a=counts[0], r2_a=counts[1], r3_a=counts[2])
     held_against_all(make(RegionAware, locations, reppMinimumRegionsForDurability=2), quorums, data)
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=scaled(25, 100), deadline=None)
 @given(st.data(), st.lists(st.integers(0, 2), min_size=4, max_size=4).filter(lambda counts: 1 <= sum(counts) <= 6))
 def test_zones_the_fewest_changes_that_do(data: st.DataObject, counts: list[int]) -> None:
     locations = places(z1_u=counts[0], z1_v=counts[1], z2_u=counts[2], z3_u=counts[3])
