@@ -438,8 +438,7 @@ async def test_where_every_bookie_was_replaced_readers_that_follow_go_on() -> No
         for bookie in old:
             await bookie.stop()
         assert [entry.data for entry in await follower.read(0, 9)] == [payload(i) for i in range(10)]
-        with pytest.raises(BookieUnavailableError):
-            await other.read(0, 9)
+        assert await other.read(0, 9) == await follower.read(0, 9)
         reopened = await ledger.open(client, recover=True)
         assert len(await reopened.read(0, 9)) == 10
 

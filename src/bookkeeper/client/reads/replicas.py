@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import NamedTuple
 
-from ...errors import BKError, DigestMismatchError, ProtocolError, TooManyRequestsError, from_code
+from ...errors import BKError, DigestMismatchError, ExplainedCode, ProtocolError, TooManyRequestsError, from_code
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...protocol.availability import Availability, decode_availability
 from ...protocol.digest import Digest
@@ -177,7 +177,7 @@ class Replicas:
         try:
             response = await self._context.bookies.request(bookie, ReadRequest(self._ledger_id, entry_id))
         except BKError as error:
-            return Reply(error.code)
+            return Reply(ExplainedCode(error.code, error.args[0]))
         assert isinstance(response, ReadResponse)
         return Reply(result_code(response.status, READ), response.entry or b"")
 

@@ -210,7 +210,7 @@ async def test_a_resolver_that_always_raises_leaves_all_at_the_default_location(
     await locations.locate([A, B, C])
     assert {locations.of(bookie) for bookie in (A, B, C)} == {"/default-rack"}
     assert locations.local is None
-    with pytest.raises(ConfigurationError, match="does not start"):
+    with pytest.raises(ConfigurationError, match="failed to start"):
         await locations_of(Directory("abc"), **BROKEN, enforceMinNumRacksPerWriteQuorum=True)
 
 

@@ -48,7 +48,7 @@ def test_c_94_one_region_down_and_two_down(seed: int) -> None:
     assert spread(policy, policy.new_ensemble(QUORUMS, {}, ())) == {"r1": 3, "r3": 3}
     for bookie in [bookie for bookie in THREE if bookie.startswith("r1")]:
         policy.topology.remove(BookieId(bookie))
-    with pytest.raises(NotEnoughBookiesError, match="any 4 of a write set in 2 regions"):
+    with pytest.raises(NotEnoughBookiesError, match="any 4 of a write set span 2 regions"):
         policy.new_ensemble(QUORUMS, {}, ())
 
 
