@@ -61,7 +61,7 @@ class ClientPeers(Peers):
                 self._avoided[bookie] = self._runtime.now() + AVOID_SECONDS
             reasons.append(f"{bookie}: {found.detail}")
         raise ReadError(
-            f"no other bookie gives entry {entry_id}: {'; '.join(reasons) or 'there is none'}",
+            f"cannot read entry {entry_id} from any other bookie: {'; '.join(reasons) or 'it has no other replica'}",
             ledger_id=metadata.ledger_id,
             entry_id=entry_id,
         )

@@ -90,4 +90,4 @@ async def test_what_rots_in_a_running_bookie_is_mended(scrubbing: LocalCluster) 
             assert code == 0, err
             assert [copy["status"] for copy in json.loads(out)["copies"]] == ["good"] * 3
         assert await bad_copies(bk) == []
-    assert victim.log.read_text().count("was damaged here, and is mended") == len(ROTTEN)
+    assert victim.log.read_text().count("was damaged and has been repaired") == len(ROTTEN)

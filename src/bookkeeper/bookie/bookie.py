@@ -226,7 +226,7 @@ class Bookie:
         ):
             log.info("%s: %s", key, ", ".join(roots))
         changed = config.changed_settings()
-        log.info("settings that are not the defaults: %s", ", ".join(f"{k}={v}" for k, v in changed.items()) or "none")
+        log.info("non-default settings: %s", ", ".join(f"{k}={v}" for k, v in changed.items()) or "none")
 
     async def _listen(self, parts: Parts) -> None:
         """Take the port. The service refuses connections until it has started."""
@@ -260,12 +260,12 @@ class Bookie:
     def _look_at_disks(self, parts: Parts) -> None:
         """The first look at the disks: a full one makes the bookie start read-only."""
         if dirty.was_unclean(self._runtime.files, self._directories.ledger):
-            log.warning("the last run did not end orderly")
+            log.warning("the previous run did not shut down cleanly")
         lost = dirty.may_be_lost(self._runtime.files, self._directories.ledger)
         if lost and dirty.FILES not in lost and not self._config.dataIntegrityChecking:
             raise ConfigurationError(
-                "the last run acknowledged adds before they were durable and did not end orderly, so that entries may "
-                "be lost: set dataIntegrityChecking=true"
+                "entries may be lost: the previous run acknowledged adds before they were durable and did not "
+                "shut down cleanly; set dataIntegrityChecking=true"
             )
         verdict = parts.disks.check_now(stamped=self._stamp is None)
         if verdict.failed is not None:
@@ -303,7 +303,7 @@ class Bookie:
         try:
             await parts.checkpointer.flush(compact=True)  # a full disk has room for the next journal then
         except (NoWritableLedgerDirError, OSError) as error:  # the journals have all of it still
-            log.error("nothing can be flushed yet: %s", error)
+            log.error("cannot flush after journal replay, will retry: %s", error)
             parts.state.no_space("the ledger directories are full")
         for journal in parts.journals:
             journal.start()
@@ -409,7 +409,9 @@ class Bookie:
         """The bookie cannot go on."""
         if self._life.exit_code is None:
             self._life.failure = error
-            log.critical("the bookie stops: %s", error, exc_info=None if is_explained(error) else error)
+            log.critical(
+                "shutting down after a fatal error: %s", error, exc_info=None if is_explained(error) else error
+            )
         self._end_with(code, orderly=False)
 
     def _end_with(self, code: ExitCode, *, orderly: bool) -> None:

@@ -86,7 +86,7 @@ class Checkpointer:
             try:
                 await self._checkpoint(compact=True)
             except (NoWritableLedgerDirError, OSError) as error:  # no space; the next checkpoint tries again
-                log.error("no checkpoint: %s", error)
+                log.error("checkpoint failed, will retry: %s", error)
                 self._on_disks_full()
 
     def _task_failed(self, _: str, error: BaseException) -> None:
@@ -104,5 +104,5 @@ class Checkpointer:
         try:
             await journal.retention.checkpoint_complete(mark, compact)
         except OSError as error:
-            log.error("journal %d: the mark stays, no journal is deleted: %s", journal.index, error)
+            log.error("journal %d: cannot advance the log mark, keeping all journal files: %s", journal.index, error)
             self._on_disks_full()

@@ -172,7 +172,7 @@ class LedgerTable:
         stored = self._storage.master_key(ledger_id)
         if stored is not None and any(stored):
             if not hmac.compare_digest(stored, key):
-                raise UnauthorizedAccessError(f"ledger {ledger_id} has another master key")
+                raise UnauthorizedAccessError(f"wrong master key for ledger {ledger_id}")
         elif len(key) > MAX_MASTER_KEY:  # it would be kept in memory as long as the ledger is
             raise UnauthorizedAccessError(f"a master key has at most {MAX_MASTER_KEY} bytes, not {len(key)}")
         self._storage.set_master_key(ledger_id, key)
@@ -184,7 +184,7 @@ class LedgerTable:
             handle.used = True
             return handle
         if not self._storage.ledger_exists(ledger_id):
-            raise NoLedgerError(f"ledger {ledger_id} is not here")
+            raise NoLedgerError(f"ledger {ledger_id} not found on this bookie")
         return self._add(ledger_id, lac_known=False)
 
     def _add(self, ledger_id: int, *, lac_known: bool) -> BookieLedger:

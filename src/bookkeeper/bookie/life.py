@@ -91,7 +91,7 @@ class Life:
         the end."""
         if phase not in ENDS and self.exit_code is not None:
             why = "it was stopped" if self.failure is None else str(self.failure)
-            raise FatalBookieError(f"the bookie cannot go on with {phase.value}: {why}") from self.failure
+            raise FatalBookieError(f"bookie startup aborted before {phase.value}: {why}") from self.failure
         assert phase in LIFE[self.phase].then, f"{self.phase} -> {phase}"
         self.phase = phase
 

@@ -80,7 +80,7 @@ class Shutdown:
 
     async def _give_up(self, seconds: float) -> None:
         """Something does not close. The session with the metadata store is closed at least."""
-        log.critical("the %s cannot be closed within %.0f s: the bookie ends without that", self._closing, seconds)
+        log.critical("the %s did not close within %.0f s: exiting anyway", self._closing, seconds)
         self._life.stop_failed()
         if self._own_driver is not None:
             with contextlib.suppress(Exception):

@@ -109,7 +109,7 @@ async def test_no_index_is_built_from_a_sealed_log_that_cannot_be_read_to_its_en
     data[fmt.HEADER_SIZE] = 0x7F  # the size of the first record
     log_file.write_bytes(data)
     for _ in range(2):
-        with pytest.raises(CorruptStorageError, match=r"cannot be built anew: remove this bookie's data and cookie"):
+        with pytest.raises(CorruptStorageError, match=r"cannot be rebuilt: .*bookieformat -d"):
             async with opened(tmp_path / "b"):
                 pass
 
@@ -118,6 +118,6 @@ async def test_a_damaged_ledger_index_refuses_the_start_and_says_what_to_do(tmp_
     """BI-22, FX-50."""
     current = await killed(tmp_path / "a", tmp_path / "b")
     damage_log(current / "ledgers")
-    with pytest.raises(CorruptStorageError, match=r"ledgers/.*damaged at byte .*remove this bookie's data and cookie"):
+    with pytest.raises(CorruptStorageError, match=r"ledgers/.*damaged at byte .*bookieformat -d"):
         async with opened(tmp_path / "b"):
             pass

@@ -125,7 +125,7 @@ async def test_a_log_that_is_gone_and_an_entry_that_moved(tmp_path: Path, monkey
         locations = storage.directories[0]._locations
         (tmp_path / "d0" / "current" / "0.log").unlink()
         found = await storage.examine(1, 0, EVERYTHING, judge_of(1))
-        assert found.damage == [Damage(0, "its entry log is gone"), Damage(1, "its entry log is gone")]
+        assert found.damage == [Damage(0, "its entry log is missing"), Damage(1, "its entry log is missing")]
         monkeypatch.setattr(type(locations), "get", lambda *_: 77)  # as if compaction had moved them meanwhile
         assert await damaged(storage, 1) == []
 

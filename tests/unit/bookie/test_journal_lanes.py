@@ -193,7 +193,7 @@ def test_a_failed_sync_in_the_background_is_told_and_is_the_files_end() -> None:
         assert isinstance(error, OSError)
         assert case.file.synced == before
         case.write()
-        assert "failed before" in str((await case.outcome())[1])
+        assert "already failed" in str((await case.outcome())[1])
 
     run(program)
 

@@ -119,7 +119,7 @@ def test_a_mark_without_a_checksum_that_ends_no_batch_is_not_followed(
             except CorruptStorageError:
                 continue
             assert found[-2:] == [2, 3], bit
-    assert "is not the end of anything" in caplog.text
+    assert "not at a batch boundary" in caplog.text
 
 
 def test_a_checksum_spares_looking_whether_a_mark_ends_a_batch() -> None:

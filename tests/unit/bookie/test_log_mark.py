@@ -46,7 +46,7 @@ def test_a_damaged_copy_is_reported_and_the_others_count(disk: SimulatedDisk, ca
     assert "/l1/lastMark is damaged" in caplog.text
     disk.names["/l0/lastMark"].seen[3] ^= 2
     assert marks(disk, "/l0", "/l1").read() == (START, True), "everything is replayed"
-    assert "no copy of the mark is whole" in caplog.text
+    assert "all copies of the log mark are damaged" in caplog.text
 
 
 def test_a_mark_of_javas_is_told_apart(disk: SimulatedDisk) -> None:

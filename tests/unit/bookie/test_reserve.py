@@ -59,7 +59,7 @@ def test_what_was_reserved_is_not_for_the_entry_logs(tmp_path: Path, disk: Small
     disk.free = SIZE + 10
     reserve.leave_for_index(lambda: 1000)  # it is held: an append finds for itself that there is no space
     reserve.release()
-    with pytest.raises(OSError, match="No space left but for the index"):
+    with pytest.raises(OSError, match="except the reserve for the index"):
         reserve.leave_for_index(lambda: 1000)
     reserve.leave_for_index(lambda: 10)
 

@@ -265,7 +265,7 @@ async def test_a_copy_that_is_not_good_is_never_written(tmp_path: Path, caplog: 
         assert await r.damaged(1) == [2]
         assert (r.stats.entriesRepaired, r.stats.entriesNotRepaired) == (1, 1)
         assert r.peers.fetched.count((1, 2)) == ATTEMPTS
-        assert "entry 2 of ledger 1 is damaged here, and cannot be mended: the copy that was fetched" in caplog.text
+        assert "entry 2 of ledger 1 is damaged and cannot be repaired: the fetched copy" in caplog.text
         r.peers.bad.clear()
         await r.scrub()  # it is found again
         assert await r.damaged(1) == []

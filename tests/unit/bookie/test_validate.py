@@ -31,7 +31,7 @@ def test_directories_among_the_files_of_another_are_refused(roots: tuple[str, ..
     """SEC-52."""
     with pytest.raises(ConfigurationError) as failure:
         validate(configured(*roots))
-    assert str(failure.value).startswith(f"{inner} lies among the files of {outer}: ")
+    assert str(failure.value).startswith(f"{inner} is inside the data directory of {outer}: ")
 
 
 @pytest.mark.parametrize(

@@ -154,7 +154,9 @@ class FullCheck:
         await self._rate.take(len(entry))
         ledger_id = metadata.ledger_id
         if not await self._storage.wait_for_room(ledger_id, len(entry), 1, ROOM_SECONDS):
-            raise RejectedError(f"no room for entry {entry_id} of ledger {ledger_id}, which was lost here")
+            raise RejectedError(
+                f"timed out waiting for write cache space to restore entry {entry_id} of ledger {ledger_id}"
+            )
         if self._storage.ledger_exists(ledger_id):
             self._storage.add_entry(ledger_id, entry_id, entry)
             self.copied += 1

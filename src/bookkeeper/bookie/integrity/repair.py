@@ -46,9 +46,9 @@ async def repair(
                     await asyncio.sleep(pause)
                     pause = min(2 * pause, MAX_ROUND_SECONDS)
         except (MetadataError, BKError, ConfigurationError) as error:
-            log.warning("lost entries cannot be looked for now: %s", error)
+            log.warning("cannot restore lost entries, will retry: %s", error)
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
-            log.warning("lost entries have no room now: %s", error)
+            log.warning("no disk space to restore lost entries, will retry: %s", error)
         await asyncio.sleep(ROUND_SECONDS)

@@ -79,10 +79,10 @@ class RecordApplier:
         except UnauthorizedAccessError:
             if not record.sealed:
                 raise FatalBookieError(
-                    f"the journal has another master key for ledger {ledger_id} than the ledger storage: "
-                    "do journal and ledger directories belong together?"
+                    f"the journal and the ledger storage have different master keys for ledger {ledger_id}: check "
+                    "that the journal and ledger directories belong together"
                 ) from None
-            log.warning("ledger %d was deleted and created anew with another master key", ledger_id)
+            log.warning("ledger %d was deleted and recreated with a different master key", ledger_id)
             storage.delete_ledger(ledger_id)
             storage.set_master_key(ledger_id, key)
 
@@ -92,5 +92,5 @@ class RecordApplier:
 
     async def _apply_when_there_is_room(self, record: JournalRecord) -> None:
         if not await self._storage.wait_for_room(record.ledger_id, len(record.body), 1, ROOM_TIMEOUT_SECONDS):
-            raise FatalBookieError("the ledger storage cannot make room for the journal's entries")
+            raise FatalBookieError("journal replay timed out waiting for write cache space; check the ledger disks")
         self._add(record)

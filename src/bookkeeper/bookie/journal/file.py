@@ -149,4 +149,4 @@ class JournalFile:
 
     def _check(self) -> None:
         if self._error is not None:
-            raise FatalBookieError("the journal has failed before") from self._error
+            raise FatalBookieError("the journal has already failed") from self._error

@@ -59,7 +59,7 @@ class LogMark(NamedTuple):
         if len(data) > _MARK.size and not whole:
             raise CorruptStorageError("its checksum does not match")
         if min(mark) < 0:
-            raise CorruptStorageError(f"there is no position {mark.journal_id}, {mark.offset}")
+            raise CorruptStorageError(f"invalid journal position {mark.journal_id}, {mark.offset}")
         return mark
 
 
@@ -95,12 +95,12 @@ class MarkFiles:
                 mark = LogMark.decode(data)
             except CorruptStorageError as error:
                 damaged += 1
-                log.error("%s is damaged and does not count: %s", path, error)
+                log.error("ignoring the damaged log mark %s: %s", path, error)
                 continue
             if mark is not None:
                 found.append(FoundMark(mark, checked=len(data) > _MARK.size))
         if damaged and not found:
-            log.error("no copy of the mark is whole: the journals are replayed from their beginning")
+            log.error("all copies of the log mark are damaged: replaying the journals from the beginning")
         return max(found, default=FoundMark(START, checked=True))
 
     def write(self, mark: LogMark) -> bool:

@@ -70,7 +70,7 @@ class Damage:
         if not self._skip_invalid:
             raise error
         self._on_skip()
-        log.error("%s; it is given up (skipReplayJournalInvalidRecord)", error)
+        log.error("%s; skipping the affected records, which will be restored from other bookies", error)
 
 
 def believable(files: Files, directory: str, mark: LogMark) -> bool:
@@ -96,10 +96,15 @@ def plan(files: Files, directory: str, mark: LogMark, damage: Damage) -> list[Jo
     """
     names = files.listdir(directory)
     for name in journal_strays(names):
-        log.warning("%s/%s is not the name of a journal, and is ignored", directory, name)
+        log.warning("ignoring %s/%s: not a valid journal file name", directory, name)
     ids = [id_ for id_ in journal_ids(names) if id_ >= mark.journal_id]
     if mark.journal_id > 0 and (not ids or ids[0] != mark.journal_id):
-        damage.found(CorruptStorageError(f"recovery log {journal_name(mark.journal_id)} is missing in {directory}"))
+        damage.found(
+            CorruptStorageError(
+                f"recovery log {journal_name(mark.journal_id)} is missing in {directory} (if the journal disk was "
+                "replaced, start once with skipReplayJournalInvalidRecord=true)"
+            )
+        )
     headers: list[tuple[int, Header]] = []
     for id_ in ids:
         with files.open(f"{directory}/{journal_name(id_)}") as file:
@@ -170,8 +175,8 @@ async def _replay_file(
     log.info("%s: replayed %d records up to %d", file.path, count, scan.position)
     if scan.torn is not None:
         log.warning(
-            "%s: what follows %d is not whole (%s) and is left out: either a crash cut it short, and then nobody was "
-            "told that it is stored, or it was damaged later",
+            "%s: ignoring the incomplete data after offset %d (%s): either an unacknowledged write torn by a "
+            "crash, or later damage",
             file.path,
             scan.position,
             scan.torn,

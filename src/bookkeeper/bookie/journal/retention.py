@@ -39,8 +39,8 @@ class Retention:
         if checked or believable(self._files, self._directory, mark):
             return mark
         log.error(
-            "the mark of journal %d, %d in %s, is not the end of anything: it is damaged and does not count; the "
-            "journals are replayed from their beginning",
+            "the log mark of journal %d (offset %d in %s) is damaged, as it is not at a batch boundary: "
+            "replaying the journals from the beginning",
             index,
             mark.offset,
             journal_name(mark.journal_id),

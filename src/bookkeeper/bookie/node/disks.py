@@ -226,9 +226,7 @@ def measure(files: Files, roots: Sequence[str], stamped: bool = True) -> dict[st
         path = current(root)
         try:
             if stamped and not files.exists(f"{path}/{VERSION_FILE}"):
-                raise FileNotFoundError(
-                    errno.ENOENT, f"{VERSION_FILE} is not there any more: is its disk mounted?", path
-                )
+                raise FileNotFoundError(errno.ENOENT, f"{VERSION_FILE} has disappeared: is its disk mounted?", path)
             measured[root] = files.disk_usage(path)
         except OSError as error:
             measured[root] = error
@@ -287,7 +285,7 @@ class DiskMonitor:
     def _take(self, measured: dict[str, DiskUsage | OSError]) -> DiskVerdict:
         for root, usage in measured.items():
             if isinstance(usage, DiskUsage) and self._devices.setdefault(root, usage.device) != usage.device:
-                text = "it lies on another file system than at the start: is its disk mounted?"
+                text = "its file system has changed since startup: is its disk mounted?"
                 measured[root] = FileNotFoundError(errno.ENOENT, text, current(root))
         for watch in self._watches:
             before = (list(watch.filled), watch.almost_full)
@@ -298,7 +296,7 @@ class DiskMonitor:
     def _tell(self, watch: DiskWatch, filled: list[str], almost_full: list[str]) -> None:
         for root in watch.roots:
             if (root in watch.filled) != (root in filled):
-                state = "is full" if root in watch.filled else "has room again"
+                state = "is full" if root in watch.filled else "has free space again"
             elif root in watch.almost_full and root not in almost_full:
                 state = "is almost full"
             else:

@@ -97,7 +97,7 @@ class BookieState:
             self.read_only, self.manual = True, status.manual
             self._disks_full = True  # until they are found to have room
             self._persisted = (True, status.manual)
-            log.info("read-only as before the restart (%s)", "chosen by hand" if status.manual else "by itself")
+            log.info("read-only as before the restart (%s)", "set manually" if status.manual else "set automatically")
 
     async def register(self, registry: BookieRegistry, info: BookieServiceInfo) -> None:
         """Register for the first time, unless the bookie ends already. Raises `MetadataError`."""
@@ -125,7 +125,7 @@ class BookieState:
             try:
                 await self._registry.unregister(self._bookie_id, mode)
             except MetadataError as error:
-                log.info("cannot unregister, the end of the session will: %s", error)
+                log.info("cannot unregister; the registration will expire with the session: %s", error)
                 return
 
     # --- transitions ---
@@ -138,7 +138,7 @@ class BookieState:
         if not self._config.readOnlyModeEnabled:
             self._fail(
                 ExitCode.BOOKIE_EXCEPTION,
-                BookKeeperError(f"{reason}, and readOnlyModeEnabled=false: the bookie stops"),
+                BookKeeperError(f"{reason}, and readOnlyModeEnabled=false: shutting down"),
             )
             return
         log.warning("read-only: %s", reason)
@@ -176,7 +176,7 @@ class BookieState:
             self.to_read_only(verdict.full)
         elif self._disks_full:  # what is read-only for another reason stays so
             self._disks_full = False
-            self.to_writable("all directories have room")
+            self.to_writable("all directories have free space")
 
     # --- making store and disk follow ---
 
@@ -203,7 +203,7 @@ class BookieState:
         try:
             await self._register_once()
         except (ServiceUnavailable, SessionLost) as error:
-            log.warning("cannot tell the metadata store the mode yet: %s", error)
+            log.warning("cannot publish the bookie's mode to the metadata store, will retry: %s", error)
             await self._register_until_done()
         except MetadataError as error:
             if wanted_read_only:
@@ -222,7 +222,7 @@ class BookieState:
         try:
             await self._registry.unregister(self._bookie_id, other)
         except MetadataError as error:
-            log.warning("the registration as %s stays for now: %s", other.value, error)
+            log.warning("cannot remove the %s registration yet: %s", other.value, error)
 
     def _registration_lost(self) -> None:
         if self.shutting_down:

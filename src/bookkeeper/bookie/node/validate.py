@@ -33,7 +33,7 @@ def _network(config: ServerConfiguration) -> str | None:
     if config.bookiePort == 0 and not config.allowEphemeralPorts:
         return "bookiePort=0 means any free port: choose one, or set allowEphemeralPorts=true"
     if config.bookiePort == 0 and not config.bookieId:
-        return "bookiePort=0 gives the bookie another name at each start: set bookieId too"
+        return "bookiePort=0 changes the bookie id at each start: set bookieId too"
     if config.serverWriteBufferLowWaterMark > config.serverWriteBufferHighWaterMark:
         return (
             f"serverWriteBufferLowWaterMark={config.serverWriteBufferLowWaterMark} is above "
@@ -86,17 +86,17 @@ def _directories(config: ServerConfiguration) -> str | None:
     for (key, path), (outer_key, outer) in permutations(named, 2):
         files = outer / CURRENT
         if path == files or files in path.parents:
-            return f"{path} of {key} lies among the files of {outer} of {outer_key}: give it a directory of its own"
+            return (
+                f"{path} of {key} is inside the data directory of {outer} of {outer_key}: give it a directory of "
+                "its own"
+            )
     return None
 
 
 def _disks(config: ServerConfiguration) -> str | None:
     full = config.diskUsageThreshold
     if config.diskUsageWarnThreshold > full:
-        return (
-            f"diskUsageWarnThreshold={config.diskUsageWarnThreshold} is above diskUsageThreshold={full}: a disk must "
-            "be almost full before it is full"
-        )
+        return f"diskUsageWarnThreshold={config.diskUsageWarnThreshold} is above diskUsageThreshold={full}: lower it"
     low = config.diskUsageLwmThreshold
     if low is not None and low > full:
         return f"diskUsageLwmThreshold={low} is above diskUsageThreshold={full}: lower it"
@@ -117,7 +117,7 @@ def _compaction(config: ServerConfiguration) -> str | None:
             return f"{key}={seconds} (s) is shorter than gcWaitTime={config.gcWaitTime} (ms): raise the first"
     thresholds = (config.minorCompactionThreshold, config.majorCompactionThreshold)
     if max(thresholds) > 1.0:
-        return "minorCompactionThreshold and majorCompactionThreshold are shares of a log: at most 1.0"
+        return "minorCompactionThreshold and majorCompactionThreshold are fractions of an entry log: use at most 1.0"
     minor = config.minorCompactionInterval > 0 and config.minorCompactionThreshold > 0
     major = config.majorCompactionInterval > 0 and config.majorCompactionThreshold > 0
     if minor and major:

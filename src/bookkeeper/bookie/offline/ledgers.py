@@ -65,7 +65,7 @@ def of_journals(runtime: Runtime, roots: Iterable[str], tell: Tell) -> Found:
             try:
                 _add_journal(runtime, f"{path}/{journal_name(journal_id)}", journal_id, found)
             except CorruptStorageError as error:
-                log.warning("read up to where it is damaged: %s", error)
+                log.warning("skipping the rest of a damaged journal: %s", error)
     return found
 
 
@@ -96,8 +96,8 @@ def add_logs(runtime: Runtime, logs_path: str, found: Found, tell: Tell) -> None
             _add_log(scan, found, greatest, runtime.give_way)
             if scan.torn and scan.sealed:
                 raise CorruptStorageError(
-                    f"{path} cannot be read to its end, so ledgers may be in it that would go without a fence: remove "
-                    f"this bookie's data and cookie, and let its entries be replicated again from other bookies"
+                    f"{path} cannot be read to its end, so some ledgers in it might stay unfenced: if other bookies "
+                    "have copies, run `bookkeeper shell bookieformat -d` and restart this bookie to restore them"
                 )
 
 

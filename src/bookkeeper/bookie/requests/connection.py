@@ -199,7 +199,7 @@ class BookieConnection(asyncio.Protocol):
             backlog.drop()
             self._break(error)
         except Exception:  # as the loop does with `data_received`: it ends this connection, and no other
-            log.exception("closing the connection of %s, whose requests cannot be handled", self.peer)
+            log.exception("closing the connection of %s: request handling failed", self.peer)
             backlog.drop()
             self.abort()
         else:
@@ -492,7 +492,7 @@ class BookieConnection(asyncio.Protocol):
         self._service.turns.owe(self.source, seconds)
 
     def _takes_nothing(self) -> None:
-        log.info("closing the connection of %s, which does not read its answers", self.peer)
+        log.info("closing the connection of %s: the client does not read its responses", self.peer)
         self.abort()
 
     # --- memory -----------------------------------------------------------------------------------------------
@@ -509,7 +509,7 @@ class BookieConnection(asyncio.Protocol):
 
     def give_way(self) -> None:
         """End, to free memory."""
-        log.warning("closing the connection of %s: memory for requests and answers is used up", self.peer)
+        log.warning("closing the connection of %s: the memory limit for requests and responses is reached", self.peer)
         self.abort()
 
     @property

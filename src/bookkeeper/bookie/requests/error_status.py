@@ -76,7 +76,7 @@ def status_of(error: BaseException, table: Table) -> Status:
     for kind, status in table:
         if isinstance(error, kind):
             if status is Status.EIO:
-                log.warning("a request failed on the disk: %s", error)
+                log.warning("a request failed with a disk error: %s", error)
             return status
     log.error("a request failed unexpectedly", exc_info=error)
     return Status.EBADREQ

@@ -360,7 +360,7 @@ class ReadPath:
     def _absent(self, ledger_id: int, entry_id: int) -> BookieError:
         """Why an id that no entry can have is not there."""
         if not self._storage.ledger_exists(ledger_id):
-            return NoLedgerError(f"ledger {ledger_id} is not here")
+            return NoLedgerError(f"ledger {ledger_id} not found on this bookie")
         if self._storage.is_limbo(ledger_id):
             return LimboError(f"ledger {ledger_id} is in limbo")
         return NoEntryError(f"ledger {ledger_id} has no entry {entry_id}")

@@ -179,11 +179,11 @@ class RequestService:
         connection.quiet_ticks += 1
         incoming = connection.incoming
         if not incoming.asked and connection.quiet_ticks > first_looks:
-            return "it does not ask for anything"
+            return "idle timeout"
         if incoming.begun and not connection.paused:
             incoming.frame_ticks += 1
             if incoming.frame_ticks > frame_looks:
-                return "its frame is not completed"
+                return "timed out waiting for the rest of a frame"
             if self.frames.awaited and incoming.slow(incoming.frame_ticks * pause):
-                return "its frame is too slow, and others wait for memory"
+                return "its frame is arriving too slowly while other connections wait for memory"
         return ""

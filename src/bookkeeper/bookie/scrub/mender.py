@@ -133,7 +133,7 @@ class Mender:
     def _failed(self, ledger_id: int, entry_id: int, error: BaseException) -> None:
         if self._queue.failed(ledger_id, entry_id):
             self._home.stats.entriesNotRepaired += 1
-            log.error("entry %d of ledger %d is damaged here, and cannot be mended: %s", entry_id, ledger_id, error)
+            log.error("entry %d of ledger %d is damaged and cannot be repaired: %s", entry_id, ledger_id, error)
 
     # --- one ledger ---
 
@@ -167,7 +167,7 @@ class Mender:
             self._queue.done(ledger_id, entry_id)
             if result:
                 self._home.stats.entriesRepaired += 1
-                log.warning("entry %d of ledger %d was damaged here, and is mended", entry_id, ledger_id)
+                log.warning("entry %d of ledger %d was damaged and has been repaired", entry_id, ledger_id)
 
     async def _mend(self, peers: Peers, metadata: LedgerMetadata, entry_id: int) -> bool:
         """Write a good copy of an entry, if that is needed; whether it was. Raises `BookKeeperError`, `OSError`."""
@@ -180,10 +180,10 @@ class Mender:
             return False
         entry = await peers.fetch(metadata, entry_id)
         if (flaw := judge(entry_id, entry)) is not None:
-            raise RejectedError(f"the copy that was fetched is not good: {flaw}")
+            raise RejectedError(f"the fetched copy is invalid: {flaw}")
         await self._rate.take(len(entry))
         if not await storage.wait_for_room(ledger_id, len(entry), 1, ROOM_SECONDS):
-            raise RejectedError("there is no room to write it again")
+            raise RejectedError("timed out waiting for write cache space")
         if not storage.ledger_exists(ledger_id):
             return False
         storage.add_entry(ledger_id, entry_id, entry)

@@ -83,7 +83,7 @@ class Scrubber:
         except NoSuchLedger:
             return 0  # it is deleted; garbage collection takes it
         except MetadataError as error:
-            log.info("digests of ledger %d are not looked at, for want of its metadata: %s", ledger_id, error)
+            log.info("skipping digest checks for ledger %d, whose metadata cannot be read: %s", ledger_id, error)
         judge = ids_only if metadata is None else judge_of(metadata)
         looked_at = 0
         after: int | None = 0

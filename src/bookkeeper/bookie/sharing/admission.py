@@ -58,7 +58,7 @@ class Admission(Generic[C]):
         self.limit = connection_limit(config, open_files)
         if self.limit < config.maxConnections:
             log.info(
-                "%d connections at most, not maxConnections=%d: the process may have %d open files (ulimit -n)",
+                "limiting connections to %d instead of maxConnections=%d: the open file limit is %d (ulimit -n)",
                 self.limit,
                 config.maxConnections,
                 open_files,

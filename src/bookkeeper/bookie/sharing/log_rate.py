@@ -30,7 +30,7 @@ class LogRate(logging.Filter):
         if not began <= record.created < began + WINDOW_SECONDS:
             began, left_out, lines = record.created, max(0, lines - LINES), 0
             if left_out:
-                record.msg = f"{text} (and {left_out} more lines like this before)"
+                record.msg = f"{text} ({left_out} similar messages suppressed)"
         if text not in self._windows and len(self._windows) >= KINDS:
             self._windows.clear()
         self._windows[text] = (began, lines + 1)

@@ -215,7 +215,7 @@ class DbDirectory:
                 try:
                     await self._write_out(self.caches.flushing)
                 except OSError as error:
-                    log.warning("%s: early flush failed, the next flush tries again: %s", self.path, error)
+                    log.warning("%s: early flush failed, will retry: %s", self.path, error)
 
     async def _write_out(self, cache: WriteCache) -> None:
         # What is deleted from here on is written all the same, and dropped by the next flush.

@@ -137,10 +137,10 @@ def _open_ledgers(runtime: Runtime, options: DirectoryOptions, index_path: str) 
         return runtime.open_key_value(f"{index_path}/{LEDGERS}", options.ledgers)
     except CorruptStorageError as error:
         raise CorruptStorageError(
-            f"{error}. Fences and master keys stand nowhere else, so this bookie does not start: bring the index "
-            f"directory back from a copy, or build the database anew with all ledgers fenced (`bookkeeper shell "
-            f"rebuild-db-ledgers-index`), or remove this bookie's data and cookie, and let its entries be replicated "
-            f"again from other bookies"
+            f"{error}. Fences and master keys are stored only in this index, so the bookie cannot start. "
+            "Rebuild it with all ledgers fenced (`bookkeeper shell rebuild-db-ledgers-index`), or, if other "
+            "bookies have copies, run `bookkeeper shell bookieformat -d` and restart this bookie to restore "
+            "them"
         ) from error
 
 
@@ -160,7 +160,7 @@ def _unless_no_space(close: Callable[[], None]) -> None:
     except OSError as error:
         if error.errno not in NO_SPACE:
             raise
-        log.warning("not closed orderly, which the next start makes up for: %s", error)
+        log.warning("the storage did not close cleanly and will recover at the next start: %s", error)
 
 
 def in_order(buffers: list[tuple[int, LedgerBuffer]]) -> list[tuple[int, LedgerBuffer]]:
@@ -346,7 +346,9 @@ def remove_log(
         reserve.require(0)
         locations.sync()
         if locations.generation != generation:
-            raise OSError(errno.ENOSPC, "the index has lost changes for want of space", f"{path}/{log_id:x}")
+            raise OSError(
+                errno.ENOSPC, "the index lost unsynced changes because the disk is full", f"{path}/{log_id:x}"
+            )
     files.unlink(f"{path}/{log_name(log_id)}")
     files.fsync_dir(path)
     writer.forget(log_id)
@@ -390,7 +392,8 @@ def read_cold(
         except FileNotFoundError:
             if location == missing:
                 raise CorruptStorageError(
-                    f"{directory}: entry log {log_id:x} is gone, but has ledger {ledger_id} entry {entry_id}"
+                    f"{directory}: entry log {log_id:x} is missing, but the index locates ledger {ledger_id} entry "
+                    f"{entry_id} in it"
                 ) from None
             missing = location  # compaction may have moved the entry between the two steps: look again (BI-25)
             continue

@@ -217,7 +217,7 @@ class DirectoryReads:
             raise LimboError(f"ledger {ledger_id} is in limbo: its last entry is not known")
         last = max(await self._last_indexed(ledger_id), self._caches.last(ledger_id))
         if last < 0:
-            raise NoEntryError(f"ledger {ledger_id} has no entry here")
+            raise NoEntryError(f"ledger {ledger_id} has no entries on this bookie")
         return await self.read_entry(ledger_id, last)
 
     async def has_entries(self, ledger_id: int) -> bool:
@@ -272,8 +272,8 @@ class DirectoryReads:
     def _absent(self, ledger_id: int, entry_id: int) -> Exception:
         """The error for an entry that is not here."""
         if self._index.get(ledger_id).data.limbo:
-            return LimboError(f"ledger {ledger_id} is in limbo: entry {entry_id} is not here, and may be lost")
-        return NoEntryError(f"ledger {ledger_id} entry {entry_id} is not here")
+            return LimboError(f"ledger {ledger_id} is in limbo: entry {entry_id} was not found and may have been lost")
+        return NoEntryError(f"ledger {ledger_id} entry {entry_id} not found on this bookie")
 
     async def _last_indexed(self, ledger_id: int) -> int:
         """The greatest id in the location index, -1 for none."""

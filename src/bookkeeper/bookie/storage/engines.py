@@ -37,7 +37,7 @@ def create_storage(runtime: Runtime, config: ServerConfiguration, index_director
     name = config.ledgerStorageClass.rpartition(".")[2]
     if name not in _NAMES:
         raise ConfigurationError(
-            f"ledgerStorageClass={config.ledgerStorageClass} is unknown: there are {', '.join(_NAMES)}"
+            f"ledgerStorageClass={config.ledgerStorageClass} is unknown: known classes are {', '.join(_NAMES)}"
         )
     if name != DB:
         raise ConfigurationError(f"ledgerStorageClass={config.ledgerStorageClass} is not available: use {DB}")

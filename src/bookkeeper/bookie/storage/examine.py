@@ -109,7 +109,7 @@ class _Look:
         try:
             return self._together(places, number)
         except FileNotFoundError:
-            what = "its entry log is gone"
+            what = "its entry log is missing"
         except (CorruptStorageError, OSError) as error:
             what = str(error)
         return [(places[number], what)]

@@ -169,9 +169,9 @@ class GarbageCollector:
                 with self.passes.timed(self._runtime.now):
                     await self.collect()
             except (BookKeeperError, OSError) as error:
-                log.warning("garbage collection ended early, the next pass tries again: %s", error)
+                log.warning("garbage collection failed, will retry in the next pass: %s", error)
             except Exception:
-                log.exception("garbage collection ended early by a fault of its own, the next pass tries again")
+                log.exception("garbage collection failed unexpectedly, will retry in the next pass")
 
     # --- a pass ---
 
@@ -201,7 +201,9 @@ class GarbageCollector:
         try:
             await directory.flush()
         except OSError as error:
-            log.warning("%s: garbage collection begins without a flush: %s", directory.path, error)
+            log.warning(
+                "%s: cannot flush before garbage collection, deleting unused logs first: %s", directory.path, error
+            )
             await self._delete_dead_logs(number, directory)
             await directory.flush()
 
@@ -355,7 +357,7 @@ class GarbageCollector:
         if check.torn or not check.sealed:
             pointers = await self._worker.submit(directory.pointers, log_id)
             if pointers:
-                self._keep(number, directory, log_id, f"{pointers} index entries point at what is not there")
+                self._keep(number, directory, log_id, f"{pointers} index entries point to missing records")
                 return
         await self._delete(number, directory, log_id, generation)
 

@@ -57,7 +57,7 @@ class Reserve:
     def leave_for_index(self, size: Callable[[], int]) -> None:
         """Before so many bytes go to the entry logs: what was reserved is not for them. Raises `OSError`."""
         if not self._held and self._size and self._free() < size() + self._size:
-            raise OSError(errno.ENOSPC, "No space left but for the index", self._directory)
+            raise OSError(errno.ENOSPC, "No space left except the reserve for the index", self._directory)
 
     def release_if_low(self) -> None:
         """Before the databases are opened, which writes an unknown amount."""
@@ -69,7 +69,7 @@ class Reserve:
         if self._held:
             self._held = False
             self._files.unlink(self._path)
-            log.info("%s: the reserved space is given up", self._directory)
+            log.info("%s: released the reserved disk space", self._directory)
 
     def restore(self) -> None:
         """Make the file again if there is plenty of space."""
@@ -80,7 +80,7 @@ class Reserve:
                 self._held = True
                 file.allocate(0, self._size)
         except OSError as error:
-            log.warning("%s: no space is reserved: %s", self._directory, error)
+            log.warning("%s: cannot reserve disk space: %s", self._directory, error)
             self.release()
 
     def _free(self) -> int:

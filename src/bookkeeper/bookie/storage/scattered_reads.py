@@ -146,7 +146,7 @@ class _Request(NamedTuple):
 
 
 def _fail(requests: Sequence[_Request], error: BaseException | None) -> None:
-    failure = error if isinstance(error, Exception) else OSError(f"a read has ended: {error!r}")
+    failure = error if isinstance(error, Exception) else OSError(f"read aborted: {error!r}")
     for request in requests:
         if not request.found.done():
             request.found.set_result([failure] * len(request.entry_ids))

@@ -126,7 +126,7 @@ def decode_ledgers_map(data: bytes, ledger_count: int) -> dict[int, int]:
         if int.from_bytes(data[offset : offset + SIZE_WORD], "big", signed=True) <= 0:
             break
         if offset + _BATCH.size > len(data):
-            raise CorruptStorageError("ledgers map is cut off")
+            raise CorruptStorageError("ledgers map is truncated")
         length, ledger_id, entry_id, count = _BATCH.unpack_from(data, offset)
         start = offset + _BATCH.size
         offset += SIZE_WORD + length
@@ -135,7 +135,7 @@ def decode_ledgers_map(data: bytes, ledger_count: int) -> dict[int, int]:
                 f"not a ledgers map: ids {ledger_id}, {entry_id}, {length} bytes, {count} ledgers"
             )
         if offset > len(data):
-            raise CorruptStorageError("ledgers map is cut off")
+            raise CorruptStorageError("ledgers map is truncated")
         sizes.update(_LEDGER_SIZE.iter_unpack(data[start:offset]))
     if not sizes or len(sizes) != ledger_count:
         raise CorruptStorageError(f"ledgers map holds {len(sizes)} ledgers, the header says {ledger_count}")

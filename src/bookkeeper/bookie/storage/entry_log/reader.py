@@ -73,7 +73,7 @@ def read_records(
     if end > len(raw):
         raw += file.pread(end - len(raw), offset + len(raw))
         if end > len(raw):
-            raise CorruptStorageError(f"{file.path}: record at {offset} is cut off")
+            raise CorruptStorageError(f"{file.path}: record at {offset} is truncated")
     offsets = array("I", (0, end))
     while _walk(raw, ledger_id, entry_id, offsets, max_count, max_bytes) and not ended and len(raw) < max_bytes:
         wanted = min(GROWTH * len(raw), max_bytes) - len(raw)
@@ -92,7 +92,7 @@ def read_record(file: File, location: int, ledger_id: int, entry_id: int) -> byt
     if end > len(raw):
         raw += file.pread(end - len(raw), offset + len(raw))
         if end > len(raw):
-            raise CorruptStorageError(f"{file.path}: record at {offset} is cut off")
+            raise CorruptStorageError(f"{file.path}: record at {offset} is truncated")
     return raw[fmt.SIZE_WORD : end]
 
 

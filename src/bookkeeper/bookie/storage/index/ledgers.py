@@ -66,7 +66,7 @@ class LedgerIndex:
         """Raises `NoLedgerError`."""
         ledger = self.ledgers.get(ledger_id)
         if ledger is None:
-            raise NoLedgerError(f"ledger {ledger_id} is unknown here")
+            raise NoLedgerError(f"ledger {ledger_id} not found on this bookie")
         return ledger
 
     def set_master_key(self, ledger_id: int, key: bytes) -> None:
@@ -80,7 +80,7 @@ class LedgerIndex:
         elif ledger_data.is_placeholder(ledger.data.master_key):
             ledger.data.master_key = key
         else:
-            raise UnauthorizedAccessError(f"ledger {ledger_id} has another master key")
+            raise UnauthorizedAccessError(f"wrong master key for ledger {ledger_id}")
         self._changed[ledger_id] = None
 
     def _one_copy(self, key: bytes) -> bytes:

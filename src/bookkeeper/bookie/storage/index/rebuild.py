@@ -48,9 +48,9 @@ def open_locations(
     try:
         return LocationIndex(runtime.open_key_value(path, options))
     except CorruptStorageError as error:
-        log.error("%s. It is built anew from the entry logs in %s", error, logs_path)
+        log.error("%s. Rebuilding it from the entry logs in %s", error, logs_path)
     count = rebuild_locations(runtime, index_path, logs_path, options, ledgers)
-    log.warning("%s was built anew with %d entries; what there was is kept as %s.damaged", path, count, path)
+    log.warning("rebuilt %s with %d entries; the old index is kept as %s.damaged", path, count, path)
     return LocationIndex(runtime.open_key_value(path, options))
 
 
@@ -119,8 +119,8 @@ def _fill(
             count += _fill_from(scan, index, ledgers, runtime.give_way)
             if scan.torn and scan.sealed:
                 raise CorruptStorageError(
-                    f"{path} cannot be read to its end, so the location index cannot be built anew: remove this "
-                    f"bookie's data and cookie, and let its entries be replicated again from other bookies"
+                    f"{path} cannot be read to its end, so the location index cannot be rebuilt: if other bookies "
+                    "have copies, run `bookkeeper shell bookieformat -d` and restart this bookie to restore them"
                 )
     index.sync()
     return count
