@@ -180,6 +180,8 @@ class Bookie:
             self._life.enter(Phase.RECOVERING)
             await self._recover(parts)
             await self._protect(parts)
+            await parts.store_guard.start()
+            parts.scope.spawn(parts.store_guard.run(), name="store guard")
             self._runtime.settle_memory()  # a bookie may have a million ledgers, and nobody waits for it yet
             self._serve(parts)
             self._life.enter(Phase.REGISTERING)

@@ -255,6 +255,12 @@ class LedgerTable:
             self.raise_lac(handle, lac)
         return handle.lac
 
+    def fence_orphan(self, ledger_id: int) -> None:
+        """Refuse further adds to a ledger that has no metadata. Durable with the next checkpoint."""
+        if self._storage.ledger_exists(ledger_id):
+            self._storage.set_fenced(ledger_id)
+            self.find(ledger_id).fence()
+
     # --- deletion ---
 
     def ledger_deleted(self, ledger_id: int) -> None:

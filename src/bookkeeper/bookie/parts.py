@@ -27,6 +27,7 @@ from .requests.reads import ReadPath
 from .requests.service import RequestService
 from .stats import BookieStats
 from .storage.api import LedgerStorage
+from .storage.collection.store_guard import StoreGuard
 from .storage.engines import create_storage
 
 Fail = Callable[[ExitCode, BaseException], None]
@@ -49,6 +50,7 @@ class Parts:
     checkpointer: Checkpointer
     ledgers: LedgerTable
     service: RequestService
+    store_guard: StoreGuard
 
 
 def build(
@@ -65,7 +67,6 @@ def build(
         fail(ExitCode.BOOKIE_EXCEPTION, error)
 
     storage = create_storage(runtime, config, [current(root) for root in directories.index])
-    storage.use_metadata(driver, identity.bookie_id)
     storage.set_failure_listener(failed)
     disks = DiskMonitor(runtime, config, directories)
     state = BookieState(runtime, config, identity.bookie_id, directories.ledger, fail)
@@ -81,12 +82,15 @@ def build(
     )
     stats = BookieStats()
     ledgers = LedgerTable(runtime, storage, config.ledgerHandleCacheSize)
+    ledger_paths = [current(root) for root in directories.ledger]
+    guard = StoreGuard(runtime, driver, identity.bookie_id, ledger_paths, storage.ledgers, ledgers.fence_orphan)
+    storage.use_metadata(driver, identity.bookie_id, guard.allows_deletion)
     ground = Ground(runtime, config, storage, journals, ledgers, state, stats, failed)
     reads = ReadPath(ground, Fences(ground), disks)
     service = RequestService(ground, AddPath(ground), reads, checkpointer.flush)
     scope = TaskScope(runtime, "bookie", lambda _, error: failed(error))
     return Parts(
-        driver, identity, stats, scope, disks, state, storage, journals, checkpointer, ledgers, service
+        driver, identity, stats, scope, disks, state, storage, journals, checkpointer, ledgers, service, guard
     )  # fmt: skip
 
 

@@ -19,7 +19,7 @@ thing is not there. Whatever cannot be read or does not match is `CorruptStorage
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 from ...metadata.api import MetadataDriver
 from ...protocol.messages import AddRun
@@ -39,7 +39,9 @@ class LedgerStorage(ABC):
     async def open(self) -> None:
         """Open files and indexes; loads the ledgers. Called once, before anything else."""
 
-    def use_metadata(self, metadata: MetadataDriver, bookie_id: BookieId) -> None:  # noqa: B027 - not every engine
+    def use_metadata(  # noqa: B027 - not every engine
+        self, metadata: MetadataDriver, bookie_id: BookieId, may_delete: Callable[[], Awaitable[bool]] | None = None
+    ) -> None:
         """Before `start`: the store that says which ledgers still exist. Without it no ledger is ever collected."""
 
     @abstractmethod

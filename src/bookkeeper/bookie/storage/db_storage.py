@@ -8,7 +8,7 @@ the memory.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 from ...config import ServerConfiguration
 from ...errors import ConfigurationError, NoLedgerError
@@ -139,7 +139,9 @@ class DbLedgerStorage(LedgerStorage):
             await self.close()
             raise
 
-    def use_metadata(self, metadata: MetadataDriver, bookie_id: BookieId) -> None:
+    def use_metadata(
+        self, metadata: MetadataDriver, bookie_id: BookieId, may_delete: Callable[[], Awaitable[bool]] | None = None
+    ) -> None:
         self._ledger_collector = LedgerCollector(
             self._runtime,
             self._configuration,
@@ -148,6 +150,7 @@ class DbLedgerStorage(LedgerStorage):
             bookie_id,
             self.ledgers,
             self.delete_ledger,
+            may_delete,
         )
 
     def start(self) -> None:
