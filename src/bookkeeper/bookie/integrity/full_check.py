@@ -66,6 +66,7 @@ class FullCheck:
         self._accepted_losses = frozenset(config.dataIntegrityAcceptLossOfLedgers)
         self._rate = RateLimit(runtime, config.dataIntegrityRateByBytes)
         self._left: dict[int, None] | None = None  # ledgers to be looked at; None: not listed yet
+        self._deleted: set[int] = set()  # since the listing; they stay in limbo
         self.copied = 0
         """Entries that came back."""
 
@@ -122,6 +123,7 @@ class FullCheck:
         try:
             found = await self._store.read(ledger_id)
         except NoSuchLedger:
+            self._deleted.add(ledger_id)
             return
         metadata = found.value
         if not metadata.closed and self._storage.is_limbo(ledger_id) and self._storage.is_fenced(ledger_id):
@@ -162,7 +164,7 @@ class FullCheck:
             self.copied += 1
 
     def _end_limbo(self, ledger_id: int) -> None:
-        if self._storage.ledger_exists(ledger_id) and self._storage.is_limbo(ledger_id):
+        if ledger_id not in self._deleted and self._storage.is_limbo(ledger_id):
             self._storage.set_limbo(ledger_id, False)
 
 
