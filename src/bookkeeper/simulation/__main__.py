@@ -18,7 +18,7 @@ from pathlib import Path
 
 from .campaign import Summary, run_many, shrink
 from .harm.hardships import HARDSHIPS
-from .harm.losses import GONE, LOSSES, ROT
+from .harm.losses import FORMAT, GONE, LOSSES, ROT
 from .harm.nemesis import FAULTS
 from .run import Report, Run
 from .swarm import HARDENING, IMPATIENTS, Options
@@ -54,6 +54,8 @@ def options_of(arguments: argparse.Namespace) -> Options:
         losing=arguments.losing,
         healing=arguments.healing,
         scrubbing=arguments.scrubbing,
+        replacing=arguments.replacing,
+        stale_reads=arguments.stale_reads,
         programs=IMPATIENTS if arguments.cancellations or arguments.impatient else None,
     )
 
@@ -71,6 +73,8 @@ def replay_command(options: Options) -> str:
         *(["--losing"] if options.losing else []),
         *(["--healing"] if options.healing else []),
         *(["--scrubbing"] if options.scrubbing else []),
+        *(["--replacing"] if options.replacing else []),
+        *(["--stale-reads"] if options.stale_reads else []),
         *(["--impatient"] if options.programs is not None else []),
     ]
     return f"python -m bookkeeper.simulation {shlex.join(words)} --seed " if words else SHORT
@@ -79,12 +83,12 @@ def replay_command(options: Options) -> str:
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(prog="python -m bookkeeper.simulation", description=__doc__.partition("\n")[0])
     parser.add_argument("--seeds", type=int, default=100, help="how many seeds to run")
-    parser.add_argument("--hours", type=float, help="run for so long, instead of so many")
-    parser.add_argument("--first", type=int, default=0, help="the first of them")
-    parser.add_argument("--cancellations", type=int, default=0, help="run until so many operations were cancelled")
+    parser.add_argument("--hours", type=float, help="run for this many hours; overrides --seeds")
+    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    parser.add_argument("--cancellations", type=int, default=0, help="run until this many operations were cancelled")
     parser.add_argument("--jobs", type=int, default=os.cpu_count() or 1, help="processes")
-    parser.add_argument("--json", type=Path, help="write the summary there, too")
-    parser.add_argument("--stop-after", type=int, default=0, help="end after so many failures")
+    parser.add_argument("--json", type=Path, help="also write the summary to this file")
+    parser.add_argument("--stop-after", type=int, default=0, help="stop after this many failures")
     parser.add_argument("--seed", type=int, help="run this one seed and show what happens")
     parser.add_argument("--until", type=float, help="with --seed: stop at this virtual second")
     parser.add_argument("--machine", action="append", default=[], help="with --seed: show only this machine")
@@ -95,17 +99,17 @@ def _parser() -> argparse.ArgumentParser:
         "--fault",
         action="append",
         default=[],
-        choices=(*FAULTS, *HARDSHIPS, *dict.fromkeys(LOSSES), GONE, ROT),
+        choices=(*FAULTS, *HARDSHIPS, *dict.fromkeys(LOSSES), FORMAT, GONE, ROT),
         help="only faults of this kind",
     )
     parser.add_argument("--fault-count", type=int, help="how many faults")
-    parser.add_argument("--seconds", type=float, help="virtual seconds of work and harm")
+    parser.add_argument("--seconds", type=float, help="virtual seconds of workload and faults")
     parser.add_argument("--corrupt-network", action="store_true", help="flip bits in what is sent")
     parser.add_argument(
         "--hardening",
         action=argparse.BooleanOptionalAction,
         default=HARDENING,
-        help="also what is in simulation/harm/hardships.py",
+        help="also inject the faults of simulation/harm/hardships.py",
     )
     parser.add_argument(
         "--calm",
@@ -116,7 +120,9 @@ def _parser() -> argparse.ArgumentParser:
         "--losing", action="store_true", help="bookies lose what they acknowledged, and repair themselves"
     )
     parser.add_argument("--healing", action="store_true", help="with autorecovery, and bookies that are lost for good")
-    parser.add_argument("--scrubbing", action="store_true", help="entry logs rot, and bookies mend them")
+    parser.add_argument("--scrubbing", action="store_true", help="corrupt entry logs, which bookies then repair")
+    parser.add_argument("--replacing", action="store_true", help="bookies are formatted and return empty")
+    parser.add_argument("--stale-reads", action="store_true", help="ledger metadata is read from lagging replicas")
     return parser
 
 

@@ -19,10 +19,11 @@ from ..client.client import BookKeeper, connect
 from ..config import ClientConfiguration, ServerConfiguration
 from ..errors import ServiceUnavailable
 from ..metadata.memory import MemoryDriver, MemoryStore, StoreFaults
-from ..metadata.records.store import Topic
+from ..metadata.records.store import PERMANENT, Record, Topic, Transaction
 from ..peers import ClientPeers
 from ..runtime import Runtime
 from ..types import BookieId
+from .stale_reads import ReplicaLedgers, Replicas
 from .world.world import Incarnation, Machine, SimulatedRuntime, World
 
 log = logging.getLogger(__name__)
@@ -118,6 +119,8 @@ class SimulatedCluster:
         self.faults = SimulatedStoreFaults(world)
         store_runtime = world.machine(STORE).start()
         self.store = store_runtime.incarnation.context.run(MemoryStore, store_runtime, faults=self.faults)
+        self.replicas: Replicas | None = None
+        """See `use_replicas`."""
         self.bookies: dict[str, Bookie] = {}
         """The running, or last running, bookie of each machine."""
         self.serving: dict[str, Incarnation] = {}
@@ -193,7 +196,7 @@ class SimulatedCluster:
         config = ServerConfiguration.from_mapping(
             {**self._settings, "advertisedAddress": name, **self.mistakes.get(name, {})}
         )
-        driver = MemoryDriver(self.store, runtime, name=name, session_timeout_ms=SESSION_TIMEOUT_MS)
+        driver = self._new_driver(runtime, SESSION_TIMEOUT_MS)
         self._drivers[name] = driver
         bookie = self.bookies[name] = Bookie(runtime, config, driver, self._open_peers)
         try:
@@ -249,6 +252,40 @@ class SimulatedCluster:
         self.machine(name).disk.wipe()
         self.store.transact(lambda tx: tx.delete(Topic.COOKIES, self.bookie_id(name)))
 
+    def use_replicas(self) -> Replicas:
+        """Drivers that are created from now on read ledger records through replicas that can lag."""
+        self.replicas = self.replicas or Replicas(self.world, self.store)
+        return self.replicas
+
+    def _new_driver(self, runtime: SimulatedRuntime, session_timeout_ms: int) -> MemoryDriver:
+        name = runtime.incarnation.machine.name
+        driver = MemoryDriver(self.store, runtime, name=name, session_timeout_ms=session_timeout_ms)
+        if self.replicas is not None:
+            driver.ledgers = ReplicaLedgers(driver.ledgers, self.replicas, name)  # type: ignore[assignment]
+        return driver
+
+    def snapshot_metadata(self) -> dict[Topic, list[Record]]:
+        """A backup of the persistent records, as the store's own tools would take it."""
+        return {topic: [r for r in self.store.records(topic).values() if r.session == PERMANENT] for topic in Topic}
+
+    def restore_metadata(self, snapshot: Mapping[Topic, list[Record]]) -> None:
+        """Replace all records by a snapshot, and expire the sessions. The records get new versions.
+
+        `store.on_change` does not see this; call `MetadataChecker.restored`.
+        """
+
+        def restore(tx: Transaction) -> None:
+            for topic, records in snapshot.items():
+                tx.clear(topic)
+                for record in records:
+                    tx.put(topic, record.key, record.data)
+
+        for name in self._drivers:
+            self.expire_session(name)
+        listener, self.store.on_change = self.store.on_change, None
+        self.store.transact(restore)
+        self.store.on_change = listener
+
     def expire_session(self, name: str) -> bool:
         """End the session of the bookie or client on a machine, from the store's side."""
         driver = self._drivers.get(name)
@@ -268,8 +305,7 @@ class SimulatedCluster:
     async def _open_peers(self, runtime: Runtime, config: ServerConfiguration, own: BookieId) -> AsyncIterator[Peers]:
         """The client in a bookie's process has a session of its own."""
         assert isinstance(runtime, SimulatedRuntime)
-        name = runtime.incarnation.machine.name
-        driver = MemoryDriver(self.store, runtime, name=name, session_timeout_ms=config.zkTimeout)
+        driver = self._new_driver(runtime, config.zkTimeout)
         settings = ClientConfiguration.from_mapping(self._client_settings)
         async with connect(config=settings, runtime=runtime, driver=driver) as client:
             yield ClientPeers(client, runtime, own)
@@ -277,9 +313,7 @@ class SimulatedCluster:
     def client(self, runtime: SimulatedRuntime, **settings: Any) -> BookKeeper:
         """A client for a program on this runtime's machine; not yet connected."""
         config = ClientConfiguration.from_mapping({**self._client_settings, **settings})
-        driver = MemoryDriver(
-            self.store, runtime, name=runtime.incarnation.machine.name, session_timeout_ms=SESSION_TIMEOUT_MS
-        )
+        driver = self._new_driver(runtime, SESSION_TIMEOUT_MS)
         self._drivers[runtime.incarnation.machine.name] = driver
         return connect(config=config, runtime=runtime, driver=driver)
 

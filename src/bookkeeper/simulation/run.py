@@ -227,6 +227,7 @@ class Run:
 
     async def _work(self) -> None:
         configuration = self.configuration
+        replicas = self.cluster.use_replicas() if self.options.stale_reads else None
         await self.cluster.start()
         begun = self.world.loop.time()
         workload = Workload(
@@ -240,6 +241,9 @@ class Run:
         )
         self.report.cancelled = workload.cancelled
         clients = workload.start(configuration.programs)
+        if replicas is not None:
+            for name in (*self.cluster.names, *clients):
+                replicas.lag(name)
         nemesis = self.nemesis = Nemesis(self.cluster, clients, self.world.stream("nemesis"), self._booted, self._loses)
         for name in self.cluster.names:
             nemesis.watch(name)
@@ -256,6 +260,8 @@ class Run:
         await asyncio.sleep(max(0.0, begun + configuration.seconds - self.world.loop.time()))
         workload.stop()
         await nemesis.stop()
+        if replicas is not None:
+            replicas.heal()
         self.world.note("nemesis", "no more harm")
         await workload.ended()
         await self._finale(clients)

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from ..types import DigestType
 from .checkers.crowding import HOSTILE_SETTINGS
 from .harm.hardships import CALM, ENDING, HARDSHIP_DAMAGE, HARDSHIPS
-from .harm.losses import GONE, HARMLESS, LOSSES, ROT
+from .harm.losses import FORMAT, GONE, HARMLESS, LOSSES, ROT
 from .harm.nemesis import DAMAGE, FAULTS
 from .world.odds import NetworkOptions, Odds
 
@@ -25,6 +25,9 @@ IMPATIENTS = {"impatients": 3}
 
 CORRUPT_CHANCE = 0.02
 """Of a piece of data to arrive with a flipped bit, in runs where that happens."""
+
+CORRUPT_SETTINGS = {"addEntryQuorumTimeoutSec": 20}
+"""An acknowledgement with a damaged entry id still counts as a response, so only this timeout ends its append."""
 
 HARDENING = False
 """Whether runs have the harm of `hardships` by default."""
@@ -72,6 +75,10 @@ class Options:
     """Autorecovery makes up for bookies that are lost (see `programs.healing`)."""
     scrubbing: bool = False
     """The entry logs of a bookie rot, and it mends them."""
+    replacing: bool = False
+    """Bookies with default settings are formatted, one at a time, and return empty."""
+    stale_reads: bool = False
+    """All machines read ledger records from lagging replicas (see `stale_reads`). Combines with the other options."""
 
 
 @dataclass(frozen=True)
@@ -165,7 +172,7 @@ def draw(dice: random.Random, options: Options) -> Configuration:
         bookies=quorums[0] + spare,
         shape=shape,
         settings=settings | dict(options.settings),
-        client_settings=dict(options.client_settings),
+        client_settings={**(CORRUPT_SETTINGS if options.corrupt_network else {}), **options.client_settings},
         programs=programs if options.programs is None else dict.fromkeys(programs, 0) | dict(options.programs),
         kinds=kinds if options.faults is None else options.faults,
         fault_count=_given(options.fault_count, fault_count),
@@ -177,7 +184,7 @@ def draw(dice: random.Random, options: Options) -> Configuration:
 
 def _changed(dice: random.Random, options: Options, drawn: Configuration) -> Configuration:
     """The same run, if it is one of those with a harm of their own."""
-    if options.losing:
+    if options.losing or options.replacing:
         return _losing(dice, options, drawn)
     if options.healing:
         return _healing(dice, options, drawn)
@@ -212,7 +219,9 @@ def _losing(dice: random.Random, options: Options, drawn: Configuration) -> Conf
         "dataIntegrityRateByBytes": dice.choice((-1, 5000)),
     }
     seconds = _given(options.seconds, dice.choice((10.0, 20.0, 40.0)))
-    kinds = LOSSES + tuple(kind for kind in HARMLESS if dice.random() < 0.4)
+    if options.replacing:
+        settings = {}
+    kinds = ((FORMAT,) * 3 if options.replacing else LOSSES) + tuple(kind for kind in HARMLESS if dice.random() < 0.4)
     fault_count = dice.choice((3, 8, 20))
     return replace(
         drawn,

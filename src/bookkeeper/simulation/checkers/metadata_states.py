@@ -32,6 +32,11 @@ class MetadataChecker:
         found = self._last.get(ledger_id)
         return None if found is None else found[1]
 
+    def restored(self, store: MemoryStore) -> None:
+        """The store was restored from a backup: check further steps against the records that it has now."""
+        records = store.records(Topic.LEDGERS)
+        self._last = {int(key): (record.version, parse(record.data, int(key))) for key, record in records.items()}
+
     def _changed(self, topic: Topic, key: str, record: Record | None) -> None:
         if topic is not Topic.LEDGERS:
             return

@@ -23,6 +23,9 @@ ROT = "an entry log rots"
 """Nothing makes up for it but the bookie's own scrubber: with `swarm.Options.scrubbing`. All of a run hit the same
 bookie: one copy may go, not two."""
 
+FORMAT = "format a bookie"
+"""Its disk and its cookie go, and it restarts with default settings: with `swarm.Options.replacing`."""
+
 LOSSES = (UNSYNCED, UNSYNCED, DISK)
 
 HARMLESS = (
@@ -71,6 +74,14 @@ class Losses:
         self.on_loss(fault.target)
         self.cluster.machine(fault.target).kill()
         self.cluster.machine(fault.target).disk.wipe()
+        return True
+
+    @does(FORMAT)
+    def _format_a_bookie(self, fault: Fault) -> bool:
+        if not self.may_lose():
+            return False
+        self.on_loss(fault.target)
+        self.cluster.format_bookie(fault.target)
         return True
 
     @does(ROT)

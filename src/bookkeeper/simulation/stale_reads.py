@@ -1,0 +1,101 @@
+"""Ledger records as a client reads them from a lagging replica of the metadata store.
+
+The model is as weak as the driver contract allows: a plain read may return an old record. A fresh read, a miss, a
+listing, a write and a watch event bring the replica up to date, after which it falls behind again. A client never sees
+a record older than one that it has seen.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable
+from contextlib import aclosing
+from typing import TypeVar
+
+from ..metadata.api import ANY, LedgerRange, LedgerStore, Version, Versioned
+from ..metadata.formats.ledger import parse
+from ..metadata.ledger_metadata import LedgerMetadata
+from ..metadata.memory import MemoryStore
+from ..metadata.records.ledgers import ledger_key
+from ..metadata.records.store import Record, Topic
+from .world.world import World
+
+T = TypeVar("T")
+
+STALE_READ = "store: a read returned an old record"
+
+
+class Replicas:
+    """The replica that each machine reads from."""
+
+    def __init__(self, world: World, store: MemoryStore) -> None:
+        self._world = world
+        self._store = store
+        self._frozen: dict[str, dict[str, Record]] = {}
+
+    def lag(self, machine: str) -> None:
+        """The machine's replica stops applying the changes of others."""
+        self._frozen.setdefault(machine, self._store.records(Topic.LEDGERS))
+
+    def sync(self, machine: str) -> None:
+        if machine in self._frozen:
+            self._frozen[machine] = self._store.records(Topic.LEDGERS)
+
+    def heal(self) -> None:
+        """No replica lags any more."""
+        self._frozen.clear()
+
+    def stale(self, machine: str, ledger_id: int) -> Record | None:
+        """The replica's record, if it has one that has since been changed or deleted."""
+        key = ledger_key(ledger_id)
+        record = self._frozen.get(machine, {}).get(key)
+        if record is None or record == self._store.records(Topic.LEDGERS).get(key):
+            return None
+        self._world.sometimes(STALE_READ)
+        return record
+
+    async def round_trip(self, machine: str) -> None:
+        await self._store.faults.before(machine, "ledgers.read")
+        await self._store.faults.after(machine, "ledgers.read")
+
+
+class ReplicaLedgers(LedgerStore):
+    """Wraps the ledger store of a driver on `machine`."""
+
+    def __init__(self, leader: LedgerStore, replicas: Replicas, machine: str) -> None:
+        self._leader = leader
+        self._replicas = replicas
+        self._machine = machine
+
+    async def read(self, ledger_id: int, *, fresh: bool = False) -> Versioned[LedgerMetadata]:
+        record = None if fresh else self._replicas.stale(self._machine, ledger_id)
+        if record is None:
+            return await self._synced(self._leader.read(ledger_id, fresh=fresh))
+        await self._replicas.round_trip(self._machine)
+        return Versioned(parse(record.data, ledger_id, record.ctime_ms), record.version)
+
+    async def create(self, ledger_id: int, metadata: LedgerMetadata) -> Versioned[LedgerMetadata]:
+        return await self._synced(self._leader.create(ledger_id, metadata))
+
+    async def write(self, ledger_id: int, metadata: LedgerMetadata, expected: Version) -> Versioned[LedgerMetadata]:
+        return await self._synced(self._leader.write(ledger_id, metadata, expected))
+
+    async def remove(self, ledger_id: int, expected: Version = ANY) -> None:
+        await self._synced(self._leader.remove(ledger_id, expected))
+
+    def watch(self, ledger_id: int) -> AsyncGenerator[Versioned[LedgerMetadata] | None, None]:
+        return self._each_synced(self._leader.watch(ledger_id))
+
+    def ranges(self, op_timeout: float | None = None) -> AsyncGenerator[LedgerRange, None]:
+        return self._each_synced(self._leader.ranges(op_timeout))
+
+    async def _synced(self, operation: Awaitable[T]) -> T:
+        try:
+            return await operation
+        finally:
+            self._replicas.sync(self._machine)
+
+    async def _each_synced(self, items: AsyncGenerator[T, None]) -> AsyncGenerator[T, None]:
+        async with aclosing(items):
+            async for item in items:
+                self._replicas.sync(self._machine)
+                yield item
