@@ -1,0 +1,77 @@
+"""Corruption that TCP's checksum misses. Digests cover entries (RI-12); nothing covers the headers of responses."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from bookkeeper.errors import AddEntryQuorumTimeoutError
+from bookkeeper.simulation.history import Violation
+from bookkeeper.simulation.run import run_seed
+from bookkeeper.simulation.swarm import Options
+from bookkeeper.simulation.world.network import SimulatedTransport
+from tests.support.scale import scaled
+
+from .scenario import play
+
+
+@pytest.mark.parametrize("seed", range(scaled(3, 40)))
+def test_no_reader_gets_wrong_bytes(seed):
+    report = run_seed(seed, Options(corrupt_network=True))
+    assert report.violation is None, f"replay: python -m bookkeeper.simulation --corrupt-network --seed {seed}"
+    assert "network: a bit was flipped" in report.seen
+
+
+def flip_in_responses(s, monkeypatch, bit):
+    """Flip a bit of the last byte that b1 sends. In a v2 acknowledgement it belongs to the entry id."""
+    s.world.odds = replace(s.world.odds, network=replace(s.world.odds.network, fragment_chance=0.0))
+    arrived = SimulatedTransport._arrived
+
+    def damaged(self, data):
+        arrived(self, data[:-1] + bytes([data[-1] ^ bit]) if self.peer_machine == "b1" else data)
+
+    monkeypatch.setattr(SimulatedTransport, "_arrived", damaged)
+
+
+async def append_with_a_damaged_acknowledgement(s, monkeypatch):
+    writer = await s.create(await s.connect("w"), 1, 1, 1)
+    await s.append(writer)
+    flip_in_responses(s, monkeypatch, 0x40)
+    (append,) = s.push(writer)
+    await asyncio.sleep(60)
+    return append
+
+
+def test_limit_an_append_whose_acknowledgement_has_a_wrong_id_stays_pending(monkeypatch):
+    async def scenario(s):
+        assert not (await append_with_a_damaged_acknowledgement(s, monkeypatch)).done()
+
+    play(scenario, bookies=1, protocol="v2")
+
+
+def test_the_quorum_timeout_ends_such_an_append(monkeypatch):
+    async def scenario(s):
+        append = await append_with_a_damaged_acknowledgement(s, monkeypatch)
+        assert isinstance(append.exception(), AddEntryQuorumTimeoutError)
+
+    play(scenario, bookies=1, protocol="v2", addEntryQuorumTimeoutSec=10)
+
+
+def test_limit_a_wrong_id_can_acknowledge_another_entry_in_flight(monkeypatch):
+    async def scenario(s):
+        writer = await s.create(await s.connect("w"), 2, 2, 1)
+        await s.append(writer, 2)
+        await asyncio.sleep(0.1)
+        flip_in_responses(s, monkeypatch, 1)
+        s.mute("b1", "w")
+        await s.append(writer)
+        await asyncio.sleep(0.1)
+        s.mute("w", "b1")
+        s.mute("w", "b2")
+        (append,) = s.push(writer)
+        await asyncio.sleep(0.1)
+        s.mute("b1", "w", False)
+        await s.wait(append)
+
+    with pytest.raises(Violation, match="entry 3 was acknowledged to the application"):
+        play(scenario, bookies=2, protocol="v2")
