@@ -148,7 +148,10 @@ class LedgerStore(Protocol):
         """The record and its changes; None once when it is absent, then the end."""
 
     def ranges(self, op_timeout: float | None = None) -> AsyncGenerator[LedgerRange, None]:
-        """All ledger ids in non-empty ranges, strictly ascending over the whole walk; complete or raising."""
+        """All ledger ids in non-empty ranges, strictly ascending over the whole walk; complete or raising.
+
+        Records read after a range are at least as new as that range.
+        """
 
 
 class LedgerIdAllocator(Protocol):
@@ -215,7 +218,8 @@ class LedgerLock(Protocol):
 class UnderreplicationStore(Protocol):
     """Marks and locks of under-replicated ledgers (spec metadata §9)."""
 
-    async def mark(self, ledger_id: int, missing: Sequence[str]) -> None: ...
+    async def mark(self, ledger_id: int, missing: Sequence[str]) -> None:
+        """Always changes the mark's version, so that a repair already in progress does not clear this report."""
 
     async def info(self, ledger_id: int) -> UnderreplicatedLedger | None: ...
 
@@ -254,6 +258,11 @@ class UnderreplicationStore(Protocol):
     async def get_lost_bookie_recovery_delay(self) -> int: ...
 
     def watch_lost_bookie_recovery_delay(self) -> AsyncGenerator[int, None]: ...
+
+    async def get_repair_order(self) -> bytes:
+        """The auditor's advisory list of urgent ledgers (`autorecovery.priority`); empty if there is none."""
+
+    async def set_repair_order(self, data: bytes) -> None: ...
 
     async def get_check_time(self, kind: CheckKind) -> int: ...
 

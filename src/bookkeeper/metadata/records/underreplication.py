@@ -27,6 +27,7 @@ from .store_client import StoreClient
 LAYOUT = "underreplication/LAYOUT"
 DISABLED = "underreplication/disable"
 DELAY = "underreplication/lostBookieRecoveryDelay"
+REPAIR_ORDER = "underreplication/repairOrder"
 LAST_AUDITOR = "underreplication/auditorelection"
 VOTE_COUNTER = "underreplication/votes"
 
@@ -89,6 +90,8 @@ class Underreplication:
             if record is None or added:
                 new = UnderreplicatedLedger(ledger_id, (*replicas, *added), ctime)
                 tx.put(Topic.MARKS, key, format_.encode_mark(new))
+            else:
+                tx.put(Topic.MARKS, key, record.data)
 
         await self._link.change("underreplication.mark", mark)
 
@@ -253,6 +256,17 @@ class Underreplication:
             async for _, data in following:
                 if data is not None:
                     yield format_.parse_delay(data)
+
+    async def get_repair_order(self) -> bytes:
+        record = await self._link.read("underreplication.get_order", lambda tx: tx.get(Topic.CLUSTER, REPAIR_ORDER))
+        return b"" if record is None else record.data
+
+    async def set_repair_order(self, data: bytes) -> None:
+        def write(tx: Transaction) -> None:
+            _open(tx)
+            tx.put(Topic.CLUSTER, REPAIR_ORDER, data)
+
+        await self._link.change("underreplication.set_order", write)
 
     async def get_check_time(self, kind: CheckKind) -> int:
         """Milliseconds since 1970; -1 if unset."""

@@ -69,7 +69,7 @@ class ZooKeeperAuditorElection:
         try:
             await self.votes.release(vote)
         except MetadataError as error:
-            log.debug("the vote %s goes with the session: %s", vote.path, error)
+            log.debug("the vote %s remains until the session ends: %s", vote.path, error)
 
     async def _vote(self, bookie_id: BookieId) -> Right:
         data = encode_vote(bookie_id)

@@ -125,6 +125,15 @@ class RepairSwitches:
         finally:
             subscription.close()
 
+    async def get_repair_order(self) -> bytes:
+        try:
+            return (await self._zk.get(f"{self._base}/repairOrder"))[0]
+        except NoNode:
+            return b""
+
+    async def set_repair_order(self, data: bytes) -> None:
+        await self._put(f"{self._base}/repairOrder", data)
+
     async def get_check_time(self, kind: CheckKind) -> int:
         try:
             data, _ = await self._zk.get(f"{self._base}/{kind.value}")

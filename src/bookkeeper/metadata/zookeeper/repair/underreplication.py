@@ -144,6 +144,7 @@ class ZooKeeperUnderreplication(RepairSwitches):
             known = parse_mark(data, ledger_id)
             replicas = tuple(dict.fromkeys([*known.replicas, *missing]))
             if replicas == known.replicas:
+                await self._zk.set(path, data, stat.version)
                 return True
             await self._zk.set(path, encode_mark(UnderreplicatedLedger(ledger_id, replicas, self._now())), stat.version)
         except (NoNode, BadVersion):
@@ -302,7 +303,7 @@ class ZooKeeperUnderreplication(RepairSwitches):
         await self._open()
         right = await self._claim(ledger_id)
         if right is None:
-            raise LockHeld(f"somebody repairs ledger {ledger_id} already")
+            raise LockHeld(f"ledger {ledger_id} is locked by another replication worker")
         stat = await self._zk.exists(self._mark(ledger_id)) if with_mark else None
         return ZooKeeperLedgerLock(self, ledger_id, right, stat.version if stat else _NOT_LOCKED_THROUGH_A_MARK)
 
