@@ -9,7 +9,8 @@ A ledger is deleted here only for one of two reasons, each with two independent 
   timeouts, so that neither a listing bug nor a lagging server can delete anything alone. Any doubt, error or timeout
   keeps it.
 - *It lives elsewhere.* Its metadata is closed and names this bookie in no ensemble, read again while holding the
-  ledger's replication lock, so that no replication to this bookie is under way.
+  ledger's replication lock, so that no replication to this bookie is under way. Every bookie it names must be
+  registered: one that is not may be lost, or may be this bookie under an earlier id.
 
 The local ledgers are taken before the listing begins: a ledger created while it runs is no candidate. Each deletion
 is logged with its proof. After the proofs, `store_guard` must confirm that the store has not gone back in time.
@@ -52,8 +53,19 @@ class LedgerCollector:
         local: Callable[[], Sequence[int]],
         delete: Callable[[int], None],
         allowed: Callable[[], Awaitable[bool]] | None = None,
+        *,
+        drop_entries: Callable[[int], None] | None = None,
+        has_entries: Callable[[int], Awaitable[bool]] | None = None,
+        is_registered: Callable[[BookieId], Awaitable[bool]] | None = None,
     ) -> None:
-        """`local`: the ids of all local ledgers; `delete`: forget one; `allowed`: whether the store is trusted."""
+        """`local`: the ids of all local ledgers; `delete`: forget one; `allowed`: whether the store is trusted.
+
+        For over-replicated ledgers: `drop_entries` frees one but keeps its fence, `has_entries` says whether there is
+        anything to free, and `is_registered` whether another bookie is up.
+        """
+        self._drop_entries = drop_entries or delete
+        self._has_entries = has_entries
+        self._is_registered = is_registered
         self._allowed = allowed
         self._runtime = runtime
         self._store = ledgers
@@ -125,6 +137,8 @@ class LedgerCollector:
         if self._underreplication is None:
             return
         for ledger_id in self._local():
+            if self._has_entries is not None and not await self._has_entries(ledger_id):
+                continue
             if not await self._lives_elsewhere(ledger_id) or await self._underreplication.is_locked(ledger_id):
                 continue
             try:
@@ -140,7 +154,7 @@ class LedgerCollector:
                     log.info(
                         "ledger %d is deleted here: closed, and this bookie is in none of its ensembles", ledger_id
                     )
-                    self._delete(ledger_id)
+                    self._drop_entries(ledger_id)
             finally:
                 await lock.release()
 
@@ -150,4 +164,7 @@ class LedgerCollector:
             metadata: LedgerMetadata = (await self._store.read(ledger_id, fresh=fresh)).value
         except MetadataError:
             return False  # also when it is gone: that is decided with the other proofs
-        return metadata.closed and all(self._bookie_id not in members for members in metadata.ensembles.values())
+        members = sorted({bookie for ensemble in metadata.ensembles.values() for bookie in ensemble})
+        if not metadata.closed or self._bookie_id in members:
+            return False
+        return self._is_registered is None or all([await self._is_registered(bookie) for bookie in members])

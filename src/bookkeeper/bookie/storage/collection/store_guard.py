@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import replace
 from enum import Enum, auto
 
-from ....errors import CorruptMetadata, MetadataError, NoSuchLedger, RecordRefused, ServiceUnavailable
+from ....errors import BookieError, CorruptMetadata, MetadataError, NoSuchLedger, RecordRefused, ServiceUnavailable
 from ....metadata.api import MetadataDriver, SessionEvent
 from ....metadata.restores import Hold, RestoreRecords, Witness
 from ....metadata.walking import AT_ONCE, concurrently
@@ -64,6 +64,7 @@ class StoreGuard:
         directories: Sequence[str],
         local: Callable[[], Sequence[int]],
         fence: Callable[[int], None],
+        has_entries: Callable[[int], Awaitable[bool]] | None = None,
     ) -> None:
         """`directories`: where the mark is kept; `local`: the ids of all local ledgers; `fence`: fence one."""
         self._runtime = runtime
@@ -72,6 +73,7 @@ class StoreGuard:
         self._directories = directories
         self._local = local
         self._fence = fence
+        self._has_entries = has_entries
         self._lock = asyncio.Lock()
         self._wake = asyncio.Event()
         self._records: RestoreRecords | None = None
@@ -186,7 +188,7 @@ class StoreGuard:
                     log.warning("ledger %d is kept and fenced: it has no metadata", ledger_id)
                     self._fence(ledger_id)
                     orphans.append(ledger_id)
-                elif status is not _Status.LISTED:
+                elif status is not _Status.LISTED and await self._holds_entries(ledger_id):
                     log.warning("ledger %d is kept: its metadata does not list this bookie", ledger_id)
                     unlisted.append(ledger_id)
                     if status is _Status.UNLISTED_OPEN:
@@ -199,6 +201,13 @@ class StoreGuard:
             unlisted=unlisted[-REPORTED_IDS:],
             diverged=diverged[-MAX_DIVERGED:],
         )
+
+    async def _holds_entries(self, ledger_id: int) -> bool:
+        """False for a ledger of which this bookie keeps only a fence."""
+        try:
+            return self._has_entries is None or await self._has_entries(ledger_id)
+        except (BookieError, OSError):
+            return True
 
     async def _status(self, ledger_id: int) -> _Status:
         try:
