@@ -80,8 +80,8 @@ def unreadable(picture: Picture) -> Finding | None:
         picture.ledgers.unreadable,
         Severity.DANGER,
         "unreadable",
-        "have entries of which no bookie is there",
-        _return_of(picture) + "; `bookkeeper shell why LEDGER ENTRY` tells of one",
+        "with entries whose bookies are all down",
+        _return_of(picture) + "; `bookkeeper shell why LEDGER ENTRY` explains a single entry",
     )
 
 
@@ -90,7 +90,7 @@ def unrecoverable(picture: Picture) -> Finding | None:
         picture.ledgers.unrecoverable,
         Severity.DANGER,
         "unrecoverable",
-        "are open, and too few of their bookies are there to find where they end: they cannot be recovered",
+        "still open, with too few bookies up for recovery",
         _return_of(picture),
     )
 
@@ -100,8 +100,8 @@ def corrupt(picture: Picture) -> Finding | None:
         picture.ledgers.corrupt,
         Severity.DANGER,
         "corrupt-metadata",
-        "have records in the metadata store that make no sense",
-        "look at them with `bookkeeper shell ledgermetadata -ledgerid LEDGER`; restore them from a backup of the store",
+        "with metadata that cannot be parsed",
+        "inspect them with `bookkeeper shell ledgermetadata -ledgerid LEDGER`; restore them from a backup of the store",
     )
 
 
@@ -110,7 +110,7 @@ def last_copy(picture: Picture) -> Finding | None:
         picture.ledgers.last_copy,
         Severity.WARNING,
         "last-copy",
-        "have entries of which one copy is left: the next loss loses them",
+        "with entries that have only one replica left",
         _repair(picture),
     )
 
@@ -120,7 +120,7 @@ def short(picture: Picture) -> Finding | None:
         picture.ledgers.short,
         Severity.WARNING,
         "under-replicated",
-        "have entries with fewer copies than they should have",
+        "with under-replicated entries",
         _repair(picture),
     )
 
@@ -135,10 +135,9 @@ def old_open(picture: Picture) -> Finding | None:
     return Finding(
         "open-ledgers",
         Severity.NOTE,
-        f"{_counted(ledgers.open.count, 'ledger')} open, the oldest for {_duration(age)}: written, or left by writers "
-        "that are gone",
-        "one whose writer is gone is closed by `bookkeeper ledger read --recover LEDGER`, or when it is next opened to "
-        "be written",
+        f"{_counted(ledgers.open.count, 'ledger')} open, the oldest for {_duration(age)}: in use, or abandoned by "
+        "their writers",
+        "close an abandoned ledger with `bookkeeper ledger read --recover LEDGER`",
     )
 
 
@@ -152,7 +151,7 @@ def not_initialised(picture: Picture) -> Finding | None:
         "not-initialised",
         Severity.DANGER,
         "there is no cluster in this metadata store",
-        "make one with `bookkeeper shell initnewcluster`, or correct the address",
+        "create one with `bookkeeper shell initnewcluster`, or correct the address",
     )
 
 
@@ -160,14 +159,14 @@ def too_few(picture: Picture) -> Finding | None:
     needed = max(NEEDED, picture.ledgers.widest)
     if len(picture.writable) >= needed:
         return None
-    what = f"{_counted(len(picture.writable), 'bookie')} can be written"
+    what = f"only {_counted(len(picture.writable), 'writable bookie')}"
     if not picture.writable:
-        return Finding("no-bookies", Severity.DANGER, "no bookie can be written", _return_of(picture))
+        return Finding("no-bookies", Severity.DANGER, "no bookie is writable", _return_of(picture))
     return Finding(
         "too-few-bookies",
         Severity.WARNING,
-        f"{what}: ledgers that want {needed} cannot be made, and a writer that loses one finds no other",
-        "start more bookies, or make ledgers with smaller ensembles",
+        f"{what}: ledgers with ensemble size {needed} cannot be created, and failed bookies cannot be replaced",
+        "start more bookies, or use a smaller ensemble size",
     )
 
 
@@ -177,9 +176,9 @@ def gone(picture: Picture) -> Finding | None:
     return Finding(
         "lost-bookies",
         Severity.WARNING,
-        f"not there: {_listed(picture.gone)}",
-        "start them again; a bookie that will not return is taken out by `bookkeeper shell decommissionbookie "
-        "-bookieid BOOKIE` once its ledgers are copied",
+        f"bookies down: {_listed(picture.gone)}",
+        "restart them; remove a permanently lost bookie with `bookkeeper shell decommissionbookie "
+        "-bookieid BOOKIE` once its ledgers are re-replicated",
     )
 
 
@@ -191,7 +190,7 @@ def strangers(picture: Picture) -> Finding | None:
         "no-cookie",
         Severity.WARNING,
         f"registered, but without a cookie: {_listed(found)}",
-        "it was deleted while they ran, and they will not start again: put it back by `bookkeeper shell cookie_create "
+        "these bookies cannot restart until the cookie is restored: run `bookkeeper shell cookie_create "
         "BOOKIE -cf FILE`, with current/VERSION of any of the bookie's directories",
     )
 
@@ -203,8 +202,8 @@ def silent(picture: Picture) -> Finding | None:
     return Finding(
         "silent-bookies",
         Severity.DANGER,
-        f"registered, but not answering: {_listed(found)}",
-        "see whether they run, whether their address can be reached from here, and what their logs say",
+        f"registered but not responding: {_listed(found)}",
+        "check that they are running and reachable from this host, and read their logs",
     )
 
 
@@ -217,7 +216,7 @@ def slow(picture: Picture) -> Finding | None:
     if not found:
         return None
     times = ", ".join(f"{bookie} ({seconds:.1f} s)" for bookie, seconds in sorted(found.items()))
-    return Finding("slow-bookies", Severity.WARNING, f"slow to answer: {times}", "look at their disks and their load")
+    return Finding("slow-bookies", Severity.WARNING, f"slow to respond: {times}", "check their disks and load")
 
 
 def read_only(picture: Picture) -> Finding | None:
@@ -231,7 +230,7 @@ def read_only(picture: Picture) -> Finding | None:
         "read-only",
         Severity.WARNING,
         f"read-only: {used}",
-        "free space on its disks, or add some; it is writable again by itself below `diskUsageLwmThreshold`",
+        "free or add disk space; a bookie becomes writable again when usage falls below `diskUsageLwmThreshold`",
     )
 
 
@@ -259,7 +258,7 @@ def nobody_repairs(picture: Picture) -> Finding | None:
     return Finding(
         "no-auditor",
         Severity.WARNING if wanted else Severity.NOTE,
-        "no auditor: nobody notices lost bookies" + (", and some are lost" if wanted else ""),
+        "no auditor: lost bookies are not detected" + (", and ledgers need repair" if wanted else ""),
         "run `bookkeeper autorecovery`, or bookies with autoRecoveryDaemonEnabled=true",
     )
 
@@ -270,7 +269,7 @@ def repair_off(picture: Picture) -> Finding | None:
     return Finding(
         "repair-disabled",
         Severity.WARNING,
-        "autorecovery is switched off",
+        "autorecovery is disabled",
         "`bookkeeper shell autorecovery -enable` when maintenance is over",
     )
 
@@ -281,7 +280,7 @@ def long_delay(picture: Picture) -> Finding | None:
     return Finding(
         "long-delay",
         Severity.NOTE,
-        f"a lost bookie is waited for {_duration(picture.delay)} before its ledgers are copied",
+        f"re-replication starts only {_duration(picture.delay)} after a bookie is lost",
         "`bookkeeper shell lostbookierecoverydelay -set SECONDS` if that is too long",
     )
 
@@ -295,15 +294,15 @@ def marked(picture: Picture) -> Finding | None:
         Severity.WARNING if age > OLD_MARK_SECONDS else Severity.NOTE,
         f"{_counted(picture.marked.count, 'ledger')} marked for repair"
         + (f", the oldest for {_duration(age)}" if age else ""),
-        "`bookkeeper shell queryautorecoverystatus` shows who works on them; if nobody does, see whether autorecovery "
-        "runs and finds enough bookies",
+        "`bookkeeper shell queryautorecoverystatus` shows the progress; if there is none, check that autorecovery "
+        "is running and has enough writable bookies",
     )
 
 
 def no_health_check(picture: Picture) -> Finding | None:
     if picture.health_check:
         return None
-    return Finding("health-check-disabled", Severity.NOTE, "clients are told not to shun bookies that fail")
+    return Finding("health-check-disabled", Severity.NOTE, "clients do not quarantine failing bookies")
 
 
 CHECKS: tuple[Callable[[Picture], Finding | None], ...] = (
@@ -348,10 +347,10 @@ def _return_of(picture: Picture) -> str:
 
 def _repair(picture: Picture) -> str:
     if not picture.repair_enabled:
-        return "switch autorecovery on: `bookkeeper shell autorecovery -enable`"
+        return "enable autorecovery: `bookkeeper shell autorecovery -enable`"
     if picture.auditor is None:
-        return "start the bookies that are gone, or `bookkeeper autorecovery`, which copies what they had"
-    return "autorecovery copies them when the delay is over; `bookkeeper shell triggeraudit` does not wait for it"
+        return "restart the lost bookies, or run `bookkeeper autorecovery` to re-replicate their ledgers"
+    return "autorecovery re-replicates them after the recovery delay; `bookkeeper shell triggeraudit` starts now"
 
 
 def _listed(bookies: Collection[str]) -> str:

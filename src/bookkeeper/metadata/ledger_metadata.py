@@ -18,7 +18,7 @@ class LedgerMetadata:
 
     ledger_id: int
     ensemble_size: int
-    """Bookies that share the ledger at a time."""
+    """Number of bookies in each ensemble."""
     write_quorum: int
     """Bookies that store each entry."""
     ack_quorum: int
@@ -26,25 +26,25 @@ class LedgerMetadata:
     ensembles: Mapping[int, tuple[BookieId, ...]]
     """First entry id -> members; keys ascending; the last one is the current ensemble while not closed."""
     state: LedgerState = LedgerState.OPEN
-    """Open while it is written, then in recovery if its writer was lost, then closed for good."""
+    """OPEN, IN_RECOVERY or CLOSED. A closed ledger never reopens."""
     last_entry_id: int = -1
     """Only for CLOSED; otherwise -1. An empty closed ledger has -1."""
     length: int = 0
     """Payload bytes; only for CLOSED, otherwise 0."""
     digest_type: DigestType | None = DigestType.CRC32C
-    """How entries are protected; None in the oldest records, which do not say it."""
+    """The entry checksum type; None in old records that do not store it."""
     password: bytes | None = field(default=b"", repr=False)
-    """Kept in clear; None where the record names no digest type."""
+    """Stored in plain text; None if the record has no digest type."""
     ctime: int = -1
     """Milliseconds since 1970; -1 unknown."""
     store_ctime: bool = False
     """Whether ctime is part of the record (else it came from the store). Not serialized."""
     ctoken: int = 0
-    """Random creation token; told apart from a foreign record by its creator only. Lost at the first update."""
+    """Random token by which the creator recognises its record after a retry. Cleared by the first update."""
     custom_metadata: Mapping[str, bytes] = field(default_factory=dict)
-    """What the creator gave along."""
+    """Application-defined values set at creation."""
     format_version: int = CURRENT_FORMAT_VERSION
-    """Of the stored bytes; 1 to 3."""
+    """Serialization format version, 1 to 3."""
 
     def __post_init__(self) -> None:
         def must(ok: bool, what: str) -> None:
@@ -54,7 +54,7 @@ class LedgerMetadata:
         must(self.ledger_id >= 0, "negative ledger id")
         must(
             self.ensemble_size >= self.write_quorum >= self.ack_quorum,
-            f"quorums {self.quorums} do not descend",
+            f"quorums {self.quorums} violate ensemble size >= write quorum >= ack quorum",
         )
         must(bool(self.ensembles), "no ensemble")
         previous = None
@@ -62,7 +62,7 @@ class LedgerMetadata:
             must(previous is None or first > previous, "ensembles are not in ascending order")
             must(len(members) == self.ensemble_size, f"ensemble at {first} has {len(members)} members")
             previous = first
-        must((self.digest_type is None) == (self.password is None), "digest type and password go together")
+        must((self.digest_type is None) == (self.password is None), "digest type and password must be set together")
         if self.state is not LedgerState.CLOSED:
             must(self.last_entry_id == -1 and self.length == 0, "not closed, but has a last entry or length")
 
@@ -72,7 +72,7 @@ class LedgerMetadata:
 
     @property
     def closed(self) -> bool:
-        """Whether nothing is written to it any more; then `last_entry_id` and `length` are its end."""
+        """Whether the ledger is closed; `last_entry_id` and `length` are then final."""
         return self.state is LedgerState.CLOSED
 
     @property
@@ -99,11 +99,11 @@ class LedgerMetadata:
     # --- changes; each gives a new record without the creation token, as the Java builder does ---
 
     def in_recovery(self) -> Self:
-        """The record while another client than the writer ends the ledger."""
+        """A copy in the state IN_RECOVERY."""
         return replace(self, state=LedgerState.IN_RECOVERY, ctoken=0)
 
     def close(self, last_entry_id: int, length: int) -> Self:
-        """The record of the ledger ended at this entry (-1: empty), with so many bytes of payload."""
+        """A closed copy with the given last entry (-1: empty) and payload length in bytes."""
         return replace(self, state=LedgerState.CLOSED, last_entry_id=last_entry_id, length=length, ctoken=0)
 
     def with_ensemble(self, first_entry_id: int, members: Sequence[BookieId]) -> Self:

@@ -139,7 +139,7 @@ class SqliteStore(RecordStore):
                 await self._in_lane(self._file.poll)
             except MetadataError as error:
                 if not failures:
-                    log.warning("changes by other processes are not seen for now: %s", error)
+                    log.warning("cannot poll the metadata file for changes: %s", error)
                 failures += 1
             else:
                 failures = 0
@@ -212,7 +212,9 @@ class SqliteDriver(RecordDriver):
     ) -> None:
         unknown = [name for name in uri.parameters if name != "root"]
         if unknown:
-            raise ConfigurationError(f"metadata service address {uri}: unknown parameter {unknown[0]}; there is root")
+            raise ConfigurationError(
+                f"metadata service address {uri}: unknown parameter {unknown[0]}; only root is valid"
+            )
         root = uri.parameters.get("root") or DEFAULT_ROOT
         super().__init__(
             SqliteStore(uri.path, root, runtime, poll_interval_ms=poll_interval_ms),

@@ -95,7 +95,7 @@ _BUSY, _LOCKED, _CORRUPT, _TOO_BIG, _NOT_A_DATABASE = 5, 6, 11, 18, 26
 def _failure(error: sqlite3.Error, path: str, *, committing: bool) -> MetadataError:
     code = getattr(error, "sqlite_errorcode", 0) & 0xFF
     if code in (_BUSY, _LOCKED):
-        return ServiceUnavailable(f"metadata file {path} is in use by other processes for too long: {error}")
+        return ServiceUnavailable(f"metadata file {path} is locked by another process: {error}")
     if code in (_CORRUPT, _NOT_A_DATABASE):
         return CorruptMetadata(f"metadata file {path} is damaged: {error}")
     if code == _TOO_BIG:
@@ -159,7 +159,8 @@ class SqliteFile:
             raise ConfigurationError(f"metadata file {self.path}: there is no directory {directory}")
         if not create and not os.path.exists(self.path):
             raise NotInitialized(
-                f"there is no metadata file {self.path}: is the address right? `bookkeeper shell initnewcluster` makes "
+                f"there is no metadata file {self.path}: check the address; "
+                "`bookkeeper shell initnewcluster` makes "
                 "a new cluster there"
             )
         try:
@@ -213,7 +214,7 @@ class SqliteFile:
             db.execute(f"PRAGMA user_version={LAYOUT_VERSION}")
         elif found != LAYOUT_VERSION:
             raise ConfigurationError(
-                f"metadata file {self.path} has layout {found}; this program knows {LAYOUT_VERSION}: was it written by "
+                f"metadata file {self.path} has layout {found}; this release supports {LAYOUT_VERSION}: was it written by "
                 "another version or another program?"
             )
         self._seen = _last_revision(db)

@@ -134,7 +134,7 @@ class TransactionLimits:
         if not self.hold(operations):
             raise RecordTooLarge(
                 f"a transaction of {len(operations)} operations and {sum(map(self.cost, operations))} bytes (the first "
-                f"is at {operations[0].path}) is more than the metadata store takes: "
+                f"is at {operations[0].path}) exceeds the metadata store's limit: "
                 f"{'any number of' if self.operations is None else self.operations} operations and "
                 f"{'any number of' if self.bytes is None else self.bytes} bytes"
             )
@@ -229,7 +229,7 @@ def check_path(path: str) -> str:
     parts = path.split("/")[1:]
     good = path.startswith("/") and len(parts) <= MOST_PARTS
     if not good or any(part in ("", ".", "..") for part in parts) or not _is_writable(path):
-        raise ConfigurationError(f"{path!r} is no path of a record: it starts with /, and has no empty part, . or ..")
+        raise ConfigurationError(f"{path!r} is not a valid record path: start with / and use no empty, . or .. parts")
     return path
 
 

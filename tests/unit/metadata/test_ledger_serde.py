@@ -343,5 +343,5 @@ def test_keys_outside_the_basic_plane_survive_in_text() -> None:
 def test_a_record_has_its_quorums_as_one_value() -> None:
     assert replace(LEDGER_A, ack_quorum=1).quorums == Quorums(ensemble_size=3, write_quorum=2, ack_quorum=1)
     assert str(LEDGER_A.quorums) == "3/2/2"
-    with pytest.raises(CorruptMetadata, match="quorums 3/2/3 do not descend"):
+    with pytest.raises(CorruptMetadata, match="quorums 3/2/3 violate"):
         replace(LEDGER_A, ack_quorum=3)

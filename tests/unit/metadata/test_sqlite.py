@@ -378,13 +378,13 @@ async def test_a_change_whose_caller_was_cancelled_is_told_to_watches(drivers: D
     created = await p.ledgers.create(1, ledger(1))
     async with aclosing(p.ledgers.watch(1)) as watch:
         await anext(watch)
-        writing = asyncio.create_task(p.ledgers.write(1, created.value.in_recovery(), created.version))
+        writing = asyncio.create_task(p.ledgers.write(1, created.value.close(-1, 0), created.version))
         await asyncio.sleep(0)  # handed to the thread
         writing.cancel()
         async with asyncio.timeout(30):
             seen = await anext(watch)
     assert seen is not None
-    assert seen.value.state is LedgerState.IN_RECOVERY
+    assert seen.value.state is LedgerState.CLOSED
 
 
 async def test_an_address_that_leads_nowhere_makes_no_store(drivers: Drivers) -> None:
@@ -484,6 +484,6 @@ async def test_a_damaged_file_is_told_once_and_does_not_keep_a_driver_from_closi
     await until(lambda: len(looks) > 4)
     await driver.close()
     await driver.close()
-    assert caplog.text.count("not seen for now") == 1
-    assert "the session is left to its timeout" in caplog.text
+    assert caplog.text.count("cannot poll the metadata file") == 1
+    assert "cannot close the metadata session" in caplog.text
     assert not [thread for thread in threading.enumerate() if "metadata-sqlite" in thread.name]

@@ -28,7 +28,7 @@ DiskFullOption = Annotated[
         envvar="BOOKKEEPER_DOCTOR_DISK_FULL",
         min=0,
         max=1,
-        help="Warn of bookies of whose disks this share is used.",
+        help="Warn when a bookie's disk usage reaches this fraction.",
     ),
 ]
 
@@ -38,7 +38,7 @@ SlowOption = Annotated[
         "--slow",
         envvar="BOOKKEEPER_DOCTOR_SLOW",
         min=0,
-        help="Warn of bookies that take longer to answer a small question, seconds.",
+        help="Warn when a bookie takes longer than this many seconds to respond.",
     ),
 ]
 
@@ -52,8 +52,8 @@ def doctor(
 ) -> None:
     """Say what is wrong with a cluster, and what to do about it. Changes nothing.
 
-    Looks at the metadata store, asks every bookie, and reads the record of every ledger. Exits with 0 if nothing needs
-    to be done, 1 if something does, 2 if the cluster could not be looked at.
+    Checks the metadata store, every bookie and the metadata of every ledger. Exits with 0 if no action is needed,
+    1 if action is needed, and 2 if the cluster could not be inspected.
     """
     uri = cluster.address()
     config = cluster.settings()
@@ -67,7 +67,7 @@ def doctor(
         except NotInitialized:
             return Picture(initialised=False)
         except (BookKeeperError, OSError) as error:
-            fail(f"the cluster could not be looked at: {text_of(error)}", EXIT_UNSEEN)
+            fail(f"cannot inspect the cluster: {text_of(error)}", EXIT_UNSEEN)
 
     picture = execute(main)
     picture.worth = Worth(disk_full, slow)

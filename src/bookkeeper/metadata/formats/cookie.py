@@ -110,7 +110,7 @@ def parse_cookie(data: bytes) -> Cookie:
     first, _, body = data.partition(b"\n")
     version_text = first.decode("latin-1").strip()
     if not _VERSION.fullmatch(version_text):
-        raise CorruptMetadata(f"a cookie starts with its layout version, not with {first[:40]!r}")
+        raise CorruptMetadata(f"a cookie must start with its layout version, not with {first[:40]!r}")
     version = int(version_text)
     if version < OLDEST_LAYOUT_VERSION:
         return Cookie("", "", "", layout_version=version)
@@ -133,7 +133,7 @@ def _parse_lines(body: bytes) -> Cookie:
     except UnicodeDecodeError:
         raise CorruptMetadata("a cookie of layout 3 is not text") from None
     if len(lines) < 3:
-        raise CorruptMetadata("a cookie of layout 3 has three lines behind its version")
+        raise CorruptMetadata("a cookie of layout 3 must have three lines after its version")
     return Cookie(lines[0], lines[1], lines[2], layout_version=OLDEST_LAYOUT_VERSION)
 
 
@@ -318,7 +318,7 @@ def decide_data_integrity_start(
         where = ", ".join(different) or "the metadata store"
         raise InvalidCookieError(
             f"the cookie in {where} is missing or not that of the configuration; "
-            "with dataIntegrityStampMissingCookies the bookie would check its data and go on"
+            "with dataIntegrityStampMissingCookies the bookie would check its data and start"
         )
     return StartDecision(StartAction.CHECK_AND_STAMP, master, stored.version, store_first=True)
 

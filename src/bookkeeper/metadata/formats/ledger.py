@@ -84,7 +84,7 @@ def _split_header(data: bytes) -> tuple[int, bytes]:
         raise CorruptMetadata("the header is missing")
     end = data.find(b"\n", len(MAGIC), len(MAGIC) + _MAX_VERSION_BYTES)
     if end < 0:
-        raise CorruptMetadata("the header's version does not end")
+        raise CorruptMetadata("the version in the header is not terminated")
     version = _decimal(data[len(MAGIC) : end].decode("latin-1"))
     if version not in (1, 2, 3):
         raise CorruptMetadata(f"metadata format version {version} is unknown; 1 to 3 are supported")
@@ -193,9 +193,9 @@ def _delimited(body: bytes) -> bytes:
     try:
         size, offset = protobuf.read_varint(body, 0, _MAX_SIZE_VARINT)
     except protobuf.NotProtobuf as error:
-        raise CorruptMetadata(f"its size: {error}") from None
+        raise CorruptMetadata(f"invalid length prefix: {error}") from None
     if size > len(body) - offset:
-        raise CorruptMetadata(f"it is cut: {size} bytes announced, {len(body) - offset} there")
+        raise CorruptMetadata(f"truncated: expected {size} bytes, found {len(body) - offset}")
     return body[offset : offset + size]
 
 

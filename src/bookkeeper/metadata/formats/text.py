@@ -164,7 +164,7 @@ def _parse_values(tokens: _Tokens, *, colon: bool, depth: int) -> list[Node]:
         if tokens.accept("]"):
             return values
         if not tokens.accept(","):
-            raise tokens.error("a list goes on with , or ends with ]")
+            raise tokens.error("expected , or ] in a list")
 
 
 def _parse_value(tokens: _Tokens, *, colon: bool, depth: int) -> Node:

@@ -48,7 +48,7 @@ class Layouts:
         """Raises `LayoutMismatch` if the cluster was laid out by something else."""
         found = await self.read()
         if found is not None and found != self.own:
-            raise LayoutMismatch(f"the cluster has layout {found}; this program knows {self.own}")
+            raise LayoutMismatch(f"the cluster has layout {found}; this release supports {self.own}")
 
 
 class Admin:

@@ -94,7 +94,7 @@ class SessionKeeper:
                 async with asyncio.timeout(self.timeout):
                     await self._store.end_session(session)
             except (MetadataError, TimeoutError) as error:
-                log.warning("the session is left to its timeout: %s", error)
+                log.warning("cannot close the metadata session; it will expire: %s", error)
 
     async def live(self) -> int:
         """The id of the session; waits while a new one is being started. Raises `ServiceUnavailable`."""
@@ -189,7 +189,7 @@ class SessionKeeper:
 
     def _set_suspended(self, reason: str) -> None:
         if not self._suspended:
-            log.warning("the metadata store does not answer: %s", reason)
+            log.warning("the metadata store is not responding: %s", reason)
             self._suspended = True
             if self._current:
                 self._tell(SessionEvent.SUSPENDED)

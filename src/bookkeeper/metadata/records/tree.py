@@ -251,12 +251,12 @@ def _apply(operations: Sequence[Operation], tx: Transaction) -> Written:
 def _check_free(tx: Transaction, path: str) -> None:
     parent = parent_of(path)
     if tx.get(Topic.TREE, record_key(path)) is not None:
-        raise RecordExists(f"there is a record {path} already", path)
+        raise RecordExists(f"record {path} already exists", path)
     above = tx.get(Topic.TREE, record_key(parent))
     if parent != "/" and above is None:
         raise NoSuchRecord(f"there is no record {parent}", parent)
     if above is not None and above.session != PERMANENT:
-        raise NoSuchRecord(f"record {parent} ends with a session: it can have no children", parent)
+        raise NoSuchRecord(f"record {parent} is ephemeral and cannot have children", parent)
 
 
 def _expect(tx: Transaction, operation: Write | Delete | Check) -> Record:

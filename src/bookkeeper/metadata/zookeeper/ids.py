@@ -160,7 +160,7 @@ class ZooKeeperLedgerIds:
             try:
                 await self._zk.delete(self._hob_path(high), 0)
             except (Refused, ServiceUnavailable) as error:
-                log.debug("an old id counter stays: %s", error)
+                log.debug("cannot remove an old id counter: %s", error)
 
     async def _draw_from(self, prefix: str) -> int:
         """`_draw`, creating the counter if it is missing."""

@@ -55,9 +55,7 @@ def manager_of_type(kind: str) -> Manager:
     for manager in MANAGERS:
         if manager.type == kind:
             return manager
-    raise ConfigurationError(
-        f"ledger manager {kind!r} is not supported; there are flat, hierarchical, longhierarchical"
-    )
+    raise ConfigurationError(f"ledger manager {kind!r} is not supported; use flat, hierarchical or longhierarchical")
 
 
 def manager_of_layout(layout: LedgerLayout, shaded_prefix: str | None = None) -> Manager:

@@ -89,7 +89,7 @@ class ZooKeeperLedgers:
         try:
             stored = await self.read(ledger_id)
         except NoSuchLedger:
-            raise LedgerExists(f"ledger {ledger_id} existed and is gone again") from None
+            raise LedgerExists(f"ledger {ledger_id} already existed and has since been deleted") from None
         except CorruptMetadata:
             raise LedgerExists(f"ledger {ledger_id} exists already") from None
         if stored.value.ctoken != metadata.ctoken:
@@ -148,7 +148,7 @@ class ZooKeeperLedgers:
                     return
                 await self._zk.delete(directory)
             except (Refused, ServiceUnavailable) as error:
-                log.debug("an empty ledger directory stays: %s", error)
+                log.debug("cannot remove an empty ledger directory: %s", error)
                 return
             directory = directory.rpartition("/")[0]
 

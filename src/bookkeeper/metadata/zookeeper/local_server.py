@@ -220,7 +220,7 @@ class LocalZooKeeper:
 
     def _last_words(self) -> str:
         text = (self.directory / "server.log").read_text(errors="replace")
-        return text.strip()[-500:] or "it said nothing"
+        return text.strip()[-500:] or "no output"
 
     async def stop(self) -> None:
         """Stop in an orderly way; kill it if it takes too long. Idempotent."""

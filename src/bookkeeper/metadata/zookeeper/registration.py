@@ -100,7 +100,7 @@ class ZooKeeperRegistry:
                     return
                 elif deadline is None:
                     deadline = clock() + self._wait + WAIT_MARGIN_SECONDS
-                    log.info("%s belongs to session %x still: waiting for its end", path, stat.ephemeralOwner)
+                    log.info("%s is still owned by session %x; waiting for it to expire", path, stat.ephemeralOwner)
                 elif clock() >= deadline:
                     raise AlreadyRegistered(f"{path} belongs to another live process")
                 else:

@@ -60,8 +60,8 @@ READ_AT_ONCE = 1_000
 
 _REFUSALS: tuple[tuple[type[Refused], type[RecordRefused], str], ...] = (
     (NoNode, NoSuchRecord, "there is no record {}"),
-    (NodeExists, RecordExists, "there is a record {} already"),
-    (BadVersion, RecordChanged, "record {} has another version than was expected"),
+    (NodeExists, RecordExists, "record {} already exists"),
+    (BadVersion, RecordChanged, "record {} was changed concurrently"),
     (NotEmpty, RecordNotEmpty, "record {} has children"),
 )
 
@@ -125,7 +125,7 @@ class ZooKeeperTree(RecordTree):
     async def _recognise(self, operations: Sequence[Operation], conflict: RecordRefused) -> Written:
         """After an attempt with unknown outcome and a refusal: was it ours? Raises the refusal if not."""
         if not leaves_a_record(operations):
-            raise ServiceUnavailable(f"it is not known who did it: {conflict}", maybe_applied=True)
+            raise ServiceUnavailable(f"the outcome of the transaction is unknown: {conflict}", maybe_applied=True)
         paths = list(would_leave(operations))
         written = recognised(operations, dict(zip(paths, await self.get_many(paths), strict=True)))
         if written is None:
@@ -216,7 +216,7 @@ class ZooKeeperTree(RecordTree):
                     self.members.forget(right)
                     self.members.disown(path)
                     continue
-            failures = await self._pacer.after_failure(f"a place in {directory}", problem, failures)
+            failures = await self._pacer.after_failure(f"creating an ephemeral node in {directory}", problem, failures)
             await self._drop_forgotten(directory)
 
     async def _drop_forgotten(self, directory: str) -> None:

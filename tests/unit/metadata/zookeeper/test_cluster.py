@@ -509,8 +509,17 @@ async def test_a_waiting_worker_costs_the_server_nothing(cluster: Cluster) -> No
     for ledger_id in range(8):
         await driver.underreplication.mark(ledger_id, [A])
         await driver.underreplication.acquire(ledger_id)
+    listings = worker.underreplication._listings
+    real_wait, parked = listings.changed_since, asyncio.Event()
+
+    async def wait(seen):
+        if listings.changes == seen:
+            parked.set()
+        await real_wait(seen)
+
+    listings.changed_since = wait
     waiting = asyncio.create_task(worker.underreplication.get())
-    await until(lambda: len(worker.underreplication._listings._known) == 13)  # 4 levels, 8 leaves, locks
+    await parked.wait()
     requests = 0
     real = worker.zk._attempt
 

@@ -577,8 +577,8 @@ class ZooKeeper:
         size = REQUEST_OVERHEAD + sum(len(path.encode()) + len(data) + self.operation_overhead for path, data in nodes)
         if size > self._settings.max_packet:
             raise RecordTooLarge(
-                f"{nodes[0][0]}: a record of {sum(len(data) for _, data in nodes)} bytes is more than ZooKeeper takes "
-                f"(zkJuteMaxBuffer is {self._settings.max_packet}, as jute.maxbuffer of the servers must be)"
+                f"{nodes[0][0]}: a record of {sum(len(data) for _, data in nodes)} bytes exceeds ZooKeeper's limit "
+                f"(zkJuteMaxBuffer is {self._settings.max_packet}; it must match the servers' jute.maxbuffer)"
             )
 
     def _acl_for(self, world: bool) -> Any:
@@ -646,12 +646,7 @@ class ZooKeeper:
     ) -> Any:
         """Run one operation to an answer. `before_change` precedes each attempt of a change; a lost one may have been
         applied. `own`: a node of `session` that the operation deletes: if it is gone, one was applied (None)."""
-        if self._lane is None:
-            raise ServiceUnavailable("the metadata driver is not open")
-        limit = self._settings.retry_limit + 1 if attempts is None else attempts
-        unknown = False
-        wait = self._timeout
-        attempt = 0
+        unknown, wait, attempt = False, self._timeout, 0
         while True:
             attempt += 1
             await self._connection(wait)
@@ -680,14 +675,15 @@ class ZooKeeper:
                     if not ephemeral or generation == self.generation:
                         return self._checked(result, path, unknown)
                     unknown = True
-                    problem = "the session has ended meanwhile"
-            if self._closing:
-                raise ServiceUnavailable(f"the metadata driver is closed ({path})", maybe_applied=unknown)
-            if attempt >= limit:
-                raise ServiceUnavailable(
-                    f"ZooKeeper at {self.addresses} gave no answer for {path}: {problem}", maybe_applied=unknown
-                )
+                    problem = "the session expired during the request"
+            if self._closing or attempt >= (attempts or self._settings.retry_limit + 1):
+                raise ServiceUnavailable(self._no_response(path, problem), maybe_applied=unknown)
             wait = await self._back_off(attempt)
+
+    def _no_response(self, path: str, problem: object) -> str:
+        if self._closing:
+            return f"the metadata driver is closed ({path})"
+        return f"ZooKeeper at {self.addresses} did not respond for {path}: {problem}"
 
     def _check_session(self, session: Session | None, path: str) -> None:
         """Raises `SessionLost` if it has ended. Asks kazoo too, whose thread learns of a new session before the loop
@@ -725,6 +721,8 @@ class ZooKeeper:
 
     async def _connection(self, wait: float) -> None:
         """Wait until the connection is up, at most `wait` seconds; and for the rate limit."""
+        if self._lane is None:
+            raise ServiceUnavailable("the metadata driver is not open")
         if not self._ready.is_set():
             try:
                 async with asyncio.timeout(wait):

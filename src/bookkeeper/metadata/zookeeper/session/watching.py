@@ -23,7 +23,7 @@ class Pacer:
 
     async def after_failure(self, what: str, error: Exception, failures: int) -> int:
         """Wait before trying again; returns the new count of failures in a row."""
-        log.warning("%s: %s; it is tried again", what, error)
+        log.warning("%s: %s; retrying", what, error)
         await asyncio.sleep(BACKOFF.jittered(failures, self._random))
         return failures + 1
 
