@@ -167,12 +167,16 @@ async def test_an_empty_segment_is_taken_back_and_its_number_used_again(stage: S
     one = await stage.open()
     await write(one, 0, 3)
     writer = await one.open_writer("a")
-    writer._segment = await writer._start(3)
+    await (await writer._sender._start(3)).abandon()
     await writer.abort()
     left = (await one.info("a")).segments[-1]
     assert (left.number, left.completed) == (2, False)
     if deleted:
         await stage.client.delete_ledger(left.ledger_id)
+        with pytest.raises(StreamStateError, match="--drop-missing"):
+            await one.open_writer("a")
+        assert (await one.info("a")).segments[-1] == left
+        await one.recover("a", drop_missing=True)
     await write(await stage.open(), 3, 3)
     found = (await one.info("a")).segments
     assert [(segment.number, segment.records) for segment in found] == [(1, 3), (2, 3)]
@@ -186,8 +190,8 @@ async def test_two_empty_segments_are_taken_back_whoever_dies_meanwhile(stage: S
         one = await stage.open()
         await write(one, 0, 3)
         writer = await one.open_writer("a")
-        for segment in [await writer._start(3) for _ in range(2)]:
-            await segment.release()
+        for segment in [await writer._sender._start(3) for _ in range(2)]:
+            await segment.abandon()
         await writer.abort()
         assert [segment.number for segment in (await one.info("a")).segments if not segment.completed] == [2, 3]
         survived = False
@@ -241,14 +245,15 @@ async def test_a_lost_ledger_before_segments_with_records_is_not_passed_over(sta
     async with one.open_writer("a", policy=SEEN, create=True) as writer:
         await writer.append(b"0", txid=0)
         lost = (await one.info("a")).segments[0]
-        first, writer._segment = writer._segment, await writer._start(1)
+        sender = writer._sender
+        first, sender._segment = sender._segment, await sender._start(1)
         await writer.append(b"1", txid=1)
         assert first is not None
-        await first.release()
+        await first.abandon()
         await stage.client.delete_ledger(lost.ledger_id)
         await writer.abort()
     with pytest.raises(StreamStateError, match="lost"):
-        await one.open_writer("a")
+        await one.recover("a", drop_missing=True)
     assert len((await one.info("a")).segments) == 2
 
 

@@ -22,7 +22,7 @@ from bookkeeper.streams.publishing.publisher import Publisher
 from bookkeeper.streams.publishing.staging import sink_path
 from bookkeeper.streams.reading import cursor, reader
 from bookkeeper.streams.retention import truncation
-from bookkeeper.streams.writer import StreamWriter
+from bookkeeper.streams.sender import Sender
 
 
 def _wrong_last_id(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -80,6 +80,9 @@ def _lock_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     class Unlocked(LogLock):
         async def acquire(self, timeout: float | None = 30.0) -> None:
             """Nothing."""
+
+        async def guard(self) -> list:
+            return []
 
         def check(self) -> None:
             """Nothing."""
@@ -152,10 +155,14 @@ def _reader_skips_to_the_newest(monkeypatch: pytest.MonkeyPatch) -> None:
 def _acknowledges_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Records that were given without waiting count as stored as soon as they have a position."""
 
-    async def at_once(*_: Any) -> None:
-        """Nothing."""
+    send = Sender._send
 
-    monkeypatch.setattr(StreamWriter, "_stored", at_once)
+    async def at_once(self: Sender, batch: Any) -> None:
+        await send(self, batch)
+        if self._in_flight:
+            self._requeue(self._segment.packer.records)
+
+    monkeypatch.setattr(Sender, "_send", at_once)
 
 
 PLANTED: dict[str, Callable[[pytest.MonkeyPatch], None]] = {

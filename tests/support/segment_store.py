@@ -139,6 +139,9 @@ NAME = "a"
 class NoLock(LogLock):
     """Lets everybody in."""
 
+    async def guard(self) -> list:
+        return []
+
     def check(self) -> None:
         """Nothing."""
 

@@ -10,6 +10,8 @@ formats/        bytes from and to values
 publishing/     ledgers written elsewhere become segments, exactly once
 reading/        reads a stream, and says what is in it
 retention/      what leaves a stream: truncation, deletion, policies
+archive/        reads offloaded segments
+cluster         checks that a client belongs to the cluster of a namespace
 dlsn            where a record is
 policy          when entries leave, when segments are rolled
 packing         which record goes into which entry, and where it is then
@@ -21,7 +23,9 @@ named_segments  the store of segments of a stream with a name
 namespace       streams by name: what programs use
 opening         a namespace by its address
 writer          appends to a stream
-pending         records that a writer was given without waiting for them
+arguments       validates and copies the arguments of appends
+accumulator     the queue of a writer's records and commands
+sender          the task that does a writer's I/O
 errors          what goes wrong with them
 
 The records in the store are the same on every kind of store, at the same paths, with the same text; Java's

@@ -91,3 +91,7 @@ class TransmitError(StreamError):
     def __init__(self, message: str, rc: int) -> None:
         super().__init__(message)
         self.rc = rc
+
+
+class SegmentLimitError(StreamError):
+    """The stream has as many segments as its metadata store can list. Truncate it or apply a retention policy."""

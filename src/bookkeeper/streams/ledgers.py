@@ -54,6 +54,10 @@ class StreamLedgers:
         other._replication = replication
         return other
 
+    def check_open(self) -> None:
+        """Raise `ClientClosedError` if the client was closed."""
+        self._client._check_open()
+
     async def create(self) -> LedgerWriter:
         """One for a new segment. Raises what `create_ledger` raises."""
         wanted = self._replication
@@ -83,7 +87,12 @@ class StreamLedgers:
 
     async def metadata(self, ledger_id: int) -> LedgerMetadata:
         """Its record. Raises `NoSuchLedgerOnMetadataError`."""
-        return await self._client.get_ledger_metadata(ledger_id)
+        found = await self._client.get_ledger_metadata(ledger_id)
+        return found if found.closed else await self.fresh_metadata(ledger_id)
+
+    async def fresh_metadata(self, ledger_id: int) -> LedgerMetadata:
+        """Its up-to-date record. Later reads by this client are at least as new."""
+        return (await self._client.get_versioned_metadata(ledger_id, fresh=True)).value
 
     async def size(self, ledger_id: int) -> int:
         """Bytes of one that is closed; 0 if it is gone."""

@@ -6,20 +6,24 @@ changes build on those: who changes the stream without owning it makes the next 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncGenerator, Sequence
 
 from ..client.reader import LedgerReader
 from ..client.writer import LedgerWriter
-from ..errors import NotOwnerError
+from ..errors import BookKeeperError, NotOwnerError
 from ..metadata.tree import Operation, RecordTree
+from .errors import SegmentLimitError
 from .formats.segment import SegmentMetadata, decode_segment, encode_segment
 from .ledgers import StreamLedgers
 from .names.allocation import LedgerAllocator
 from .names.head import LogHead
 from .names.lock import LogLock
 from .names.logs import Logs
-from .names.segments import SegmentCodec, SegmentList
+from .names.segments import SegmentCodec, SegmentList, segment_limit
 from .segments import StreamState
+
+log = logging.getLogger(__name__)
 
 CODEC = SegmentCodec(decode_segment, number=lambda segment: segment.number, order=lambda segment: segment.order)
 
@@ -39,6 +43,11 @@ class NamedSegments:
         self._list = SegmentList(tree, logs.paths(name), CODEC)
         self._head: LogHead | None = None
         self._allocator: LedgerAllocator[LedgerWriter] | None = None
+        self._life: int | None = None
+        self._count = 0
+        self._own: dict[tuple[int, int], int] = {}
+        """Segments that this owner found on opening or tried to write, by ledger id and completion time: the number."""
+        self._reloaded = False
 
     async def load(self) -> StreamState:
         """As it is now, as far as this owner knows; what others changed is found when it changes something.
@@ -46,15 +55,53 @@ class NamedSegments:
         Raises `NotOwnerError` where the list alone shows it: another owner has begun a segment since.
         """
         again = self._lock is not None and self._head is not None
-        head, _ = await self._loaded()
+        head, allocator = await self._loaded()
         segments = await self._list.refresh()
+        self._count = len(segments)
+        allocator.protect(segment.ledger_id for segment in segments)
+        if self._reloaded:
+            if segments and (segments[-1].ledger_id, segments[-1].completed_ms) not in self._own:
+                raise NotOwnerError(f"another client has taken over stream {self._name}")
+        elif not again and self._lock is not None:
+            self._own = {(segment.ledger_id, segment.completed_ms): segment.number for segment in segments}
         if again and segments and (last := segments[-1].number) > head.max_segment:
             raise NotOwnerError(f"another client has taken over stream {self._name}: it has begun segment {last}")
         return StreamState(segments, head.max_segment, head.max_txid)
 
+    async def reload(self) -> None:
+        """Resynchronise after changes with unknown outcome. Raises `NotOwnerError` if another owner has taken over."""
+        self._ledgers.check_open()
+        self._reloaded = True
+        if self._allocator is not None:
+            await self._allocator.close()
+        self._head = self._allocator = None
+        await self.load()
+        await self._guard()
+
+    def _note(self, segment: SegmentMetadata) -> None:
+        self._own = {key: number for key, number in self._own.items() if number >= segment.number - 2}
+        self._own[segment.ledger_id, segment.completed_ms] = segment.number
+
+    async def _guard(self) -> list[Operation]:
+        return [] if self._lock is None else await self._lock.guard()
+
+    def check_capacity(self, added: int) -> None:
+        """Warn from half of the store's segment limit on; raise `SegmentLimitError` beyond it. Call after `load`."""
+        limit, remedy = segment_limit(self._tree), "truncate it with delete, offload it, or set a retention policy"
+        if self._count + added > limit:
+            raise SegmentLimitError(
+                f"stream {self._name} has {self._count} segments, and {added} more would exceed the metadata store's "
+                f"limit of {limit}; {remedy}"
+            )
+        if self._count + added > limit // 2:
+            log.warning("stream %s has %d of at most %d segments; %s", self._name, self._count, limit, remedy)
+
     async def _loaded(self) -> tuple[LogHead, LedgerAllocator[LedgerWriter]]:
         if self._head is None or self._allocator is None:
             records = await self._logs.load(self._name)
+            if self._life not in (None, records.life):
+                raise NotOwnerError(f"stream {self._name} was deleted and created again")
+            self._life = records.life
             self._head = LogHead(self._tree, records)
             self._allocator = LedgerAllocator(self._tree, records, self._ledgers)
         return self._head, self._allocator
@@ -68,9 +115,12 @@ class NamedSegments:
     async def start(self, number: int, first_txid: int) -> tuple[SegmentMetadata, LedgerWriter]:
         """Begin a segment, with a ledger of its own."""
         head, allocator = await self._owned()
+        self.check_capacity(1)
+        guard = await self._guard()
         ledger = await allocator.allocate()
         segment = SegmentMetadata(ledger_id=ledger.id, first_txid=first_txid, number=number)
-        handover = allocator.offer()
+        self._note(segment)
+        handover = [*allocator.offer(), *guard]
         try:
             written = await head.start(number, encode_segment(segment), handover=handover)
         except BaseException as error:
@@ -82,6 +132,7 @@ class NamedSegments:
     async def complete(self, segment: SegmentMetadata) -> None:
         """End a segment, whose ledger is closed."""
         head, _ = await self._owned()
+        self._note(segment)
         await head.complete(segment.number, encode_segment(segment), last_txid=segment.last_txid)
 
     async def attach(self, segments: Sequence[SegmentMetadata]) -> list[Operation]:
@@ -93,17 +144,27 @@ class NamedSegments:
         )
 
     async def remove(self, segment: SegmentMetadata) -> None:
-        """Delete a segment in progress that has no records, the ledger first."""
+        """Delete an empty open segment, then its ledger: a crash between the two leaves only an empty ledger."""
         head, _ = await self._owned()
-        await self._ledgers.delete(segment.ledger_id)
         await head.retract(segment.number)
+        try:
+            await self._ledgers.delete(segment.ledger_id)
+        except BookKeeperError as error:
+            log.warning("could not delete the empty ledger %d: %s", segment.ledger_id, error)
 
     async def open(self, segment: SegmentMetadata) -> LedgerReader:
-        """Its ledger; a writer of it is not disturbed."""
+        """Its ledger; a writer of it is not disturbed. A stale record would hide the ledger's last entries."""
+        if segment.completed:
+            ledger = await self._ledgers.open(segment.ledger_id)
+            if ledger.closed:
+                return ledger
+            await ledger.close()
+        await self._ledgers.fresh_metadata(segment.ledger_id)
         return await self._ledgers.open(segment.ledger_id)
 
     async def recover(self, segment: SegmentMetadata) -> LedgerReader:
         """Its ledger, closed: a writer of it is fenced off."""
+        await self._guard()
         return await self._ledgers.recover(segment.ledger_id)
 
     def watch(self) -> AsyncGenerator[Sequence[SegmentMetadata], None]:

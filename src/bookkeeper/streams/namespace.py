@@ -16,9 +16,10 @@ calls of the metadata store end after `metadataTimeoutSec` by themselves.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, aclosing
-from dataclasses import dataclass
+from contextlib import AsyncExitStack, aclosing, suppress
+from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
 from types import TracebackType
@@ -30,6 +31,8 @@ from ..client.opening import Opening
 from ..errors import (
     BookKeeperError,
     IncorrectParameterError,
+    NotOwnerError,
+    StreamConflictError,
     StreamNotFoundError,
     Unsupported,
 )
@@ -179,12 +182,12 @@ class Namespace:
                 return
             raise
         try:
-            await self.offloads(name).clear()
             await self._logs.delete(
                 name,
                 lock.member,
                 ledger_of=lambda data: decode_segment(data).ledger_id,
                 delete_ledger=self._ledgers.delete,
+                before=self.offloads(name).clear,
             )
         finally:
             await lock.release()
@@ -196,18 +199,16 @@ class Namespace:
         Raises `StreamNotFoundError`, `StreamExistsError`, `NotOwnerError`, `LockError`, `Unsupported` for one of which
         segments were offloaded.
         """
-        lock = await self._locked(old, lock_timeout)
+        source, target = self._changeable().paths(old), self._logs.paths(new)
+        await self._existing(old)  # not loaded: an interrupted rename makes that fail
+        lock = self._lock_in(source.lock)
+        await lock.acquire(lock_timeout)
         try:
             if await self.offloads(old).load():
                 raise Unsupported(f"stream {old} has segments in Parquet files, which would be lost to readers")
-            await self._logs.rename(old, new, lock.member)
+            await self._logs.rename(old, new, lock.member, await self._settings.move(source.name, target.name))
         finally:
             await lock.release()
-        former = self._logs.paths(old).name
-        own = await self._settings.get(former)
-        if own is not None:
-            await self._settings.put(own.value, stream=self._logs.paths(new).name)
-            await self._settings.remove(former)
 
     async def info(self, name: str) -> StreamInfo:
         """What the metadata says of a stream. Raises `StreamNotFoundError`."""
@@ -261,7 +262,7 @@ class Namespace:
             async for checked in segments:
                 yield checked
 
-    async def recover(self, name: str, *, lock_timeout: float | None = 30.0) -> None:
+    async def recover(self, name: str, *, lock_timeout: float | None = 30.0, drop_missing: bool = False) -> None:
         """End what a writer that has died left open, once nobody writes the stream. `open_writer` does it by itself.
 
         Raises as `open_writer`.
@@ -269,7 +270,7 @@ class Namespace:
         lock = await self._locked(name, lock_timeout)
         store = self._segments(name, lock)
         try:
-            await recover_stream(store, self._runtime.wall_ms())
+            await recover_stream(store, self._runtime.wall_ms(), drop_missing=drop_missing)
         finally:
             await store.release()
 
@@ -326,7 +327,18 @@ class Namespace:
         """
         if policy is None:
             policy = (await self._effective(name)).retention or RetentionPolicy()
+        if policy.age_limit is not None:
+            await self._recover_abandoned(name, policy.age_limit)
         return await self._truncation(name).apply(policy, self._runtime.wall_ms())
+
+    async def _recover_abandoned(self, name: str, max_age: float) -> None:
+        """Complete a dead writer's open segment, which would otherwise never expire."""
+        found, now_ms = await self.info(name), self._runtime.wall_ms()
+        if found.owner is not None or not found.segments or found.segments[-1].completed:
+            return
+        if not now_ms - max_age * 1000 < found.segments[-1].first_txid <= now_ms:
+            with suppress(NotOwnerError):
+                await self.recover(name, lock_timeout=0)
 
     async def seal(self, name: str, *, lock_timeout: float | None = 30.0) -> None:
         """End a stream for ever, once nobody writes it: its readers get `EndOfStreamError` behind the last record, and
@@ -529,27 +541,57 @@ class Namespace:
         policy: WritePolicy | None = None,
         create: bool = False,
         lock_timeout: float | None = 30.0,
+        keyed: bool = False,
+        reopen: bool = False,
+        reopen_timeout: float | None = 300.0,
     ) -> Opening[StreamWriter]:
-        """Become the one writer of a stream; await it, or enter it with `async with`.
+        """Become the exclusive writer of a stream. Await the result or use it in `async with`.
 
-        - `policy`: when entries leave, when readers see them, when a segment is rolled. None: what `set_policy` has
-          stored for the stream or the namespace, or the defaults.
-        - `create`: make the stream if it is not there.
-        - `lock_timeout`: seconds to wait for another writer to go; None: for ever, 0: not at all.
+        - `policy`: batching, visibility and rolling. Default: the policy stored by `set_policy`, else `WritePolicy()`.
+        - `create`: create the stream if it does not exist.
+        - `lock_timeout`: seconds to wait for another writer to leave; None waits indefinitely.
+        - `keyed`: require a keyed stream (codec kv1). An empty stream is made one.
+        - `reopen`: survive bookie and metadata outages by recovering the segment and resending what was not stored,
+          in order and without duplicates. The writer still fails if another one takes the stream over.
+        - `reopen_timeout`: stop retrying after this many seconds without progress; None retries indefinitely.
 
-        What a former writer left is ended first: what it had acknowledged is in the stream, and it can append no more.
-        Raises `NotOwnerError`, whose `owner` says who writes it; `StreamNotFoundError`.
+        The previous writer is fenced and its segment recovered first. Raises `NotOwnerError`, whose `owner` names the
+        current writer; `StreamNotFoundError`.
         """
 
         async def opened() -> StreamWriter:
+            if reopen_timeout is not None and not reopen_timeout >= 0:
+                raise IncorrectParameterError(f"reopen_timeout must be at least 0 or None, not {reopen_timeout}")
             if create:
                 await self._changeable().create(name, exist_ok=True)
-            ledgers = await self._ledgers_of(name)
-            wanted = policy or (await self._effective(name)).write
+            if keyed:
+                await self._make_keyed(name)
             lock = await self._locked(name, lock_timeout)
-            return await open_writer(self._runtime, self._segments(name, lock, ledgers), wanted)
+            try:
+                ledgers, stored = await self._ledgers_of(name), await self._effective(name)
+            except BaseException:
+                await lock.release()
+                raise
+            return await open_writer(
+                self._runtime,
+                self._segments(name, lock, ledgers),
+                stored.for_writer(policy),
+                keyed=stored.codec is Codec.KV1,
+                reopen_timeout=(math.inf if reopen_timeout is None else reopen_timeout) if reopen else 0.0,
+            )
 
         return Opening(opened(), "Namespace.open_writer")
+
+    async def _make_keyed(self, name: str) -> None:
+        if await self.codec(name) is Codec.KV1:
+            return
+        if not (await self.info(name)).segments:
+            with suppress(StreamConflictError):  # a standby may do the same
+                await self.set_policy(replace(await self.policy(name), codec=Codec.KV1), name)
+        if await self.codec(name) is not Codec.KV1:
+            raise IncorrectParameterError(
+                f"stream {name} is not keyed; convert it with `bookkeeper stream policy {name} --codec kv1`"
+            )
 
     def open_reader(
         self,

@@ -15,6 +15,7 @@ from ..metadata import open_driver
 from ..metadata.tree import RecordTree, check_path
 from ..runtime import Runtime
 from ..runtime.real import RealRuntime
+from .cluster import check_cluster
 from .formats.binding import Binding, decode_binding, encode_binding
 from .ledgers import Replication
 from .names.address import parse_namespace
@@ -79,9 +80,10 @@ async def _open(
             tree, path = store.tree, address.path
             default = "" if address.backend == "bk" else address.store
             default = client.service_uri if client is not None else default
-        binding = await _binding(tree, path, create=create, ledgers=ledgers or default)
+        bound_at, binding = await _binding(tree, path, create=create, ledgers=ledgers or default)
         if client is None:
             client = await opened.enter_async_context(connect(binding.service_uri, config=config, runtime=runtime))
+        await check_cluster(client, tree, bound_at, binding, record=create)
         return Namespace(client, tree, path, replication, client_id, opened.pop_all(), federated=binding.federated)
 
 
@@ -91,11 +93,11 @@ def _here() -> Home:
     return home
 
 
-async def _binding(tree: RecordTree, path: str, *, create: bool, ledgers: str) -> Binding:
+async def _binding(tree: RecordTree, path: str, *, create: bool, ledgers: str) -> tuple[str, Binding]:
     try:
         bound = await resolve(tree, path)
         found = decode_binding(bound.data)
-        return found if bound.path == path else replace(found, federated=False)  # a part of it is not
+        return bound.path, found if bound.path == path else replace(found, federated=False)  # a part of it is not
     except NamespaceNotBoundError:
         if not create:
             raise
@@ -103,4 +105,4 @@ async def _binding(tree: RecordTree, path: str, *, create: bool, ledgers: str) -
         raise ConfigurationError(f"namespace {path} is to be made: give the address of the cluster for its ledgers")
     binding = Binding.to(ledgers)
     await bind(tree, path, encode_binding(binding))
-    return binding
+    return path, binding

@@ -5,9 +5,8 @@ records the segment has. A segment without any is deleted, and its number used a
 completed only after the one before it, which its first sequence id builds on. There may be two without records: a
 writer begins a segment before it has finished the one before.
 
-A segment whose ledger is gone counts as one without records: whoever took it back deleted the ledger first, as Java's
-writers do, and came no further. If a later segment has records, that cannot be: then records are lost, and the stream
-is not touched.
+A segment is removed only if its recovered ledger is closed without entries. A missing ledger or an unreadable entry
+proves nothing: recovery fails and the segment stays, unless the operator asks to drop it.
 """
 
 from __future__ import annotations
@@ -15,16 +14,20 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 
-from ..errors import NoSuchEntryError, NoSuchLedgerOnMetadataError, StreamStateError
+from ..errors import NoSuchLedgerOnMetadataError, StreamStateError
 from .dlsn import DLSN
 from .formats.entry import decode_entry
+from .formats.records import CONTROL
 from .formats.segment import SegmentMetadata
 from .segments import SegmentStore, start_sequence_id
 
 log = logging.getLogger(__name__)
 
+MAX_TRAILING_CONTROLS = 8
+"""Control entries that recovery steps over to find the last user record."""
 
-async def recover_stream(store: SegmentStore, wall_ms: int) -> list[SegmentMetadata]:
+
+async def recover_stream(store: SegmentStore, wall_ms: int, *, drop_missing: bool = False) -> list[SegmentMetadata]:
     """Complete all segments in progress; those that are left, in order."""
     found = (await store.load()).segments
     done: list[SegmentMetadata] = []
@@ -33,7 +36,7 @@ async def recover_stream(store: SegmentStore, wall_ms: int) -> list[SegmentMetad
         if segment.completed and not empty:
             done.append(segment)
             continue
-        completed = segment if segment.completed else await _ended(store, segment, done, wall_ms)
+        completed = segment if segment.completed else await _ended(store, segment, done, wall_ms, drop_missing)
         if completed is None:
             empty.append(segment)
         elif empty:
@@ -50,25 +53,38 @@ async def recover_stream(store: SegmentStore, wall_ms: int) -> list[SegmentMetad
 
 
 async def _ended(
-    store: SegmentStore, segment: SegmentMetadata, done: Sequence[SegmentMetadata], wall_ms: int
+    store: SegmentStore, segment: SegmentMetadata, done: Sequence[SegmentMetadata], wall_ms: int, drop_missing: bool
 ) -> SegmentMetadata | None:
     """The segment with what its ledger tells, or None if that is empty."""
     try:
         recovered = await store.recover(segment)
     except NoSuchLedgerOnMetadataError:
-        # who removes an empty segment deletes its ledger first, and may have come no further
-        log.warning("segment %d is removed: its ledger %d is gone", segment.number, segment.ledger_id)
+        if not drop_missing:
+            refuse_missing_ledger(segment)
+        log.warning("dropping segment %d: its ledger %d does not exist", segment.number, segment.ledger_id)
         return None
     async with recovered as ledger:
-        try:
-            entry = await ledger.read_last_entry()
-        except NoSuchEntryError:
+        end = ledger.last_add_confirmed
+        if end < 0:
             return None
-    last = decode_entry(entry.data, enveloped=segment.enveloped)[-1]
+        for entry_id in range(end, max(end - MAX_TRAILING_CONTROLS, 0) - 1, -1):
+            last = decode_entry((await ledger.read_entry(entry_id)).data, enveloped=segment.enveloped)[-1]
+            if entry_id == end:
+                last_txid = last.txid
+            if not last.flags & CONTROL:
+                break
     return segment.complete(
-        last_txid=last.txid,
+        last_txid=last_txid,
         records=last.position,
-        last=DLSN(segment.number, entry.entry_id, last.slot),
+        last=DLSN(segment.number, entry_id, last.slot),
         completed_ms=wall_ms,
         start_sequence_id=start_sequence_id(done, segment.number),
+    )
+
+
+def refuse_missing_ledger(segment: SegmentMetadata) -> None:
+    """Raise the error for an open segment whose ledger does not exist."""
+    raise StreamStateError(
+        f"cannot recover segment {segment.number}: its ledger {segment.ledger_id} does not exist, so records may be "
+        "lost; restore the ledger, or give the segment up with `bookkeeper stream recover --drop-missing STREAM`"
     )

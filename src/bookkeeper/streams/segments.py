@@ -38,6 +38,9 @@ class SegmentStore(Protocol):
     async def load(self) -> StreamState:
         """As it is now. An owner may be told here already that another one was there."""
 
+    async def reload(self) -> None:
+        """Resynchronise after changes with unknown outcome. Raises `NotOwnerError` if another owner has taken over."""
+
     async def start(self, number: int, first_txid: int) -> tuple[SegmentMetadata, LedgerWriter]:
         """Begin a segment, with a ledger of its own."""
 
@@ -45,7 +48,7 @@ class SegmentStore(Protocol):
         """End a segment, whose ledger is closed."""
 
     async def remove(self, segment: SegmentMetadata) -> None:
-        """Delete a segment, the ledger first."""
+        """Delete an empty segment and its ledger."""
 
     async def open(self, segment: SegmentMetadata) -> LedgerReader:
         """Its ledger; a writer of it is not disturbed."""

@@ -11,6 +11,8 @@ Theory of operation
   has no room for what is next (`throttle`, a slow connection), everything behind it waits with it. So an accepted
   append fails only with the writer, and all behind it fail too: there are no holes.
 - **Fair to the loop.** It takes over a bounded number of entries, then looks after its connections, then takes more.
+- A lazy iterable may block between items. Each item is therefore posted at once, by extending the last post while the
+  loop has not taken it. The loop gives such a post `GROW_SECONDS` to fill.
 - A future that its owner cancels before the loop took it over is skipped.
 - An advanced writer's entries have ids already, and one of them may fill the gap that all others wait for. They are not
   held up behind each other, and what is next in line (an id not above the last confirmed + 1) always has room.
@@ -23,15 +25,17 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+from abc import ABC, abstractmethod
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Protocol
 
 from ..client.arguments import Payload, payload_bytes, wrong_type
 from ..config import ClientConfiguration
-from ..errors import BackpressureError, BKError, ClientClosedError, IncorrectParameterError
+from ..errors import BackpressureError, BKError, BookKeeperError, ClientClosedError, IncorrectParameterError
 from ..runtime.loop_thread import LoopEnded, LoopThread, new_lock
+from ..streams.arguments import chunks
 from .blocking import Blocking, Deadline, until_closed
 
 TURN_ENTRIES = 512
@@ -41,6 +45,8 @@ TURN_BYTES = 256 * 1024
 CHUNK_ENTRIES = 1024
 CHUNK_BYTES = 1 << 20
 """`append_many` hands over its entries in pieces of this size."""
+
+GROW_SECONDS = 0.001
 
 
 class Target(Protocol):
@@ -62,12 +68,14 @@ class Target(Protocol):
 class Post:
     """Something on its way to the writer."""
 
-    __slots__ = ("entries", "entry_id", "future", "payload", "place", "size")
+    __slots__ = ("cancellable", "entries", "entry_id", "future", "growing", "payload", "place", "size")
 
     def __init__(self, payload: bytes | list[bytes] | None, entry_id: int | None = None) -> None:
         """One payload, many, or None: a mark that is reached when all before it has been taken over."""
         self.payload = payload
         self.entry_id = entry_id
+        self.cancellable = True  # False: its future is running from the start
+        self.growing = False  # its thread may add payloads
         self.future: concurrent.futures.Future[Any] = concurrent.futures.Future()
         self.place: concurrent.futures.Future[None] | None = None  # done when there is room for it
         if isinstance(payload, list):
@@ -77,44 +85,29 @@ class Post:
             self.entries = 0 if payload is None else 1
             self.size = 0 if payload is None else len(payload)
 
+    def on_accept(self) -> None:
+        """Called with the lock, in queue order. May refuse the post with a `BookKeeperError`."""
 
-class AppendQueue(Blocking):
-    """The queue of one writer. See the module."""
 
-    def __init__(
-        self, thread: LoopThread, target: Target, config: ClientConfiguration, largest: int, *, ordered: bool
-    ) -> None:
-        """`largest`: bytes that fit into an entry. Not `ordered`: entries have ids, and need not wait in line."""
+class PostQueue(Blocking, ABC):
+    """The queue of one ledger or stream writer. See the module."""
+
+    def __init__(self, thread: LoopThread, max_entries: int, max_bytes: int) -> None:
         super().__init__(thread)
-        self._target = target
-        self._largest = largest
-        self._ordered = ordered
-        self._max_entries = config.maxPendingAddEntries
-        self._max_bytes = config.maxPendingAddBytes
+        self._max_entries = max_entries
+        self._max_bytes = max_bytes
         self._lock = new_lock()
         self._posted: deque[Post] = deque()  # there is room for them; the loop has not come to them
         self._crowd: deque[Post] = deque()  # no room yet; a thread waits for each
         self._awake = False  # the loop will look at `_posted` again by itself
         self._ended = False  # the loop will not look at anything again
         self._begun: dict[Post, None] = {}  # taken over and not settled
-        self._unsent: set[asyncio.Task[None]] = set()  # what waits for room at the writer
         self._in_entries = self._in_bytes = 0  # ever posted; changed with the lock
         self._out_entries = self._out_bytes = 0  # ever settled; changed by the loop alone
         with until_closed():
             thread.follow(self)
 
     # --- on the callers' threads ---
-
-    def checked(self, data: Payload) -> bytes:
-        """The payload, copied if it could still change. Raises `IncorrectParameterError`."""
-        if type(data) is not bytes:
-            data = payload_bytes(data)
-        if len(data) > self._largest:
-            raise IncorrectParameterError(
-                f"a payload of {len(data)} bytes does not fit into a frame: the limit is {self._largest} "
-                "(nettyMaxFrameSizeBytes)"
-            )
-        return data
 
     def post(self, post: Post, *, urgent: bool = False) -> None:
         """Hand it over now. Raises `BackpressureError` when there is no room, `ClientClosedError`."""
@@ -143,10 +136,48 @@ class AppendQueue(Blocking):
             self._wait(place, deadline, "there was no room for it, and it was not appended")
         except TimeoutError:
             if self.withdraw(post):
-                raise  # else it got in at the last moment
+                raise
+            place.result()  # it got in, or was refused, at the last moment
         except BaseException:
             self.withdraw(post)
             raise
+
+    def post_all(
+        self,
+        payloads: Iterable[Payload],
+        checked: Callable[[Payload], bytes],
+        new_post: Callable[[list[bytes]], Post],
+        deadline: Callable[[], Deadline],
+    ) -> Iterator[Post]:
+        """Consume an iterable on this thread, and yield each post as soon as it is accepted."""
+        if not isinstance(payloads, Iterable):
+            wrong_type("the entries", "an iterable (asynchronous ones are for the asynchronous client)", payloads)
+        if isinstance(payloads, Sequence):
+            for chunk in chunks(payloads, checked, CHUNK_ENTRIES, CHUNK_BYTES):
+                self.post_when_there_is_room(full := new_post(chunk), deadline())
+                yield full
+            return
+        post: Post | None = None
+        for payload in map(checked, payloads):
+            if post is None or not self._extend(post, payload):
+                post = new_post([payload])
+                post.growing = True
+                self.post_when_there_is_room(post, deadline())
+                yield post
+
+    def _extend(self, post: Post, payload: bytes) -> bool:
+        with self._lock:
+            if not post.growing or self._ended or self._posted[-1] is not post:
+                return False
+            if post.entries >= CHUNK_ENTRIES or post.size >= CHUNK_BYTES or not self._has_room():
+                return False
+            assert isinstance(post.payload, list)
+            post.payload.append(payload)
+            post.entries += 1
+            post.size += len(payload)
+            self._in_entries += 1
+            self._in_bytes += len(payload)
+            return True
 
     def withdraw(self, post: Post) -> bool:
         """Take it back if the loop has not begun with it; whether that succeeded."""
@@ -176,6 +207,7 @@ class AppendQueue(Blocking):
         """With the lock."""
         if self._ended:
             raise ClientClosedError
+        post.on_accept()
         self._posted.append(post)
         if not self._awake:
             try:
@@ -197,12 +229,15 @@ class AppendQueue(Blocking):
                 self._accept(post)
             except ClientClosedError:
                 return  # `loop_ended` tells them all
+            except BookKeeperError as error:
+                post.place.set_exception(error)
+            else:
+                post.place.set_result(None)
             crowd.popleft()
-            post.place.set_result(None)
 
     # --- on the loop ---
 
-    def _turn(self) -> None:
+    def _turn(self, grown: bool = False) -> None:
         """Take over what was posted, for one turn of the loop."""
         posted = self._posted
         entries = size = 0
@@ -212,10 +247,16 @@ class AppendQueue(Blocking):
                     if not posted:
                         self._awake = False
                         return
+            if posted[0].growing:
+                if len(posted) == 1 and not grown:
+                    asyncio.get_running_loop().call_later(GROW_SECONDS, self._turn, True)
+                    return
+                with self._lock:
+                    posted[0].growing = grown = False
             post = posted.popleft()
             entries += 1
             size += post.size
-            if not post.future.set_running_or_notify_cancel():
+            if post.cancellable and not post.future.set_running_or_notify_cancel():
                 self._settle(post)
             elif not self._begin(post):
                 return  # the task that it waits for goes on with the rest
@@ -227,6 +268,76 @@ class AppendQueue(Blocking):
             post.future.set_result(None)
             return True
         self._begun[post] = None
+        return self._start(post)
+
+    @abstractmethod
+    def _start(self, post: Post) -> bool:
+        """Start the append. After False, the subclass calls `_turn` when the writer is ready for the next post."""
+
+    def _hand_over(self, post: Post, appending: asyncio.Future[Any]) -> None:
+        """Give the outcome of an append to its thread."""
+        if appending.cancelled():
+            self._fail(post, ClientClosedError())
+            return
+        error = appending.exception()
+        if error is not None:
+            self._fail(post, error)
+        else:
+            post.future.set_result(appending.result())
+            self._settle(post)
+
+    def _fail(self, post: Post, error: BaseException) -> None:
+        if not post.future.done():  # `loop_ended` was faster
+            post.future.set_exception(error)
+        self._settle(post)
+
+    def _settle(self, post: Post) -> None:
+        """There is room again."""
+        self._begun.pop(post, None)
+        self._out_entries += post.entries
+        self._out_bytes += post.size
+        if self._crowd:
+            with self._lock:
+                self._admit()
+
+    def loop_ended(self) -> None:
+        """Whatever has not been taken over never will be."""
+        with self._lock:
+            self._ended = True
+            left = [*self._begun, *self._posted, *self._crowd]
+            self._posted.clear()
+            self._crowd.clear()
+        for post in left:
+            for future in (post.place, post.future):
+                if future is not None and not future.done():
+                    future.set_exception(ClientClosedError())
+
+
+class AppendQueue(PostQueue):
+    """The queue of a ledger writer."""
+
+    def __init__(
+        self, thread: LoopThread, target: Target, config: ClientConfiguration, largest: int, *, ordered: bool
+    ) -> None:
+        """`largest`: bytes that fit into an entry. Not `ordered`: entries have ids, and need not wait in line."""
+        super().__init__(thread, config.maxPendingAddEntries, config.maxPendingAddBytes)
+        self._target = target
+        self._largest = largest
+        self._ordered = ordered
+        self._unsent: set[asyncio.Task[None]] = set()  # what waits for room at the writer
+
+    def checked(self, data: Payload) -> bytes:
+        """The payload, copied if it could still change. Raises `IncorrectParameterError`."""
+        if type(data) is not bytes:
+            data = payload_bytes(data)
+        if len(data) > self._largest:
+            raise IncorrectParameterError(
+                f"a payload of {len(data)} bytes does not fit into a frame: the limit is {self._largest} "
+                "(nettyMaxFrameSizeBytes)"
+            )
+        return data
+
+    def _start(self, post: Post) -> bool:
         if isinstance(post.payload, list):
             self._spawn(post, self._send_many(post))
             return False
@@ -272,76 +383,14 @@ class AppendQueue(Blocking):
         if self._ordered and not isinstance(post.payload, list):
             self._turn()
 
-    def _hand_over(self, post: Post, appending: asyncio.Future[int]) -> None:
-        """Give the outcome of an append to its thread."""
-        if appending.cancelled():
-            self._fail(post, ClientClosedError())
-            return
-        error = appending.exception()
-        if error is not None:
-            self._fail(post, error)
-        else:
-            post.future.set_result(appending.result())
-            self._settle(post)
-
-    def _fail(self, post: Post, error: BaseException) -> None:
-        if not post.future.done():  # `loop_ended` was faster
-            post.future.set_exception(error)
-        self._settle(post)
-
-    def _settle(self, post: Post) -> None:
-        """There is room again."""
-        self._begun.pop(post, None)
-        self._out_entries += post.entries
-        self._out_bytes += post.size
-        if self._crowd:
-            with self._lock:
-                self._admit()
-
     async def sent(self) -> None:
         """Wait until everything that was taken over has been sent."""
         while self._unsent:
             await asyncio.wait(set(self._unsent))
 
-    def loop_ended(self) -> None:
-        """Whatever has not been taken over never will be."""
-        with self._lock:
-            self._ended = True
-            left = [*self._begun, *self._posted, *self._crowd]
-            self._posted.clear()
-            self._crowd.clear()
-        for post in left:
-            for future in (post.place, post.future):
-                if future is not None and not future.done():
-                    future.set_exception(ClientClosedError())
-
-
-def chunks(payloads: Iterable[Payload], checked: Callable[[Payload], bytes]) -> Iterator[list[bytes]]:
-    """The payloads in pieces that are not too large. An error of the iterable comes behind what it gave before."""
-    chunk: list[bytes] = []
-    size = 0
-    try:
-        for data in payloads:
-            payload = checked(data)
-            chunk.append(payload)
-            size += len(payload)
-            if len(chunk) >= CHUNK_ENTRIES or size >= CHUNK_BYTES:
-                yield chunk
-                chunk, size = [], 0
-    except GeneratorExit:
-        raise
-    except BaseException:
-        if chunk:
-            yield chunk
-        raise
-    if chunk:
-        yield chunk
-
 
 def append_all(queue: AppendQueue, payloads: Iterable[Payload], deadline: Deadline) -> list[int]:
     """Post all payloads, consuming them on this thread, and wait until they are acknowledged; their ids."""
-    if not isinstance(payloads, Iterable):
-        wrong_type("the entries", "an iterable (asynchronous ones are for the asynchronous client)", payloads)
     ids: list[int] = []
     waiting: deque[Post] = deque()
 
@@ -352,9 +401,7 @@ def append_all(queue: AppendQueue, payloads: Iterable[Payload], deadline: Deadli
             error.acknowledged = [*ids, *error.acknowledged]
             raise
 
-    for chunk in chunks(payloads, queue.checked):
-        post = Post(chunk)
-        queue.post_when_there_is_room(post, deadline)
+    for post in queue.post_all(payloads, queue.checked, Post, lambda: deadline):
         waiting.append(post)
         while waiting and waiting[0].future.done():
             collect(waiting.popleft())

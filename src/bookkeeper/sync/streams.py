@@ -14,26 +14,32 @@ the same.
 
 from __future__ import annotations
 
+import asyncio
 import concurrent.futures
 import contextlib
-from collections.abc import Generator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
+from copy import copy
 from datetime import datetime
+from functools import partial
 from types import TracebackType
+from typing import Any, TypeVar
 
-from ..client.arguments import check_payloads
+from ..client.arguments import Payload, check_payloads
 from ..config import ClientConfiguration
 from ..errors import BookKeeperError, ClientClosedError
 from ..runtime import Runtime
 from ..runtime.loop_thread import LoopThread
 from ..streams import namespace as aio
 from ..streams import writer as aio_writer
+from ..streams.accumulator import Batch, Positions, TxidRequest
+from ..streams.arguments import HeadersArgument, checked_batch, checked_payload, checked_record, checked_txid
 from ..streams.dlsn import DLSN
+from ..streams.errors import StreamClosedError
 from ..streams.formats.keyed import Codec
 from ..streams.formats.segment import SegmentMetadata
 from ..streams.ledgers import Replication
 from ..streams.namespace import LOST_AFTER, StreamInfo
 from ..streams.opening import open_namespace as opened_namespace
-from ..streams.pending import pieces
 from ..streams.policy import WritePolicy
 from ..streams.publishing import staged as aio_staged
 from ..streams.publishing.collecting import Collected
@@ -48,10 +54,12 @@ from ..streams.retention.choice import RetentionPolicy
 from ..streams.retention.maintenance import Maintained
 from ..streams.retention.policies import StreamPolicy
 from ..streams.retention.truncation import Retained
-from ..streams.writer import Positions
+from .appends import Post, PostQueue
 from .blocking import Blocking, ClosedAtExit, Deadline
 from .client import BookKeeper
 from .iterator import BlockingIterator
+
+T = TypeVar("T")
 
 
 def open_namespace(
@@ -171,9 +179,11 @@ class Namespace(ClosedAtExit, Blocking):
         """Read all of a stream and compare it with its metadata, segment by segment. `timeout` is for each of them."""
         return BlockingIterator(self._thread, lambda: self._namespace.verify(name), timeout)
 
-    def recover(self, name: str, *, lock_timeout: float | None = 30.0, timeout: float | None = None) -> None:
+    def recover(
+        self, name: str, *, lock_timeout: float | None = 30.0, drop_missing: bool = False, timeout: float | None = None
+    ) -> None:
         """End what a writer that has died left open."""
-        self._call(self._namespace.recover(name, lock_timeout=lock_timeout), timeout)
+        self._call(self._namespace.recover(name, lock_timeout=lock_timeout, drop_missing=drop_missing), timeout)
 
     def maintain(self, *, timeout: float | None = None) -> Maintained:
         """Apply the policies of all streams, finish what publishers began, and collect what they left."""
@@ -291,11 +301,22 @@ class Namespace(ClosedAtExit, Blocking):
         policy: WritePolicy | None = None,
         create: bool = False,
         lock_timeout: float | None = 30.0,
+        keyed: bool = False,
+        reopen: bool = False,
+        reopen_timeout: float | None = 300.0,
         timeout: float | None = None,
     ) -> StreamWriter:
         """Become the one writer of a stream."""
-        opening = self._namespace.open_writer(name, policy=policy, create=create, lock_timeout=lock_timeout)
-        return StreamWriter(self._call(opening, timeout), self._thread)
+        opening = self._namespace.open_writer(
+            name,
+            policy=policy,
+            create=create,
+            lock_timeout=lock_timeout,
+            keyed=keyed,
+            reopen=reopen,
+            reopen_timeout=reopen_timeout,
+        )
+        return StreamWriter(self._open(opening, aio_writer.StreamWriter.abort, timeout), self._thread)
 
     def open_reader(
         self,
@@ -323,7 +344,35 @@ class Namespace(ClosedAtExit, Blocking):
             exclusive=exclusive,
             lock_timeout=lock_timeout,
         )
-        return StreamReader(self._call(opening, timeout), self._thread)
+        return StreamReader(self._open(opening, aio_reader.StreamReader.close, timeout), self._thread)
+
+    def _open(
+        self, opening: Coroutine[Any, Any, T], release: Callable[[T], Awaitable[None]], timeout: float | None
+    ) -> T:
+        """Like `_call`, but release a handle that was opened just as the caller gave up, since it may hold a lock."""
+        tasks: list[asyncio.Future[T]] = []
+
+        async def start() -> T:
+            tasks.append(asyncio.ensure_future(opening))
+            return await tasks[0]
+
+        async def undo() -> None:
+            if not tasks:
+                opening.close()
+                return
+            await asyncio.wait(tasks)
+            if not tasks[0].cancelled() and tasks[0].exception() is None:
+                await release(tasks[0].result())
+
+        try:
+            return self._call(start(), timeout)
+        except BaseException:
+            try:
+                self._submit(undo())
+            except BookKeeperError:  # the loop has ended or cannot be used from here
+                if not tasks:
+                    opening.close()
+            raise
 
     def subscriptions(self, name: str) -> Subscriptions:
         """The subscribers of a stream, and how far they have come."""
@@ -356,16 +405,83 @@ class Subscriptions(Blocking):
         self._call(self._subscriptions.delete(subscriber), timeout)
 
 
-class StreamWriter(Blocking):
-    """The one writer of a stream. Leaving its `with` closes it, or aborts it at Ctrl-C.
+class _RecordPost(Post):
+    """Records on their way to a stream writer."""
 
-    `bookkeeper.StreamWriter` says what each call means and raises. When the `timeout` of an append is over, its
-    records may be part of the stream, and the writer may have failed.
+    __slots__ = ("as_sets", "queue", "txids")
+
+    def __init__(
+        self, queue: _RecordQueue, payload: bytes | list[bytes], txids: TxidRequest = None, *, as_sets: bool = False
+    ) -> None:
+        super().__init__(payload)
+        self.queue = queue
+        self.txids = txids
+        self.as_sets = as_sets
+
+    def on_accept(self) -> None:
+        self.queue.check()
+        if isinstance(self.txids, Sequence):
+            self.queue.txids.many(self.entries, self.txids)
+        else:
+            self.txids = self.queue.txids.one(self.txids)
+
+
+class _RecordQueue(PostQueue):
+    """Applies the bound and assigns transaction ids on the callers' threads, so that a refusal is raised at the call."""
+
+    def __init__(self, thread: LoopThread, writer: aio_writer.StreamWriter) -> None:
+        super().__init__(thread, writer._policy.pending_bytes, writer._policy.pending_bytes)
+        self._writer = writer
+        self._closed = False
+        self.txids = copy(writer._queue.txids)
+        self.unreported: dict[Post, BaseException] = {}
+        """Failures of accepted posts that no call has raised yet."""
+
+    def check(self) -> None:
+        self._writer._check()
+        if self._closed:
+            raise StreamClosedError("the writer is closed")
+
+    def close(self) -> None:
+        """Refuse further records."""
+        self._may_wait()
+        with self._lock:
+            self._closed = True
+
+    def _start(self, post: Post) -> bool:
+        assert isinstance(post, _RecordPost)
+        assert post.payload is not None
+        accumulator = self._writer._queue
+        future: asyncio.Future[Any]
+        if accumulator.refusal is not None:
+            self._fail(post, accumulator.refusal)
+            return True
+        if isinstance(post.payload, list):
+            accumulator.accept(batch := Batch(post.payload, post.txids, as_sets=post.as_sets))
+            batch.reported = True  # `unreported` tracks it
+            future = batch.future
+        else:
+            assert isinstance(post.txids, int)
+            future = accumulator.add_record(post.payload, post.txids, bounded=False)
+        future.add_done_callback(partial(self._hand_over, post))
+        return True
+
+    def _fail(self, post: Post, error: BaseException) -> None:
+        self.unreported[post] = error
+        super()._fail(post, error)
+
+
+class StreamWriter(Blocking):
+    """The exclusive writer of a stream. Leaving its `with` block closes it, or aborts it on Ctrl-C.
+
+    See `bookkeeper.StreamWriter` for arguments and errors. Threads may share a writer. A `timeout` (seconds) ends only
+    the wait: accepted records are still written.
     """
 
     def __init__(self, writer: aio_writer.StreamWriter, thread: LoopThread) -> None:
         super().__init__(thread)
         self._writer = writer
+        self._queue = _RecordQueue(thread, writer)
 
     def __enter__(self) -> StreamWriter:
         return self
@@ -380,73 +496,142 @@ class StreamWriter(Blocking):
 
     @property
     def last_txid(self) -> int:
-        """The highest transaction id in the stream; -999 if there is none."""
-        return self._writer.last_txid
+        """The highest transaction id in the stream or accepted by this writer; -999 if there is none."""
+        return max(self._queue.txids.last, self._writer.last_txid)
 
-    def append(self, payload: bytes, *, txid: int | None = None, timeout: float | None = None) -> DLSN:
-        """Append a record and wait until it is acknowledged; where it is."""
-        return self._call(self._writer.append(payload, txid=txid), timeout)
+    def append(
+        self,
+        payload: Payload | None,
+        *,
+        txid: int | None = None,
+        key: Payload | None = None,
+        headers: HeadersArgument | None = None,
+        timestamp: datetime | int | None = None,
+        timeout: float | None = None,
+    ) -> DLSN:
+        """Append a record, wait for its acknowledgement, and return its position."""
+        data = checked_record(payload, key, headers, timestamp, self._writer._keyed)
+        return self._write(_RecordPost(self._queue, [data], checked_txid(txid)), Deadline(timeout)).first
 
     def append_batch(
         self,
-        payloads: Sequence[bytes],
+        payloads: Sequence[Payload],
         *,
         txid: int | None = None,
         txids: Sequence[int] | None = None,
         as_sets: bool = False,
         timeout: float | None = None,
     ) -> Positions:
-        """Append records in as few entries as they fit, and wait until all are acknowledged; where they are."""
-        return self._call(self._writer.append_batch(payloads, txid=txid, txids=txids, as_sets=as_sets), timeout)
+        """Append consecutive records, wait until all are acknowledged, and return their positions."""
+        copied, wanted = checked_batch(payloads, txid, txids, as_sets)
+        if not copied:
+            return Positions(())
+        return self._write(_RecordPost(self._queue, copied, wanted, as_sets=as_sets), Deadline(timeout))
 
-    def append_nowait(self, payload: bytes, *, txid: int | None = None) -> concurrent.futures.Future[DLSN]:
-        """Append a record without waiting; its future gives what `append` gives, or raises.
+    def append_nowait(
+        self,
+        payload: Payload | None,
+        *,
+        txid: int | None = None,
+        key: Payload | None = None,
+        headers: HeadersArgument | None = None,
+        timestamp: datetime | int | None = None,
+    ) -> concurrent.futures.Future[DLSN]:
+        """Append a record without waiting, and return a future of its position. The future cannot be cancelled.
 
-        For many records `append_many` is quicker: each call of this one goes to the loop by itself.
+        Raises `BackpressureError` if `pending_bytes` are unacknowledged. A call that raises appends nothing.
         """
+        post = self._single(checked_record(payload, key, headers, timestamp, self._writer._keyed), txid)
+        self._queue.post(post)
+        return post.future
 
-        async def post() -> DLSN:
-            return await self._writer.append_nowait(payload, txid=txid)
+    def append_soon(
+        self,
+        payload: Payload | None,
+        *,
+        txid: int | None = None,
+        key: Payload | None = None,
+        headers: HeadersArgument | None = None,
+        timestamp: datetime | int | None = None,
+        timeout: float | None = None,
+    ) -> concurrent.futures.Future[DLSN]:
+        """Like `append_nowait`, but wait up to `timeout` seconds for capacity."""
+        post = self._single(checked_record(payload, key, headers, timestamp, self._writer._keyed), txid)
+        self._queue.post_when_there_is_room(post, Deadline(timeout))
+        return post.future
 
-        return self._submit(post())
+    def append_many(self, payloads: Iterable[Payload], *, timeout: float | None = None) -> int:
+        """Append every item of an iterable, wait until all are acknowledged, and return their number.
 
-    def append_many(self, payloads: Iterable[bytes], *, timeout: float | None = None) -> int:
-        """Append all that an iterable gives, and wait until it is acknowledged; how many records that were.
-
-        The iterable is read by this thread. `timeout` is for each piece.
+        The iterable is consumed on this thread, and items are sent as they arrive. `timeout` applies to each wait.
         """
         check_payloads(payloads)
         count = 0
-        before: concurrent.futures.Future[int] | None = None
-        for piece in pieces(payloads):
-            sent = self._submit(self._writer.append_many(piece))
-            if before is not None:
-                count += self._finish(before, timeout)
-            before = sent
-        return count if before is None else count + self._finish(before, timeout)
-
-    def _finish(self, future: concurrent.futures.Future[int], timeout: float | None) -> int:
-        return self._wait(future, Deadline(timeout), "the records may be part of the stream")
+        last: Post | None = None
+        new_post, deadline = partial(_RecordPost, self._queue), partial(Deadline, timeout)
+        for post in self._queue.post_all(payloads, checked_payload, new_post, deadline):
+            count += 0 if last is None else last.entries  # final only once the next post exists
+            last = post
+        return count if last is None else count + len(self._outcome(last, deadline()))
 
     def flush(self, *, timeout: float | None = None) -> int:
-        """Wait until readers can see all that was appended; the last transaction id."""
-        return self._call(self._writer.flush(), timeout)
+        """Wait until all earlier records are acknowledged and visible to readers; return their last transaction id."""
+        return self._after_posts(self._writer.flush, timeout)
 
     def roll(self, *, timeout: float | None = None) -> None:
-        """Go on in a new segment, unless the open one has no records."""
-        self._call(self._writer.roll(), timeout)
+        """Complete the current segment and start a new one, unless it is empty."""
+        self._after_posts(self._writer.roll, timeout)
 
     def mark_end(self, *, timeout: float | None = None) -> None:
-        """Seal the stream for ever, and close the writer."""
-        self._call(self._writer.mark_end(), timeout)
+        """Seal the stream permanently and close the writer."""
+        self._queue.close()
+        self._after_posts(self._writer.mark_end, timeout)
 
     def close(self, *, timeout: float | None = None) -> None:
-        """Finish and complete the open segment. Idempotent."""
-        self._call(self._writer.close(), timeout)
+        """Write all accepted records, complete the segment and release the lock. Idempotent.
+
+        Raises a failure that no earlier call has raised. After a timeout, call it again or call `abort`.
+        """
+        self._queue.close()
+        self._after_posts(self._writer.close, timeout)
+        failures, self._queue.unreported = self._queue.unreported.copy(), {}
+        if failures:
+            raise next(iter(failures.values()))
 
     def abort(self, *, timeout: float | None = None) -> None:
-        """Let go at once; the next owner recovers the segment. Idempotent."""
-        self._call(self._writer.abort(), timeout)
+        """Release the stream without waiting for pending records, which may be lost. Idempotent."""
+        self._queue.close()
+        self._after_posts(self._writer.abort, timeout)
+        self._queue.unreported.clear()
+
+    def _single(self, data: bytes, txid: int | None) -> Post:
+        post = _RecordPost(self._queue, data, checked_txid(txid))
+        post.cancellable = False
+        post.future.set_running_or_notify_cancel()
+        return post
+
+    def _write(self, post: Post, deadline: Deadline) -> Positions:
+        self._queue.post_when_there_is_room(post, deadline)
+        return self._outcome(post, deadline)
+
+    def _outcome(self, post: Post, deadline: Deadline) -> Positions:
+        try:
+            positions: Positions = self._wait(post.future, deadline, "the records are still being written")
+        except BookKeeperError:
+            self._queue.unreported.pop(post, None)
+            self._writer._failure_raised = True
+            raise
+        return positions
+
+    def _after_posts(self, call: Callable[[], Coroutine[Any, Any, T]], timeout: float | None) -> T:
+        deadline = Deadline(timeout)
+        self._queue.pass_mark(deadline)
+        try:
+            return self._call(call(), deadline.left())
+        except BookKeeperError:
+            if self._writer._sender.failure is not None:
+                self._queue.unreported.clear()
+            raise
 
 
 class Staging(Blocking):

@@ -126,14 +126,14 @@ async def test_bad_records_are_refused_at_the_call_and_the_writer_goes_on(store:
     assert await payloads_of(store) == [b"a", b"c"]
 
 
-async def test_a_record_whose_future_was_cancelled_before_it_left_is_taken_back(store: StoreUnderTest) -> None:
+async def test_cancelling_a_future_leaves_no_hole(store: StoreUnderTest) -> None:
     async with await writer_of(store) as writer:
         writer.append_nowait(b"a")
         writer.append_nowait(b"b").cancel()
         sent = writer.append_nowait(b"c")
         await writer.flush()
         sent.cancel()
-    assert await payloads_of(store) == [b"a", b"c"]
+    assert await payloads_of(store) == [b"a", b"b", b"c"]
 
 
 async def test_iterables_of_both_kinds_are_appended_within_the_bound(store: StoreUnderTest) -> None:

@@ -32,6 +32,7 @@ COMMANDS: dict[str, Callable[..., None]] = {
     "truncate": manage.truncate,
     "purge": manage.purge,
     "maintain": check.maintain,
+    "recover": manage.recover,
     "seal": manage.seal,
     "rename": manage.rename,
     "delete": manage.delete,

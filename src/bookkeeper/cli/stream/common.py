@@ -38,6 +38,14 @@ class NamespaceOptions:
         ),
     ] = "/streams"
 
+    @property
+    def location(self) -> str:
+        """The namespace and its store, for the messages of destructive commands."""
+        return f"{self.namespace} at {self.uri}" if self.namespace.startswith("/") else self.namespace
+
+    def describe(self, name: str) -> str:
+        return f"stream {name} in {self.location}"
+
     def run(self, work: Callable[[Namespace, Runtime], Awaitable[Any]], *, create: bool = False) -> Any:
         """Run `work` on the namespace; returns what it returns. `create`: make the namespace if it is not there."""
 
@@ -67,10 +75,6 @@ def position_text(position: DLSN) -> str:
 
 def parse_position(text: str) -> DLSN:
     """The reverse; Java's base64 form is a position, too. Ends the command if it is none."""
-    parts = text.split("/")
-    if len(parts) == 3 and all(part.isdecimal() for part in parts):
-        segment, entry, slot = map(int, parts)
-        return DLSN(segment, entry, slot)
     try:
         return DLSN.parse(text)
     except SegmentFormatError:

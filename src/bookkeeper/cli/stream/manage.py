@@ -131,7 +131,7 @@ def truncate(
     async def work(namespace: Namespace, _: Runtime) -> Retained:
         return await namespace.truncate(name, before, delete=delete_now)
 
-    _say_retained(name, at.run(work), as_json)
+    _say_retained(name, at, at.run(work), as_json)
 
 
 @grouped
@@ -141,28 +141,48 @@ def purge(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) -
     async def work(namespace: Namespace, _: Runtime) -> Retained:
         return await namespace.purge(name)
 
-    _say_retained(name, at.run(work), as_json)
+    _say_retained(name, at, at.run(work), as_json)
 
 
-def _say_retained(name: str, done: Retained, as_json: bool) -> None:
+def _say_retained(name: str, at: NamespaceOptions, done: Retained, as_json: bool) -> None:
     if as_json:
         first = position_text(done.truncated) if any(done.truncated) else None
         print_json({"stream": name, "begins": first, "deleted": [_describe(each) for each in done.deleted]})
         return
     begins = f"begins at {position_text(done.truncated)} or behind" if any(done.truncated) else "was never truncated"
-    remark(f"{name} {begins}; {counted(len(done.deleted), 'segment')} deleted")
+    remark(f"{name} {begins}; {counted(len(done.deleted), 'segment')} deleted from {at.location}")
+
+
+@grouped
+def recover(
+    name: StreamName,
+    at: NamespaceOptions,
+    drop_missing: Annotated[
+        bool, typer.Option("--drop-missing", help="Remove open segments whose ledgers no longer exist.")
+    ] = False,
+    force: ForceOption = False,
+) -> None:
+    """Complete the segments that a failed writer left open."""
+    if drop_missing:
+        _ask(f"Give up the open segments without a ledger of {at.describe(name)}?", force)
+
+    async def work(namespace: Namespace, _: Runtime) -> None:
+        await namespace.recover(name, drop_missing=drop_missing)
+
+    at.run(work)
+    remark(f"recovered {at.describe(name)}")
 
 
 @grouped
 def seal(name: StreamName, at: NamespaceOptions, force: ForceOption = False) -> None:
     """End a stream for ever: nothing can be appended any more."""
-    _ask(f"Are you sure to seal {name} for ever?", force)
+    _ask(f"Permanently seal {at.describe(name)}?", force)
 
     async def work(namespace: Namespace, _: Runtime) -> None:
         await namespace.seal(name)
 
     at.run(work)
-    remark(f"{name} is sealed")
+    remark(f"{name} is sealed in {at.location}")
 
 
 @grouped
@@ -179,13 +199,13 @@ def rename(name: StreamName, new: Annotated[str, typer.Argument(help="Its new na
 @grouped
 def delete(name: StreamName, at: NamespaceOptions, force: ForceOption = False) -> None:
     """Delete a stream and its ledgers, once nobody writes it."""
-    _ask(f"Are you sure to delete {name} and all that is in it?", force)
+    _ask(f"Delete {at.describe(name)} and all its records?", force)
 
     async def work(namespace: Namespace, _: Runtime) -> None:
         await namespace.delete(name)
 
     at.run(work)
-    remark(f"{name} is deleted")
+    remark(f"{name} is deleted from {at.location}")
 
 
 def _ask(question: str, force: bool) -> None:

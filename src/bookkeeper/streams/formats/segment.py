@@ -109,6 +109,13 @@ class SegmentMetadata:
         return DLSN(self.number, self.min_entry, self.min_slot)
 
     @property
+    def end(self) -> DLSN:
+        """A position after all records of a completed segment."""
+        if self.last_entry < 0:
+            return DLSN(self.number + 1, 0, 0)
+        return DLSN(self.number, self.last_entry, self.last_slot + 1)
+
+    @property
     def order(self) -> tuple[int, int, bool]:
         """Segments sort by it; of two with one number the one in progress comes first.
 

@@ -13,6 +13,7 @@ A left ledger is deleted only after this owner's own id is in the record: until 
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable
 from enum import Enum
 from typing import Generic, Protocol, TypeVar
 
@@ -95,6 +96,11 @@ class LedgerAllocator(Generic[L]):
         self._lost: L | None = None
         """One that may be a segment's or another owner's business by now."""
         self.phase = Phase.EMPTY
+
+    def protect(self, ledger_ids: Iterable[int]) -> None:
+        """Never delete one of these as a leftover. Restored metadata can name a segment's ledger as allocated."""
+        if self._left is not None and self._left in ledger_ids:
+            self._left = None
 
     def _step(self, event: Event) -> None:
         self.phase = ALLOCATION.after(self.phase, event)

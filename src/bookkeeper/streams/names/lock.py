@@ -22,7 +22,7 @@ from contextlib import aclosing
 from enum import Enum
 
 from ...errors import LockError, MetadataError, NotOwnerError
-from ...metadata.tree import Member, RecordTree
+from ...metadata.tree import Check, Member, Operation, RecordTree
 from ...runtime import Runtime, TaskScope
 from ...runtime.waiting.backoff import Backoff, Pauses
 from .members import Identity, identity, in_order, member_prefix
@@ -31,6 +31,9 @@ log = logging.getLogger(__name__)
 
 BACKOFF = Backoff(first=0.2, longest=5.0)
 """Between attempts to take the lock again."""
+
+GUARD_ATTEMPTS = 10
+"""How often `guard` looks for the lock while it is being reacquired: for about 30 seconds."""
 
 
 class LockState(Enum):
@@ -52,6 +55,8 @@ class LogLock:
         self._tree = tree
         self._directory = directory
         self._client = client
+        self._runtime = runtime
+        self._releasing: asyncio.Task[None] | None = None
         self._tasks = TaskScope(runtime, "stream-lock")
         self._member: Member | None = None
         self._former: set[Identity] = set()
@@ -76,6 +81,19 @@ class LogLock:
         if self.state is not LockState.HELD:
             raise LockError(f"the lock {self._directory} is not held: it is {self.state.value}")
 
+    async def guard(self) -> list[Operation]:
+        """Confirm with the store that the lock is held; return operations that make a transaction depend on that.
+
+        Waits while the lock is reacquired after a lost session. Raises as `check`.
+        """
+        for attempt in range(GUARD_ATTEMPTS):
+            member = self.member
+            if not member.lost.is_set() and await self._tree.get(member.path, fresh=True) is not None:
+                return [Check(member.path)]
+            await asyncio.sleep(BACKOFF.pause(attempt))
+        self.check()
+        raise LockError(f"lock {self._directory} was not reacquired after the metadata session ended")
+
     async def acquire(self, timeout: float | None = 30.0) -> None:
         """Take the lock, waiting for it at most `timeout` seconds; None: for ever, 0: only if it is free.
 
@@ -91,10 +109,15 @@ class LogLock:
         """Give the lock to the next one. Idempotent; a lock that is lost is left alone."""
         if self.state is LockState.HELD:
             self.state = LockState.RELEASED
+        if self._releasing is None:  # in a task, so that a cancelled caller does not leave the lock held
+            self._releasing = self._runtime.spawn(self._release(), name="stream-lock:release")
+        await asyncio.shield(self._releasing)
+
+    async def _release(self) -> None:
         await self._tasks.close()
         member, self._member = self._member, None
         if member is not None:
-            await member.leave()
+            await self._leave(member)
 
     async def owner(self) -> str | None:
         """Who has the lock, or is next to have it; None: nobody. May be asked whether this one is held or not."""

@@ -10,6 +10,10 @@ Deleting and renaming are one transaction over all records of the stream. That i
 a transaction can only remove while nobody but the caller is in it: the caller holds the lock, and hands over its own
 place in it to be removed together with the rest. So between "unlocked" and "gone" there is no moment in which another
 client could begin to write. Streams whose names begin with this one's are left alone.
+
+A stream with more segments than one transaction holds is renamed in steps. The first creates the target and marks the
+version records of both streams, which keeps other clients out of them. The next ones move segments, so each is always
+in exactly one stream. The last moves the rest and clears the mark. Calling `rename` again resumes after a crash.
 """
 
 from __future__ import annotations
@@ -23,21 +27,26 @@ from ...errors import (
     NoSuchRecord,
     RecordExists,
     RecordNotEmpty,
+    RecordRefused,
     StreamExistsError,
-    StreamMetadataError,
     StreamNotFoundError,
 )
 from ...metadata.api import Versioned
-from ...metadata.tree import Create, Delete, Member, Node, Operation, RecordTree
+from ...metadata.tree import Check, Create, Delete, Member, Node, Operation, RecordTree, Write
 from .naming import is_reserved, stream_name
 from .paths import (
     IDENTIFIER,
+    INPROGRESS,
     LAYOUT_VERSION,
+    RENAMING,
     LogPaths,
+    check_layout,
     parse_allocation,
     parse_max_segment,
     parse_max_txid,
 )
+
+MOVED_AT_ONCE = 1000
 
 DeleteLedger = Callable[[int], Awaitable[object]]
 """Deletes a ledger; one that is gone already is a success."""
@@ -54,6 +63,8 @@ class LogRecords:
     """Highest txid of completed segments."""
     allocation: Versioned[int | None]
     """A ledger that was made for a segment that was never begun."""
+    life: int = 0
+    """Differs between streams that had the same name."""
 
 
 class Logs:
@@ -93,20 +104,20 @@ class Logs:
     async def load(self, name: str) -> LogRecords:
         """The small records as they are now. Raises `StreamNotFoundError`, `StreamMetadataError`."""
         paths = self.paths(name)
-        await self._tree.get(paths.root, fresh=True)
+        root = await self._tree.get(paths.root, fresh=True)
         wanted = (paths.segments, paths.max_txid, paths.allocation, paths.version, paths.lock, paths.read_lock)
         nodes = await self._tree.get_many(wanted)
         there = [node for node in nodes if node is not None]
-        if len(there) < len(wanted):
+        if root is None or len(there) < len(wanted):
             raise StreamNotFoundError(f"there is no stream {paths.name} in {self._namespace}")
         segments, txid, allocation, version, *_ = there
-        if version.data != LAYOUT_VERSION:
-            raise StreamMetadataError(f"{paths.version} holds {version.data!r}: that layout is not known here")
+        check_layout(version.data, paths)
         return LogRecords(
             paths,
             Versioned(parse_max_segment(segments.data, paths.segments), segments.version),
             Versioned(parse_max_txid(txid.data), txid.version),
             Versioned(parse_allocation(allocation.data, paths.allocation), allocation.version),
+            root.stamp,
         )
 
     async def exists(self, name: str) -> bool:
@@ -133,24 +144,32 @@ class Logs:
     # --- the end of a stream, and another name ---
 
     async def delete(
-        self, name: str, lock: Member, *, ledger_of: Callable[[bytes], int], delete_ledger: DeleteLedger
+        self,
+        name: str,
+        lock: Member,
+        *,
+        ledger_of: Callable[[bytes], int],
+        delete_ledger: DeleteLedger,
+        before: Callable[[], Awaitable[object]] | None = None,
     ) -> None:
         """Remove a stream whose lock is held by `lock`, and its ledgers. Raises `StreamNotFoundError`, `LockError`.
 
         `ledger_of` reads a segment's ledger from its record. A ledger goes before the record that names it, so that a
-        failure leaves none behind that nothing points to; what is left is deleted by calling again.
+        failure leaves none behind that nothing points to; what is left is deleted by calling again. `before` runs
+        once the stream is known to be unused. A stream that is in use is left whole.
         """
         records = await self.load(name)
         paths = records.paths
-        listing = await self._tree.children(paths.segments, fresh=True)
-        segments = [paths.segment(name) for name in (() if listing is None else listing.names)]
-        for path, node in zip(segments, await self._tree.get_many(segments), strict=True):
-            if node is not None:
-                await delete_ledger(ledger_of(node.data))
-                await self._tree.delete(path)
-        if records.allocation.value is not None:
-            await delete_ledger(records.allocation.value)
+        found = await self._unused(paths, lock)
+        segments = {path: ledger_of(node.data) for path, node in found if path.startswith(f"{paths.segments}/")}
+        if before is not None:
+            await before()
         try:
+            for path, ledger_id in segments.items():
+                await delete_ledger(ledger_id)
+                await self._tree.commit([Check(lock.path), Delete(path)])
+            if records.allocation.value is not None:
+                await delete_ledger(records.allocation.value)
             await self._tree.commit(await self._removal(paths, lock))
         except (RecordNotEmpty, NoSuchRecord) as error:
             raise LockError(f"stream {paths.name} is in use: {error}") from None
@@ -163,42 +182,82 @@ class Logs:
         except (RecordNotEmpty, NoSuchRecord):
             return
 
-    async def rename(self, old: str, new: str, lock: Member) -> None:
+    async def rename(self, old: str, new: str, lock: Member, also: Sequence[Operation] = ()) -> None:
         """Give a stream whose lock is held by `lock` another name. Its subscribers come along, too.
 
-        Raises `StreamNotFoundError`, `StreamExistsError`, `LockError`, and `RecordTooLarge` for more segments than a
-        transaction of the store holds.
+        `also` is committed with the last step. Raises `StreamNotFoundError`, `StreamExistsError`, `LockError`.
         """
-        source, target = (await self.load(old)).paths, self.paths(new)
+        source, target = self.paths(old), self.paths(new)
+        intent = RENAMING + f"{source.name} {target.name}".encode()
+        version = await self._tree.get(source.version, fresh=True)
+        try:
+            resumed = version is not None and version.data == intent
+            if resumed or not await self._start_rename(source, target, lock, intent, also):
+                await self._finish_rename(source, target, lock, also)
+        except RecordExists:
+            raise StreamExistsError(f"there is a stream {target.name} already") from None
+        except RecordRefused as error:
+            raise LockError(f"stream {source.name} is in use: {error}; repeat the rename") from None
+        if not target.top.startswith(f"{source.top}/"):
+            await self._drop_name(source)
+
+    async def _start_rename(
+        self, source: LogPaths, target: LogPaths, lock: Member, intent: bytes, also: Sequence[Operation]
+    ) -> bool:
+        """Rename in one transaction if it fits and return True; otherwise commit the first step."""
+        await self.load(source.name)
         if await self._tree.get(target.root, fresh=True) is not None:
             raise StreamExistsError(f"there is a stream {target.name} already")
         above = [path for path in target.records() if not path.startswith(target.root)]
         missing = [path for path, node in zip(above, await self._tree.get_many(above), strict=True) if node is None]
-        copied = await self._below(source.root)
-        if any(node.session and path != lock.path for path, node in copied):
-            raise LockError(f"stream {source.name} is in use")
-        changes: list[Operation] = [Create(path) for path in missing]
-        changes += [
-            Create(target.root + path.removeprefix(source.root), node.data)
-            for path, node in copied
-            if path != lock.path
-        ]
-        changes += [Delete(path, node.version) for path, node in reversed(copied)]
-        changes.append(await self._end_of_truncation(source, copied))
-        try:
-            await self._tree.commit(changes)
-        except RecordExists:
-            raise StreamExistsError(f"there is a stream {target.name} already") from None
-        except (RecordNotEmpty, NoSuchRecord) as error:
-            raise LockError(f"stream {source.name} is in use: {error}") from None
-        if not target.top.startswith(f"{source.top}/"):
-            await self._drop_name(source)
+        records = await self._unused(source, lock)
+        changes: list[Operation] = [*map(Create, missing), await self._end_of_truncation(source, records)]
+        whole = [*changes, *_moves(source, target, records), *also]
+        if self._tree.limits.hold(whole):
+            await self._tree.commit(whole)
+            return True
+        skeleton = target.records() | {target.version: intent}
+        changes += [Create(path, data) for path, data in skeleton.items() if path not in above]
+        head = dict(records)[source.segments]  # rewritten, so that the next change by a former writer fails
+        changes += [Check(lock.path), Write(source.segments, head.data, head.version), Write(source.version, intent)]
+        await self._tree.commit(changes)
+        return False
+
+    async def _finish_rename(self, source: LogPaths, target: LogPaths, lock: Member, also: Sequence[Operation]) -> None:
+        segments = [each for each in await self._unused(source, lock) if each[0].startswith(f"{source.segments}/")]
+        # Oldest first: an active reader then gets an error, not an early end of the stream.
+        segments.sort(key=lambda each: each[0].startswith(source.segment(INPROGRESS)))
+        count = MOVED_AT_ONCE
+        while segments:
+            step = [Check(lock.path), *_moves(source, target, segments[:count])]
+            if count > 1 and not self._tree.limits.hold(step):
+                count //= 2
+                continue
+            await self._tree.commit(step)
+            del segments[:count]
+        skeleton = target.records()
+        last: list[Operation] = []
+        for change in _moves(source, target, await self._unused(source, lock)):
+            if not isinstance(change, Create) or change.path not in skeleton:
+                last.append(change)
+            elif change.path != target.root:
+                last.append(Write(change.path, LAYOUT_VERSION if change.path == target.version else change.data))
+        await self._tree.commit([*last, *also])
+
+    async def _unused(self, paths: LogPaths, lock: Member) -> list[tuple[str, Node]]:
+        """Return all records of a stream. Raises `LockError` unless `lock` is held and is the only lock in it."""
+        records = await self._below(paths)
+        if not records:
+            raise StreamNotFoundError(f"there is no stream {paths.name} in {self._namespace}")
+        if any(node.session and path != lock.path for path, node in records):
+            raise LockError(f"stream {paths.name} is in use; close its subscribers and waiting writers first")
+        if await self._tree.get(lock.path, fresh=True) is None:
+            raise LockError(f"the lock of stream {paths.name} was lost with the metadata session; try again")
+        return records
 
     async def _removal(self, paths: LogPaths, lock: Member) -> list[Operation]:
         """Operations that remove a stream's records. Raises `LockError` if others than `lock` are in it."""
-        records = await self._below(paths.root)
-        if any(node.session and path != lock.path for path, node in records):
-            raise LockError(f"{paths.root} is in use")
+        records = await self._unused(paths, lock)
         removal: list[Operation] = [Delete(path, node.version) for path, node in reversed(records)]
         return [*removal, await self._end_of_truncation(paths, records)]
 
@@ -206,25 +265,36 @@ class Logs:
         """Removes the record by which those who truncate the stream know that it is still the same; made, if there is
         none, so that nobody can make it just before the stream is gone, and truncate the next one of this name.
         """
-        if not records:
-            raise StreamNotFoundError(f"there is no stream {paths.name} in {self._namespace}")
         mark = paths.truncation(records[0][1].stamp)
         await self._tree.make(mark)
         return Delete(mark)
 
-    async def _below(self, root: str) -> list[tuple[str, Node]]:
-        """A record and all below it, parents first."""
+    async def _below(self, paths: LogPaths) -> list[tuple[str, Node]]:
+        """A stream's records, parents first."""
         found: list[tuple[str, Node]] = []
-        level = [root]
+        level = [paths.root]
         while level:
             nodes = await self._tree.get_many(level)
             there = [(path, node) for path, node in zip(level, nodes, strict=True) if node is not None]
             found += there
             level = []
             for path, node in there:
-                listing = None if node.session else await self._tree.children(path)
+                leaf = node.session or path.startswith(f"{paths.segments}/")
+                listing = None if leaf else await self._tree.children(path)
                 level += [f"{path}/{name}" for name in (() if listing is None else listing.names)]
         return found
+
+
+def _moves(source: LogPaths, target: LogPaths, records: Sequence[tuple[str, Node]]) -> list[Operation]:
+    """Operations that move records, given parents first. Ephemeral ones are only deleted."""
+    return [
+        *(
+            Create(target.root + path.removeprefix(source.root), node.data)
+            for path, node in records
+            if not node.session
+        ),
+        *(Delete(path, node.version) for path, node in reversed(records)),
+    ]
 
 
 assert IDENTIFIER.startswith("<"), "so that no name of a stream can be the record of another"

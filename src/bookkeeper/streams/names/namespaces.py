@@ -26,8 +26,11 @@ from ...errors import (
     StreamMetadataError,
 )
 from ...metadata.api import Version, Versioned
-from ...metadata.tree import RecordTree, parent_of
+from ...metadata.tree import Create, Delete, Operation, RecordTree, Write, parent_of
 from .naming import is_reserved
+
+CLUSTER = ".cluster"
+"""Below a bound namespace: the instance id of its cluster."""
 
 FORMAT = 1
 """Of settings: the value of `v`."""
@@ -76,7 +79,8 @@ async def unbind(tree: RecordTree, path: str, *, force: bool = False) -> None:
     streams = [name for name in listing.names if not is_reserved(name)]
     if streams and not force:
         raise NamespaceNotEmptyError(f"namespace {path} has streams, such as {streams[0]}: delete them first")
-    await tree.write(path, b"")
+    unpin = [Delete(f"{path}/{CLUSTER}")] if CLUSTER in listing.names and not streams else []
+    await tree.commit([Write(path, b""), *unpin])
 
 
 async def watch_names(tree: RecordTree, path: str) -> AsyncGenerator[frozenset[str], None]:
@@ -126,6 +130,13 @@ class NamespaceSettings:
             except (RecordChanged, NoSuchRecord, RecordExists) as error:
                 if expected is not None:
                     raise StreamConflictError(f"the settings at {path} were changed meanwhile: {error}") from None
+
+    async def move(self, old: str, new: str) -> list[Operation]:
+        """Return the operations that move a stream's settings along with a rename."""
+        source, target = self._path(old), self._path(new)
+        node, leftover = await self._tree.get(source, fresh=True), await self._tree.get(target)
+        changes: list[Operation] = [] if leftover is None else [Delete(target)]
+        return changes if node is None else [*changes, Create(target, node.data), Delete(source, node.version)]
 
     async def remove(self, stream: str) -> None:
         """What a stream says for itself; nothing is fine."""

@@ -35,6 +35,9 @@ IDENTIFIER = "<default>"
 
 LAYOUT_VERSION = b"\xff\xff\xff\xff"
 
+RENAMING = b"renaming "
+"""Followed by the old and the new name: replaces the layout version of both streams during a rename in steps."""
+
 END_OF_STREAM_TXID = 2**63 - 1
 """Of the record that ends a stream for good; as the highest txid: the stream is sealed."""
 
@@ -158,6 +161,17 @@ def names_of_interest_to_a_writer(names: Iterable[str]) -> list[str]:
         else:
             log.error("%s is no name of a segment: it is overlooked", name)
     return [name for name in known if name in kept or name == last]
+
+
+def check_layout(data: bytes, paths: LogPaths) -> None:
+    """Raise `StreamMetadataError` unless a stream with this version record may be used."""
+    if data.startswith(RENAMING):
+        raise StreamMetadataError(
+            f"stream {paths.name} is being renamed; if that was interrupted, finish it with "
+            f"`bookkeeper stream rename {data.removeprefix(RENAMING).decode(errors='replace')}`"
+        )
+    if data != LAYOUT_VERSION:
+        raise StreamMetadataError(f"{paths.version} holds {data!r}: unknown layout version")
 
 
 def encode_number(number: int) -> bytes:

@@ -31,8 +31,19 @@ MOST_SEGMENTS = 200_000
 """Of one stream, as far as it is kept in memory here. ZooKeeper's lists end long before; retention keeps them short."""
 
 
+ZOOKEEPER_SEGMENTS = 30_000
+LISTED_BYTES = 35
+"""A listing takes 30 bytes per segment, and Java's ZooKeeper client refuses responses over 1 MB by default."""
+
 LISTINGS = 20
 """Attempts to read a list that changes while it is read. Nobody rolls segments that fast."""
+
+
+def segment_limit(tree: RecordTree) -> int:
+    """Return how many segments a stream may grow to in this store."""
+    if tree.limits.bytes is None:
+        return MOST_SEGMENTS
+    return min(MOST_SEGMENTS, max(ZOOKEEPER_SEGMENTS, tree.limits.bytes // LISTED_BYTES))
 
 
 @dataclass(frozen=True, slots=True)

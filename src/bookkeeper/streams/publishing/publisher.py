@@ -258,6 +258,8 @@ class Publisher:
             if (there := already_there(state, some)) is not None:
                 before[name] = there
                 continue
+            if not decided:
+                store.check_capacity(len(some))
             segments = place(state, some, now_ms, decided=decided)
             operations += await store.attach(segments)
             placed[name] = segments[0].number, segments[-1].number

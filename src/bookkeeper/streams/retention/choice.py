@@ -1,7 +1,7 @@
 """What a position or an age means for the segments of a stream (spec streams §10.1, §15.4). Pure.
 
-Segments go from the old end, and whole. The newest completed one always stays: the number and the first sequence id of
-the next segment come from it. One that is still written is never touched.
+Segments go from the old end, and whole. The record of the newest completed one always stays: the number and the first
+sequence id of the next segment come from it. One that is still written is never touched.
 """
 
 from __future__ import annotations
@@ -41,8 +41,8 @@ class RetentionPolicy:
     max_bytes: int | None = None
     """Of all completed segments together, as their ledgers have them: where it is more, the oldest may go. None: no
     such rule. With both rules, one of them is enough; with none of them, all that was truncated may go."""
-    min_segments: int = MIN_KEPT
-    """Completed segments that stay, however old they are."""
+    min_segments: int = 0
+    """Completed segments to keep regardless of age and size. With 0, only `max_age` removes the newest one."""
     protect_subscriptions: bool = True
     """What a subscriber has not read stays, however old it is."""
 
@@ -53,8 +53,13 @@ class RetentionPolicy:
             raise ConfigurationError(f"max_bytes {self.max_bytes}: give 0 or more")
         if self.mode is RetentionMode.AUTO and self.max_age is None and self.max_bytes is None:
             raise ConfigurationError("retention that cuts by itself needs max_age or max_bytes")
-        if self.min_segments < MIN_KEPT:
-            raise ConfigurationError(f"min_segments {self.min_segments}: a stream keeps at least {MIN_KEPT}")
+        if self.min_segments < 0:
+            raise ConfigurationError(f"min_segments {self.min_segments}: give 0 or more")
+
+    @property
+    def age_limit(self) -> float | None:
+        """`max_age` if even the newest records expire by it, else None."""
+        return self.max_age if self.mode is RetentionMode.AUTO and not self.min_segments else None
 
 
 def attainable(segments: Sequence[SegmentMetadata], before: DLSN) -> DLSN:
@@ -109,13 +114,18 @@ def expired(
     bytes_left = list(accumulate((sizes or {}).get(segment.ledger_id, 0) for segment in reversed(completed)))[::-1]
     by_rule = policy.max_age is not None or policy.max_bytes is not None
     gone = []
-    for segment, size in zip(completed[: -policy.min_segments], bytes_left, strict=False):
+    for segment, size in zip(completed[: -max(policy.min_segments, MIN_KEPT)], bytes_left, strict=False):
         aged = policy.max_age is not None and segment.completed_ms < oldest_kept
         too_much = policy.max_bytes is not None and size > policy.max_bytes
         protected = unread is not None and policy.protect_subscriptions and segment.number >= unread.segment
         if protected or (by_rule and not aged and not too_much):
             break
         gone.append(segment)
+    if policy.age_limit is not None and len(gone) == len(completed) - 1:
+        newest = completed[-1]
+        protected = unread is not None and policy.protect_subscriptions and unread < newest.end
+        if newest.completed_ms < oldest_kept and not protected:
+            gone.append(newest)
     return gone
 
 

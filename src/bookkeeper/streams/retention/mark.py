@@ -9,6 +9,8 @@ other places count (`offloaded`).
 `discarded` (optional, a position): the application truncated the stream here, so earlier records are hidden in
 offloaded copies too. Retention and offload raise only `before`, which concerns the ledgers.
 
+`deleted` (optional, a position): the end of the newest deleted segment. A reader that resumes there missed nothing.
+
 The position only grows. It is written before the first segment is marked, and every transaction that marks segments
 names the version that it has seen: so a slow client cannot undo what another one has marked meanwhile, and what one
 has begun anybody can finish. The record goes together with its stream, and never comes back (`names.logs`).
@@ -17,14 +19,14 @@ has begun anybody can finish. The record goes together with its stream, and neve
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from ...errors import NoSuchRecord, RecordExists, StreamMetadataError, StreamNotFoundError
+from ...errors import NoSuchRecord, RecordChanged, RecordExists, StreamMetadataError, StreamNotFoundError
 from ...metadata.tree import Check, Create, Node, RecordTree, Write, parent_of
 from ...metadata.versions import Version
 from ..dlsn import DLSN
 from ..errors import SegmentFormatError
-from ..names.paths import LogPaths
+from ..names.paths import LogPaths, check_layout
 
 FORMAT = 1
 NOWHERE = DLSN(0, 0, 0)
@@ -41,6 +43,7 @@ class Mark:
     """The first segment that is not overwritten."""
     discarded: DLSN = NOWHERE
     """Offloaded records before this position are truncated too."""
+    deleted: DLSN = NOWHERE
 
     @property
     def unchanged(self) -> Check:
@@ -49,11 +52,11 @@ class Mark:
 
     def raised(self, before: DLSN) -> Write:
         """Lets the position grow; makes a transaction fail if the record was changed since."""
-        return Write(self.path, _encode(max(before, self.before), self.superseded, self.discarded), self.version)
+        return Write(self.path, _encode(replace(self, before=max(before, self.before))), self.version)
 
     def overwritten(self, first: int) -> Write:
         """As `raised`, to the beginning of segment `first`; what is before is not valid any more."""
-        return Write(self.path, _encode(max(DLSN(first, 0, 0), self.before), first, self.discarded), self.version)
+        return replace(self, superseded=first).raised(DLSN(first, 0, 0))
 
 
 async def load_mark(tree: RecordTree, paths: LogPaths) -> Mark:
@@ -66,10 +69,14 @@ async def load_mark(tree: RecordTree, paths: LogPaths) -> Mark:
         node = await tree.get(path, fresh=True)
         if node is not None:
             return _mark(path, node)
+        layout = await tree.get(paths.version)
+        if layout is None:
+            raise StreamNotFoundError(f"there is no stream {paths.name} in {paths.namespace}")
+        check_layout(layout.data, paths)
         await tree.make(parent_of(path))
         try:
-            await tree.commit((Check(paths.root), Create(path)))
-        except (RecordExists, NoSuchRecord):
+            await tree.commit((Check(paths.version, layout.version), Create(path)))
+        except (RecordExists, RecordChanged, NoSuchRecord):
             continue  # another client was faster
 
 
@@ -87,15 +94,16 @@ async def raise_mark(tree: RecordTree, mark: Mark, before: DLSN, *, discard: boo
     """Let the position grow. Raises `RecordChanged`, `NoSuchRecord`: look again."""
     discarded = max(before, mark.discarded) if discard else mark.discarded
     if before > mark.before or discarded > mark.discarded:
-        await tree.write(mark.path, _encode(max(before, mark.before), mark.superseded, discarded), mark.version)
+        await tree.commit([replace(mark, discarded=discarded).raised(before)])
 
 
-def _encode(before: DLSN, superseded: int, discarded: DLSN) -> bytes:
-    found: dict[str, object] = {"v": FORMAT, "before": str(before)}
-    if superseded:
-        found["superseded"] = superseded
-    if discarded > NOWHERE:
-        found["discarded"] = str(discarded)
+def _encode(mark: Mark) -> bytes:
+    found: dict[str, object] = {"v": FORMAT, "before": str(mark.before)}
+    if mark.superseded:
+        found["superseded"] = mark.superseded
+    for name, position in (("discarded", mark.discarded), ("deleted", mark.deleted)):
+        if position > NOWHERE:
+            found[name] = str(position)
     return json.dumps(found, sort_keys=True, separators=(",", ":")).encode()
 
 
@@ -106,7 +114,7 @@ def _mark(path: str, node: Node) -> Mark:
         found = json.loads(node.data)
         if found["v"] != FORMAT:
             raise ValueError("its format is not known here")
-        discarded = DLSN.parse(found["discarded"]) if "discarded" in found else NOWHERE
-        return Mark(path, DLSN.parse(found["before"]), node.version, int(found.get("superseded", 0)), discarded)
+        optional = (DLSN.parse(found[name]) if name in found else NOWHERE for name in ("discarded", "deleted"))
+        return Mark(path, DLSN.parse(found["before"]), node.version, int(found.get("superseded", 0)), *optional)
     except (ValueError, KeyError, TypeError, AttributeError, SegmentFormatError) as error:
         raise StreamMetadataError(f"{path} does not say how far the stream is truncated: {error}") from None

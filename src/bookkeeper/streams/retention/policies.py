@@ -34,6 +34,7 @@ WRITING: dict[str, Callable[[Any], Any]] = {
 }
 """How the values of these groups are read; they have the names of `WritePolicy`."""
 
+MIN_ROLL_AGE = 1.0
 CODEC = "codec"
 GROUPS = (RETENTION, REPLICATION, INTEGRITY, SEGMENT, WRITE, CODEC)
 
@@ -51,6 +52,15 @@ class StreamPolicy:
     codec: Codec | None = None
     """What the payloads are, for those who look into them, as Spark does. Writers and readers do not."""
 
+    def for_writer(self, explicit: WritePolicy | None) -> WritePolicy:
+        """Return a writer's policy. Only completed segments expire, so `max_age` caps `roll_age`."""
+        policy = explicit or self.write or WritePolicy()
+        limit = None if self.retention is None else self.retention.age_limit
+        if limit is None:
+            return policy
+        limit = max(limit, MIN_ROLL_AGE)
+        return replace(policy, roll_age=limit if policy.roll_age is None else min(policy.roll_age, limit))
+
     def applied_to(self, default: Replication) -> Replication:
         """How new segments are replicated, with the password of `default`."""
         if self.replication is None:
@@ -66,9 +76,11 @@ def encode_policy(policy: StreamPolicy, known: Mapping[str, Any]) -> dict[str, A
             "mode": policy.retention.mode.value,
             "max_age": policy.retention.max_age,
             "max_bytes": policy.retention.max_bytes,
-            "min_segments": policy.retention.min_segments,
+            "min_segments": max(policy.retention.min_segments, MIN_KEPT),
             "protect_subscriptions": policy.retention.protect_subscriptions,
         }
+        if not policy.retention.min_segments:  # earlier releases refuse a stored 0
+            groups[RETENTION]["expire_newest"] = True
     if policy.replication is not None:
         wanted = policy.replication
         groups[REPLICATION] = {
@@ -113,7 +125,7 @@ def _retention(group: Mapping[str, Any] | None) -> RetentionPolicy | None:
         RetentionMode(group.get("mode", RetentionMode.NONE)),
         None if max_age is None else float(max_age),
         None if max_bytes is None else int(max_bytes),
-        int(group.get("min_segments", MIN_KEPT)),
+        0 if group.get("expire_newest") is True else int(group.get("min_segments", MIN_KEPT)),
         _boolean(group.get("protect_subscriptions", True)),
     )
 

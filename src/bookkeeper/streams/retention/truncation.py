@@ -20,11 +20,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import takewhile
 from typing import Protocol
 
-from ...errors import NoSuchRecord, RecordChanged, RecordExists, StreamConflictError, Unsupported
-from ...metadata.tree import Create, Delete, Operation, RecordTree
+from ...errors import NoSuchRecord, RecordChanged, RecordExists, StreamConflictError, StreamNotFoundError, Unsupported
+from ...metadata.tree import Check, Create, Delete, Operation, RecordTree
 from ..dlsn import DLSN, LOWER_BOUND
 from ..errors import SegmentFormatError
 from ..formats.segment import SegmentMetadata, decode_segment, encode_segment
@@ -74,6 +75,26 @@ class Truncation:
         self._paths = paths
         self._ledgers = ledgers
         self._list = SegmentList(tree, paths, CODEC)
+        self._mark_path: str | None = None
+
+    async def _mark(self) -> Mark:
+        """Load the mark. A plan made for one stream is never applied to a later stream of the same name."""
+        mark = await load_mark(self._tree, self._paths)
+        if self._mark_path not in (None, mark.path):
+            raise StreamNotFoundError(f"stream {self._paths.name} was deleted and created again during truncation")
+        self._mark_path = mark.path
+        return mark
+
+    async def _record_deletion(self, newest: SegmentMetadata) -> Mark:
+        for _ in range(MOST_ATTEMPTS):
+            mark = await self._mark()
+            try:
+                if newest.end > mark.deleted:
+                    await self._tree.commit([replace(mark, deleted=newest.end).raised(mark.before)])
+            except (RecordChanged, NoSuchRecord):
+                continue
+            return mark
+        raise self._too_busy()
 
     async def truncate(self, before: DLSN, *, discard: bool = True) -> DLSN:
         """What is before this position is not read any more; where the stream begins now.
@@ -84,7 +105,7 @@ class Truncation:
         - `discard`: truncate offloaded copies too.
         """
         for _ in range(MOST_ATTEMPTS):
-            mark = await load_mark(self._tree, self._paths)
+            mark = await self._mark()
             wanted = attainable(await self._list.refresh(), before)
             try:
                 await raise_mark(self._tree, mark, wanted, discard=discard)
@@ -102,7 +123,7 @@ class Truncation:
             return []
         ledgers, last = {segment.ledger_id for segment in segments}, segments[-1].number
         for _ in range(MOST_ATTEMPTS):
-            mark = await load_mark(self._tree, self._paths)
+            mark = await self._mark()
             live = await self._list.refresh()
             if any(segment.number <= last and segment.ledger_id not in ledgers for segment in live):
                 raise StreamConflictError(f"stream {self._paths.name} changed during the offload; run it again")
@@ -117,7 +138,7 @@ class Truncation:
     async def supersede(self, first: int) -> list[Operation]:
         """What a transaction must do besides that adds segments from number `first` on, so that the stream begins with
         these: all that are there are marked. They must be completed. Raises `Unsupported` for what cannot be marked."""
-        mark = await load_mark(self._tree, self._paths)
+        mark = await self._mark()
         names = {segment: name for name, segment in (await self._list.named()).items()}
         segments = sorted(names, key=lambda segment: segment.order)
         changes = marks(segments, DLSN(first, 0, 0))
@@ -133,7 +154,7 @@ class Truncation:
     async def finish(self) -> DLSN:
         """Mark what was decided to be truncated, here or by a client that has died; where the stream begins now."""
         for _ in range(MOST_ATTEMPTS):
-            mark = await load_mark(self._tree, self._paths)
+            mark = await self._mark()
             names = {segment: name for name, segment in (await self._list.named()).items()}
             changes = [
                 (names[old], encode_segment(new))
@@ -168,14 +189,18 @@ class Truncation:
         - `only`: of these. None: of all.
         """
         allowed = None if only is None else {segment.number for segment in only}
+        await self._mark()
         named = {segment: name for name, segment in (await self._list.named()).items()}
+        candidates = deletable(sorted(named, key=lambda segment: segment.order))
+        planned = list(takewhile(lambda segment: allowed is None or segment.number in allowed, candidates))
+        if not planned:
+            return []
+        mark = await self._record_deletion(planned[-1])
         gone = []
-        for segment in deletable(sorted(named, key=lambda segment: segment.order)):
-            if allowed is not None and segment.number not in allowed:
-                break
+        for segment in planned:
             await self._ledgers.delete(segment.ledger_id)
             try:
-                await self._tree.delete(self._paths.segment(named[segment]))
+                await self._tree.commit([Check(mark.path), Delete(self._paths.segment(named[segment]))])
             except NoSuchRecord:
                 continue  # another client's doing
             gone.append(segment)
@@ -186,14 +211,19 @@ class Truncation:
 
         - `now_ms`: milliseconds since 1970, to be compared with the time that the segments' owners have recorded.
         """
+        mark = await self._mark()
         if policy.mode is RetentionMode.NONE:
-            return Retained((await load_mark(self._tree, self._paths)).before)
+            return Retained(mark.before)
         unread = await self.unread() if policy.protect_subscriptions else None
         segments = await self._list.refresh()
         gone = expired(segments, policy, now_ms, unread, await self._sizes(segments, policy))
         before = cut(policy, gone)
         begins = await (self.finish() if before is None else self.truncate(before, discard=False))
         deleted = await self.delete_truncated(gone)
+        if before is not None and gone[-1].number not in {segment.number for segment in deleted}:
+            for segment in await self._list.refresh():  # the newest one: its record numbers the next segment
+                if segment.ledger_id == gone[-1].ledger_id and segment.truncation is TRUNCATED:
+                    await self._ledgers.delete(segment.ledger_id)
         if deleted:
             log.info("stream %s: deleted segments %d to %d", self._paths.name, deleted[0].number, deleted[-1].number)
         return Retained(begins, deleted)

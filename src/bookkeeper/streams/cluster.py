@@ -1,0 +1,70 @@
+"""Checks that a client belongs to the cluster that stores a namespace's ledgers.
+
+Segments name their ledgers by id only. A client of another cluster would read, fence and delete unrelated ledgers.
+
+    <namespace>/.cluster    the cluster's instance id, as text
+
+A namespace created by Java or by an earlier release has no such record, so the address in its binding decides.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from ..client.client import BookKeeper
+from ..errors import BookKeeperError, ConfigurationError, RecordExists
+from ..metadata import open_driver
+from ..metadata.tree import RecordTree
+from .formats.binding import Binding
+from .names.namespaces import CLUSTER
+
+PROBE_SECONDS = 10.0
+
+
+async def check_cluster(client: BookKeeper, tree: RecordTree, path: str, binding: Binding, *, record: bool) -> None:
+    """Raise `ConfigurationError` unless the client may use the namespace bound at `path`.
+
+    - `record`: store the instance id if the namespace has none.
+    """
+    actual = await client.context.driver.instance_id()
+    node = await tree.get(f"{path}/{CLUSTER}", fresh=True)
+    expected = node.data.decode(errors="replace") if node else await _bound_id(client, tree, binding, actual)
+    if expected != actual:
+        raise ConfigurationError(
+            f"namespace {path} belongs to the cluster at {binding.service_uri} (instance id {expected}), but the "
+            f"client is connected to another cluster, {client.service_uri} (instance id {actual}); connect to the "
+            "namespace's cluster, or use a new namespace if that cluster was reinitialised"
+        )
+    if record and node is None and actual is not None:
+        with suppress(RecordExists):
+            await tree.create(f"{path}/{CLUSTER}", actual.encode())
+
+
+async def _bound_id(client: BookKeeper, tree: RecordTree, binding: Binding, actual: str | None) -> str | None:
+    """Return the instance id of the cluster that the binding names."""
+    own = Binding.to(client.service_uri)
+    if own.ledgers_path == binding.ledgers_path and set(own.servers.split(",")) & set(binding.servers.split(",")):
+        return actual
+    try:
+        found = await _probe(client, binding.service_uri)
+    except (BookKeeperError, OSError):
+        found = None
+    if found is not None:
+        return found
+    if tree is client.context.driver.tree and own.ledgers_path == binding.ledgers_path:
+        return actual  # the store has moved, together with the namespace in it
+    raise ConfigurationError(
+        f"cannot confirm that {client.service_uri} is the namespace's cluster: no cluster responds at "
+        f"{binding.service_uri}, the address in its binding; connect with that address"
+    )
+
+
+async def _probe(client: BookKeeper, uri: str) -> str | None:
+    driver = open_driver(uri, client.context.runtime, client.context.config)
+    try:
+        async with asyncio.timeout(PROBE_SECONDS):
+            await driver.open()
+            return await driver.admin.instance_id()
+    finally:
+        await driver.close()
