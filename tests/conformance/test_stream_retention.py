@@ -205,7 +205,9 @@ async def test_a_stream_made_anew_is_not_truncated_as_the_old_one_was(store: Sto
         await place.truncation.truncate(DLSN(3, 0, 0))
     await place.logs.create("a")
     await place.fill()
-    assert await place.truncation.finish() == DLSN(0, 0, 0)
+    with pytest.raises(StreamNotFoundError, match="created again"):
+        await place.truncation.truncate(DLSN(3, 0, 0))
+    assert await Truncating(place.tree, place.paths, place.ledgers).finish() == DLSN(0, 0, 0)
     assert await place.states() == dict.fromkeys(range(1, SEGMENTS + 2), ACTIVE)
 
 

@@ -20,7 +20,7 @@ from bookkeeper.streams.publishing import publisher
 from bookkeeper.streams.publishing.marker import encode_marker
 from bookkeeper.streams.publishing.publisher import Publisher
 from bookkeeper.streams.publishing.staging import sink_path
-from bookkeeper.streams.reading import cursor, reader
+from bookkeeper.streams.reading import cursor, scan
 from bookkeeper.streams.retention import truncation
 from bookkeeper.streams.sender import Sender
 
@@ -145,11 +145,11 @@ def _recovers_without_fencing(monkeypatch: pytest.MonkeyPatch) -> None:
 def _reader_skips_to_the_newest(monkeypatch: pytest.MonkeyPatch) -> None:
     """Behind a segment a reader goes on with the newest one."""
 
-    def newest(segments: Sequence[SegmentMetadata], done: SegmentMetadata, **_: Any) -> SegmentMetadata | None:
-        later = [segment for segment in segments if segment.number > done.number]
-        return cursor.numbered(segments, later[-1]) if later else None
+    def newest(segments: Sequence[SegmentMetadata], position: Any, **options: Any) -> Any:
+        later = [segment for segment in segments if segment.number > position.segment > 0]
+        return cursor.find_start(segments, later[-1].first if later else position, **options)
 
-    monkeypatch.setattr(reader, "find_next", newest)
+    monkeypatch.setattr(scan, "find_start", newest)
 
 
 def _acknowledges_at_once(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -54,16 +54,19 @@ from .publishing.marker import Marker, PublishKey
 from .publishing.publisher import Published, Publisher
 from .publishing.staged import Staging
 from .publishing.staging import SINKS, begin_run, join_run, open_run, run_path, sink_path
+from .reading.history import Catalog
 from .reading.queries import count_records, first_record, last_record
-from .reading.reader import EARLIEST, Latest, Record, StreamReader, TxId
+from .reading.reader import EARLIEST, Record, StreamReader, TxId
 from .reading.right import ReadRight
+from .reading.starts import StartAt, checked_position, checked_start
 from .reading.subscriptions import Subscriptions
 from .reading.verify import CheckedSegment, verify_stream
 from .recovery import recover_stream
 from .retention.choice import RetentionPolicy
 from .retention.maintenance import Maintained, lead, maintain
-from .retention.offloaded import OffloadIndex
-from .retention.policies import StreamPolicy, decode_policy, encode_policy
+from .retention.mark import read_mark
+from .retention.offloaded import Offloaded, OffloadIndex
+from .retention.policies import CODEC, StreamPolicy, decode_policy, encode_policy
 from .retention.truncation import Retained, Truncation
 from .segments import SegmentStore
 from .writer import StreamWriter, open_writer
@@ -92,6 +95,8 @@ class StreamInfo:
     """The highest transaction id of completed segments; 0 if there is none."""
     owner: str | None
     """Who writes it, or is about to; None: nobody."""
+    offloaded: Sequence[Offloaded] = ()
+    """The segments that have a copy in an archive, in order; they may no longer be in `segments`."""
 
     @property
     def sealed(self) -> bool:
@@ -215,17 +220,18 @@ class Namespace:
         logs = await self._home(name)
         state = await NamedSegments(self._tree, logs, name, self._ledgers).load()
         owner = await self._lock_in(logs.paths(name).lock).owner()
-        return StreamInfo(logs.paths(name).name, state.segments, state.max_txid, owner)
+        copies = await OffloadIndex(self._tree, logs.paths(name)).load()
+        return StreamInfo(logs.paths(name).name, state.segments, state.max_txid, owner, tuple(copies.values()))
 
     # --- what is in a stream ---
 
     async def first(self, name: str) -> Record:
         """Its first record that is left. Raises `StreamEmptyError`, `StreamNotFoundError`."""
-        return await first_record(await self._existing(name))
+        return await first_record(await self._existing(name), await self._catalog(name))
 
     async def last(self, name: str) -> Record:
         """Its last record that readers can see. Raises `StreamEmptyError`, `StreamNotFoundError`."""
-        return await last_record(await self._existing(name))
+        return await last_record(await self._existing(name), await self._catalog(name))
 
     async def count(self, name: str, start: DLSN | str = EARLIEST, until: DLSN | str | None = None) -> int:
         """How many records there are from a position to before another; without `until` to what readers can see now.
@@ -233,8 +239,19 @@ class Namespace:
         What is truncated is not counted. Reads at most one entry for each end, and one for a segment that is written.
         Raises `StreamNotFoundError`; `SegmentFormatError` for a text that is no position.
         """
-        end = None if until is None else _position(until)
-        return await count_records(await self._existing(name), _position(start), end)
+        end = None if until is None else checked_position(until)
+        return await count_records(await self._existing(name), checked_position(start), end, await self._catalog(name))
+
+    async def lag(self, name: str, subscriber: str) -> int:
+        """Return how many retained, visible records a subscriber has not acknowledged.
+
+        Raises `StreamNotFoundError`; `IncorrectParameterError` for an unknown subscriber.
+        """
+        await self._existing(name)
+        positions = await self.subscriptions(name).list()
+        if subscriber not in positions:
+            raise IncorrectParameterError(f"stream {name} has no subscriber {subscriber}")
+        return await self.count(name, positions[subscriber] or EARLIEST)
 
     async def position_for(self, name: str, *, txid: int | None = None, time: datetime | None = None) -> DLSN:
         """Where the first record with this transaction id or a higher one is; behind the last record, if there is none.
@@ -245,12 +262,14 @@ class Namespace:
         A position may be that of a record which is not there yet. Raises `StreamNotFoundError`.
         """
         if txid is not None and time is None:
-            wanted = TxId(txid)
+            wanted: StartAt = TxId(txid)
         elif time is not None and txid is None:
-            wanted = at_time(time)
+            wanted = time
         else:
             raise IncorrectParameterError("give txid or time, one of them")
-        return await StreamReader(await self._existing(name), wanted, tail=False).locate()
+        return await StreamReader(
+            await self._existing(name), wanted, tail=False, catalog=await self._catalog(name)
+        ).locate()
 
     async def verify(self, name: str) -> AsyncGenerator[CheckedSegment, None]:
         """Read all of a stream and compare it with its metadata; what was seen of each segment, oldest first.
@@ -287,6 +306,14 @@ class Namespace:
             raise StreamNotFoundError(f"there is no stream {name} in {self.path}")
         return NamedSegments(self._tree, logs, name, self._ledgers)
 
+    async def _catalog(self, name: str) -> Catalog:
+        paths = (await self._home(name)).paths(name)
+
+        async def keyed() -> bool:
+            return bool((await self._settings.effective(paths.name)).get(CODEC) == Codec.KV1)
+
+        return Catalog(self._runtime, OffloadIndex(self._tree, paths), partial(read_mark, self._tree, paths), keyed)
+
     async def _home(self, name: str) -> Logs:
         """Where a stream is to be read."""
         found = None if self._federation is None else await self._federation.home(name)
@@ -314,7 +341,7 @@ class Namespace:
         Raises `StreamNotFoundError`; `SegmentFormatError` for a text that is no position.
         """
         truncation = self._truncation(name)
-        begins = await truncation.truncate(_position(before))
+        begins = await truncation.truncate(checked_position(before))
         return Retained(begins, await truncation.delete_truncated() if delete else ())
 
     async def purge(self, name: str, policy: RetentionPolicy | None = None) -> Retained:
@@ -499,7 +526,9 @@ class Namespace:
         found = await self._settings.get(name)
         known = found.value if found is not None else {}
         expected = found.version if found is not None else None
-        await self._settings.put(encode_policy(policy, known), stream=name, expected=expected)
+        encoded = encode_policy(policy, known)
+        decode_policy(encoded, name or self.path)  # an invalid stored policy would keep every writer out
+        await self._settings.put(encoded, stream=name, expected=expected)
 
     async def codec(self, name: str) -> Codec:
         """What the payloads of a stream are, by its policy and that of the namespace; `raw` if they do not say.
@@ -596,7 +625,7 @@ class Namespace:
     def open_reader(
         self,
         name: str,
-        start: DLSN | TxId | Latest | datetime | str | None = None,
+        start: StartAt | str | None = None,
         *,
         until: DLSN | str | None = None,
         tail: bool = True,
@@ -605,58 +634,70 @@ class Namespace:
         subscriber: str | None = None,
         exclusive: bool = False,
         lock_timeout: float | None = 30.0,
+        skip_truncated: bool = False,
+        default_start: StartAt | str = EARLIEST,
     ) -> Opening[StreamReader]:
-        """Read a stream; await it, or enter it with `async with`.
+        """Open a reader. Await the result or use it in `async with`. The start is resolved before it returns.
 
-        - `start`: `EARLIEST`, `LATEST` (what comes from now on), a position or its text, or `TxId`: the first record
-          with this transaction id or a higher one, or a time, where transaction ids are times. None: where the
-          subscriber stopped, or else the first record that is left: nothing is missed.
-        - `until`: end before this position.
-        - `tail`: wait for more at the end. False: end there.
-        - `idle_timeout`: raise `IdleReaderError` when nothing came for so many seconds. None: wait for ever.
-        - `ignore_truncation`: also read what is marked truncated, as long as it is there.
-        - `subscriber`: a name under which the reader's `ack` stores how far it has come. One reader at a time reads
-          for a subscriber; retention keeps what it has not read.
-        - `exclusive`: be the only reader of all that ask for it.
-        - `lock_timeout`: seconds to wait for another reader to go; None: for ever, 0: not at all.
+        - `start`: `EARLIEST`, `LATEST`, a position or its text, a `SequenceId`, a `TxId` or a datetime. None: the
+          subscriber's stored position, else `default_start`.
+        - `until`: stop before this position.
+        - `tail`: wait for new records at the end of the stream.
+        - `idle_timeout`: raise `IdleReaderError` after this many seconds without a record.
+        - `ignore_truncation`: also read truncated records whose ledgers still exist.
+        - `subscriber`: the name under which `ack` stores the position. A subscriber has one reader at a time, and
+          retention keeps its unread records.
+        - `exclusive`: keep out other readers that pass `exclusive=True`.
+        - `lock_timeout`: seconds to wait for another reader to leave; None waits indefinitely.
+        - `skip_truncated`: continue after truncated records instead of raising `TruncatedError`.
+        - `default_start`: where a subscriber without a stored position starts, such as `LATEST`. Stored at once.
 
-        Raises `StreamNotFoundError`; `SegmentFormatError` for a text that is no position; `NotOwnerError`, whose
-        `owner` says who reads in its place.
+        Raises `StreamNotFoundError`, `TruncatedError`; `SegmentFormatError` or `WrongTypeError` for an invalid
+        position; `NotOwnerError`, whose `owner` names the reader that holds the lock.
         """
 
         async def opened() -> StreamReader:
-            store = await self._existing(name)
-            begin = None if start is None else _start(start)
-            end = None if until is None else _position(until)
-            right = await self._right_to_read(name, subscriber, exclusive, lock_timeout)
-            if begin is None and subscriber is not None:
-                begin = await self.subscriptions(name).get(subscriber)
-            return StreamReader(
+            store, catalog = await self._existing(name), await self._catalog(name)
+            begin = checked_start(default_start if start is None else start)
+            right = ReadRight(self.subscriptions(name), subscriber) if exclusive or subscriber is not None else None
+            reader = StreamReader(
                 store,
-                EARLIEST if begin is None else begin,
-                until=end,
+                begin,
+                until=None if until is None else checked_position(until),
                 tail=tail,
                 idle_timeout=idle_timeout,
                 ignore_truncation=ignore_truncation,
                 right=right,
+                skip_truncated=skip_truncated,
+                catalog=catalog,
             )
+            try:
+                if right is not None:
+                    await self._take_read_locks(right, name, subscriber, exclusive, lock_timeout)
+                if start is None and subscriber is not None:
+                    if (stored := await self.subscriptions(name).get(subscriber)) is not None:
+                        reader.position = stored
+                    elif begin != EARLIEST:  # a restart before the first ack must not skip to a later end
+                        await reader._resolve()
+                        await reader.ack()
+                        return reader
+                await reader._resolve()
+            except BaseException:
+                await reader.close()
+                raise
+            return reader
 
         return Opening(opened(), "Namespace.open_reader")
 
-    async def _right_to_read(
-        self, name: str, subscriber: str | None, exclusive: bool, timeout: float | None
-    ) -> ReadRight | None:
-        """None: anybody may. Raises `NotOwnerError`."""
-        if subscriber is None and not exclusive:
-            return None
+    async def _take_read_locks(
+        self, right: ReadRight, name: str, subscriber: str | None, exclusive: bool, timeout: float | None
+    ) -> None:
         paths = self._changeable().paths(name)
-        right = ReadRight(self.subscriptions(name), subscriber)
         directories = [paths.read_lock] if exclusive else []
         if subscriber is not None:
             directories.append(paths.subscriber_lock(subscriber))
         for directory in directories:
             await right.take(self._tree, directory, partial(self._lock_in, directory), timeout)
-        return right
 
     def subscriptions(self, name: str) -> Subscriptions:
         """The subscribers of a stream, and how far they have come. Raises `InvalidStreamNameError`."""
@@ -717,14 +758,3 @@ class Namespace:
 def at_time(time: datetime) -> TxId:
     """Where a time begins in a stream whose transaction ids are milliseconds since 1970, as writers give them."""
     return TxId(max(int(time.timestamp() * 1000), 0))
-
-
-def _position(given: DLSN | str) -> DLSN:
-    """Raises `SegmentFormatError` for a text that is none."""
-    return DLSN.parse(given) if isinstance(given, str) else given
-
-
-def _start(given: DLSN | TxId | Latest | datetime | str) -> DLSN | TxId | Latest:
-    if isinstance(given, datetime):
-        return at_time(given)
-    return DLSN.parse(given) if isinstance(given, str) else given

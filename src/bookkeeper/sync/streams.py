@@ -7,9 +7,7 @@
             for record in reader:
                 print(record.position, record.payload)
 
-A reader's records come an entry at a time. It does not run ahead of its caller as the iterators of ledgers do, so
-`position` is always behind the record that was given out last, and can be stored; the ledger beneath is read ahead all
-the same.
+A reader prefetches, but its `position` moves only past records that were returned, so it can be stored at any time.
 """
 
 from __future__ import annotations
@@ -28,7 +26,7 @@ from ..client.arguments import Payload, check_payloads
 from ..config import ClientConfiguration
 from ..errors import BookKeeperError, ClientClosedError
 from ..runtime import Runtime
-from ..runtime.loop_thread import LoopThread
+from ..runtime.loop_thread import LoopEnded, LoopThread
 from ..streams import namespace as aio
 from ..streams import writer as aio_writer
 from ..streams.accumulator import Batch, Positions, TxidRequest
@@ -48,7 +46,8 @@ from ..streams.publishing.marker import Marker, PublishKey
 from ..streams.publishing.publisher import Published
 from ..streams.reading import reader as aio_reader
 from ..streams.reading import subscriptions as aio_subscriptions
-from ..streams.reading.reader import EARLIEST, Latest, Record, RecordBatch, TxId
+from ..streams.reading.reader import EARLIEST, Record, RecordBatch
+from ..streams.reading.starts import StartAt, checked_start
 from ..streams.reading.verify import CheckedSegment
 from ..streams.retention.choice import RetentionPolicy
 from ..streams.retention.maintenance import Maintained
@@ -168,6 +167,10 @@ class Namespace(ClosedAtExit, Blocking):
     ) -> int:
         """How many records there are from a position to before another."""
         return self._call(self._namespace.count(name, start, until), timeout)
+
+    def lag(self, name: str, subscriber: str, *, timeout: float | None = None) -> int:
+        """Return how many retained, visible records a subscriber has not acknowledged."""
+        return self._call(self._namespace.lag(name, subscriber), timeout)
 
     def position_for(
         self, name: str, *, txid: int | None = None, time: datetime | None = None, timeout: float | None = None
@@ -321,7 +324,7 @@ class Namespace(ClosedAtExit, Blocking):
     def open_reader(
         self,
         name: str,
-        start: DLSN | TxId | Latest | datetime | str | None = None,
+        start: StartAt | str | None = None,
         *,
         until: DLSN | str | None = None,
         tail: bool = True,
@@ -330,6 +333,8 @@ class Namespace(ClosedAtExit, Blocking):
         subscriber: str | None = None,
         exclusive: bool = False,
         lock_timeout: float | None = 30.0,
+        skip_truncated: bool = False,
+        default_start: StartAt | str = EARLIEST,
         timeout: float | None = None,
     ) -> StreamReader:
         """Read a stream."""
@@ -342,6 +347,8 @@ class Namespace(ClosedAtExit, Blocking):
             ignore_truncation=ignore_truncation,
             subscriber=subscriber,
             exclusive=exclusive,
+            skip_truncated=skip_truncated,
+            default_start=default_start,
             lock_timeout=lock_timeout,
         )
         return StreamReader(self._open(opening, aio_reader.StreamReader.close, timeout), self._thread)
@@ -395,7 +402,7 @@ class Subscriptions(Blocking):
         return self._call(self._subscriptions.list(), timeout)
 
     def commit(
-        self, subscriber: str, position: DLSN, *, expected: DLSN | None = None, timeout: float | None = None
+        self, subscriber: str, position: DLSN | str, *, expected: DLSN | str | None = None, timeout: float | None = None
     ) -> None:
         """Store where it goes on: the position of the next record that it wants."""
         self._call(self._subscriptions.commit(subscriber, position, expected=expected), timeout)
@@ -427,7 +434,7 @@ class _RecordPost(Post):
 
 
 class _RecordQueue(PostQueue):
-    """Applies the bound and assigns transaction ids on the callers' threads, so that a refusal is raised at the call."""
+    """Applies the bound and assigns transaction ids on the callers' threads, so that the call itself raises."""
 
     def __init__(self, thread: LoopThread, writer: aio_writer.StreamWriter) -> None:
         super().__init__(thread, writer._policy.pending_bytes, writer._policy.pending_bytes)
@@ -737,53 +744,49 @@ class StreamReader(Blocking):
                 self._call(self._reader.close(), timeout)
 
     def read(self, most: int = 500, *, timeout: float | None = None) -> list[Record]:
-        """The next records, as many as are at hand; none when `timeout` is over, or nothing more can be read."""
-        return self._call(self._reader.read(most, timeout=timeout), None)
+        """Wait for the next record and return it with the others of its entry; empty on timeout and at the end."""
+        aio_reader.check_count(most)
+        self._may_wait()
+        reader, closes, deadline = self._reader, self._reader._closes, Deadline(timeout)
+        while reader._ready(closes) or self._call(reader._wait(closes, deadline.left()), None):
+            if records := reader._cursor.take(most):
+                return records
+        return []
 
-    def ack(self, *, timeout: float | None = None) -> None:
-        """Store `position` for the subscriber: all before it has been worked on, its next reader begins there."""
-        self._call(self._reader.ack(), timeout)
+    def ack(self, position: DLSN | Record | str | None = None, *, timeout: float | None = None) -> None:
+        """Store where the subscriber resumes: at a position, after a record, or by default at the reader's position."""
+        self._call(self._reader.ack(position), timeout)
 
     @property
-    def position(self) -> DLSN | TxId | Latest:
-        """Where the next record will be; before the first was read, where to begin. May be set between iterations."""
+    def position(self) -> StartAt:
+        """Where reading continues. Assign any start of `open_reader` to seek."""
         return self._reader.position
 
     @position.setter
-    def position(self, position: DLSN | TxId | Latest) -> None:
-        self._reader.position = position
+    def position(self, position: StartAt | str) -> None:
+        self._reader._cursor.reset(checked_start(position))
+        with contextlib.suppress(LoopEnded):
+            self._thread.call_soon(self._reader._stop_prefetching)
 
     def locate(self, *, timeout: float | None = None) -> DLSN:
-        """Turn a transaction id or *latest* into a position, as the stream is now."""
+        """Resolve `position` to a `Position` in the stream as it is now, and return it."""
         return self._call(self._reader.locate(), timeout)
 
     def __iter__(self) -> Iterator[Record]:
-        with contextlib.closing(self.batches()) as batches:
-            for batch in batches:
-                for record in batch.records():
-                    self.position = record.position.next()
-                    yield record
+        return self._iterate(self._reader._cursor.take_one, None)
 
     def batches(self, *, timeout: float | None = None) -> Generator[RecordBatch, None, None]:
-        """All records in order, those of an entry together. `timeout` is for each wait; after it iterate anew."""
-        start = self.locate(timeout=timeout)
-        batches = self._reader.batches()
+        """Yield the records one entry at a time. `timeout` is in seconds for each wait; after it, iterate again."""
+        return self._iterate(self._reader._cursor.take_batch, timeout)
 
-        async def following() -> RecordBatch | None:
-            return await anext(batches, None)
-
+    def _iterate(self, take: Callable[[], T | None], timeout: float | None) -> Generator[T, None, None]:
+        reader, closes = self._reader, self._reader._closes
         try:
-            while True:
-                try:
-                    batch = self._call(following(), timeout)
-                except BaseException:
-                    self._reader._start = start  # a batch that came too late is read again; what TxId asked for holds
-                    raise
-                if batch is None:
-                    return
-                start = batch.next_position
-                yield batch
-        finally:
-            if not self._thread.ended and not self._thread.inside:  # else the loop's end takes it along
-                with contextlib.suppress(BookKeeperError):  # the client was closed meanwhile
-                    self._call(batches.aclose(), None)
+            while self._call(reader._continues(closes), timeout):
+                while closes == reader._closes and (item := take()) is not None:
+                    yield item
+                    if reader._right is not None and not reader._ready(closes):
+                        break
+        finally:  # may run in a finalizer, so it does not wait
+            with contextlib.suppress(BookKeeperError):
+                self._submit(reader._iteration_ended())

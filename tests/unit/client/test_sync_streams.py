@@ -14,7 +14,6 @@ import bookkeeper.sync
 from bookkeeper.errors import ClientClosedError, NotOwnerError, StreamNotFoundError
 from bookkeeper.runtime.loop_thread import LoopThread
 from bookkeeper.streams.errors import EndOfStreamError, StreamClosedError
-from bookkeeper.streams.reading.reader import RecordBatch
 from tests.support.fake_bookie import FakeCluster
 
 AT_ONCE = bookkeeper.WritePolicy(visibility=bookkeeper.Visibility.ACK, roll_records=4)
@@ -116,7 +115,7 @@ def test_a_batch_that_came_too_late_is_given_out_by_the_next_iteration(
 
     def interrupted(work: Any, timeout: float | None) -> Any:
         result = call(work, timeout)
-        if isinstance(result, RecordBatch):
+        if result is True:
             monkeypatch.undo()
             raise KeyboardInterrupt
         return result

@@ -55,7 +55,7 @@ def test_a_policy_is_read_as_it_was_written_and_the_rest_is_kept(policy: StreamP
 
 def test_what_is_not_said_has_its_default() -> None:
     assert decode_policy({}, "s") == StreamPolicy()
-    assert decode_policy({"retention": {}}, "s") == StreamPolicy(RetentionPolicy())
+    assert decode_policy({"retention": {}}, "s") == StreamPolicy(RetentionPolicy(min_segments=1))
     assert decode_policy({"integrity": {"digest": "crc32c"}}, "s") == StreamPolicy(
         replication=Replication(digest=DigestType.CRC32C)
     )
@@ -72,7 +72,7 @@ def test_what_is_not_said_has_its_default() -> None:
         {"retention": 7},
         {"retention": {"mode": "often"}},
         {"retention": {"mode": "auto"}},
-        {"retention": {"min_segments": 0}},
+        {"retention": {"min_segments": -1}},
         {"retention": {"protect_subscriptions": "no"}},
         {"replication": {"ensemble": 1}},
         {"replication": {"ensemble": "x"}},

@@ -14,7 +14,7 @@ from bookkeeper.streams.errors import EndOfStreamError, TruncatedError
 from bookkeeper.streams.formats.segment import SegmentMetadata
 from bookkeeper.streams.packing import EntryPacker
 from bookkeeper.streams.policy import WritePolicy
-from bookkeeper.streams.reading.cursor import find_next, find_start, find_txid, was_taken_back
+from bookkeeper.streams.reading.cursor import find_start, find_txid, was_taken_back
 from bookkeeper.streams.reading.reader import EARLIEST, LATEST, Record, RecordBatch, StreamReader, TxId
 from bookkeeper.streams.writer import StreamWriter, open_writer
 from tests.support.segment_store import StoreUnderTest
@@ -206,20 +206,15 @@ def segment(number: int, ledger: int, status: int = 0) -> SegmentMetadata:
     return replace(done, completed=True, records=5, last_txid=number * 10 + 4)
 
 
-def test_a_reader_under_way_does_not_skip() -> None:
-    one, two, three = segment(1, 11), segment(2, 12, 2), segment(3, 13)
-    with pytest.raises(TruncatedError) as caught:
-        find_next([one, two, three], one)
+async def test_a_reader_in_progress_does_not_skip(store: StoreUnderTest) -> None:
+    await write(store, 0, 12)
+    async with StreamReader(store, tail=False) as reader:
+        assert [(await reader.read(1))[0].txid for _ in range(4)] == [0, 1, 2, 3]
+        for each in (await store.now()).segments[:2]:
+            await store.replace(each.truncate(None))
+        with pytest.raises(TruncatedError) as caught:
+            await reader.read()
     assert caught.value.first_available == str(DLSN(3, 0, 0))
-    with pytest.raises(TruncatedError):
-        find_next([three], one)
-    assert find_next([one, two, three], one, ignore_truncation=True) == two
-
-
-def test_a_number_that_is_used_again_is_another_segment() -> None:
-    empty, again = segment(1, 11), segment(1, 12)
-    assert find_next([again], empty) == again
-    assert find_next([empty], empty) is None
 
 
 def test_where_a_reader_begins() -> None:

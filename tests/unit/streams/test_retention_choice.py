@@ -161,8 +161,8 @@ def test_the_newest_completed_segment_stays(segments: list[SegmentMetadata], bef
 
 @pytest.mark.parametrize(
     "wrong",
-    [{"max_age": -1}, {"max_bytes": -1}, {"mode": RetentionMode.AUTO}, {"min_segments": 0}],
-    ids=["negative", "negative size", "no rule", "none kept"],
+    [{"max_age": -1}, {"max_bytes": -1}, {"mode": RetentionMode.AUTO}, {"min_segments": -1}],
+    ids=["negative", "negative size", "no rule", "negative count"],
 )
 def test_a_policy_without_sense_is_refused(wrong: dict[str, object]) -> None:
     with pytest.raises(ConfigurationError):

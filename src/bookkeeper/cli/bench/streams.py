@@ -9,13 +9,16 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from typing import Annotated
+from zlib import crc32
 
 import typer
 
 from ...errors import BookKeeperError, StreamExistsError
 from ...runtime import Runtime
 from ...streams.dlsn import DLSN
+from ...streams.formats.codec import Compression
 from ...streams.namespace import Namespace
+from ...streams.policy import WritePolicy
 from ...streams.reading.reader import StreamReader
 from ...streams.writer import StreamWriter
 from ..options import JsonOption, grouped
@@ -43,6 +46,8 @@ def write(
     ] = 1000,
     sets: Annotated[bool, typer.Option("--sets", help="In record sets: 4 bytes a record in place of 20.")] = False,
     window: Annotated[int, typer.Option("--window", min=1, help="Records under way, with --batch 1.")] = 5000,
+    lz4: Annotated[bool, typer.Option("--lz4", help="Compress entries with LZ4.")] = False,
+    text: Annotated[bool, typer.Option("--text", help="Write log-like text instead of zeros.")] = False,
     seconds: SecondsOption = 10.0,
     as_json: JsonOption = False,
 ) -> None:
@@ -51,12 +56,15 @@ def write(
     async def work(namespace: Namespace, runtime: Runtime) -> int:
         result = Result(f"write {size} B", size)
         with stoppable() as stop:
-            async with await _fresh(namespace, name) as writer:
+            payloads = [_text(n, size) if text else bytes(size) for n in range(batch)]
+            async with await _fresh(
+                namespace, name, WritePolicy(compression=Compression.LZ4) if lz4 else None
+            ) as writer:
                 deadline = runtime.now() + seconds
                 if batch == 1:
-                    feeding = _feed(runtime, writer, bytes(size), window, deadline, result, stop)
+                    feeding = _feed(runtime, writer, payloads[0], window, deadline, result, stop)
                 else:
-                    feeding = _feed_batches(runtime, writer, [bytes(size)] * batch, sets, deadline, result, stop)
+                    feeding = _feed_batches(runtime, writer, payloads, sets, deadline, result, stop)
                 await all_done(runtime, [feeding], seconds, result)
         return report(result, as_json, stop, stream=name)
 
@@ -64,13 +72,19 @@ def write(
         raise typer.Exit(code)
 
 
-async def _fresh(namespace: Namespace, name: str) -> StreamWriter:
+def _text(number: int, size: int) -> bytes:
+    """Text that differs from record to record."""
+    ids = (crc32(b"%d %d" % (number, n)) for n in range(size // 30 + 1))
+    return b"".join(b"GET /orders/%d user=%x took %d ms; " % (each % 99991, each, each % 997) for each in ids)[:size]
+
+
+async def _fresh(namespace: Namespace, name: str, policy: WritePolicy | None = None) -> StreamWriter:
     """The writer of a stream of its own: others' records are no place for ours."""
     try:
         await namespace.create(name)
     except StreamExistsError:
         raise StreamExistsError(f"there is a stream {name} already: give another name, or delete it first") from None
-    return await namespace.open_writer(name)
+    return await namespace.open_writer(name, policy=policy)
 
 
 async def _feed(

@@ -4,6 +4,7 @@ common    which namespace is meant
 manage    create, list, info, truncate, purge, seal, rename, delete, subscribers
 append    lines become records as they come
 read      read and tail
+policy    show and change stored policies
 check     verify and maintain
 """
 
@@ -13,7 +14,7 @@ from collections.abc import Callable
 
 import typer
 
-from . import append, check, manage, read
+from . import append, check, manage, policy, read
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -30,6 +31,7 @@ COMMANDS: dict[str, Callable[..., None]] = {
     "subscribers": manage.subscribers,
     "verify": check.verify,
     "truncate": manage.truncate,
+    "policy": policy.policy,
     "purge": manage.purge,
     "maintain": check.maintain,
     "recover": manage.recover,

@@ -44,6 +44,7 @@ def append(
     raw: Annotated[bool, typer.Option("--raw", help="Each file is one record.")] = False,
     create: Annotated[bool, typer.Option("--create", help="Make the stream if it is not there.")] = False,
     wait: Annotated[float, typer.Option("--wait", min=0, help="Seconds to wait for another writer to go.")] = 30.0,
+    reopen: Annotated[bool, typer.Option("--reopen", help="Retry through outages of up to five minutes.")] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Append lines, one record each. There is one writer at a time: what a former one left is ended first."""
@@ -57,7 +58,7 @@ def append(
         with stoppable(signal.SIGHUP) as stop:
             failure: Exception | None = None
             try:
-                async with namespace.open_writer(name, create=create, lock_timeout=wait) as writer:
+                async with namespace.open_writer(name, create=create, lock_timeout=wait, reopen=reopen) as writer:
                     await _append_all(runtime, writer, sources, raw, stop, done)
             except (BookKeeperError, OSError) as error:
                 failure = error

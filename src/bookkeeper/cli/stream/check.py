@@ -97,12 +97,13 @@ def maintain(
     as_json: JsonOption = False,
 ) -> None:
     """Apply the retention policies of all streams, and clean up behind publishers that died."""
+    target = at.target()
 
     async def work(namespace: Namespace, _: Runtime) -> Maintained | int:
         if every is None:
             return await namespace.maintain()
         with stoppable() as stop:
-            remark(f"maintaining the streams of {namespace.path} every {every:g} s, until Ctrl-C")
+            remark(f"maintaining the streams of {target} every {every:g} s, until Ctrl-C")
             running = asyncio.ensure_future(namespace.run_maintenance(interval=every))
             asked = asyncio.ensure_future(stop.asked.wait())
             await asyncio.wait([running, asked], return_when=asyncio.FIRST_COMPLETED)
@@ -115,10 +116,10 @@ def maintain(
 
     done = at.run(work)
     if isinstance(done, Maintained):
-        _say(done, as_json)
+        _say(done, target, as_json)
 
 
-def _say(done: Maintained, as_json: bool) -> None:
+def _say(done: Maintained, target: str, as_json: bool) -> None:
     deleted = {name: [segment.number for segment in each.deleted] for name, each in done.retained.items()}
     ledgers = list(done.collected.ledgers) if done.collected is not None else []
     if as_json:
@@ -132,7 +133,7 @@ def _say(done: Maintained, as_json: bool) -> None:
             complain(f"{name}: {text_of(error)}")
         remark(
             f"{counted(done.streams, 'stream')} looked at; {counted(sum(map(len, deleted.values())), 'segment')} and "
-            f"{counted(len(ledgers), 'ledger')} of dead publishers deleted"
+            f"{counted(len(ledgers), 'ledger')} of dead publishers deleted from {target}"
         )
     if done.failed or done.collected is None:
         raise typer.Exit(EXIT_ERROR)

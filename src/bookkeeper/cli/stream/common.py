@@ -15,9 +15,9 @@ from ...streams.dlsn import DLSN
 from ...streams.errors import SegmentFormatError
 from ...streams.namespace import Namespace
 from ...streams.opening import open_namespace
-from ..options import UriOption
 from ..output import EXIT_USAGE, execute, fail
-from ..session import connect
+from ..session import client_of
+from ..settings import ClusterOptions
 
 StreamName = Annotated[str, typer.Argument(metavar="STREAM", help="Its name: orders, or orders/eu.")]
 ForceOption = Annotated[bool, typer.Option("--force", "-f", help="Do not ask.")]
@@ -27,7 +27,7 @@ ForceOption = Annotated[bool, typer.Option("--force", "-f", help="Do not ask.")]
 class NamespaceOptions:
     """A namespace in the metadata store of a cluster."""
 
-    uri: UriOption
+    cluster: ClusterOptions
     namespace: Annotated[
         str,
         typer.Option(
@@ -38,13 +38,12 @@ class NamespaceOptions:
         ),
     ] = "/streams"
 
-    @property
-    def location(self) -> str:
-        """The namespace and its store, for the messages of destructive commands."""
-        return f"{self.namespace} at {self.uri}" if self.namespace.startswith("/") else self.namespace
+    def target(self) -> str:
+        """Name the namespace and its store. Destructive commands call this first: it refuses ambiguous settings."""
+        return f"{self.namespace} at {self.cluster.target()}" if self.namespace.startswith("/") else self.namespace
 
     def describe(self, name: str) -> str:
-        return f"stream {name} in {self.location}"
+        return f"stream {name} in {self.target()}"
 
     def run(self, work: Callable[[Namespace, Runtime], Awaitable[Any]], *, create: bool = False) -> Any:
         """Run `work` on the namespace; returns what it returns. `create`: make the namespace if it is not there."""
@@ -59,9 +58,11 @@ class NamespaceOptions:
     async def _opened(self, runtime: Runtime, create: bool) -> AsyncIterator[Namespace]:
         async with contextlib.AsyncExitStack() as stack:
             client = None
-            if self.namespace.startswith("/"):
-                client = await stack.enter_async_context(connect(self.uri, runtime))
-            opening = open_namespace(self.namespace, client=client, create=create, runtime=runtime)
+            if self.namespace.startswith("/") or self.cluster.explicit:
+                client = await stack.enter_async_context(client_of(self.cluster, runtime))
+            opening = open_namespace(
+                self.namespace, client=client, create=create, config=self.cluster.client_settings(), runtime=runtime
+            )
             try:
                 yield await stack.enter_async_context(opening)
             except NamespaceNotBoundError as error:

@@ -75,6 +75,7 @@ def info(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) ->
                 "records": found.records,
                 "last_txid": found.last_txid,
                 "segments": [_describe(segment) for segment in found.segments],
+                "offloaded": [_describe(copy.segment) | {"uri": copy.uri} for copy in found.offloaded],
             }
         )
         return
@@ -90,6 +91,9 @@ def info(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) ->
         ["segment", "ledger", "state", "records", "txids", "completed"],
         [_row(segment) for segment in found.segments],
     )
+    if found.offloaded:
+        rows = [(copy.segment.number, copy.rows, copy.uri) for copy in found.offloaded]
+        print_table(None, ["offloaded segment", "records", "file"], rows)
 
 
 def _describe(segment: SegmentMetadata) -> dict[str, object]:
@@ -131,7 +135,7 @@ def truncate(
     async def work(namespace: Namespace, _: Runtime) -> Retained:
         return await namespace.truncate(name, before, delete=delete_now)
 
-    _say_retained(name, at, at.run(work), as_json)
+    _say_retained(name, at.target(), at.run(work), as_json)
 
 
 @grouped
@@ -141,16 +145,16 @@ def purge(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) -
     async def work(namespace: Namespace, _: Runtime) -> Retained:
         return await namespace.purge(name)
 
-    _say_retained(name, at, at.run(work), as_json)
+    _say_retained(name, at.target(), at.run(work), as_json)
 
 
-def _say_retained(name: str, at: NamespaceOptions, done: Retained, as_json: bool) -> None:
+def _say_retained(name: str, target: str, done: Retained, as_json: bool) -> None:
     if as_json:
         first = position_text(done.truncated) if any(done.truncated) else None
         print_json({"stream": name, "begins": first, "deleted": [_describe(each) for each in done.deleted]})
         return
     begins = f"begins at {position_text(done.truncated)} or behind" if any(done.truncated) else "was never truncated"
-    remark(f"{name} {begins}; {counted(len(done.deleted), 'segment')} deleted from {at.location}")
+    remark(f"{name} {begins}; {counted(len(done.deleted), 'segment')} deleted from {target}")
 
 
 @grouped
@@ -182,7 +186,7 @@ def seal(name: StreamName, at: NamespaceOptions, force: ForceOption = False) -> 
         await namespace.seal(name)
 
     at.run(work)
-    remark(f"{name} is sealed in {at.location}")
+    remark(f"{name} is sealed in {at.target()}")
 
 
 @grouped
@@ -205,7 +209,7 @@ def delete(name: StreamName, at: NamespaceOptions, force: ForceOption = False) -
         await namespace.delete(name)
 
     at.run(work)
-    remark(f"{name} is deleted from {at.location}")
+    remark(f"{name} is deleted from {at.target()}")
 
 
 def _ask(question: str, force: bool) -> None:
@@ -217,10 +221,12 @@ def _ask(question: str, force: bool) -> None:
 def subscribers(
     name: StreamName,
     at: NamespaceOptions,
-    delete: Annotated[str | None, typer.Option("--delete", help="Forget this one.")] = None,
+    delete: Annotated[str | None, typer.Option("--delete", help="Delete this subscriber.")] = None,
+    lag: Annotated[bool, typer.Option("--lag", help="Also count each subscriber's unacknowledged records.")] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Who reads a stream under a name, and where each goes on; what they have not read is not deleted."""
+    lags: dict[str, int] = {}
 
     async def work(namespace: Namespace, _: Runtime) -> dict[str, DLSN | None]:
         await namespace.info(name)
@@ -231,13 +237,19 @@ def subscribers(
                 fail(f"stream {name} has no subscriber {delete}")
             await subscriptions.delete(delete)
             del known[delete]
+        if lag:
+            lags.update({who: await namespace.lag(name, who) for who in known})
         return known
 
     known = {who: None if where is None else position_text(where) for who, where in at.run(work).items()}
     if as_json:
-        print_json(known)
+        print_json({who: {"position": known[who], "lag": lags[who]} for who in known} if lag else known)
+    elif lags:
+        print_table(
+            None, ("subscriber", "position", "lag"), [(who, known[who] or "the beginning", lags[who]) for who in known]
+        )
     elif known:
         rows = [(who, where or "the beginning") for who, where in known.items()]
-        print_table(None, ("subscriber", "goes on at"), rows)
+        print_table(None, ("subscriber", "position"), rows)
     else:
         remark(f"stream {name} has no subscribers")

@@ -14,9 +14,11 @@ import typer
 
 from ...client.opening import Opening
 from ...runtime import Runtime
-from ...streams.dlsn import DLSN
-from ...streams.namespace import Namespace, at_time
-from ...streams.reading.reader import EARLIEST, LATEST, Latest, Record, StreamReader, TxId
+from ...streams.errors import EndOfStreamError
+from ...streams.namespace import Namespace
+from ...streams.reading.reader import EARLIEST, LATEST, Record, StreamReader, TxId
+from ...streams.reading.records import DecodedRecord
+from ...streams.reading.starts import SequenceId, StartAt
 from ..options import grouped
 from ..output import EXIT_USAGE, fail
 from ..session import stoppable
@@ -29,7 +31,7 @@ FromOption = Annotated[
     str,
     typer.Option(
         "--from",
-        help="earliest, latest, a position SEGMENT/ENTRY/SLOT as --json prints it, txid:NUMBER, or time:ISO-TIME.",
+        help="Start at earliest, latest, a position SEGMENT/ENTRY/SLOT, sequence:N, txid:N or time:ISO-TIME.",
     ),
 ]
 CountOption = Annotated[int | None, typer.Option("--count", "-n", min=1, help="Stop after so many records.")]
@@ -39,8 +41,10 @@ SubscriberOption = Annotated[
         "--subscriber", help="Go on where this subscriber stopped, and keep with the stream how far it has come now."
     ),
 ]
-RawOption = Annotated[bool, typer.Option("--raw", help="No newline after a record.")]
-LinesOption = Annotated[bool, typer.Option("--json", help="A JSON object a line: position, txid, data.")]
+RawOption = Annotated[bool, typer.Option("--raw", help="Print the stored bytes, undecoded and without newlines.")]
+LinesOption = Annotated[bool, typer.Option("--json", help="Print one JSON object per record, with all its fields.")]
+KeysOption = Annotated[bool, typer.Option("--keys", help="Print each record's key and a tab before its value.")]
+SkipOption = Annotated[bool, typer.Option("--skip-truncated", help="Skip truncated records instead of failing.")]
 
 
 @grouped
@@ -52,9 +56,20 @@ def read(
     subscriber: SubscriberOption = None,
     raw: RawOption = False,
     as_json: LinesOption = False,
+    skip_truncated: SkipOption = False,
+    keys: KeysOption = False,
 ) -> None:
     """Print what is in a stream, a line a record; from its beginning, or where the subscriber stopped."""
-    _print(name, at, _start(start or ("" if subscriber else "earliest")), count, subscriber, raw, as_json, tail=False)
+    _print(
+        name,
+        at,
+        _start(start or ("" if subscriber else "earliest")),
+        count,
+        subscriber,
+        _format(raw, as_json, keys),
+        skip_truncated=skip_truncated,
+        tail=False,
+    )
 
 
 @grouped
@@ -66,12 +81,23 @@ def tail(
     subscriber: SubscriberOption = None,
     raw: RawOption = False,
     as_json: LinesOption = False,
+    skip_truncated: SkipOption = False,
+    keys: KeysOption = False,
 ) -> None:
     """Print records as they come until Ctrl-C; from now on, from a position, or where the subscriber stopped."""
-    _print(name, at, _start(start or ("" if subscriber else "latest")), count, subscriber, raw, as_json, tail=True)
+    _print(
+        name,
+        at,
+        _start(start or ("" if subscriber else "latest")),
+        count,
+        subscriber,
+        _format(raw, as_json, keys),
+        skip_truncated=skip_truncated,
+        tail=True,
+    )
 
 
-def _start(text: str) -> DLSN | TxId | Latest | None:
+def _start(text: str) -> StartAt | None:
     """None: where the subscriber stopped."""
     if not text:
         return None
@@ -82,32 +108,36 @@ def _start(text: str) -> DLSN | TxId | Latest | None:
     kind, separator, number = text.partition(":")
     if separator and kind == "txid" and number.isdecimal():
         return TxId(int(number))
+    if separator and kind == "sequence" and number.isdecimal():
+        return SequenceId(int(number))
     if separator and kind == "time":
         try:
-            return at_time(datetime.fromisoformat(number))
+            return datetime.fromisoformat(number)
         except ValueError as error:
             fail(f"{number!r} is no time: give one as 2026-01-31T12:00:00+00:00 ({error})", EXIT_USAGE)
     return parse_position(text)
 
 
+def _format(raw: bool, as_json: bool, keys: bool) -> Callable[[Record], bytes]:
+    if raw + as_json + keys > 1:
+        fail("--keys, --raw and --json exclude each other", EXIT_USAGE)
+    return _json_line if as_json else _payload if raw else _keyed_line if keys else _line
+
+
 def _print(
     name: str,
     at: NamespaceOptions,
-    start: DLSN | TxId | Latest | None,
+    start: StartAt | None,
     count: int | None,
     subscriber: str | None,
-    raw: bool,
-    as_json: bool,
+    spell: Callable[[Record], bytes],
     *,
+    skip_truncated: bool,
     tail: bool,
 ) -> None:
-    if raw and as_json:
-        fail("--raw and --json exclude each other", EXIT_USAGE)
-    spell = _json_line if as_json else _payload if raw else _line
-
     async def work(namespace: Namespace, _: Runtime) -> int:
         with stoppable() as stop:
-            reader = namespace.open_reader(name, start, tail=tail, subscriber=subscriber)
+            reader = namespace.open_reader(name, start, tail=tail, subscriber=subscriber, skip_truncated=skip_truncated)
             showing = asyncio.ensure_future(_show(reader, count, spell, acknowledged=subscriber is not None))
             asked = asyncio.ensure_future(stop.asked.wait())
             await asyncio.wait([showing, asked], return_when=asyncio.FIRST_COMPLETED)
@@ -118,6 +148,8 @@ def _print(
                 return 0 if tail else stop.exit_code
             try:
                 showing.result()
+            except EndOfStreamError:
+                pass
             except BrokenPipeError:  # who reads our output has seen enough
                 sys.stdout = None
             return 0
@@ -146,7 +178,11 @@ def _payload(record: Record) -> bytes:
 
 
 def _line(record: Record) -> bytes:
-    return record.payload + b"\n"
+    return (record.value or b"") + b"\n"
+
+
+def _keyed_line(record: Record) -> bytes:
+    return (record.key or b"") + b"\t" + _line(record)
 
 
 def _json_line(record: Record) -> bytes:
@@ -155,8 +191,18 @@ def _json_line(record: Record) -> bytes:
         "txid": record.txid,
         "sequence": record.sequence_id,
     }
-    try:
-        row["data"] = record.payload.decode()
-    except UnicodeDecodeError:
-        row["data_base64"] = base64.b64encode(record.payload).decode()
+    row |= _field("data", record.payload)
+    if isinstance(record, DecodedRecord):
+        row |= _field("key", record.key) | _field("value", record.value)
+        row["headers"] = [{"name": name} | _field("value", value) for name, value in record.headers]
+        row["timestamp"] = record.timestamp
     return json.dumps(row, ensure_ascii=False).encode() + b"\n"
+
+
+def _field(name: str, data: bytes | None) -> dict[str, object]:
+    if data is None:
+        return {name: None}
+    try:
+        return {name: data.decode()}
+    except UnicodeDecodeError:
+        return {f"{name}_base64": base64.b64encode(data).decode()}

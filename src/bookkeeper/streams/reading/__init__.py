@@ -1,9 +1,13 @@
 """Reads a stream, and says what is in it (spec streams §9, §11).
 
 reader         reads a stream
-cursor         what a reader reads next
+records        what readers return
+starts         where a reader starts
+buffer         a reader's position and prefetched records
+scan           one pass over the segments
+history        records from ledgers or offloaded files
+cursor         what the list of segments says of a position
 search         finds records in a segment
-waiting        records a few at a time, by calls that may end early
 subscriptions  positions that readers keep with the stream
 right          the right to read alone, or for a subscriber
 verify         whether a stream is whole

@@ -1,8 +1,4 @@
-"""What a reader reads next, from the list of segments (spec streams §9.1, §9.3).
-
-A reader that begins is lenient: what is truncated or gone at its position is skipped. One that is under way is not: it
-would leave out records without a word.
-"""
+"""What a reader reads next, from the list of segments (spec streams §9.1, §9.3)."""
 
 from __future__ import annotations
 
@@ -10,7 +6,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from ..dlsn import DLSN
-from ..errors import TruncatedError
 from ..formats.segment import FIRST_WITH_SEQUENCE, SegmentMetadata, Truncation
 from ..segments import start_sequence_id
 
@@ -32,27 +27,6 @@ def find_start(segments: Sequence[SegmentMetadata], position: DLSN, *, ignore_tr
             return Start(numbered(segments, segment), max(position, DLSN(segment.number, 0, 0)))
         if segment.truncation is not Truncation.TRUNCATED:
             return Start(numbered(segments, segment), max(position, segment.first))
-    return None
-
-
-def find_next(
-    segments: Sequence[SegmentMetadata], done: SegmentMetadata, *, ignore_truncation: bool = False
-) -> SegmentMetadata | None:
-    """The segment after one that was read to its end; None: it is not begun yet.
-
-    It may have the same number, if the one that was read had no records and was removed. Raises `TruncatedError`.
-    """
-    for segment in segments:
-        if segment.number < done.number or segment.ledger_id == done.ledger_id:
-            continue
-        expected = segment.number in (done.number, done.number + 1)
-        if expected and (ignore_truncation or segment.truncation is Truncation.ACTIVE):
-            return numbered(segments, segment)
-        first = find_start(segments, DLSN(done.number + 1, 0, 0))
-        raise TruncatedError(
-            f"segment {done.number + 1} of the stream was truncated before it was read",
-            str(first.position) if first is not None else "",
-        )
     return None
 
 

@@ -1,160 +1,68 @@
-"""Reads a stream (spec streams §9, §15.6).
+"""The public stream reader (spec streams §9, §15.6).
 
-Theory of operation
-
-Segments are read one after the other, each to the end of its ledger: only the ledger knows where it ends, the segment's
-record says it for whole records at best. A ledger that is still written is tailed; when it is closed and read, the list
-of segments says what follows. Where nothing follows yet, the reader waits for the list to change.
-
-Ledgers are read ahead, within the bounds of the client (`LedgerReader.entries`, `tail`). What is given out is a batch,
-the records of one entry: making a generator step for each record would cost more than decoding it.
-
-A position can be stored, and read on from in another process: `position` is where the next record will be.
-
-A reader is used in one way at a time: as an iterator of records, of batches, or by `read`, which takes a few records
-and may end its wait without losing any.
+A `scan` produces batches, a task prefetches them into the cursor's `buffer`, and every way of reading is the same two
+steps: wait until the buffer has records, then take some.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
-from dataclasses import dataclass
-from functools import partial
-from itertools import repeat
 from types import TracebackType
-from typing import NamedTuple, Self, TypeVar
+from typing import Self
 
-from ...client.entry import LedgerEntry
-from ...client.reader import LedgerReader
-from ...errors import IncorrectParameterError, NoSuchLedgerError, NoSuchLedgerOnMetadataError
+from ...client.arguments import check_integer
+from ...errors import IncorrectParameterError
 from ..dlsn import DLSN
-from ..errors import EndOfStreamError, IdleReaderError, TruncatedError
-from ..formats.records import END
-from ..formats.segment import SegmentMetadata
-from ..formats.stored import StoredRecords
+from ..errors import EndOfStreamError, IdleReaderError
 from ..segments import SegmentStore
-from .cursor import Start, after, find_next, find_start, find_txid, lacks_number, numbered, was_taken_back
+from .buffer import Cursor, Prefetcher
+from .history import Catalog, History
+from .records import Record, RecordBatch
 from .right import ReadRight
-from .search import decode_stored, find_in_ledger
-from .waiting import Waiting
+from .scan import Scan, ScanOptions
+from .starts import EARLIEST, LATEST, Latest, SequenceId, StartAt, TxId, checked_position, checked_start, resolve
 
-T = TypeVar("T")
-
-EARLIEST = DLSN(0, 0, 0)
-"""Begin with the first record that is left."""
-
-
-@dataclass(frozen=True, slots=True)
-class TxId:
-    """Begin with the first record that has this transaction id or a higher one."""
-
-    txid: int
-    """The least that is read."""
-
-
-@dataclass(frozen=True, slots=True)
-class Latest:
-    """Begin after the last record that can be read now."""
-
-
-LATEST = Latest()
-
-
-class Record(NamedTuple):
-    """A record of a stream."""
-
-    payload: bytes
-    """What was appended."""
-    txid: int
-    """Its transaction id: never lower than that of the record before it."""
-    sequence_id: int
-    """Its number in the stream, from 0; negative where segments have no sequence ids."""
-    segment: int
-    """The number of the segment that has it."""
-    entry: int
-    """The id of its entry there."""
-    slot: int
-    """Which record of the entry it is."""
-
-    @property
-    def position(self) -> DLSN:
-        """Where it is; reading from `position.next()` gives what comes after it."""
-        return DLSN(self.segment, self.entry, self.slot)
-
-
-class RecordBatch(NamedTuple):
-    """The records of one entry, as far as they were asked for; at least one."""
-
-    segment: SegmentMetadata
-    entry: int
-    stored: StoredRecords
-
-    @property
-    def next_position(self) -> DLSN:
-        """Reading from here gives what comes after this batch."""
-        return DLSN(self.segment.number, self.entry + 1, 0)
-
-    def before(self, position: DLSN) -> RecordBatch | None:
-        """What is before this position; None: nothing."""
-        if self.next_position <= position:
-            return self
-        if (self.segment.number, self.entry) != position[:2]:
-            return None
-        stored = self.stored.where(slot < position.slot for slot in self.stored.slots)
-        return self._replace(stored=stored) if stored else None
-
-    def payloads(self) -> list[bytes]:
-        return list(self.stored.payloads)
-
-    def records(self) -> Iterator[Record]:
-        stored, before = self.stored, self.segment.sequence_id - 1
-        return map(
-            tuple.__new__,  # much faster than a call of the class
-            repeat(Record),
-            zip(
-                stored.payloads,
-                stored.txids,
-                map(before.__add__, stored.positions),
-                repeat(self.segment.number),
-                repeat(self.entry),
-                stored.slots,
-                strict=False,
-            ),
-        )
-
-
-class _TakenBack(Exception):
-    """A segment was begun, and is gone without ever having had a record."""
+__all__ = ["EARLIEST", "LATEST", "Latest", "Record", "RecordBatch", "SequenceId", "StreamReader", "TxId"]
 
 
 class StreamReader:
-    """Reads a stream from a position on. Every iteration begins at `position`, and moves it."""
+    """A reader of a stream, returned by `Namespace.open_reader`.
+
+        async with namespace.open_reader("orders", subscriber="billing") as reader:
+            async for record in reader:
+                handle(record.payload)
+                await reader.ack()
+
+    Iteration, `batches` and `read` share one position and may be mixed. Tasks may share a reader: each record goes to
+    one of them. A cancelled or timed-out wait loses no record.
+    """
 
     def __init__(
         self,
         store: SegmentStore,
-        start: DLSN | TxId | Latest = EARLIEST,
+        start: StartAt = EARLIEST,
         *,
         until: DLSN | None = None,
         tail: bool = True,
         idle_timeout: float | None = None,
         ignore_truncation: bool = False,
         right: ReadRight | None = None,
+        skip_truncated: bool = False,
+        catalog: Catalog | None = None,
     ) -> None:
-        self._store = store
-        self._start: DLSN | TxId | Latest | Record = start
-        """A record: behind it."""
-        self._until = until
-        self._tail = tail
-        self._idle_timeout = idle_timeout
-        self._ignore_truncation = ignore_truncation
+        self._history = History(store, catalog)
+        self._options = ScanOptions(until, tail, ignore_truncation, skip_truncated)
+        self._cursor = Cursor(checked_start(start))
         self._right = right
-        self._waiting: Waiting[Record] | None = None
-        """What `read` has begun to wait for, or has left."""
-        self._lowest = -1
-        """Records with lower transaction ids are left out."""
+        self._idle_timeout = idle_timeout
+        self._idle_deadline: float | None = None
+        self._prefetcher: Prefetcher | None = None
+        self._stopping: set[asyncio.Future[None]] = set()
+        self._waiters = 0
+        self._closes = 0
+        """Counts `close` calls. A wait or an iteration ends when this changes."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -165,238 +73,180 @@ class StreamReader:
         await self.close()
 
     async def close(self) -> None:
-        """Let go of what `read` holds, and of the right to read alone; iterations hold nothing in between. Without such
-        a right the reader may be used again."""
-        waiting, self._waiting = self._waiting, None
-        try:
-            if waiting is not None:
-                await waiting.close()
-        finally:
-            if self._right is not None:
-                await self._right.release()
+        """End all waits and iterations, and release the reader's locks. A reader without locks can be used again."""
+        self._closes += 1
+        self._stop_prefetching()
+        if self._right is not None:
+            await self._right.release()
+        await self._stopped()
 
-    async def ack(self) -> None:
-        """Store `position` for the subscriber: all before it has been worked on, its next reader begins there.
+    async def ack(self, position: DLSN | Record | str | None = None) -> None:
+        """Store where the subscriber resumes. Everything before that position counts as processed.
 
-        Raises `NotOwnerError` if somebody else reads for it now; `IncorrectParameterError` for a reader without one.
+        - `position`: the first position not yet processed, such as `record.position.next()`, or the last processed
+          record itself. It never moves the subscriber back. Default: the reader's `position`.
+
+        Raises `NotOwnerError` if another reader has taken the subscriber over; `IncorrectParameterError` without a
+        subscriber, or for a position that the reader has not reached.
         """
         if self._right is None:
-            raise IncorrectParameterError("the reader has no subscriber: give one to open_reader")
+            raise IncorrectParameterError("the reader has no subscriber: pass one to open_reader")
         self._right.check()
-        await self._right.commit(await self.locate())
+        wanted = reached = await self.locate()
+        if position is not None:
+            wanted = position.position.next() if isinstance(position, Record) else checked_position(position)
+        if wanted > reached:
+            raise IncorrectParameterError(f"cannot acknowledge {wanted!r}: the reader is only at {reached!r}")
+        await self._right.commit(wanted, forward_only=position is not None)
 
     @property
-    def position(self) -> DLSN | TxId | Latest:
-        """Where the next record will be; before the first was read, where to begin."""
-        start = self._start
-        return start.position.next() if isinstance(start, Record) else start
+    def position(self) -> StartAt:
+        """Where reading continues. Assign any start of `open_reader` to seek; `locate` or the next read resolves it."""
+        return self._cursor.position
 
     @position.setter
-    def position(self, position: DLSN | TxId | Latest) -> None:
-        """The next iteration, or `read`, begins here; an iteration that is under way is not changed."""
-        self._start = position
-        self._lowest = -1
-        if self._waiting is not None:
-            self._waiting.abandon()
-            self._waiting = None
-
-    async def __aiter__(self) -> AsyncGenerator[Record, None]:
-        """All records in order. Ends as `batches` does."""
-        async with aclosing(self.batches()) as batches:
-            async for batch in batches:
-                for record in batch.records():
-                    self._start = record
-                    yield record
-
-    async def read(self, most: int = 500, *, timeout: float | None = None) -> list[Record]:
-        """The next records, as many as are at hand, in order; waits for the first one.
-
-        - `most`: records that it gives at most.
-        - `timeout`: seconds to wait. None: for ever.
-
-        Empty when the time is over, and where nothing more can be read (a reader that does not tail, or `until`).
-        Nothing is lost by a wait that ends early, be it by `timeout` or cancelled. Raises as `batches`; the next call
-        begins at `position` again.
-        """
-        if most < 1:
-            raise IncorrectParameterError(f"{most} records are to be read: give 1 or more")
-        if self._waiting is None:
-            self._waiting = Waiting(self._batches_from_here())
-        waiting = self._waiting
-        try:
-            records = await waiting.take(most, timeout)
-        except BaseException as error:
-            if not isinstance(error, asyncio.CancelledError) and self._waiting is waiting:
-                self._waiting = None
-            raise
-        if records:
-            self._start = records[-1]
-        elif waiting.is_over:
-            self._waiting = None
-        return records
-
-    async def batches(self) -> AsyncGenerator[RecordBatch, None]:
-        """All records in order, those of an entry together. Moves `position` before a batch is given out.
-
-        A reader that tails waits for more, and ends only with the stream or at `until`; others end where nothing more
-        can be read.
-
-        Raises `EndOfStreamError` for a stream that was sealed, after its last record; `TruncatedError` when records
-        that were not read yet are gone; `CorruptEntryError`; `IdleReaderError` when nothing came for `idle_timeout`
-        seconds; and what the client's reads raise.
-        """
-        async with aclosing(self._batches_from_here()) as batches:
-            async for batch in batches:
-                self._start = batch.next_position
-                yield batch
-
-    async def _batches_from_here(self) -> AsyncGenerator[RecordBatch, None]:
-        """As `batches`, but `position` moves only from what was asked for to where that is."""
-        until = self._until
-        start = await self.locate()
-        if until is not None and start >= until:
-            return
-        async with aclosing(self._in_order(start)) as batches:
-            while (batch := await self._within_time(batches)) is not None:
-                if self._right is not None:
-                    self._right.check()
-                wanted = batch if until is None else batch.before(until)
-                if wanted is not None:
-                    yield wanted
-                if until is not None and batch.next_position >= until:
-                    return
-
-    async def _within_time(self, batches: AsyncGenerator[RecordBatch, None]) -> RecordBatch | None:
-        """The next one; None at the end. Raises `IdleReaderError`."""
-        if self._idle_timeout is None:
-            return await anext(batches, None)
-        limit = asyncio.timeout(self._idle_timeout)
-        try:
-            async with limit:
-                return await anext(batches, None)
-        except TimeoutError:
-            if not limit.expired():
-                raise  # of a request
-            raise IdleReaderError(f"the stream had nothing to read for {self._idle_timeout:g} s") from None
-
-    async def _in_order(self, position: DLSN) -> AsyncGenerator[RecordBatch, None]:
-        start = await self._find(
-            lambda segments: find_start(segments, position, ignore_truncation=self._ignore_truncation)
-        )
-        if start is None:
-            return
-        segment, position = start.segment, start.position
-        before: SegmentMetadata | None = None
-        taken_back: int | None = None
-        while True:
-            try:
-                async with aclosing(self._batches_of(segment, position)) as batches:
-                    async for batch in batches:
-                        yield batch
-                before, taken_back = segment, None
-            except _TakenBack:
-                taken_back = segment.ledger_id
-            following = await self._find(partial(self._follow, before, position, taken_back))
-            if following is None:
-                return
-            segment, position = following.segment, following.position
-
-    def _follow(
-        self,
-        done: SegmentMetadata | None,
-        position: DLSN,
-        taken_back: int | None,
-        segments: Sequence[SegmentMetadata],
-    ) -> Start | None:
-        """Where to go on behind a segment; without one, where to begin. `taken_back`: a ledger that is gone."""
-        left = [segment for segment in segments if segment.ledger_id != taken_back]
-        if done is None:
-            return find_start(left, position, ignore_truncation=self._ignore_truncation)
-        following = find_next(left, done, ignore_truncation=self._ignore_truncation)
-        return Start(following, DLSN(following.number, 0, 0)) if following is not None else None
-
-    async def _find(self, look: Callable[[Sequence[SegmentMetadata]], T | None]) -> T | None:
-        """What is found in the list of segments, once it is there; None if it is not and the reader does not tail."""
-        if not self._tail:
-            return look((await self._store.load()).segments)
-        async with aclosing(self._store.watch()) as lists:
-            async for segments in lists:
-                found = look(segments)
-                if found is not None:
-                    return found
-        return None
+    def position(self, position: StartAt | str) -> None:
+        self._cursor.reset(checked_start(position))
+        self._stop_prefetching()
 
     async def locate(self) -> DLSN:
-        """Turn a transaction id or *latest* into a position, as the stream is now; `position` from here on."""
-        self._start = found = await self._resolve(self.position)
-        return found
+        """Resolve `position` to a `Position` in the stream as it is now, and return it."""
+        while not isinstance(start := self._cursor.position, DLSN):
+            await self._resolve()
+        return start
 
-    async def _resolve(self, start: DLSN | TxId | Latest) -> DLSN:
-        if isinstance(start, DLSN):
-            return start
-        segments = (await self._store.load()).segments
-        if isinstance(start, TxId):
-            self._lowest = start.txid
-            return await self._search(segments, start.txid)
-        if not segments or segments[-1].completed:
-            return after(segments)
-        async with await self._store.open(segments[-1]) as ledger:
-            return DLSN(segments[-1].number, await ledger.read_last_add_confirmed() + 1, 0)
-
-    async def _search(self, segments: Sequence[SegmentMetadata], txid: int) -> DLSN:
-        """Where the first record with this transaction id or a higher one is; the end, if there is none."""
-        at = find_txid(segments, txid)
-        segment = next((segment for segment in segments if segment.number == at.segment), None)
-        if segment is None or txid <= segment.first_txid:
-            return at
+    async def __aiter__(self) -> AsyncGenerator[Record, None]:
+        """Yield the records in order. Ends and raises as `batches`."""
+        cursor, closes = self._cursor, self._closes
         try:
-            async with await self._store.open(segment) as ledger:
-                if not segment.completed:
-                    await ledger.read_last_add_confirmed()
-                return await find_in_ledger(ledger, segment, at, txid)
-        except (NoSuchLedgerError, NoSuchLedgerOnMetadataError):
-            return at  # whoever reads it finds out what that means
+            while await self._continues(closes):
+                for record in cursor.records():
+                    cursor.at = record
+                    yield record
+        finally:
+            await self._iteration_ended()
 
-    async def _batches_of(self, segment: SegmentMetadata, position: DLSN) -> AsyncGenerator[RecordBatch, None]:
-        """The batches of one segment, to the end of its ledger. Raises `_TakenBack`."""
-        untouched = position.entry == 0
+    async def batches(self) -> AsyncGenerator[RecordBatch, None]:
+        """Yield the records in order, one entry at a time. `position` is after a batch when it is yielded.
+
+        Ends at `until`, on `close`, and with `tail=False` at the end of the stream.
+
+        Raises `EndOfStreamError` when a tailing reader reaches the end of a sealed stream; `TruncatedError` if unread
+        records were truncated; `IdleReaderError`, `CorruptEntryError`, `ArchiveError`, and the client's read errors.
+        """
+        closes = self._closes
         try:
-            async with (
-                await self._store.open(segment) as ledger,
-                aclosing(self._entries(ledger, position.entry)) as entries,
-            ):
-                async for entry in entries:
-                    untouched = False
-                    first_slot = position.slot if entry.entry_id == position.entry else 0
-                    stored = decode_stored(segment, entry)
-                    wanted = stored.users(first_slot, self._lowest)
-                    if wanted:
-                        if lacks_number(segment):  # it has records, so by now the one before it is completed
-                            segment = numbered((await self._store.load()).segments, segment)
-                        yield RecordBatch(segment, entry.entry_id, wanted)
-                    if stored.flags is not None and stored.flags[-1] & END:
-                        raise EndOfStreamError("the stream was sealed; all of it was read")
-        except (NoSuchLedgerError, NoSuchLedgerOnMetadataError) as error:
-            raise await self._removed(segment, error, untouched=untouched) from error
+            while await self._continues(closes):
+                if (batch := self._cursor.take_batch()) is not None:
+                    yield batch
+        finally:
+            await self._iteration_ended()
 
-    async def _removed(self, segment: SegmentMetadata, error: Exception, *, untouched: bool) -> Exception:
-        """What it means that a ledger is gone. Raises `StreamNotFoundError` if all of the stream is gone."""
-        segments = (await self._store.load()).segments
-        if untouched and was_taken_back(segments, segment):
-            return _TakenBack()
-        left = find_start(segments, DLSN(segment.number + 1, 0, 0))
-        return TruncatedError(
-            f"segment {segment.number} of the stream was removed before it was read: {error}",
-            str(left.position) if left is not None else "",
-        )
+    async def read(self, most: int = 500, *, timeout: float | None = None) -> list[Record]:
+        """Wait for the next record and return it with the others of its entry.
 
-    def _entries(self, ledger: LedgerReader, first: int) -> AsyncGenerator[LedgerEntry, None]:
-        return ledger.tail(first) if self._tail else _confirmed(ledger, first)
+        - `most`: the maximum number of records.
+        - `timeout`: seconds to wait; None waits indefinitely.
+
+        Returns an empty list on timeout and where `batches` would end. Raises as `batches`, and always
+        `EndOfStreamError` at the end of a sealed stream. After an error, the next call retries at `position`.
+        """
+        check_count(most)
+        return self._cursor.take(most) if await self._wait(self._closes, timeout) else []
+
+    # --- shared with the sync reader ---
+
+    async def _resolve(self) -> None:
+        start = self._cursor.position
+        self._cursor.resolved(start, *await resolve(self._history, start, self._options))
+
+    def _ready(self, closes: int) -> bool:
+        """Whether records can be taken without waiting. Raises if the reader has lost its lock."""
+        if closes != self._closes:
+            return False
+        if self._right is not None:
+            self._right.check()
+        if not self._cursor.has_records:
+            return False
+        self._idle_deadline = None
+        return True
+
+    async def _continues(self, closes: int) -> bool:
+        try:
+            return self._ready(closes) or await self._wait(closes, None)
+        except EndOfStreamError:
+            if self._options.tail:
+                raise
+            return False
+
+    async def _wait(self, closes: int, timeout: float | None) -> bool:
+        """Wait until the cursor has records. Returns False on timeout, on `close` and at the end."""
+        now = asyncio.get_running_loop().time
+        deadline = None if timeout is None else now() + timeout
+        while not self._ready(closes):
+            if closes != self._closes:
+                return False
+            prefetcher = self._current_prefetcher()
+            if prefetcher.ended:
+                self._prefetcher = self._idle_deadline = None
+                if prefetcher.error is not None:
+                    raise prefetcher.error
+                return False
+            if self._idle_deadline is None and self._idle_timeout is not None:
+                self._idle_deadline = now() + self._idle_timeout
+            first = min((each for each in (deadline, self._idle_deadline) if each is not None), default=None)
+            self._waiters += 1
+            try:
+                async with asyncio.timeout_at(first):
+                    await prefetcher.more()
+            except TimeoutError:
+                if first == deadline:
+                    return self._ready(closes)
+                if not self._ready(closes):
+                    self._idle_deadline = None
+                    raise IdleReaderError(f"no record arrived for {self._idle_timeout:g} s (idle_timeout)") from None
+            finally:
+                self._waiters -= 1
+        return True
+
+    def _current_prefetcher(self) -> Prefetcher:
+        if self._prefetcher is None or self._prefetcher.epoch != self._cursor.epoch:
+            self._stop_prefetching()
+            self._prefetcher = Prefetcher(self._cursor, self._scan(self._cursor.epoch))
+        return self._prefetcher
+
+    async def _scan(self, epoch: int) -> AsyncGenerator[RecordBatch | None, None]:
+        cursor, until = self._cursor, self._options.until
+        scan = Scan(self._history, self._options, await self.locate(), cursor.min_txid)
+        async with aclosing(scan.batches()) as batches:
+            async for batch in batches:
+                yield batch
+        if until is not None and scan.reached_until:
+            yield None  # resumed once the buffer is empty
+            if isinstance(at := cursor.position, DLSN) and cursor.epoch == epoch:
+                cursor.resolved(at, max(at, until), cursor.min_txid)
+
+    def _stop_prefetching(self) -> None:
+        self._cursor.reset()
+        prefetcher, self._prefetcher, self._idle_deadline = self._prefetcher, None, None
+        if prefetcher is not None:
+            stopping = asyncio.ensure_future(prefetcher.close())
+            self._stopping.add(stopping)
+            stopping.add_done_callback(self._stopping.discard)
+
+    async def _stopped(self) -> None:
+        if self._stopping:
+            await asyncio.wait(self._stopping)
+
+    async def _iteration_ended(self) -> None:
+        """Close the open ledger unless someone else waits, so that a reader holds nothing between iterations."""
+        if not self._waiters:
+            self._stop_prefetching()
+            await self._stopped()
 
 
-async def _confirmed(ledger: LedgerReader, first: int) -> AsyncGenerator[LedgerEntry, None]:
-    """What can be read now."""
-    if first <= ledger.last_add_confirmed:
-        async with aclosing(ledger.entries(first)) as entries:
-            async for entry in entries:
-                yield entry
+def check_count(most: int) -> None:
+    """Validate the `most` argument of `read`."""
+    check_integer("most", most)
+    if most < 1:
+        raise IncorrectParameterError(f"most must be at least 1, not {most}")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 
 from ...errors import IncorrectParameterError, NoSuchRecord
@@ -18,9 +19,10 @@ class ReadRight:
         self._locks: list[LogLock] = []
         self._subscriptions = subscriptions
         self._subscriber = subscriber
+        self._committing = asyncio.Lock()
 
     async def take(self, tree: RecordTree, directory: str, lock: Callable[[], LogLock], timeout: float | None) -> None:
-        """Wait for one more lock; without it nothing stays held. Raises as `LogLock.acquire`."""
+        """Wait for one more lock. Raises as `LogLock.acquire`."""
         while True:
             await tree.make(directory)
             taken = lock()
@@ -28,9 +30,6 @@ class ReadRight:
                 await taken.acquire(timeout)
             except NoSuchRecord:
                 continue  # its subscriber was deleted just now
-            except BaseException:
-                await self.release()
-                raise
             self._locks.append(taken)
             return
 
@@ -39,13 +38,15 @@ class ReadRight:
         for lock in self._locks:
             lock.check()
 
-    async def commit(self, position: DLSN) -> None:
+    async def commit(self, position: DLSN, *, forward_only: bool = False) -> None:
         """Store where the subscriber goes on."""
         if self._subscriber is None:
             raise IncorrectParameterError("the reader has no subscriber: give one to open_reader")
-        await self._subscriptions.commit(self._subscriber, position)
+        async with self._committing:
+            await self._subscriptions._store(
+                self._subscriber, position, forward_only=forward_only, lock=self._locks[-1]
+            )
 
     async def release(self) -> None:
-        """Idempotent."""
-        for lock in self._locks:
-            await lock.release()
+        """Idempotent. Cancelling the caller leaves no lock held."""
+        await asyncio.shield(asyncio.gather(*(lock.release() for lock in self._locks)))

@@ -6,6 +6,8 @@ Java probes several entries at once; where both find a record, it is the same on
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+
 from ...client.entry import LedgerEntry
 from ...client.reader import LedgerReader
 from ..dlsn import DLSN
@@ -28,20 +30,23 @@ def decode_stored(segment: SegmentMetadata, entry: LedgerEntry) -> StoredRecords
     return stored if stored.txids[0] >= segment.first_txid else stored.not_below(segment.first_txid)
 
 
-async def find_in_ledger(ledger: LedgerReader, segment: SegmentMetadata, first: DLSN, txid: int) -> DLSN:
-    """Where the first record from `first` on is that has this transaction id or a higher one; behind the last entry
-    that can be read, if there is none.
+async def find_in_ledger(
+    ledger: LedgerReader, segment: SegmentMetadata, column: Callable[[StoredRecords], Sequence[int]], least: int
+) -> DLSN:
+    """Where the first retained record is whose value in an ascending column is at least `least`; after the last
+    visible entry if there is none.
 
     Raises `CorruptEntryError`, and what reading raises.
     """
+    first = segment.first
     low, end = first.entry, ledger.last_add_confirmed + 1
     found = DLSN(segment.number, end, 0)
     while low < end:
         middle = (low + end) // 2
         stored = decode_stored(segment, await ledger.read_entry(middle))
-        if stored.txids[-1] < txid:
+        if column(stored)[-1] < least:
             low = middle + 1
             continue
         end = middle
-        found = DLSN(segment.number, middle, next(record.slot for record in stored if record.txid >= txid))
+        found = DLSN(segment.number, middle, next(slot for slot, value in enumerate(column(stored)) if value >= least))
     return max(found, first)

@@ -18,10 +18,12 @@ from ...errors import (
     RecordNotEmpty,
     StreamConflictError,
 )
-from ...metadata.tree import Node, RecordTree
+from ...metadata.tree import Node, RecordTree, Write
 from ..dlsn import DLSN
 from ..errors import SegmentFormatError
+from ..names.lock import LogLock
 from ..names.paths import LogPaths
+from .starts import EARLIEST, checked_position
 
 
 class Subscriptions:
@@ -42,16 +44,33 @@ class Subscriptions:
         nodes = await self._tree.get_many([f"{self._paths.subscribers}/{name}" for name in names])
         return {name: _position(node) for name, node in zip(names, nodes, strict=True) if node is not None}
 
-    async def commit(self, subscriber: str, position: DLSN, *, expected: DLSN | None = None) -> None:
+    async def commit(self, subscriber: str, position: DLSN | str, *, expected: DLSN | str | None = None) -> None:
         """Store where it goes on: the position of the next record that it wants. Made, if it is not there.
 
         - `expected`: only if this is stored now. None: whatever is.
 
         Raises `StreamConflictError` if something else is stored, or another client stores something just now.
         """
+        await self._store(
+            subscriber, checked_position(position), expected=None if expected is None else checked_position(expected)
+        )
+
+    async def _store(
+        self,
+        subscriber: str,
+        position: DLSN,
+        *,
+        expected: DLSN | None = None,
+        forward_only: bool = False,
+        lock: LogLock | None = None,
+    ) -> None:
+        """With `lock`, store only while it is held."""
         path, data = self._paths.subscriber(subscriber), str(position).encode()
         while True:
+            guard = [] if lock is None else await lock.guard()
             node = await self._tree.get(path, fresh=True)
+            if forward_only and (stored := _position(node)) is not None and stored >= position:
+                return
             if expected is not None and _position(node) != expected:
                 raise StreamConflictError(f"subscriber {subscriber} of stream {self._paths.name} is somewhere else")
             try:
@@ -59,7 +78,7 @@ class Subscriptions:
                     await self._tree.make(self._paths.subscribers)
                     await self._tree.create(path, data)
                 else:
-                    await self._tree.write(path, data, node.version)
+                    await self._tree.commit([*guard, Write(path, data, node.version)])
                 return
             except (RecordChanged, RecordExists, NoSuchRecord):
                 continue  # look again
@@ -86,6 +105,6 @@ class Subscriptions:
 
 def _position(node: Node | None) -> DLSN | None:
     try:
-        return None if node is None else DLSN.parse(node.data.decode("latin-1"))
+        return None if node is None or not node.data else DLSN.parse(node.data.decode("latin-1"))
     except SegmentFormatError:
-        return None
+        return EARLIEST  # unreadable: deliver again rather than skip

@@ -1,0 +1,160 @@
+"""`bookkeeper stream policy`: show and change the stored policy of a stream or a namespace."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, fields, replace
+from enum import StrEnum
+from typing import Annotated, Any
+
+import typer
+
+from ...runtime import Runtime
+from ...streams.formats.codec import Compression
+from ...streams.formats.keyed import Codec
+from ...streams.ledgers import Replication
+from ...streams.namespace import Namespace
+from ...streams.policy import Visibility, WritePolicy
+from ...streams.retention.choice import RetentionMode, RetentionPolicy
+from ...streams.retention.policies import StreamPolicy, encode_policy
+from ..options import JsonOption, grouped
+from ..output import EXIT_USAGE, fail, print_json, print_table, remark
+from .common import NamespaceOptions
+
+SECONDS = {"": 1.0, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
+BYTES = {"": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40}
+BYTES |= {"KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}
+UNITS: dict[str, Mapping[str, float]] = {
+    "max_age": SECONDS,
+    "roll_age": SECONDS,
+    "max_bytes": BYTES,
+    "roll_bytes": BYTES,
+    "roll_records": {"": 1},
+}
+DEFAULTS = StreamPolicy(RetentionPolicy(), Replication(), WritePolicy(), Codec.RAW)
+
+
+class CompressionName(StrEnum):
+    NONE = "none"
+    LZ4 = "lz4"
+
+
+@dataclass(frozen=True)
+class Changes:
+    """The options, named like the fields of the policies. None: unchanged."""
+
+    mode: Annotated[
+        RetentionMode | None,
+        typer.Option("--retention", help="Delete nothing, only truncated segments, or also by age and size."),
+    ] = None
+    max_age: Annotated[
+        str | None, typer.Option("--max-age", help="Expire older records: 90s, 30m, 12h, 7d or none.")
+    ] = None
+    max_bytes: Annotated[
+        str | None, typer.Option("--max-bytes", help="Expire the oldest segments beyond this size: 10GiB or none.")
+    ] = None
+    min_segments: Annotated[
+        int | None, typer.Option("--min-segments", min=0, help="Always keep this many completed segments.")
+    ] = None
+    protect_subscriptions: Annotated[
+        bool | None,
+        typer.Option("--protect-subscribers/--no-protect-subscribers", help="Keep records that a subscriber needs."),
+    ] = None
+    roll_age: Annotated[str | None, typer.Option("--roll-age", help="Roll segments at this age, or none.")] = None
+    roll_bytes: Annotated[str | None, typer.Option("--roll-bytes", help="Roll segments at this size, or none.")] = None
+    roll_records: Annotated[
+        str | None, typer.Option("--roll-records", help="Roll segments at this record count, or none.")
+    ] = None
+    buffer_bytes: Annotated[int | None, typer.Option("--buffer-bytes", help="Target size of an entry.")] = None
+    linger: Annotated[
+        float | None, typer.Option("--linger", help="Seconds that a record may wait for its entry to fill.")
+    ] = None
+    visibility: Annotated[
+        Visibility | None, typer.Option("--visibility", help="When acknowledged records become visible.")
+    ] = None
+    compression: Annotated[CompressionName | None, typer.Option("--compression", help="Compression of entries.")] = None
+    ensemble_size: Annotated[int | None, typer.Option("--ensemble", min=1, help="Bookies per segment.")] = None
+    write_quorum: Annotated[int | None, typer.Option("--write-quorum", min=1, help="Copies of each entry.")] = None
+    ack_quorum: Annotated[int | None, typer.Option("--ack-quorum", min=1, help="Copies an append waits for.")] = None
+    codec: Annotated[Codec | None, typer.Option("--codec", help="kv1 enables keys, headers and timestamps.")] = None
+
+    def values(self) -> dict[str, Any]:
+        given = {name: value for name, value in vars(self).items() if value is not None}
+        if self.compression is not None:
+            given["compression"] = Compression[self.compression.name]
+        return {name: _quantity(name, value) if name in UNITS else value for name, value in given.items()}
+
+
+def _quantity(name: str, text: str) -> float | None:
+    if text == "none":
+        return None
+    units, match = UNITS[name], re.fullmatch(r"([0-9]{1,18}(?:\.[0-9]+)?) ?([A-Za-z]*)", text)
+    if match is None or match[2] not in units:
+        known = f" with an optional unit ({', '.join(filter(None, units))})" if len(units) > 1 else ""
+        fail(f"invalid --{name.replace('_', '-')} {text!r}: expected none, or a number{known}", EXIT_USAGE)
+    value = float(match[1]) * units[match[2]]
+    return value if units is SECONDS else int(value)
+
+
+@grouped
+def policy(
+    at: NamespaceOptions,
+    changes: Changes,
+    name: Annotated[str | None, typer.Argument(metavar="[STREAM]", help="Stream name.")] = None,
+    default: Annotated[bool, typer.Option("--default", help="Use the namespace's default policy instead.")] = False,
+    reset: Annotated[bool, typer.Option("--reset", help="First remove the stored policy, except the codec.")] = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Show or change retention, rolling, batching, replication and codec.
+
+    Setting --max-age or --max-bytes turns automatic retention on unless it is explicit. `stream maintain` applies
+    retention. Writers read the policy when they open.
+    """
+    if (name is None) != default:
+        fail("name a stream, or pass --default for the namespace's default policy", EXIT_USAGE)
+    values = changes.values()
+    target = (at.target() if name is None else at.describe(name)) if values or reset else None
+
+    async def work(namespace: Namespace, _: Runtime) -> StreamPolicy:
+        inherited = DEFAULTS
+        if name is not None:
+            await namespace.info(name)
+            inherited = _over(await namespace.policy(), DEFAULTS)
+        own = await namespace.policy(name)
+        if target is not None:
+            own = _changed(StreamPolicy(codec=own.codec) if reset else own, inherited, values)
+            await namespace.set_policy(own, name)
+            remark(f"changed the policy of {target}")
+        return _over(own, inherited)
+
+    effective = at.run(work)
+    shown = encode_policy(effective, {})
+    shown["retention"].pop("expire_newest", None)
+    shown["retention"]["min_segments"] = effective.retention.min_segments
+    if as_json:
+        print_json(shown)
+        return
+    rows = [("codec", shown.pop("codec"))]
+    rows += [(f"{group}.{key}", str(value).lower()) for group, each in shown.items() for key, value in each.items()]
+    print_table(None, ("setting", "value"), rows)
+
+
+def _over(own: StreamPolicy, inherited: StreamPolicy) -> StreamPolicy:
+    return StreamPolicy(*(getattr(own, group.name) or getattr(inherited, group.name) for group in fields(own)))
+
+
+def _changed(own: StreamPolicy, inherited: StreamPolicy, values: Mapping[str, Any]) -> StreamPolicy:
+    """A stored group replaces the inherited one as a whole, so a change starts from the effective values."""
+    groups: dict[str, Any] = {"codec": values.get("codec", own.codec)}
+    for group in ("retention", "replication", "write"):
+        current = getattr(own, group) or getattr(inherited, group)
+        given = {each.name: values[each.name] for each in fields(current) if each.name in values}
+        if given.keys() & {"max_age", "max_bytes"} and current.mode is not RetentionMode.EXPLICIT:
+            if any(given.get(limit) is not None for limit in ("max_age", "max_bytes")):
+                given.setdefault("mode", RetentionMode.AUTO)
+            elif all(given.get(limit, getattr(current, limit)) is None for limit in ("max_age", "max_bytes")):
+                given.setdefault("mode", RetentionMode.NONE)
+        if given:
+            groups[group] = replace(current, **given)
+    return replace(own, **groups)

@@ -1,0 +1,142 @@
+"""A reader's position and the records prefetched after it.
+
+Fetching never moves the position; only handing records out does, in one synchronous step. So a wait may be cancelled,
+time out or run concurrently with others without losing or repeating a record. The lock lets the threads of a sync
+reader take records directly.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncGenerator, Iterator
+from itertools import islice
+from operator import length_hint
+
+from ...runtime.loop_thread import new_lock
+from ..dlsn import DLSN
+from .records import Record, RecordBatch
+from .starts import StartAt
+
+PREFETCH_BATCHES = 16
+
+
+class Cursor:
+    """The one position under `read`, `batches` and iteration."""
+
+    def __init__(self, start: StartAt) -> None:
+        self.at: StartAt | Record = start
+        """A record means the position after it."""
+        self.min_txid = -1
+        self.epoch = 0
+        """Grows whenever the buffer is dropped. Results of an earlier epoch are ignored."""
+        self._lock = new_lock()
+        self._batches: deque[RecordBatch] = deque()
+        self._current: RecordBatch | None = None
+        self._records: Iterator[Record] = iter(())
+        """What is left of `_current`."""
+
+    @property
+    def position(self) -> StartAt:
+        at = self.at
+        return at.position.next() if isinstance(at, Record) else at
+
+    @property
+    def has_records(self) -> bool:
+        with self._lock:
+            return bool(self._batches or length_hint(self._records))
+
+    def reset(self, start: StartAt | None = None) -> None:
+        """Drop the buffer, and move to `start` if given."""
+        with self._lock:
+            self._batches.clear()
+            deque(self._records, maxlen=0)
+            if start is not None:
+                self.at, self.min_txid = start, -1
+            self.epoch += 1
+
+    def resolved(self, start: StartAt, position: DLSN, min_txid: int) -> None:
+        """Replace `start` with an equivalent position, unless the cursor has moved."""
+        with self._lock:
+            if self.position == start:
+                self.at, self.min_txid = position, min_txid
+
+    def put(self, epoch: int, batch: RecordBatch) -> None:
+        with self._lock:
+            if epoch == self.epoch:
+                self._batches.append(batch)
+
+    def records(self) -> Iterator[Record]:
+        """The shared iterator over the next entry's records. The caller sets `at` to each record it takes."""
+        if not length_hint(self._records) and self._batches:
+            self._current = self._batches.popleft()
+            self._records = iter(list(self._current.records()))
+        return self._records
+
+    def take_one(self) -> Record | None:
+        with self._lock:
+            record = next(self._records, None) or next(self.records(), None)
+            if record is not None:
+                self.at = record
+            return record
+
+    def take(self, most: int) -> list[Record]:
+        with self._lock:
+            records = list(islice(self.records(), most))
+            if records:
+                self.at = records[-1]
+            return records
+
+    def take_batch(self) -> RecordBatch | None:
+        with self._lock:
+            if left := length_hint(self._records):
+                assert self._current is not None
+                batch = self._current._replace(stored=self._current.stored[-left:])
+                deque(self._records, maxlen=0)
+            elif self._batches:
+                batch = self._batches.popleft()
+            else:
+                return None
+            self.at = batch.next_position
+            return batch
+
+
+class Prefetcher:
+    """Fills a cursor's buffer on demand, in a task that outlives the callers' waits."""
+
+    def __init__(self, cursor: Cursor, batches: AsyncGenerator[RecordBatch | None, None]) -> None:
+        self.epoch = cursor.epoch
+        self.ended = False
+        self.error: Exception | None = None
+        self._cursor = cursor
+        self._batches = batches
+        self._changed = asyncio.Event()
+        self._task: asyncio.Future[None] | None = None
+
+    async def more(self) -> None:
+        """Wait for the next change. Call only while the buffer is empty."""
+        if self._task is None or self._task.done():
+            self._task = asyncio.ensure_future(self._fill())
+        self._changed.clear()
+        await self._changed.wait()
+
+    async def _fill(self) -> None:
+        try:
+            for _ in range(PREFETCH_BATCHES):
+                if (batch := await anext(self._batches)) is None:
+                    return
+                self._cursor.put(self.epoch, batch)
+                self._changed.set()
+        except StopAsyncIteration:
+            self.ended = True
+        except Exception as error:
+            self.ended, self.error = True, error
+        finally:
+            self._changed.set()
+
+    async def close(self) -> None:
+        self._changed.set()
+        if self._task is not None:
+            self._task.cancel()
+            await asyncio.wait([self._task])
+        await self._batches.aclose()

@@ -1,0 +1,200 @@
+"""The records of a stream wherever they are stored: in ledgers, or in the files of offloaded segments.
+
+A segment's ledger is always tried first. If it fails, even halfway through, the offload index is read again and the
+read continues in the file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass
+
+from ...client.reader import LedgerReader
+from ...errors import BKError, NoSuchLedgerError, StreamStateError
+from ...runtime.api import Runtime
+from ..archive import find_txid, read_entries, with_copies
+from ..dlsn import DLSN
+from ..errors import TruncatedError
+from ..formats.segment import SegmentMetadata, Truncation
+from ..formats.stored import StoredRecords
+from ..retention.mark import Mark
+from ..retention.offloaded import Offloaded, OffloadIndex
+from ..segments import SegmentStore
+from .cursor import after, find_start
+from .search import decode_stored, find_in_ledger
+
+Entries = AsyncGenerator[tuple[int, StoredRecords], None]
+
+
+@dataclass(frozen=True, slots=True)
+class Catalog:
+    """What a namespace stores about a stream besides its segments."""
+
+    runtime: Runtime
+    offloads: OffloadIndex
+    mark: Callable[[], Awaitable[Mark | None]]
+    keyed: Callable[[], Awaitable[bool]]
+
+
+class StillOpen(Exception):
+    """A read that does not tail has reached the last visible entry of an open ledger."""
+
+
+class History:
+    """Read access to one stream."""
+
+    def __init__(self, store: SegmentStore, catalog: Catalog | None = None) -> None:
+        self.store = store
+        self._catalog = catalog
+
+    async def keyed(self) -> bool:
+        return self._catalog is not None and await self._catalog.keyed()
+
+    def is_past(self, time_ms: int) -> bool:
+        return self._catalog is not None and time_ms <= self._catalog.runtime.wall_ms()
+
+    async def segments(self) -> Sequence[SegmentMetadata]:
+        return await self.with_offloaded((await self.store.load()).segments)
+
+    async def with_offloaded(self, live: Sequence[SegmentMetadata]) -> Sequence[SegmentMetadata]:
+        if self._catalog is None or not live or (live[0].number <= 1 and live[0].truncation is Truncation.ACTIVE):
+            return live
+        return with_copies(live, await self._catalog.offloads.load())
+
+    async def _copy(self, segment: SegmentMetadata, error: BKError) -> tuple[Runtime, Offloaded]:
+        """Return the copy of a segment whose ledger failed with `error`. Without one, raise that error."""
+        if self._catalog is not None:
+            copy = (await self._catalog.offloads.load()).get(segment.number)
+            if copy is not None and copy.segment.ledger_id == segment.ledger_id:
+                return self._catalog.runtime, copy
+        raise error
+
+    async def archived(self, segment: SegmentMetadata, start: DLSN, error: BKError) -> Entries:
+        """Yield entries from the file of a segment whose ledger failed with `error`."""
+        runtime, copy = await self._copy(segment, error)
+        if start < copy.segment.first:
+            raise error
+        async with aclosing(read_entries(runtime, copy, start, keyed=await self.keyed())) as entries:
+            async for entry in entries:
+                yield entry
+
+    async def entries(self, segment: SegmentMetadata, start: DLSN, *, tail: bool) -> Entries:
+        """Yield a segment's entries from the one that holds `start` to the last. Raises `StillOpen`."""
+        last = -1
+        try:
+            async with await self.store.open(segment) as ledger:
+                closed = ledger.closed
+                if segment.completed and not closed:
+                    raise StreamStateError(
+                        f"segment {segment.number} is completed, but its ledger is open; recover ledger {ledger.id}"
+                    )
+                if tail or start.entry <= ledger.last_add_confirmed:
+                    async with aclosing((ledger.tail if tail else ledger.entries)(start.entry)) as entries:
+                        async for entry in entries:
+                            last = entry.entry_id
+                            yield last, decode_stored(segment, entry)
+            if not (closed or tail):
+                raise StillOpen
+        except BKError as error:
+            async with aclosing(self.archived(segment, max(start, DLSN(segment.number, last + 1, 0)), error)) as rest:
+                async for archived in rest:
+                    yield archived
+
+    async def records_before(self, segment: SegmentMetadata, position: DLSN) -> int:
+        """Count a segment's visible user records before a position. Reads at most one entry."""
+        if position <= DLSN(segment.number, 0, 0):
+            return 0
+        if segment.completed and position.segment > segment.number:
+            return segment.records
+        try:
+            async with await self.store.open(segment) as ledger:
+                end = await visible_end(ledger, segment)
+                if not end:
+                    return 0
+                beyond = position.segment > segment.number or position.entry >= end
+                stored = decode_stored(segment, await ledger.read_entry(end - 1 if beyond else position.entry))
+        except BKError as error:
+            async with aclosing(self.archived(segment, position, error)) as entries:
+                found = await anext(entries, None)
+            return segment.records if found is None else found[1].positions[0] - 1
+        later = None if beyond else stored.users(position.slot)
+        return later.positions[0] - 1 if later else stored.positions[-1]
+
+    async def find_txid(self, segment: SegmentMetadata, txid: int) -> DLSN:
+        """Return the position of a segment's first record with at least this transaction id, else its end."""
+        try:
+            return await self._search(segment, lambda stored: stored.txids, txid)
+        except BKError as error:
+            return await find_txid(*await self._copy(segment, error), txid) or segment.end
+
+    async def find_record(self, segment: SegmentMetadata, number: int) -> DLSN:
+        """Return the position of a segment's record with this number, counted from 1, else its end."""
+        try:
+            return await self._search(segment, lambda stored: stored.positions, number)
+        except BKError as error:
+            async with aclosing(self.archived(segment, segment.first, error)) as entries:
+                async for entry, stored in entries:
+                    if stored.positions[-1] >= number:
+                        return DLSN(segment.number, entry, stored.slots[max(number - stored.positions[0], 0)])
+            return segment.end
+
+    async def _search(
+        self, segment: SegmentMetadata, column: Callable[[StoredRecords], Sequence[int]], least: int
+    ) -> DLSN:
+        async with await self.store.open(segment) as ledger:
+            await visible_end(ledger, segment)
+            return await find_in_ledger(ledger, segment, column, least)
+
+    async def check_retained(
+        self, segments: Sequence[SegmentMetadata], position: DLSN, *, ignore_truncation: bool
+    ) -> None:
+        """Raise `TruncatedError` if records at or after `position` were truncated, or may have been.
+
+        A position between the last truncated record and the first retained one is valid: its reader missed nothing.
+        """
+        at = position
+        for segment in segments:
+            if segment.number < at.segment:
+                continue
+            if segment.number > at.segment:
+                if segment.number > at.segment + 1 or not await self._ends_deleted_segment(at):
+                    raise truncated(segments, position)
+                at = DLSN(segment.number, 0, 0)
+            if ignore_truncation or segment.truncation is Truncation.ACTIVE:
+                return
+            whole = segment.truncation is Truncation.TRUNCATED
+            if await self._has_records(segment, at, segment.end if whole else segment.first):
+                raise truncated(segments, position)
+            if not whole:
+                return
+            at = at.next_segment()
+
+    async def _ends_deleted_segment(self, position: DLSN) -> bool:
+        mark = None if self._catalog is None else await self._catalog.mark()
+        ends = () if mark is None else (mark.deleted, mark.before, mark.discarded)
+        return any(DLSN(position.segment, 0, 0) < end <= position for end in ends)
+
+    async def _has_records(self, segment: SegmentMetadata, start: DLSN, end: DLSN) -> bool:
+        if start >= end or not segment.records:
+            return False
+        try:
+            return await self.records_before(segment, start) < await self.records_before(segment, end)
+        except NoSuchLedgerError:
+            return True
+
+
+def truncated(segments: Sequence[SegmentMetadata], position: DLSN) -> TruncatedError:
+    """Return the error for a reader at a position that the stream no longer has."""
+    start = find_start(segments, position)
+    first = after(segments) if start is None else start.position
+    return TruncatedError(
+        f"the stream was truncated at position {'/'.join(map(str, position))} and continues at "
+        f"{'/'.join(map(str, first))}; start there, or pass skip_truncated=True (--skip-truncated)",
+        str(first),
+    )
+
+
+async def visible_end(ledger: LedgerReader, segment: SegmentMetadata) -> int:
+    """Return the id of the first entry that cannot be read yet."""
+    return (ledger.last_add_confirmed if segment.completed else await ledger.read_last_add_confirmed()) + 1

@@ -1,0 +1,160 @@
+"""The ways to say where a reader starts, and their resolution to a position (spec streams §9.1)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
+from datetime import datetime
+
+from ...client.arguments import check_integer, wrong_type
+from ...errors import IncorrectParameterError, NoSuchLedgerError
+from ..arguments import epoch_ms
+from ..dlsn import DLSN
+from ..errors import EndOfStreamError, TruncatedError
+from ..formats.records import END_TXID
+from ..formats.segment import SegmentMetadata, Truncation
+from .cursor import after, find_txid, numbered
+from .history import History, visible_end
+from .scan import Scan, ScanOptions
+
+EARLIEST = DLSN(0, 0, 0)
+"""Start at the oldest retained record."""
+
+CLOCK_TXIDS = range(10**11, 10**13)
+"""Transaction ids that can be times in milliseconds: the years 1973 to 2286."""
+
+
+@dataclass(frozen=True, slots=True)
+class TxId:
+    """Start at the first record with at least this transaction id."""
+
+    txid: int
+    """The lowest transaction id to read."""
+
+
+@dataclass(frozen=True, slots=True)
+class SequenceId:
+    """Start at the record with this sequence id."""
+
+    sequence_id: int
+    """The record's number in the stream, from 0. The number after the last record's is the end of the stream."""
+
+    def __post_init__(self) -> None:
+        check_integer("the sequence id", self.sequence_id)
+        if self.sequence_id < 0:
+            raise IncorrectParameterError(f"the sequence id must be at least 0, not {self.sequence_id}")
+
+
+@dataclass(frozen=True, slots=True)
+class Latest:
+    """Start after the last record that is visible when the reader is opened."""
+
+
+LATEST = Latest()
+
+StartAt = DLSN | TxId | SequenceId | Latest | datetime
+
+
+def checked_position(given: object) -> DLSN:
+    """Raises `SegmentFormatError`, `WrongTypeError`."""
+    match given:
+        case str():
+            return DLSN.parse(given)
+        case (int(segment), int(entry), int(slot)):  # also the list that JSON makes of a position
+            return DLSN(segment, entry, slot)
+        case _:
+            wrong_type("a position", "a Position or its text", given)
+
+
+def checked_start(given: object) -> StartAt:
+    """Raises `SegmentFormatError`, `WrongTypeError`."""
+    if isinstance(given, TxId | SequenceId | Latest | datetime):
+        return given
+    if not isinstance(given, str | tuple | list):
+        wrong_type("the start", "a Position or its text, EARLIEST, LATEST, SequenceId(n), TxId(n) or a datetime", given)
+    return checked_position(given)
+
+
+async def resolve(history: History, start: StartAt, options: ScanOptions) -> tuple[DLSN, int]:
+    """Return the position, and the lowest transaction id to read from there on. Raises `TruncatedError`."""
+    segments = await history.segments()
+    if isinstance(start, DLSN):
+        if start.segment and not options.skip_truncated and (options.until is None or start < options.until):
+            await history.check_retained(segments, start, ignore_truncation=options.ignore_truncation)
+        return start, -1
+    if isinstance(start, Latest):
+        return await _end(history, segments), -1
+    if isinstance(start, SequenceId):
+        return await _at_sequence_id(history, segments, start.sequence_id, options), -1
+    if isinstance(start, datetime):
+        ms = max(epoch_ms(start), 0)
+        txids = [txid for each in segments for txid in (each.first_txid, each.last_txid)]
+        if ms in CLOCK_TXIDS and not any(txid in CLOCK_TXIDS for txid in txids):
+            if any(txid != END_TXID for txid in txids):
+                return await _at_timestamp(history, segments, ms), -1
+            if history.is_past(ms):  # an empty stream: every record to come is later, whatever its transaction id
+                return after(segments), -1
+        start = TxId(ms)
+    at = find_txid(segments, start.txid)
+    segment = next((segment for segment in segments if segment.number == at.segment), None)
+    if segment is not None and start.txid > segment.first_txid:
+        with suppress(NoSuchLedgerError):  # the scan finds out what that means
+            at = await history.find_txid(segment, start.txid)
+    return at, start.txid
+
+
+async def _end(history: History, segments: Sequence[SegmentMetadata]) -> DLSN:
+    """During a roll two segments are open, and the older one may still get records."""
+    segment = next((segment for segment in segments if not segment.completed), None)
+    if segment is None:
+        return after(segments)
+    try:
+        async with await history.store.open(segment) as ledger:
+            return DLSN(segment.number, await visible_end(ledger, segment), 0)
+    except NoSuchLedgerError:
+        return segment.first
+
+
+async def _at_sequence_id(
+    history: History, segments: Sequence[SegmentMetadata], wanted: int, options: ScanOptions
+) -> DLSN:
+    following, at = 0, None
+    for listed in segments:
+        segment = numbered(segments, listed)
+        base = segment.sequence_id
+        if base < 0:
+            continue
+        following = base + await history.records_before(segment, DLSN(segment.number + 1, 0, 0))
+        if segment.truncation is Truncation.TRUNCATED or wanted >= following + (not segment.completed):
+            continue
+        following, at = base + await history.records_before(segment, segment.first), segment.first
+        if wanted > following:
+            return await history.find_record(segment, wanted - base + 1)
+        break
+    at = at or after(segments)
+    if wanted > following:
+        raise IncorrectParameterError(f"the stream has no sequence id {wanted} yet: the next one is {following}")
+    if wanted < following and not options.skip_truncated:
+        raise TruncatedError(f"sequence id {wanted} was truncated: the stream continues at {following}", str(at))
+    return at
+
+
+async def _at_timestamp(history: History, segments: Sequence[SegmentMetadata], ms: int) -> DLSN:
+    """Find a time where transaction ids are not times. Timestamps are unordered, so this reads from the start."""
+    end, has_timestamps = await _end(history, segments), False
+    if await history.keyed():
+        with suppress(EndOfStreamError):
+            async with aclosing(Scan(history, ScanOptions(end, skip_truncated=True), EARLIEST).batches()) as batches:
+                async for batch in batches:
+                    for record in () if batch is None else batch.records():
+                        if (timestamp := record.timestamp) is not None:
+                            if timestamp >= ms:
+                                return record.position
+                            has_timestamps = True
+    if not has_timestamps:
+        raise IncorrectParameterError(
+            "cannot start at a time: the stream's transaction ids are not times and its records have no timestamps; "
+            "start at a transaction id, sequence id or position"
+        )
+    return end
