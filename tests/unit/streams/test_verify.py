@@ -55,7 +55,8 @@ async def test_a_segment_that_was_recovered_may_end_with_a_control_record(store:
     async with await store.open(segment) as ledger:
         last = decode_entry((await ledger.read_last_entry()).data)[-1]
     assert last.flags == CONTROL
-    assert segment.last_entry == ledger.last_add_confirmed
+    assert segment.last_entry < ledger.last_add_confirmed
+    await store.replace(replace(segment, last_entry=ledger.last_add_confirmed, last_slot=0))  # as Java recovers
     assert [(each.records, each.findings) for each in await check(store)] == [(4, []), (4, []), (4, []), (2, [])]
 
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from datetime import datetime
+from numbers import Integral
 
 from ...client.arguments import check_integer, wrong_type
 from ...errors import IncorrectParameterError, NoSuchLedgerError
@@ -58,13 +59,11 @@ StartAt = DLSN | TxId | SequenceId | Latest | datetime
 
 def checked_position(given: object) -> DLSN:
     """Raises `SegmentFormatError`, `WrongTypeError`."""
-    match given:
-        case str():
-            return DLSN.parse(given)
-        case (int(segment), int(entry), int(slot)):  # also the list that JSON makes of a position
-            return DLSN(segment, entry, slot)
-        case _:
-            wrong_type("a position", "a Position or its text", given)
+    if isinstance(given, str):
+        return DLSN.parse(given)
+    if not isinstance(given, tuple | list) or len(given) != 3 or not all(isinstance(n, Integral) for n in given):
+        wrong_type("a position", "a Position or its text", given)
+    return DLSN(*map(int, given))  # JSON turns a position into a list
 
 
 def checked_start(given: object) -> StartAt:
