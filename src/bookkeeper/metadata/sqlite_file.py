@@ -214,8 +214,8 @@ class SqliteFile:
             db.execute(f"PRAGMA user_version={LAYOUT_VERSION}")
         elif found != LAYOUT_VERSION:
             raise ConfigurationError(
-                f"metadata file {self.path} has layout {found}; this release supports {LAYOUT_VERSION}: was it written by "
-                "another version or another program?"
+                f"metadata file {self.path} has layout {found}; this release supports {LAYOUT_VERSION}: "
+                "was it written by another version or another program?"
             )
         self._seen = _last_revision(db)
         db.execute("COMMIT")

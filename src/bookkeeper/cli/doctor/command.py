@@ -50,7 +50,7 @@ def doctor(
     slow: SlowOption = Worth().slow_seconds,
     as_json: JsonOption = False,
 ) -> None:
-    """Say what is wrong with a cluster, and what to do about it. Changes nothing.
+    """Diagnose a cluster and suggest remedies. Read-only.
 
     Checks the metadata store, every bookie and the metadata of every ledger. Exits with 0 if no action is needed,
     1 if action is needed, and 2 if the cluster could not be inspected.
