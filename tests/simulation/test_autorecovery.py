@@ -172,7 +172,7 @@ def test_planted_the_record_is_changed_before_the_copies_are_there(monkeypatch: 
 def test_planted_half_of_the_copies_are_enough(monkeypatch: pytest.MonkeyPatch) -> None:
     real = copy_room.copies
     monkeypatch.setattr(
-        copy_room, "copies", lambda *arguments: dict([*real(*arguments).items()][: len(real(*arguments)) // 2])
+        copy_room, "copies", lambda *arguments: {bookie: entries[::2] for bookie, entries in real(*arguments).items()}
     )
     with pytest.raises(Violation, match="has not acknowledged"):
         test_what_a_lost_bookie_held_is_copied((3, 3, 2))

@@ -105,8 +105,8 @@ async def a_lock_that_is_lost(s: Scenario) -> None:
 def record_changes_first(patch: pytest.MonkeyPatch) -> None:
     """The record names the new bookies before they have acknowledged anything."""
 
-    async def copy_later(self: Copier, fragment: Fragment, chosen: Any, avoided: Any = ()) -> None:
-        self._context.tasks.spawn(copy(self, fragment, chosen, avoided), name="late")
+    async def copy_later(self: Copier, fragment: Fragment, chosen: Any, *rest: Any) -> None:
+        self._context.tasks.spawn(copy(self, fragment, chosen, *rest), name="late")
 
     copy = Copier.copy
     patch.setattr(Copier, "copy", copy_later)
@@ -118,7 +118,7 @@ def last_entry_is_not_copied(patch: pytest.MonkeyPatch) -> None:
 
     def fewer(fragment: Fragment, chosen: Any, first: int, last: int) -> Any:
         needed = copies(fragment, chosen, first, last)
-        return {entry: bookies for entry, bookies in needed.items() if entry != fragment.last}
+        return {bookie: [entry for entry in entries if entry != fragment.last] for bookie, entries in needed.items()}
 
     patch.setattr("bookkeeper.autorecovery.copying.copy.copies", fewer)
 
@@ -126,6 +126,7 @@ def last_entry_is_not_copied(patch: pytest.MonkeyPatch) -> None:
 def open_ledgers_are_not_fenced(patch: pytest.MonkeyPatch) -> None:
     """The end of an open ledger is repaired as it is, under its writer."""
     patch.setattr(fragments, "_settled", lambda *_: True)
+    patch.setattr(worker, "open_end", lambda *_: [])
     patch.setattr(worker, "open_end_at_risk", lambda *_: False)
     patch.setattr("bookkeeper.autorecovery.repair.moved", unsettled_moved)
 

@@ -102,6 +102,7 @@ async def nothing_is_marked(s: Scenario, name: str) -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_ledgers_of_one_rack_are_moved(seed: int) -> None:
+    """FX-77."""
     play(everything_is_moved, bookies=8, seed=seed)
 
 

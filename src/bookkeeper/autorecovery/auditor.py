@@ -7,6 +7,8 @@ is disabled:
 
 - When bookies come or go, `losses` decides whether an audit of the bookies is due, at once or after
   `lostBookieRecoveryDelay`. The first audit is due at the start, so nothing that happened without an auditor is missed.
+- The delay also covers a single bookie that is absent when the term begins (the previous auditor may be restarting),
+  and bookies that do not respond to the check of all ledgers. That check is repeated when their delay is over.
 - Writing the delay, if only with the value that it has, asks for an audit: that is how operators trigger one.
 - `auditorPeriodicBookieCheckInterval`, `auditorPeriodicCheckInterval`, `auditorPeriodicPlacementPolicyCheckInterval`
   and `auditorReplicasCheckInterval` repeat audit, check of all ledgers, placement check and replicas check. When the
@@ -32,6 +34,7 @@ from ..errors import BKError, MetadataError
 from ..metadata.api import CheckKind, MetadataDriver, Mode
 from ..runtime import Runtime, TaskScope
 from ..runtime.tasks import guarded
+from ..types import BookieId
 from .audits import AuditReport, ReplicasReport, audit_bookies, check_all_ledgers, check_replicas
 from .losses import Due, Losses, outlook
 from .placement import PlacementReport, check_placement
@@ -72,6 +75,8 @@ class Auditor:
         self.placement = PlacementReport()
         """What the last placement check saw."""
         self._losses = Losses((), 0)
+        self._first_audit = True
+        self._silent_since: dict[BookieId, float] = {}  # bookies that did not respond to the last check
         self.stats = AuditorStats()
 
     async def run(self) -> None:
@@ -101,7 +106,7 @@ class Auditor:
                 self._checks = {kind: await self._first(kind) for kind in self._intervals}
                 break
             except MetadataError as error:
-                log.warning("the auditor cannot begin: %s; trying again", error)
+                log.warning("cannot start the auditor: %s; retrying", error)
                 await asyncio.sleep(RETRY_SECONDS)
         self._losses = Losses(members, delay)
 
@@ -135,7 +140,7 @@ class Auditor:
                             take(item)
                             self._wake.set()
                 except MetadataError as error:
-                    log.warning("the auditor hears nothing of the store: %s", error)
+                    log.warning("the auditor cannot watch the metadata store: %s", error)
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _written_delays(self) -> AsyncGenerator[int, None]:
@@ -191,7 +196,7 @@ class Auditor:
                         await self._check(kind)
                         break
         except (MetadataError, BKError) as error:
-            log.warning("an audit failed and is owed: %s", error)
+            log.warning("the audit failed and will be retried: %s", error)
             self._bookies_changed = True
             return False
         return True
@@ -206,7 +211,9 @@ class Auditor:
                 self._audit_at = now
             case Due.LATER:
                 self._audit_at = now + self._losses.delay
-                log.info("bookies are missed: an audit follows in %d s unless they return", self._losses.delay)
+                log.info(
+                    "a bookie is unavailable; its ledgers will be marked in %d s unless it returns", self._losses.delay
+                )
             case Due.NEVER:
                 self._audit_at = self._next_periodic()
             case Due.NOTHING:
@@ -223,22 +230,28 @@ class Auditor:
         seen = outlook(members, available)
         if not seen.plausible and not self._asked:
             log.warning(
-                "%d of %d bookies are gone: more likely this process is cut off than they are lost. Nothing is marked; "
-                "`bookkeeper shell triggeraudit` marks them all the same",
+                "%d of %d bookies are unavailable, which suggests a network partition, so no ledgers are marked; "
+                "run `bookkeeper shell triggeraudit` to mark them anyway",
                 *(seen.absent, seen.members),
             )
             self._losses.declined()
             self._audit_at = self._runtime.now() + RETRY_SECONDS
             return
+        if self._first_audit and self._losses.delay and seen.absent == 1 and not self._asked:
+            available, self._bookies_changed = members, True  # its delay starts with the next step
         with self.stats.AUDIT_BOOKIES_TIME.timed(self._runtime.now):
             report = await audit_bookies(self._driver, available)
+        order = report.ranking.encode(self._runtime.wall_ms())
+        if order or await self._driver.underreplication.get_repair_order():
+            await self._driver.underreplication.set_repair_order(order)
         self.stats.audited(report.marked, report.bytes)
         self._losses.audited(available)
-        self._asked = False
+        self._asked = self._first_audit = False
         self._audit_at = self._next_periodic()
-        _tell("audit of the bookies", report)
+        _tell("bookie audit", report)
 
     async def _check(self, kind: CheckKind) -> None:
+        interval = self._intervals[kind]
         match kind:
             case CheckKind.REPLICAS:
                 with self.stats.REPLICAS_CHECK_TIME.timed(self._runtime.now):
@@ -253,8 +266,12 @@ class Auditor:
                     report = await self._check_all_ledgers()
                 self.stats.checked(report.shapes)
                 _tell("check of all ledgers", report)
+                now = self._runtime.now()
+                self._silent_since = {bookie: self._silent_since.get(bookie, now) for bookie in report.silent}
+                if report.silent - report.lost:
+                    interval = min(interval, self._losses.delay)
         await self._driver.underreplication.set_check_time(kind, self._runtime.wall_ms())
-        self._checks[kind] = self._runtime.now() + self._intervals[kind]
+        self._checks[kind] = self._runtime.now() + interval
 
     async def _check_all_ledgers(self) -> AuditReport:
         return await check_all_ledgers(
@@ -263,7 +280,14 @@ class Auditor:
             self._repair,
             percentage=self._config.auditorLedgerVerificationPercentage,
             at_once=self._config.auditorMaxNumberOfConcurrentOpenLedgerOperations,
+            in_grace=self._in_grace,
         )
+
+    def _in_grace(self, bookie: BookieId) -> bool:
+        """Whether a bookie that does not respond is still within `lostBookieRecoveryDelay`."""
+        now = self._runtime.now()
+        delay = self._delays[-1] if self._delays else self._losses.delay
+        return now < self._silent_since.get(bookie, now) + delay
 
     async def _check_placement(self) -> PlacementReport:
         grace = self._config.underreplicatedLedgerRecoveryGracePeriod
@@ -276,5 +300,5 @@ class Auditor:
 
 
 def _tell(what: str, report: AuditReport) -> None:
-    lost = f"; without what {', '.join(sorted(report.lost))} should have" if report.lost else ""
+    lost = f"; copies are missing on {', '.join(sorted(report.lost))}" if report.lost else ""
     log.info("%s: %d ledgers, %d marked%s", what, report.ledgers, report.marked, lost)

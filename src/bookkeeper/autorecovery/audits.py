@@ -12,12 +12,14 @@ Theory of operation
   open, are left out. A bookie that cannot be asked counts for nothing. Java's counts only the last part of its walk,
   and takes most striped ledgers for damaged (spec §3.8).
 - Ledgers are walked, `AT_ONCE` at a time, and none is kept: memory does not grow with their number.
-- A ledger that is deleted meanwhile is nobody's concern. Whatever else fails ends the walk, and the audit is owed.
+- A deleted ledger is skipped, and so is a corrupt record, which is logged. Any other failure ends the walk, and the
+  audit is retried.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable, Collection
 from contextlib import aclosing
@@ -25,14 +27,17 @@ from dataclasses import dataclass, field
 
 from ..client.client import BookKeeper
 from ..client.reads.replicas import Replicas
-from ..errors import NoSuchLedger, NoSuchLedgerOnMetadataError
+from ..errors import CorruptMetadata, NoSuchLedger, NoSuchLedgerOnMetadataError, ReadError, RequestTimeoutError
 from ..metadata.api import MetadataDriver
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.walking import AT_ONCE, batches
 from ..types import BookieId
 from .checker import digest_of
 from .fragments import bookies_of, fragments_of
+from .priority import Ranking
 from .repair import Repair
+
+log = logging.getLogger(__name__)
 
 ENTRIES_IN_A_TURN = 1000
 """Entries that are compared with what bookies have before others get the loop."""
@@ -52,6 +57,10 @@ class AuditReport:
     """Bookies for which ledgers were marked."""
     shapes: Counter[tuple[int, int]] = field(default_factory=Counter)
     """How many ledgers had so many fragments, on so many bookies; of a check of all ledgers."""
+    ranking: Ranking = field(default_factory=Ranking)
+    """Of the ledgers that a bookie audit marked."""
+    silent: set[BookieId] = field(default_factory=set)
+    """Bookies that did not respond to a check of all ledgers."""
 
 
 @dataclass(slots=True)
@@ -79,8 +88,11 @@ async def walk(driver: MetadataDriver, at_once: int, look: Callable[[int], Await
     """Look at all ledgers, so many at a time. Raises what looking raises, and `MetadataError`."""
     async with aclosing(batches(driver.ledgers, at_once)) as found:
         async for ledgers in found:
-            for outcome in await asyncio.gather(*map(look, ledgers), return_exceptions=True):
-                if outcome is not None:
+            outcomes = await asyncio.gather(*map(look, ledgers), return_exceptions=True)
+            for ledger_id, outcome in zip(ledgers, outcomes, strict=True):
+                if isinstance(outcome, CorruptMetadata):
+                    log.error("ledger %d cannot be audited, because its metadata is corrupt: %s", ledger_id, outcome)
+                elif outcome is not None:
                     raise outcome
 
 
@@ -100,30 +112,43 @@ async def audit_bookies(driver: MetadataDriver, available: Collection[BookieId])
             report.marked += 1
             report.bytes += metadata.length if metadata.closed else 0
             report.lost.update(missing)
+            parts = fragments_of(metadata, metadata.last_ensemble[0] - 1)
+            report.ranking.add(ledger_id, min(part.fewest_copies(available) for part in parts))
 
     await walk(driver, AT_ONCE, look)
     return report
 
 
 async def check_all_ledgers(
-    driver: MetadataDriver, client: BookKeeper, repair: Repair, *, percentage: int, at_once: int
+    driver: MetadataDriver,
+    client: BookKeeper,
+    repair: Repair,
+    *,
+    percentage: int,
+    at_once: int,
+    in_grace: Callable[[BookieId], bool] = lambda _: False,
 ) -> AuditReport:
     """Read of every ledger what `percentage` asks for, and mark those that are not whole.
 
-    Raises `MetadataError`, and the `BKError` of a ledger whose last add confirmed nobody can tell.
+    Nothing is marked for a bookie that does not respond while it is `in_grace`. Raises `MetadataError`, `BKError`.
     """
     report = AuditReport()
 
     async def look(ledger_id: int) -> None:
         try:
-            async with client.open_ledger_as_admin(ledger_id) as reader:
-                metadata = (await client.get_versioned_metadata(ledger_id)).value
-                damages = await repair.damages(metadata, reader.last_add_confirmed, percentage)
-        except NoSuchLedgerOnMetadataError:
+            metadata = (await driver.ledgers.read(ledger_id)).value
+            last_confirmed = metadata.last_entry_id
+            if not metadata.closed:
+                last_confirmed = await _last_confirmed(client, ledger_id)
+                metadata = (await driver.ledgers.read(ledger_id)).value
+        except (NoSuchLedger, NoSuchLedgerOnMetadataError):
             return
+        damages = await repair.damages(metadata, last_confirmed, percentage)
         report.ledgers += 1
         report.shapes[len(metadata.ensembles), len(bookies_of(metadata))] += 1
-        bad = sorted({bookie for damage in damages for bookie in damage.bookies})
+        silent = {bookie for damage in damages for bookie in damage.silent}
+        report.silent |= silent
+        bad = sorted({bookie for damage in damages for bookie in damage.bookies}.difference(filter(in_grace, silent)))
         if bad:
             await driver.underreplication.mark(ledger_id, bad)
             report.marked += 1
@@ -131,6 +156,16 @@ async def check_all_ledgers(
 
     await walk(driver, min(at_once, AT_ONCE), look)
     return report
+
+
+async def _last_confirmed(client: BookKeeper, ledger_id: int) -> int:
+    """-1 if too few bookies respond: one such ledger must not end the check of the others."""
+    try:
+        async with client.open_ledger_as_admin(ledger_id) as reader:
+            return reader.last_add_confirmed
+    except (ReadError, RequestTimeoutError) as error:
+        log.warning("ledger %d: cannot check its last fragment: %s", ledger_id, error)
+        return -1
 
 
 async def check_replicas(driver: MetadataDriver, client: BookKeeper) -> ReplicasReport:

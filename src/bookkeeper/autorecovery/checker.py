@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from ..client.context import ClientContext
-from ..client.reads.replicas import Copy, Replicas
+from ..client.reads.replicas import Copy, Replicas, Reply
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..protocol.digest import Digest, digest_for
 from ..runtime import Runtime
@@ -36,6 +36,8 @@ class Damage:
 
     fragment: Fragment
     bad: frozenset[int]
+    silent: frozenset[BookieId] = frozenset()
+    """The bad bookies that are unregistered or did not respond. Their copies may be intact."""
 
     @property
     def bookies(self) -> list[BookieId]:
@@ -62,28 +64,30 @@ class LedgerChecker:
         replicas = Replicas(self._context, metadata, digest_of(metadata))
         found = []
         for fragment in fragments_of(metadata, last_confirmed):
-            bad = await self._bad(replicas, fragment, available, percentage)
-            if bad:
-                found.append(Damage(fragment, bad))
+            damage = await self._damage(replicas, fragment, available, percentage)
+            if damage.bad:
+                found.append(damage)
         return found
 
-    async def _bad(
+    async def _damage(
         self, replicas: Replicas, fragment: Fragment, available: Collection[BookieId], percentage: int
-    ) -> frozenset[int]:
+    ) -> Damage:
         gone = fragment.gone(available)
         others = [index for index in range(len(fragment.ensemble)) if index not in gone]
-        good = await asyncio.gather(*(self._has_all(replicas, fragment, index, percentage) for index in others))
-        return gone | {index for index, whole in zip(others, good, strict=True) if not whole}
+        replies = await asyncio.gather(*(self._first_bad(replicas, fragment, index, percentage) for index in others))
+        failed = {index: reply for index, reply in zip(others, replies, strict=True) if reply is not None}
+        silent = gone.union(index for index, reply in failed.items() if reply.transient)
+        return Damage(fragment, gone.union(failed), frozenset(fragment.ensemble[index] for index in silent))
 
-    async def _has_all(self, replicas: Replicas, fragment: Fragment, index: int, percentage: int) -> bool:
-        """Whether a bookie has the entries of the sample."""
+    async def _first_bad(self, replicas: Replicas, fragment: Fragment, index: int, percentage: int) -> Reply | None:
+        """The first response that is no good copy; None if the bookie has the whole sample."""
         bookie = fragment.ensemble[index]
         sample = fragment.sample(index, percentage, self._random)
         while entries := [*islice(sample, self._at_once)]:
             async for entry_id, reply in replicas.each(bookie, entries):
                 if not isinstance(replicas.examine(entry_id, reply), Copy):
-                    return False
-        return True
+                    return reply
+        return None
 
 
 def digest_of(metadata: LedgerMetadata) -> Digest:

@@ -78,7 +78,7 @@ class AutoRecovery:
                 try:
                     await self._serve_a_term()
                 except MetadataError as error:
-                    log.warning("election of the auditor: %s; trying again", error)
+                    log.warning("the auditor election failed: %s; retrying", error)
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _serve_a_term(self) -> None:
@@ -90,7 +90,7 @@ class AutoRecovery:
         try:
             tasks.spawn(self.auditor.run(), name="auditor")
             await leadership.lost.wait()
-            log.warning("%s is the auditor no more", self._own)
+            log.warning("%s is no longer the auditor", self._own)
         finally:
             self.auditor = None
             await tasks.close()
@@ -126,5 +126,5 @@ async def run_autorecovery(
                     begins(autorecovery)
                     await autorecovery.run()
             except (MetadataError, BKError) as error:
-                log.warning("autorecovery cannot begin: %s; trying again", error)
+                log.warning("cannot start autorecovery: %s; retrying", error)
         await asyncio.sleep(RETRY_SECONDS)

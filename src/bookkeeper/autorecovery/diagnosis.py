@@ -122,7 +122,9 @@ def judge(findings: Findings) -> Verdict:
         if metadata.closed:
             return Verdict(False, "the ledger is closed and has no entries")
         if findings.last_confirmed is None:
-            return Verdict(False, "too few bookies say how far the ledger has got", "look at its bookies")
+            return Verdict(
+                False, "too few bookies responded with the last add confirmed", "check that its bookies are running"
+            )
         return Verdict(False, "no entry of the ledger is confirmed yet")
     if metadata.closed and entry_id > metadata.last_entry_id:
         return Verdict(False, f"the ledger is closed and ends with entry {metadata.last_entry_id}")
@@ -130,11 +132,17 @@ def judge(findings: Findings) -> Verdict:
     bad = [each for each in findings.witnesses if each.status is not None]
     if good:
         return _readable(findings, entry_id, good, bad)
+    if any("nettyMaxFrameSizeBytes" in each.detail for each in bad):
+        return Verdict(
+            False,
+            f"entry {entry_id} is larger than this client's frame limit",
+            "raise nettyMaxFrameSizeBytes to the writer's value",
+        )
     silent = [each.bookie for each in bad if each.status is CopyStatus.UNREACHABLE]
     if silent:
         return Verdict(
             False,
-            f"entry {entry_id} cannot be read: no good copy was seen, and {', '.join(silent)} could not be asked",
+            f"entry {entry_id} cannot be read: no good copy was found, and {', '.join(silent)} did not respond",
             f"bring {' or '.join(silent)} back",
         )
     if any(each.status is CopyStatus.DAMAGED for each in bad):
@@ -153,12 +161,12 @@ def _readable(findings: Findings, entry_id: int, good: Sequence[BookieId], bad: 
         return Verdict(
             False,
             f"entry {entry_id} is on {', '.join(good)}, and is not known to be confirmed",
-            "wait for the writer, or end it: `bookkeeper ledger read --recover` fences it, and decides",
+            "wait for the writer, or fence it and close the ledger with `bookkeeper ledger read --recover`",
         )
     if not bad:
         return Verdict(True, summary)
     fewer = f"{summary}; {len(bad)} of {len(good) + len(bad)} copies are missing"
     marked = [each.bookie for each in bad if each.bookie in findings.marked]
     if marked:
-        return Verdict(True, fewer, "it is marked for repair: see that `bookkeeper autorecovery` runs")
-    return Verdict(True, fewer, "`bookkeeper shell triggeraudit` has it looked at, where autorecovery runs")
+        return Verdict(True, fewer, "it is marked for repair: check that `bookkeeper autorecovery` is running")
+    return Verdict(True, fewer, "start autorecovery and run `bookkeeper shell triggeraudit`")

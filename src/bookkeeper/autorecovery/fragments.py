@@ -13,7 +13,7 @@ Theory of operation
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..runtime.api import Random
@@ -41,7 +41,21 @@ class Fragment:
 
     def holds(self, index: int) -> Iterator[int]:
         """The entries that the bookie at an index of the ensemble must have, ascending."""
-        return (entry for entry in range(self.first, self.last + 1) if self.needs(index, entry))
+        entries = range(self.first, self.last + 1)
+        size, quorum = self.quorums.ensemble_size, self.quorums.write_quorum
+        return iter(entries) if size == quorum else (entry for entry in entries if (index - entry) % size < quorum)
+
+    def part(self, first: int, last: int) -> Fragment:
+        """The same fragment, limited to these entries."""
+        return replace(self, first=max(first, self.first), last=min(last, self.last))
+
+    def fewest_copies(self, available: Collection[BookieId]) -> int:
+        """The number of available bookies in the worst write set, among those that hold or may hold entries."""
+        size, quorum = self.quorums.ensemble_size, self.quorums.write_quorum
+        count = min(size, self.last + 1 - self.first) if self.settled else size
+        present = [bookie in available for bookie in self.ensemble] * 2
+        starts = ((self.first + offset) % size for offset in range(count))
+        return min((sum(present[start : start + quorum]) for start in starts), default=quorum)
 
     def ends(self, index: int) -> tuple[int, int] | None:
         """The first and the last of them; None if there are none."""
@@ -113,13 +127,17 @@ def bookies_of(metadata: LedgerMetadata) -> frozenset[BookieId]:
     return frozenset(bookie for ensemble in metadata.ensembles.values() for bookie in ensemble)
 
 
-def open_end_at_risk(metadata: LedgerMetadata, last_confirmed: int, writable: Collection[BookieId]) -> bool:
-    """Whether the end of a ledger that is not closed lies on bookies that take no writes (spec §4.4).
+def open_end(metadata: LedgerMetadata, last_confirmed: int) -> list[Fragment]:
+    """The fragments that a writer or a recovery may still add to (spec §4.4); none if the ledger is closed.
 
     Where the last confirmed is behind the current ensemble, the ensemble before it counts as well.
     """
     if metadata.closed:
-        return False
-    keys = [*metadata.ensembles]
-    unsettled = keys[-2:] if last_confirmed < keys[-1] - 1 else keys[-1:]
-    return any(bookie not in writable for key in unsettled for bookie in metadata.ensembles[key])
+        return []
+    found = fragments_of(metadata, last_confirmed)
+    return found[-2:] if last_confirmed < found[-1].first - 1 else found[-1:]
+
+
+def open_end_at_risk(metadata: LedgerMetadata, last_confirmed: int, writable: Collection[BookieId]) -> bool:
+    """Whether the end of a ledger that is not closed lies on bookies that take no writes."""
+    return any(fragment.gone(writable) for fragment in open_end(metadata, last_confirmed))

@@ -6,6 +6,7 @@ Theory of operation
 bookie that runs is drained, and its copies are as good a source as any. No marks are looked at and no locks taken.
 Beside autorecovery both may copy the same; the records are changed by compare-and-set, so nothing worse comes of it.
 A ledger that is being written and has a source in its current ensemble is recovered first, which fences its writer off.
+That happens only if there are bookies to replace the sources.
 
 `decommission` leaves the work to autorecovery: it asks for an audit, and waits until no ledger stores entries on the
 bookie any more. Then the bookie's cookie may go.
@@ -17,28 +18,37 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import aclosing
 from dataclasses import dataclass, field
+from itertools import compress
 
 from ..client.client import BookKeeper
 from ..errors import (
     BKError,
     BookKeeperError,
+    CookieNotFound,
     CorruptMetadata,
     IllegalOpError,
     MetadataError,
+    NoSuchLedger,
     NoSuchLedgerOnMetadataError,
 )
-from ..metadata.api import MetadataDriver, Versioned
+from ..metadata.api import ANY, MetadataDriver, Versioned
 from ..metadata.ledger_metadata import LedgerMetadata
-from ..metadata.walking import records
+from ..metadata.walking import AT_ONCE, records
 from ..types import BookieId, LedgerState
+from .blockers import Blockers
 from .checker import Damage
-from .fragments import bookies_of, fragments_of
+from .fragments import Fragment, bookies_of, fragments_of
 from .repair import Repair
 
-FIRST_WAIT_SECONDS = 3.0
-"""Between two looks at a bookie that is being drained, for each ledger that is left, and"""
-LONGEST_WAIT_SECONDS = 300.0
-"""at most."""
+FIRST_WAIT_SECONDS = 1.0
+"""Between two checks of a decommission's progress."""
+LONGEST_WAIT_SECONDS = 10.0
+"""The same when many ledgers are left."""
+CHECKED_PER_SECOND = 500
+"""Ledgers left that add one second to the wait."""
+STALLED_SECONDS = 5.0
+"""Time without progress after which the remaining ledgers are diagnosed."""
+DIAGNOSED_AT_ONCE = 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,19 +104,21 @@ class Recovery:
         """One ledger; None if nothing of it is concerned. What goes wrong is in the outcome. Raises `MetadataError`."""
         outcome = LedgerOutcome(ledger_id)
         try:
+            if self._skip_open and (await self._client.get_ledger_metadata(ledger_id)).state is LedgerState.OPEN:
+                return None
             metadata, last_confirmed = await self._look(ledger_id)
             record = metadata.value
-            if record.state is LedgerState.OPEN and self._skip_open:
-                return None
             if not bookies_of(record) & self._sources:
                 return None
             if not record.closed and self._sources.intersection(record.last_ensemble[1]):
+                await self._repair.standing.writable()  # refreshes the placement policy's view
+                self._repair.targets(record, self._damage(fragments_of(record, last_confirmed)[-1]), self._sources)
                 outcome.fenced = True
                 if not self._dry_run:
                     async with self._client.open_ledger_as_admin(ledger_id, recover=True):
                         metadata, last_confirmed = await self._look(ledger_id)
             await self._move_all(metadata, last_confirmed, outcome)
-        except NoSuchLedgerOnMetadataError:
+        except (NoSuchLedgerOnMetadataError, NoSuchLedger):
             return None
         except BKError as error:
             outcome.error = str(error)
@@ -116,21 +128,24 @@ class Recovery:
         async with self._client.open_ledger_as_admin(ledger_id) as reader:
             return await self._client.get_versioned_metadata(ledger_id), reader.last_add_confirmed
 
+    def _damage(self, fragment: Fragment) -> Damage:
+        bad = (index for index, bookie in enumerate(fragment.ensemble) if bookie in self._sources)
+        return Damage(fragment, frozenset(bad))
+
     async def _move_all(self, metadata: Versioned[LedgerMetadata], last_confirmed: int, outcome: LedgerOutcome) -> None:
         for fragment in fragments_of(metadata.value, last_confirmed):
-            bad = frozenset(index for index, bookie in enumerate(fragment.ensemble) if bookie in self._sources)
-            if not bad:
+            damage = self._damage(fragment)
+            if not damage.bad:
                 continue
-            damage = Damage(fragment, bad)
             stats = self._repair.stats
             copies, size = stats.NUM_ENTRIES_WRITTEN, stats.NUM_BYTES_WRITTEN.total
             new = None
             try:
-                if self._dry_run:
+                if not (fragment.settled or (self._dry_run and outcome.fenced)):
+                    outcome.error = f"the fragment at entry {fragment.first} is still being written"
+                elif self._dry_run:
                     chosen = self._repair.targets(metadata.value, damage, self._sources)
                     new = tuple(chosen.get(index, bookie) for index, bookie in enumerate(fragment.ensemble))
-                elif not fragment.settled:
-                    outcome.error = f"the fragment at entry {fragment.first} is still being written"
                 else:
                     metadata = await self._repair.repair_fragment(metadata, damage, sorted(self._sources))
                     new = metadata.value.ensembles[fragment.first]
@@ -166,25 +181,81 @@ async def trigger_audit(driver: MetadataDriver) -> None:
 
 
 async def decommission(
-    driver: MetadataDriver, repair: Repair, bookie: BookieId, waits: Callable[[int, float], None]
+    driver: MetadataDriver,
+    repair: Repair,
+    bookie: BookieId,
+    waits: Callable[[int, float], None],
+    blocked: Callable[[int, str], None] = lambda *_: None,
 ) -> None:
-    """Have autorecovery make up for a bookie that is stopped for good; returns when no ledger needs it.
+    """Wait until autorecovery has re-replicated every ledger of a permanently stopped bookie.
 
-    `waits(ledgers, seconds)` is called before each wait. Raises `IllegalOpError` while the bookie runs, or if there is
-    no auditor; `MetadataError`.
+    `waits(ledgers, seconds)` is called when the number of remaining ledgers changes, and `blocked(ledger_id, reason)`
+    for ledgers that make no progress. Raises `IllegalOpError` if the bookie runs or there is no auditor;
+    `MetadataError`.
     """
+    await _require_stopped(repair, bookie)
+    await trigger_audit(driver)
+    blockers = Blockers(driver, repair, bookie)
+    reasons: dict[int, str] = {}
+    while left := await dependent_ledgers(driver, bookie):  # only a full listing proves the end
+        count, stalled = 0, 0.0
+        while left:
+            await _require_stopped(repair, bookie)
+            seconds = min(max(FIRST_WAIT_SECONDS, len(left) / CHECKED_PER_SECOND), LONGEST_WAIT_SECONDS)
+            if len(left) != count:
+                count, stalled = len(left), 0.0
+                waits(count, seconds)
+            if stalled >= STALLED_SECONDS:
+                for ledger_id in left[:DIAGNOSED_AT_ONCE]:
+                    if await driver.underreplication.info(ledger_id) is None:  # the audit missed it
+                        await driver.underreplication.mark(ledger_id, [bookie])
+                    if (reason := await blockers.reason(ledger_id)) and reason != reasons.get(ledger_id):
+                        reasons[ledger_id] = reason
+                        blocked(ledger_id, reason)
+                left = left[DIAGNOSED_AT_ONCE:] + left[:DIAGNOSED_AT_ONCE]
+            await asyncio.sleep(seconds)
+            stalled += seconds
+            left = await _still_dependent(driver, bookie, left)
+    await _require_stopped(repair, bookie)
+
+
+async def _require_stopped(repair: Repair, bookie: BookieId) -> None:
     if bookie in await repair.available():
         raise IllegalOpError(f"Bookie: {bookie} is not shutdown yet: stop it first")
-    await trigger_audit(driver)
-    while left := await _left(driver, bookie):
-        seconds = min(FIRST_WAIT_SECONDS * left, LONGEST_WAIT_SECONDS)
-        waits(left, seconds)
-        await asyncio.sleep(seconds)
 
 
-async def _left(driver: MetadataDriver, bookie: BookieId) -> int:
-    """Ledgers that store entries on it, or are marked because of it."""
-    marked = {mark.ledger_id async for mark in driver.underreplication.list(lambda replicas: bookie in replicas)}
+async def dependent_ledgers(driver: MetadataDriver, bookie: BookieId) -> list[int]:
+    """The ledgers that store entries on a bookie, or may yet. Raises `MetadataError`."""
     async with aclosing(ledgers_of(driver, [bookie])) as ledgers:
-        marked |= {metadata.ledger_id async for metadata in ledgers if stores_entries(metadata, bookie)}
-    return len(marked)
+        return [metadata.ledger_id async for metadata in ledgers if stores_entries(metadata, bookie)]
+
+
+async def _still_dependent(driver: MetadataDriver, bookie: BookieId, ledger_ids: list[int]) -> list[int]:
+    async def depends(ledger_id: int) -> bool:
+        try:
+            return stores_entries((await driver.ledgers.read(ledger_id)).value, bookie)
+        except NoSuchLedger:
+            return False
+
+    left: list[int] = []
+    for start in range(0, len(ledger_ids), AT_ONCE):
+        group = ledger_ids[start : start + AT_ONCE]
+        left += compress(group, await asyncio.gather(*map(depends, group)))
+    return left
+
+
+async def remove_cookie(driver: MetadataDriver, bookie: BookieId) -> bool:
+    """Delete a bookie's cookie, and return whether it had one.
+
+    Raises `IllegalOpError` while a ledger stores entries on the bookie: without its cookie it cannot restart with them.
+    """
+    if left := await dependent_ledgers(driver, bookie):
+        raise IllegalOpError(
+            f"the cookie of {bookie} was kept, because {len(left)} ledgers still store entries on it "
+            f"(first: {left[0]}); recover them first"
+        )
+    try:
+        await driver.cookies.remove(bookie, ANY)
+    except CookieNotFound:
+        return False
+    return True

@@ -91,15 +91,10 @@ def differences(fragment: Fragment, ensemble: Sequence[BookieId]) -> dict[int, B
     return {index: new for index, (old, new) in enumerate(pairs) if new != old}
 
 
-def copies(fragment: Fragment, chosen: Mapping[int, BookieId], first: int, last: int) -> dict[int, list[BookieId]]:
-    """Entry -> bookies that need it, ascending, of the fragment's entries from `first` to `last`. What none needs is
-    absent."""
-    indexes = sorted(chosen)
-    needed: dict[int, list[BookieId]] = {}
-    for entry in range(max(first, fragment.first), min(last, fragment.last) + 1):
-        if bookies := [chosen[index] for index in indexes if fragment.needs(index, entry)]:
-            needed[entry] = bookies
-    return needed
+def copies(fragment: Fragment, chosen: Mapping[int, BookieId], first: int, last: int) -> dict[BookieId, list[int]]:
+    """For each chosen bookie, the entries from `first` to `last` that it needs, ascending."""
+    part = fragment.part(first, last)
+    return {chosen[index]: [*part.holds(index)] for index in sorted(chosen)}
 
 
 def is_moved(record: LedgerMetadata, fragment: Fragment, chosen: Mapping[int, BookieId]) -> bool:

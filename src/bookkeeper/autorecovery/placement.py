@@ -81,6 +81,6 @@ async def _overdue(driver: MetadataDriver, before: int) -> int:
     count = 0
     async for found in driver.underreplication.list():
         if 0 <= found.ctime < before:
-            log.error("ledger %d is marked for repair since %d ms, and not repaired", found.ledger_id, found.ctime)
+            log.error("ledger %d has been under-replicated since %d (epoch ms)", found.ledger_id, found.ctime)
             count += 1
     return count

@@ -4,7 +4,10 @@ Theory of operation
 
 - A fragment is repaired in three steps: choose a bookie for each index that is bad, copy what it must hold to it
   (`copy`), and only when that is acknowledged write the new ensemble into the record (`moves.moved`).
-- Fragments to which something may still be added are left alone: see `worker`.
+- Fragments to which something may still be added are not moved: see `worker`.
+- A running bookie that the ledger's mark names gets the entries that it lacks in place (`fill_gaps`).
+- After a copy failed on an unreadable entry, the next attempt reads that entry first. Otherwise every attempt would
+  write the fragment's beginning to a healthy bookie again.
 - A fragment that cannot be repaired does not keep the others from it.
 - Where it is known which entries a bookie lacks or has damaged, and it runs, those are written to it again (`mend`).
 - A fragment that lacks nothing, but does not lie where the placement policy wants it, is moved in the same steps.
@@ -15,12 +18,12 @@ Theory of operation
 from __future__ import annotations
 
 import logging
+from collections import OrderedDict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
 
 from ..client.context import ClientContext
 from ..client.reads.replicas import Replicas
-from ..errors import BookKeeperError, IncorrectParameterError, MetadataError, NotEnoughBookiesError
+from ..errors import BookKeeperError, IncorrectParameterError, MetadataError, NotEnoughBookiesError, ReadError
 from ..metadata.api import MetadataDriver, Mode, Versioned
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.update import update_ledger
@@ -29,7 +32,8 @@ from ..types import BookieId
 from .checker import Damage, LedgerChecker, digest_of
 from .copying.copy import Copier
 from .copying.pace import Pace
-from .fragments import Fragment
+from .fragments import Fragment, fragments_of
+from .gaps import GapFinder
 from .moves import Choose, differences, is_moved, misplaced, moved, possible_targets, targets
 from .stats import WorkerStats
 
@@ -37,7 +41,10 @@ log = logging.getLogger(__name__)
 
 
 MOMENT_SECONDS = 1.0
-"""How old that may be."""
+"""How long `Standing` keeps its view."""
+
+MAX_UNREADABLE = 50_000
+"""Fragments whose unreadable entry is remembered."""
 
 
 class Standing:
@@ -63,6 +70,10 @@ class Standing:
         """For writes, or for reads only. Raises `MetadataError`."""
         await self._look()
         return self._writable | self._read_only
+
+    def invalidate(self) -> None:
+        """Ask the store at the next call."""
+        self._seen_at = float("-inf")
 
     async def _look(self) -> None:
         """The placement policy looks, too."""
@@ -94,6 +105,7 @@ class Repair:
         self._first_stretch = first_stretch
         self.standing = Standing(driver, context)
         self.stats = WorkerStats()
+        self._unreadable: OrderedDict[tuple[int, int], int] = OrderedDict()  # (ledger, fragment) -> entry
 
     async def available(self) -> frozenset[BookieId]:
         """The bookies that are registered now, for writes or for reads only. Raises `MetadataError`."""
@@ -105,13 +117,74 @@ class Repair:
         """The fragments of a ledger that are not whole. Raises `MetadataError`."""
         return await self._checker.check(metadata, last_confirmed, await self.standing.available(), percentage)
 
+    async def fill_gaps(self, record: LedgerMetadata, last_confirmed: int, percentage: int) -> list[Damage]:
+        """Copy missing entries in place, to the bookies that the ledger's mark names and to those that fail the check.
+
+        Returns the damage that remains; the mark may be removed only if there is none. Raises `MetadataError`.
+        """
+        damages = await self.damages(record, last_confirmed, percentage)
+        silent = {bookie for damage in damages for bookie in damage.silent}
+        mark = await self._driver.underreplication.info(record.ledger_id)
+        suspects = {bookie for damage in damages for bookie in damage.bookies}.union(mark.replicas if mark else ())
+        # A damaged copy is normally moved off its bookie. Under a writer it can only be rewritten.
+        verified = {bookie for damage in damages if not damage.fragment.settled for bookie in damage.bookies}
+        finder = GapFinder(Replicas(self._context, record, digest_of(record)))
+        unfilled: dict[Fragment, set[int]] = {}
+        copied = 0
+        for fragment in fragments_of(record, last_confirmed):
+            for index, bookie in enumerate(fragment.ensemble):
+                if bookie not in suspects:
+                    continue
+                if bookie not in silent:
+                    try:
+                        copied += await self._fill(record, fragment, index, finder, silent, verify=bookie in verified)
+                        continue
+                    except BookKeeperError as error:
+                        self._failed(fragment, error)
+                unfilled.setdefault(fragment, set()).add(index)
+        if copied:
+            log.info("ledger %d: copied %d missing entries in place", record.ledger_id, copied)
+            self.stats.NUM_FULL_OR_PARTIAL_LEDGERS_REPLICATED += 1
+            damages = await self.damages(record, last_confirmed, percentage)
+        for damage in damages:
+            unfilled.setdefault(damage.fragment, set()).update(damage.bad)
+        return [
+            Damage(fragment, frozenset(bad), frozenset(silent.intersection(fragment.ensemble)))
+            for fragment, bad in sorted(unfilled.items(), key=lambda item: item[0].first)
+        ]
+
+    async def _fill(
+        self,
+        record: LedgerMetadata,
+        fragment: Fragment,
+        index: int,
+        finder: GapFinder,
+        silent: Collection[BookieId],
+        *,
+        verify: bool,
+    ) -> int:
+        """Fill the gaps of one bookie in one fragment, and return the number of entries copied."""
+        bookie, copier, copied = fragment.ensemble[index], self._copier(record), 0
+        avoided = [bookie, *silent]
+        if not record.closed and fragment.first == record.last_ensemble[0]:
+            fragment = await finder.with_tail(fragment, set(fragment.ensemble).difference(avoided))
+        async for missing in finder.missing(fragment, index, verify=verify):
+            if bookie not in await self.standing.writable():
+                raise BookKeeperError(f"{bookie} lacks entry {missing[0]} and is not writable")
+            await copier.copy(fragment.part(missing[0], missing[-1]), {index: bookie}, avoided, set(missing))
+            copied += len(missing)
+        return copied
+
     async def repair(self, metadata: Versioned[LedgerMetadata], damages: Sequence[Damage]) -> int:
         """Repair those of these fragments that are settled; returns how many were. Others are logged."""
         repaired = 0
-        writable = await self.standing.writable()
+        before = await self.standing.available()
         for damage in damages:
             if not damage.fragment.settled:
                 continue
+            if damage.silent & (await self.standing.available() - before):
+                continue  # its bookie returned while earlier fragments were copied, so it needs a new check
+            writable = await self.standing.writable() - damage.silent
             try:
                 chosen = possible_targets(damage.fragment, damage.bad, self._choice(metadata.value), writable)
                 metadata = await self._move(metadata, damage.fragment, chosen, damage.bookies)
@@ -128,7 +201,7 @@ class Repair:
         self.stats.fragments_failed += 1
         self.stats.exceptions[type(error).__name__] += 1
         log.warning(
-            *("ledger %d: its fragment at entry %d cannot be repaired now: %s", fragment.ledger_id),
+            *("ledger %d: the fragment at entry %d cannot be repaired now: %s", fragment.ledger_id),
             *(fragment.first, error),
         )
 
@@ -143,7 +216,7 @@ class Repair:
             try:
                 ensemble = placement.replace_to_adhere(fragment.quorums, fragment.ensemble)
             except (NotEnoughBookiesError, IncorrectParameterError) as error:
-                log.info("ledger %d cannot be placed better now: %s", fragment.ledger_id, error)
+                log.info("ledger %d has no better placement at present: %s", fragment.ledger_id, error)
                 continue
             try:
                 metadata = await self._move(metadata, fragment, differences(fragment, ensemble))
@@ -159,6 +232,18 @@ class Repair:
     ) -> dict[int, BookieId]:
         """A bookie for each bad index, none of `excluded`. Raises `NotEnoughBookiesError`."""
         return targets(damage.fragment, damage.bad, self._choice(record, excluded))
+
+    def replaceable(self, record: LedgerMetadata, damage: Damage) -> list[BookieId]:
+        """The bad bookies for which the placement policy has a spare."""
+        try:
+            chosen = possible_targets(damage.fragment, damage.bad, self._choice(record), ())
+        except NotEnoughBookiesError:
+            return []
+        return [damage.fragment.ensemble[index] for index in chosen]
+
+    async def probe(self, record: LedgerMetadata, damage: Damage, entry_ids: Sequence[int]) -> None:
+        """Read entries of a damaged fragment. Raises `ReadError` for one that has no readable copy."""
+        await self._copier(record).probe(damage.fragment, entry_ids, damage.bookies)
 
     def _choice(self, record: LedgerMetadata, excluded: Collection[BookieId] = ()) -> Choose:
         """By the placement policy."""
@@ -188,13 +273,28 @@ class Repair:
         Raises `ReadError` if no other bookie has one of them, the `BKError` of a bookie that does not take it.
         """
         bookie = fragment.ensemble[index]
-        part = replace(fragment, first=max(first, fragment.first), last=min(last, fragment.last))
-        await self._copier(record).copy(part, {index: bookie}, [bookie])
+        await self._copier(record).copy(fragment.part(first, last), {index: bookie}, [bookie])
 
     def _copier(self, record: LedgerMetadata) -> Copier:
         replicas = Replicas(self._context, record, digest_of(record))
         key = master_key(record.password or b"")
         return Copier(self._context, replicas, key, self._pace, self._first_stretch, self.stats)
+
+    async def _copy(
+        self, record: LedgerMetadata, fragment: Fragment, chosen: Mapping[int, BookieId], avoided: Sequence[BookieId]
+    ) -> None:
+        copier, key = self._copier(record), (fragment.ledger_id, fragment.first)
+        failed_at = self._unreadable.pop(key, None)
+        try:
+            if failed_at is not None and any(fragment.needs(index, failed_at) for index in chosen):
+                await copier.probe(fragment, [failed_at], avoided)
+            await copier.copy(fragment, chosen, avoided)
+        except ReadError as error:
+            if error.entry_id is not None:
+                self._unreadable[key] = error.entry_id
+                if len(self._unreadable) > MAX_UNREADABLE:
+                    self._unreadable.popitem(last=False)
+            raise
 
     async def _move(
         self,
@@ -207,7 +307,7 @@ class Repair:
         record; returns that. `avoided` are read from last. Raises as `repair_fragment`."""
         record = metadata.value
         assert fragment.settled
-        await self._copier(record).copy(fragment, chosen, avoided)
+        await self._copy(record, fragment, chosen, avoided)
         changed = await update_ledger(
             self._driver.ledgers,
             fragment.ledger_id,

@@ -29,6 +29,11 @@ class ValueStats:
         self.total += value * count
         self.buckets[value.bit_length()] += count
 
+    def add_all(self, values: Collection[int]) -> None:
+        self.count += len(values)
+        self.total += sum(values)
+        self.buckets.update(map(int.bit_length, values))
+
     def quantile(self, share: float) -> int:
         """A bound that this share of the values stayed within, less than twice the largest of them; 0 if there were
         none."""
@@ -101,12 +106,10 @@ class WorkerStats:
         """Entries of these sizes were read together in that time."""
         self.NUM_ENTRIES_READ += len(sizes)
         self.READ_DATA_LATENCY.ok(seconds, len(sizes))
-        for size in sizes:
-            self.NUM_BYTES_READ.add(size)
+        self.NUM_BYTES_READ.add_all(sizes)
 
     def written(self, sizes: Collection[int], seconds: float) -> None:
         """Copies of these sizes were acknowledged together after that time."""
         self.NUM_ENTRIES_WRITTEN += len(sizes)
         self.WRITE_DATA_LATENCY.ok(seconds, len(sizes))
-        for size in sizes:
-            self.NUM_BYTES_WRITTEN.add(size)
+        self.NUM_BYTES_WRITTEN.add_all(sizes)

@@ -10,12 +10,13 @@ it was locked.
   `rwLedgersAtOnce` ledgers are under way together. They are taken one after the other, and share the throttles.
 - *Placement.* With `repairedPlacementPolicyNotAdheringBookieEnabled`, a closed ledger that lies where the placement
   policy does not want it is moved as well, once nothing else is missing of it or as far as that can be copied.
-- *Open ledgers.* What is still being written is not repaired: its writer replaces a lost bookie by itself, with the
-  next entry. The lock is kept for `openLedgerRereplicationGracePeriod`; if the end of the ledger is still at risk then,
-  it is recovered, which fences the writer off and closes the ledger. Its mark stays, and whoever takes it next
-  finds a closed ledger.
-- *Ledgers that cannot be repaired now.* The lock is kept for a while that doubles with every failure up to
-  `lockReleaseOfFailedLedgerGracePeriod`, so that workers do not take turns with a hopeless ledger.
+- *Open ledgers.* Gaps are filled in place, but a fragment that is being written is not moved: its writer replaces a
+  lost bookie with the next entry. The lock is kept for `openLedgerRereplicationGracePeriod`. If the same bookie is bad
+  before and after that, and a spare exists both times, the ledger is recovered, which fences the writer. Without a
+  spare, fencing would gain no copy. The mark stays, and whoever takes it next finds a closed ledger.
+- *Ledgers that cannot be repaired now.* The lock is kept for a time that doubles with every failure, up to
+  `lockReleaseOfFailedLedgerGracePeriod`, or until a bookie becomes writable. The worker continues with the next ledger
+  at once. It pauses only when the metadata store or the worker itself fails.
 - *A lost lock* ends the work on its ledger at once: another worker may have it.
 
 Locks that are kept hold up no other ledger; no ledger is taken while there are `MOST_KEPT` of them.
@@ -26,17 +27,22 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine, Sequence
+from contextlib import aclosing, suppress
+from functools import partial
 from typing import Any, TypeVar
 
 from ..client.client import BookKeeper
 from ..config import ServerConfiguration
-from ..errors import BKError, BookKeeperError, MetadataError, NoSuchLedgerOnMetadataError
-from ..metadata.api import LedgerLock, MetadataDriver, Versioned
+from ..errors import BKError, BookKeeperError, CorruptMetadata, MetadataError, NoSuchLedger, NoSuchLedgerOnMetadataError
+from ..metadata.api import LedgerLock, MetadataDriver, Mode, Versioned
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..runtime import Runtime, TaskScope
 from ..runtime.tasks import guarded
-from .fragments import open_end_at_risk
+from ..types import BookieId, LedgerState
+from .checker import Damage
+from .fragments import open_end, open_end_at_risk
+from .priority import RepairQueue
 from .repair import Repair
 
 log = logging.getLogger(__name__)
@@ -48,6 +54,15 @@ MOST_KEPT = 2000
 
 FIRST_WAIT_SHARE = 32
 """The lock of a ledger that failed once is kept for one part in so many of the longest wait."""
+
+QUIET_SECONDS = 10.0
+"""Longer than the interval at which a writer that skips a bookie renews its ledger's mark."""
+
+DEFERRED_AT_ONCE = 16
+"""The grace periods of all open ledgers of a lost bookie end at about the same time."""
+
+SHORTEST_WAIT_SECONDS = 0.1
+"""A grace period of 0 must not turn retries into a busy loop."""
 
 
 class LockLostError(BookKeeperError):
@@ -61,7 +76,7 @@ async def while_held(tasks: TaskScope, lock: LedgerLock, work: Coroutine[Any, An
     try:
         await asyncio.wait([working, lost], return_when=asyncio.FIRST_COMPLETED)
         if not working.done():
-            raise LockLostError(f"ledger {lock.ledger_id}: its lock was lost")
+            raise LockLostError(f"ledger {lock.ledger_id}: the repair lock was lost")
         return working.result()
     finally:
         for task in (working, lost):
@@ -87,6 +102,9 @@ class ReplicationWorker:
         self._repair = repair
         self._tasks = TaskScope(runtime, "replication worker", lambda *_: None)  # who waits for a task has its error
         self._taking = asyncio.Lock()  # one looks for marks: all see the same
+        self._queue = RepairQueue(runtime, driver.underreplication, config.zkReplicationTaskRateLimit)
+        self._arrival = asyncio.Event()  # set, and replaced, when a bookie becomes writable
+        self._deferred_slots = asyncio.Semaphore(DEFERRED_AT_ONCE)
         self._kept: dict[int, LedgerLock] = {}
         self._fewer_kept = asyncio.Event()
         self._failures: OrderedDict[int, int] = OrderedDict()  # ledger -> how often it could not be repaired
@@ -99,6 +117,7 @@ class ReplicationWorker:
     async def run(self) -> None:
         """Repair what is marked, until cancelled."""
         try:
+            self._tasks.spawn(self._watch_arrivals(), name="bookies")
             at_once = range(self._config.rwLedgersAtOnce)
             await asyncio.gather(*(self._tasks.spawn(self._one_after_the_other(), name="worker") for _ in at_once))
         finally:
@@ -106,14 +125,29 @@ class ReplicationWorker:
 
     async def _one_after_the_other(self) -> None:
         while True:
-            done = False
             with guarded("replication worker"):
                 try:
-                    done = await self.next()
+                    await self.next()
+                    continue
                 except (MetadataError, BKError, LockLostError) as error:
-                    log.warning("re-replication: %s; going on in a moment", error)
-            if not done:
-                await asyncio.sleep(self._config.rwRereplicateBackoffMs / 1000)
+                    log.warning("re-replication paused: %s", error)
+            await asyncio.sleep(self._config.rwRereplicateBackoffMs / 1000)
+
+    async def _watch_arrivals(self) -> None:
+        known: frozenset[BookieId] | None = None
+        while True:
+            with guarded("replication worker"):
+                try:
+                    async with aclosing(self._driver.discovery.watch(Mode.WRITABLE)) as changes:
+                        async for writable in changes:
+                            self._repair.standing.invalidate()
+                            if known is not None and writable.value - known:
+                                self._arrival.set()
+                                self._arrival = asyncio.Event()
+                            known = writable.value
+                except MetadataError as error:
+                    log.warning("cannot watch the bookies: %s; retrying", error)
+            await asyncio.sleep(self._config.rwRereplicateBackoffMs / 1000)
 
     async def _take(self) -> LedgerLock:
         """Wait for a marked ledger, and lock it. Raises `MetadataError`."""
@@ -121,7 +155,7 @@ class ReplicationWorker:
             while len(self._kept) >= MOST_KEPT:
                 self._fewer_kept.clear()
                 await self._fewer_kept.wait()
-            return await self._driver.underreplication.get()
+            return await self._queue.take()
 
     async def next(self) -> bool:
         """Wait for a marked ledger and repair it; whether it is whole now.
@@ -143,36 +177,43 @@ class ReplicationWorker:
                 await lock.release()
 
     async def _rereplicate(self, lock: LedgerLock) -> bool:
-        ledger_id = lock.ledger_id
+        ledger_id, arrival = lock.ledger_id, self._arrival
+        skipping = False  # whether a writer may still be skipping a bookie that the mark names
         try:
-            metadata, last_confirmed = await self._look(ledger_id)
-        except NoSuchLedgerOnMetadataError:
-            await lock.mark_replicated()
-            return True
-        percentage = self._config.auditorLedgerVerificationPercentage
-        damages = await self._repair.damages(metadata.value, last_confirmed, percentage)
-        if damages:
-            await self._repair.repair(metadata, damages)
-        if await self._unsettled(metadata.value, last_confirmed, [damage.fragment.settled for damage in damages]):
-            self._keep(lock, self._config.openLedgerRereplicationGracePeriod / 1000, self._end_if_at_risk(lock))
-            return False
-        if not await self._whole(ledger_id):
+            metadata, last_confirmed, damages = await self._examine(ledger_id)
+            if damages and await self._repair.repair(metadata, damages):
+                metadata, last_confirmed, damages = await self._examine(ledger_id)
+            if suspects := await self._needing_recovery(metadata.value, last_confirmed, damages):
+                self._keep(lock, partial(self._recover_after_grace, ledger_id, suspects))
+                return False
+            writable = await self._repair.standing.writable()
+            if not metadata.value.closed and (mark := await self._driver.underreplication.info(ledger_id)):
+                skipping = any(bookie in mark.replicas for bookie in metadata.value.last_ensemble[1])
+            whole = not damages and not open_end_at_risk(metadata.value, last_confirmed, writable)
+            if self._config.repairedPlacementPolicyNotAdheringBookieEnabled and metadata.value.closed:
+                whole = await self._repair.adhere(metadata) and not (await self._examine(ledger_id))[2]
+        except (NoSuchLedgerOnMetadataError, NoSuchLedger):
+            whole = True
+        except (BKError, CorruptMetadata) as error:
+            self._repair.stats.exceptions[type(error).__name__] += 1
+            log.warning("ledger %d cannot be repaired now: %s", ledger_id, error)
+            whole = False
+        if not whole:
             self._repair.stats.NUM_DEFER_LEDGER_LOCK_RELEASE_OF_FAILED_LEDGER += 1
-            self._keep(lock, self._wait_after_failure(ledger_id), None)
+            self._keep(lock, partial(_wait, arrival, self._wait_after_failure(ledger_id)))
             return False
         self._failures.pop(ledger_id, None)
-        await lock.mark_replicated()
+        if skipping:
+            self._keep(lock, partial(self._stays_whole, ledger_id))
+        else:
+            await lock.mark_replicated()
         return True
 
-    async def _whole(self, ledger_id: int) -> bool:
-        """Whether nothing is missing any more, and the ledger lies where it should; it is moved if it does not."""
+    async def _examine(self, ledger_id: int) -> tuple[Versioned[LedgerMetadata], int, list[Damage]]:
+        """Fill the ledger's gaps; return its record, its last add confirmed and the remaining damage."""
         metadata, last_confirmed = await self._look(ledger_id)
-        if self._config.repairedPlacementPolicyNotAdheringBookieEnabled and metadata.value.closed:
-            if not await self._repair.adhere(metadata):
-                return False
-            metadata, last_confirmed = await self._look(ledger_id)
         percentage = self._config.auditorLedgerVerificationPercentage
-        return not await self._repair.damages(metadata.value, last_confirmed, percentage)
+        return metadata, last_confirmed, await self._repair.fill_gaps(metadata.value, last_confirmed, percentage)
 
     async def _look(self, ledger_id: int) -> tuple[Versioned[LedgerMetadata], int]:
         """The record, and the last entry known to be confirmed. Disturbs nobody."""
@@ -182,11 +223,16 @@ class ReplicationWorker:
         async with self._client.open_ledger_as_admin(ledger_id) as reader:
             return await self._client.get_versioned_metadata(ledger_id), reader.last_add_confirmed
 
-    async def _unsettled(self, metadata: LedgerMetadata, last_confirmed: int, settled: list[bool]) -> bool:
-        """Whether something is missing that only the ledger's writer, or its recovery, can bring back."""
-        if not all(settled):
-            return True
-        return open_end_at_risk(metadata, last_confirmed, await self._repair.standing.writable())
+    async def _needing_recovery(
+        self, record: LedgerMetadata, last_confirmed: int, damages: Sequence[Damage]
+    ) -> set[BookieId]:
+        """The bad bookies that justify closing the ledger, unless its writer replaces them first."""
+        if record.state is LedgerState.IN_RECOVERY:  # no writer is left to protect, and the recovery may be abandoned
+            return set(record.last_ensemble[1])
+        writable = await self._repair.standing.writable()
+        at_risk = [damage for damage in damages if not damage.fragment.settled]
+        at_risk += [Damage(fragment, fragment.gone(writable)) for fragment in open_end(record, last_confirmed)]
+        return {bookie for damage in at_risk for bookie in self._repair.replaceable(record, damage)}
 
     # --- locks that are kept ---
 
@@ -199,36 +245,61 @@ class ReplicationWorker:
         longest = self._config.lockReleaseOfFailedLedgerGracePeriod
         return float(min(longest, longest // FIRST_WAIT_SHARE << min(failures, 5))) / 1000
 
-    def _keep(self, lock: LedgerLock, seconds: float, then: Coroutine[Any, Any, None] | None) -> None:
-        """Keep a lock for so long, do what is to be done then, and release it."""
+    def _keep(self, lock: LedgerLock, work: Callable[[], Coroutine[Any, Any, bool | None]]) -> None:
+        """Keep a lock while `work` runs in the background, then release it. A true result also removes the mark."""
         self._kept[lock.ledger_id] = lock
-        self._tasks.spawn(self._hold(lock, seconds, then), name=f"kept lock of ledger {lock.ledger_id}")
+        self._tasks.spawn(self._hold(lock, work), name=f"kept lock of ledger {lock.ledger_id}")
 
-    async def _hold(self, lock: LedgerLock, seconds: float, then: Coroutine[Any, Any, None] | None) -> None:
+    async def _hold(self, lock: LedgerLock, work: Callable[[], Coroutine[Any, Any, bool | None]]) -> None:
         """A lock that is lost is let go at once: its ledger may come to this worker again, with a new one."""
-        with guarded("a ledger that waited"):
+        with guarded("deferred repair"):
             try:
-                await while_held(self._tasks, lock, asyncio.sleep(seconds))
-                if then is not None:
-                    await while_held(self._tasks, lock, then)
+                if await while_held(self._tasks, lock, work()):
+                    await lock.mark_replicated()
             except (MetadataError, BKError, LockLostError) as error:
-                log.warning("re-replication: ledger %d, which waited: %s", lock.ledger_id, error)
+                log.warning("the deferred repair of ledger %d failed: %s", lock.ledger_id, error)
             finally:
-                if then is not None:
-                    then.close()
                 if self._kept.get(lock.ledger_id) is lock:
                     del self._kept[lock.ledger_id]
                 self._fewer_kept.set()
                 await lock.release()
 
-    async def _end_if_at_risk(self, lock: LedgerLock) -> None:
-        """Recover a ledger whose end is still on bookies that are gone. Its writer has had its time."""
-        metadata, last_confirmed = await self._look(lock.ledger_id)
-        if metadata.value.closed:
-            return
-        percentage = self._config.auditorLedgerVerificationPercentage
-        damages = await self._repair.damages(metadata.value, last_confirmed, percentage)
-        if await self._unsettled(metadata.value, last_confirmed, [damage.fragment.settled for damage in damages]):
-            log.info("ledger %d: its end is on bookies that are gone: it is recovered and closed", lock.ledger_id)
-            async with self._client.open_ledger_as_admin(lock.ledger_id, recover=True):
-                pass
+    async def _stays_whole(self, ledger_id: int) -> bool:
+        """Whether an open ledger is still whole after its writer has had time to mark it again."""
+        await asyncio.sleep(QUIET_SECONDS)
+        async with self._deferred_slots:
+            metadata, _, damages = await self._examine(ledger_id)
+        return not damages and metadata.value.state is not LedgerState.IN_RECOVERY
+
+    async def _recover_after_grace(self, ledger_id: int, suspects: set[BookieId]) -> None:
+        """Give the writer its grace period, then recover the ledger if one of these bookies is still bad."""
+        end = self._runtime.now() + self._config.openLedgerRereplicationGracePeriod / 1000
+        while True:
+            arrival = self._arrival
+            absent = suspects - await self._repair.standing.writable()
+            await _wait(arrival, end - self._runtime.now())
+            suspects -= absent & await self._repair.standing.writable()
+            if not suspects:
+                return
+            if not arrival.is_set() or self._runtime.now() >= end:
+                break
+        async with self._deferred_slots:
+            if not await self._driver.underreplication.is_enabled():
+                return
+            self._repair.standing.invalidate()
+            metadata, last_confirmed, damages = await self._examine(ledger_id)
+            if still_bad := suspects & await self._needing_recovery(metadata.value, last_confirmed, damages):
+                log.info(
+                    "ledger %d: fencing and closing it to repair the copies of %s",
+                    ledger_id,
+                    ", ".join(sorted(still_bad)),
+                )
+                async with self._client.open_ledger_as_admin(ledger_id, recover=True):
+                    pass
+
+
+async def _wait(event: asyncio.Event, seconds: float) -> None:
+    """Wait for the event, or until the time is up."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(max(seconds, SHORTEST_WAIT_SECONDS)):
+            await event.wait()

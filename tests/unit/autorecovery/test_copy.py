@@ -97,7 +97,7 @@ async def test_an_entry_that_nobody_gives_ends_the_copy(cluster: FakeCluster) ->
     world = await world_of(cluster, 30, stretch=5)
     for bookie in world.ledger.bookies:
         world.ledger.corrupt(bookie, 17)
-    with pytest.raises(ReadError, match="no bookie gives entry 17"):
+    with pytest.raises(ReadError, match="entry 17 has no readable copy"):
         await world.copy({0: cluster.bookies[4]})
     assert world.stats.NUM_ENTRIES_UNABLE_TO_READ_FOR_REPLICATION == 1
     assert 17 not in world.entries(cluster.bookies[4])
@@ -137,7 +137,7 @@ async def test_stretches_follow_the_size_of_entries(cluster: FakeCluster, monkey
     await world.copy({0: cluster.bookies[4]})
     assert sum(spent) == world.copier.progress.bytes == world.stats.NUM_BYTES_READ.total
     assert max(spent) <= 10_000
-    assert spent[0] < spent[1]
+    assert len(spent) <= 6
 
 
 async def test_an_empty_fragment_costs_nothing(cluster: FakeCluster) -> None:

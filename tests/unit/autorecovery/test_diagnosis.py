@@ -82,7 +82,7 @@ async def found(statuses: Sequence[CopyStatus | None], *, closed: bool, marked: 
         ([MISSING, MISSING, MISSING], True, False, "is lost: none of its bookies has it"),
         ([MISSING, MISSING, MISSING], False, False, "it was not written yet"),
         ([DAMAGED, MISSING, DAMAGED], True, False, "every copy that is left is damaged"),
-        ([DAMAGED, MISSING, SILENT], True, False, "b2:1 could not be asked"),
+        ([DAMAGED, MISSING, SILENT], True, False, "b2:1 did not respond"),
         ([GOOD, MISSING, MISSING], False, True, "can be read from b0:1"),
     ],
 )

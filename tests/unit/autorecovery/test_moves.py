@@ -48,10 +48,8 @@ def test_every_entry_goes_to_exactly_the_targets_that_need_it(data: st.DataObjec
     most = data.draw(st.integers(1, 12))
     starts = range(part.first - data.draw(st.integers(0, 3)), part.last + 3, most)
     pieces = [copies(part, chosen, start, start + most - 1) for start in starts]
-    entries = [entry for piece in pieces for entry in piece]
-    assert entries == sorted(set(entries))
     for index, bookie in chosen.items():
-        assert [entry for piece in pieces for entry in piece if bookie in piece[entry]] == list(part.holds(index))
+        assert [entry for piece in pieces for entry in piece[bookie]] == list(part.holds(index))
 
 
 def test_without_enough_bookies_there_are_no_targets() -> None:

@@ -1,5 +1,6 @@
 """Copying entries from bookies that have them to those that need them.
 
-copy  which entries are read from whom and written to whom, in stretches
-pace  how fast: by a rate, or for a share of the time
+copy     which entries are written to which bookies
+sources  reading and verifying them
+pace     throttling, by a byte rate or a share of the time
 """

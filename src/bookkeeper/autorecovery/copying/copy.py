@@ -2,9 +2,8 @@
 
 Theory of operation
 
-- Entries go in *stretches*. A stretch is read from the bookies that should have it, those of one bookie together; what
-  one does not give, or gives damaged, is asked of the others. It has as many entries as are expected to fit in a piece
-  (`pace`), beginning with `rereplicationEntryBatchSize`.
+- Entries go in *stretches* of at most one piece (`pace`). A batch read is limited by the bookie. For single reads the
+  count is estimated from the sizes seen so far, beginning with `rereplicationEntryBatchSize`.
 - What is written is what was read: the stored bytes, with their digest, once that has been verified. The recovery flag
   lets it pass fences. Java packages entries anew; readers cannot tell.
 - While one stretch is written the next is read: no more than two are held.
@@ -16,12 +15,12 @@ Theory of operation
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import AsyncIterator, Container, Mapping, Sequence
+from dataclasses import dataclass
 
 from ...client.adds.encoding import RECOVERY_FLAGS, packaged_add_encoder
 from ...client.context import ClientContext
-from ...client.reads.replicas import Copy, Replicas
+from ...client.reads.replicas import Replicas
 from ...client.wire.add_channel import AddChannel
 from ...errors import BKError, ReadError, from_code
 from ...types import BookieId, WriteFlag
@@ -29,9 +28,13 @@ from ..fragments import Fragment
 from ..moves import copies
 from ..stats import WorkerStats
 from .pace import Pace
+from .sources import Sources
 
 MOST_ENTRIES = 256
-"""Of a stretch, however small they are: what follows may be larger."""
+"""Of a stretch of single reads, however small they are: what follows may be larger."""
+
+BATCH_ENTRIES = 1024
+"""Of a batch read. Bounds the time for which a stretch occupies the event loops of the worker and the target."""
 
 
 @dataclass(slots=True)
@@ -49,12 +52,12 @@ class Progress:
 
 @dataclass(slots=True)
 class Stretch:
-    """Entries, and who needs each of them."""
+    """Entries, and which of them each target needs."""
 
-    needed: Mapping[int, Sequence[BookieId]]
-    entries: dict[int, bytes] = field(default_factory=dict)
+    needed: Mapping[BookieId, Sequence[int]]
+    entries: Mapping[int, bytes]
     """As they are stored."""
-    read_seconds: float = 0.0
+    read_seconds: float
     """How long it took to read them."""
 
 
@@ -80,8 +83,14 @@ class Copier:
         self._stats = stats
         self.progress = Progress()
 
-    async def copy(self, fragment: Fragment, chosen: Mapping[int, BookieId], avoided: Sequence[BookieId] = ()) -> None:
-        """Copy what these indexes of a fragment must hold to the bookies chosen for them.
+    async def copy(
+        self,
+        fragment: Fragment,
+        chosen: Mapping[int, BookieId],
+        avoided: Sequence[BookieId] = (),
+        only: Container[int] | None = None,
+    ) -> None:
+        """Copy what these indexes of a fragment must hold to the bookies chosen for them, or `only` part of it.
 
         `avoided` are asked last. Raises `ReadError` for an entry that no bookie gives, and the `BKError` of a bookie
         that does not take its copy.
@@ -89,7 +98,7 @@ class Copier:
         targets = _Targets(self._context, fragment.ledger_id, self._master_key)
         writing: asyncio.Task[None] | None = None
         try:
-            async for stretch in self._stretches(fragment, chosen, frozenset(avoided)):
+            async for stretch in self._stretches(fragment, chosen, avoided, only):
                 if writing is not None:
                     await writing
                 writing = self._context.tasks.spawn(self._write(targets, stretch), name="copies")
@@ -101,74 +110,59 @@ class Copier:
                 await asyncio.wait([writing])
             targets.close()
 
+    async def probe(self, fragment: Fragment, entry_ids: Sequence[int], avoided: Sequence[BookieId]) -> None:
+        """Read entries without copying them. Raises `ReadError` for one that has no readable copy."""
+        await self._read(Sources(self._context, self._replicas, fragment, avoided), entry_ids)
+
     async def _stretches(
-        self, fragment: Fragment, chosen: Mapping[int, BookieId], avoided: frozenset[BookieId]
+        self,
+        fragment: Fragment,
+        chosen: Mapping[int, BookieId],
+        avoided: Sequence[BookieId],
+        only: Container[int] | None,
     ) -> AsyncIterator[Stretch]:
         """Read the fragment, stretch by stretch."""
+        sources = Sources(self._context, self._replicas, fragment, avoided)
         at = fragment.first
         while at <= fragment.last:
-            count = self._next_count()
+            started = self._context.runtime.now()
+            entries = await sources.read_batch(at, min(BATCH_ENTRIES, fragment.last + 1 - at), self._pace.piece)
+            count = len(entries) or self._next_count()
             needed = copies(fragment, chosen, at, at + count - 1)
+            if only is not None:
+                needed = {bookie: [entry for entry in wanted if entry in only] for bookie, wanted in needed.items()}
+            needed = {bookie: wanted for bookie, wanted in needed.items() if wanted}
             at += count
+            if not entries:
+                entries = await self._read(sources, sorted({entry for wanted in needed.values() for entry in wanted}))
+            sizes, seconds = [*map(len, entries.values())], self._context.runtime.now() - started
+            if sizes:
+                self.progress.entries += len(sizes)
+                self.progress.bytes += sum(sizes)
+                self._stats.read(sizes, seconds)
+                await self._pace.spend(sum(sizes))
             if needed:
-                stretch = Stretch(needed)
-                await self._read(stretch, avoided)
-                yield stretch
+                yield Stretch(needed, entries, seconds)
 
     def _next_count(self) -> int:
         if not self.progress.entries:
             return min(self._first_stretch, MOST_ENTRIES)
         return max(1, min(MOST_ENTRIES, self._pace.piece // self.progress.entry_size))
 
-    async def _read(self, stretch: Stretch, avoided: frozenset[BookieId]) -> None:
-        missing: list[int] = [*stretch.needed]
-        attempt = 0
-        started = self._context.runtime.now()
-        while missing:
-            missing = await self._read_from(stretch, self._sources(missing, attempt, avoided))
-            attempt += 1
-        sizes = [*map(len, stretch.entries.values())]
-        self.progress.entries += len(sizes)
-        self.progress.bytes += sum(sizes)
-        stretch.read_seconds = self._context.runtime.now() - started
-        self._stats.read(sizes, stretch.read_seconds)
-        await self._pace.spend(sum(sizes))
+    async def _read(self, sources: Sources, entry_ids: Sequence[int]) -> dict[int, bytes]:
+        try:
+            return await sources.read(entry_ids)
+        except ReadError:
+            self._stats.NUM_ENTRIES_UNABLE_TO_READ_FOR_REPLICATION += 1
+            raise
 
     async def _write(self, targets: _Targets, stretch: Stretch) -> None:
         started = self._context.runtime.now()
         await targets.write(stretch)
-        sizes = [len(stretch.entries[entry]) for entry, bookies in stretch.needed.items() for _ in bookies]
+        sizes = [len(stretch.entries[entry]) for wanted in stretch.needed.values() for entry in wanted]
         seconds = self._context.runtime.now() - started
         self._stats.written(sizes, seconds)
         self._pace.took(stretch.read_seconds + seconds)
-
-    def _sources(self, entries: Sequence[int], attempt: int, avoided: frozenset[BookieId]) -> dict[BookieId, list[int]]:
-        """Whom to ask for which entries, at this attempt. Raises `ReadError`."""
-        sources: dict[BookieId, list[int]] = {}
-        for entry_id in entries:
-            bookies = sorted(self._replicas.bookies(entry_id), key=avoided.__contains__)
-            if attempt >= len(bookies):
-                self._stats.NUM_ENTRIES_UNABLE_TO_READ_FOR_REPLICATION += 1
-                raise ReadError(
-                    f"no bookie gives entry {entry_id}", ledger_id=self._replicas.metadata.ledger_id, entry_id=entry_id
-                )
-            sources.setdefault(bookies[attempt], []).append(entry_id)
-        return sources
-
-    async def _read_from(self, stretch: Stretch, sources: Mapping[BookieId, Sequence[int]]) -> list[int]:
-        """Ask all of them side by side; returns the entries that are still missing, ascending."""
-
-        async def ask(bookie: BookieId, entries: Sequence[int]) -> list[int]:
-            missing = []
-            async for entry_id, reply in self._replicas.each(bookie, entries):
-                if isinstance(self._replicas.examine(entry_id, reply), Copy):
-                    stretch.entries[entry_id] = reply.body
-                else:
-                    missing.append(entry_id)
-            return missing
-
-        answers = await asyncio.gather(*(ask(bookie, entries) for bookie, entries in sources.items()))
-        return sorted(entry_id for missing in answers for entry_id in missing)
 
 
 class _Targets:
@@ -187,15 +181,11 @@ class _Targets:
         """Returns when every entry is acknowledged by every bookie that needs it. Raises the `BKError` of the first
         that does not take one."""
         assert self._done is None or self._done.done(), "one stretch at a time"
-        frames: dict[BookieId, list[bytes]] = {}
-        for entry_id, bookies in stretch.needed.items():
-            frame = self._encode(entry_id, stretch.entries[entry_id])
-            for bookie in bookies:
-                frames.setdefault(bookie, []).append(frame)
-                self._unanswered.setdefault(bookie, set()).add(entry_id)
+        self._unanswered = {bookie: set(wanted) for bookie, wanted in stretch.needed.items()}
         self._done = asyncio.get_running_loop().create_future()
-        for bookie, parts in frames.items():
-            self._channel(bookie).send(b"".join(parts), len(parts))
+        for bookie, wanted in stretch.needed.items():
+            frames = map(self._encode, wanted, map(stretch.entries.__getitem__, wanted))
+            self._channel(bookie).send(b"".join(frames), len(wanted))
         await self._done
 
     def _channel(self, bookie: BookieId) -> AddChannel:
@@ -213,9 +203,7 @@ class _Targets:
     def on_add_responses(self, bookie: BookieId, acked: list[int], failed: list[tuple[int, int]]) -> None:
         if failed:
             entry_id, code = failed[0]
-            self._fail(
-                from_code(code, f"{bookie} does not take its copy", ledger_id=self._ledger_id, entry_id=entry_id)
-            )
+            self._fail(from_code(code, f"{bookie} rejected the copy", ledger_id=self._ledger_id, entry_id=entry_id))
             return
         unanswered = self._unanswered.get(bookie, set())
         unanswered.difference_update(acked)

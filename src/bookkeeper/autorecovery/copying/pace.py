@@ -1,14 +1,8 @@
-"""How fast copies are made: as fast as a setting says, or so that clients hardly notice.
+"""Throttling of re-replication, for all ledgers of a process together.
 
-Theory of operation
-
-`replicationRateByBytes` is a bound in bytes a second, for a process. What it should be depends on disks, processors and
-what else there is to do; so where none is set, a process copies for `replicationTimeShare` of the time. Copies go in
-small *pieces*, so that a client's entry never waits behind much; and after a piece, which it took so long to read and
-to write, nothing is copied for as many times longer as the share says. Where bookies are quick much is copied, and
-where clients keep them busy a piece takes longer, and is followed by a longer rest.
-
-Ledgers that are made whole side by side have one share together.
+By default nothing is throttled. Copies go in bounded *pieces* and wait for their acknowledgements, so repair slows down
+by itself when clients keep the bookies busy. `replicationRateByBytes` limits the bytes per second. Without it, a
+`replicationTimeShare` below 1 uses small pieces and pauses after each, in proportion to the time that it took.
 """
 
 from __future__ import annotations
@@ -17,7 +11,7 @@ from ...runtime import Runtime
 from ...runtime.waiting.rate_limit import RateLimit
 
 SMALL_PIECE = 1 << 16
-LARGE_PIECE = 4 << 20
+LARGE_PIECE = 1 << 20
 PIECES_A_SECOND = 16
 """At least, where there is a bound in bytes: one piece is no burst."""
 

@@ -51,17 +51,16 @@ SETTINGS = {
     "autoRecoveryDaemonEnabled": "true",
     "dataIntegrityChecking": "true",
     "dataIntegrityStampMissingCookies": "true",
-    "rwRereplicateBackoffMs": 200,
 }
 
 
 def demo_heal(
     file: Annotated[
-        Path | None, typer.Argument(help="Input, a line an entry. Default: the sources of Python's standard library.")
+        Path | None, typer.Argument(help="Input file, one entry per line. Default: Python's standard library.")
     ] = None,
-    keep: Annotated[Path | None, typer.Option("--dir", help="Work here and keep what was written.")] = None,
+    keep: Annotated[Path | None, typer.Option("--dir", help="Use this directory and keep its contents.")] = None,
 ) -> None:
-    """Kill a bookie for good, wipe another one, and watch the cluster become whole again by itself."""
+    """Kill one bookie permanently, wipe another, and watch the cluster re-replicate their data."""
     if file is not None and not file.is_file():
         fail(f"{file} is not a file")
     with contextlib.ExitStack() as stack:
@@ -140,7 +139,7 @@ async def _compare(replicas: Replicas, bookie: BookieId, entries: Sequence[int],
         if not isinstance(found, Copy):
             raise DemoFailure(f"entry {entry_id} of ledger {replicas.metadata.ledger_id} on {bookie}: {found.detail}")
         if found.payload != expected[entry_id]:
-            raise DemoFailure(f"entry {entry_id} of ledger {replicas.metadata.ledger_id} on {bookie} is another one")
+            raise DemoFailure(f"entry {entry_id} of ledger {replicas.metadata.ledger_id} on {bookie} has wrong content")
     return len(entries)
 
 
@@ -180,12 +179,12 @@ async def _demo(runtime: Runtime, directory: Path, file: Path | None) -> None:
         None,
         ["what", "result"],
         [
-            ("lost for good", f"{lost.id}: its copies were made again in {healed:.1f} s"),
-            ("compared then", f"{first:,} copies, byte for byte"),
-            ("wiped", f"{wiped.id}: it had its {own:,} entries again after {repaired:.1f} s"),
-            ("compared then", f"{second:,} copies, byte for byte"),
-            ("a writer meanwhile", f"{live.written:,} appends, p99 {live.latency.quantile(0.99) * 1000:.1f} ms, "
-             f"the slowest {live.slowest * 1000:.0f} ms"),
+            ("killed", f"{lost.id}: re-replicated in {healed:.1f} s"),
+            ("verified", f"{first:,} copies, byte for byte"),
+            ("wiped", f"{wiped.id}: {own:,} entries restored in {repaired:.1f} s"),
+            ("verified", f"{second:,} copies, byte for byte"),
+            ("concurrent writer", f"{live.written:,} appends, p99 {live.latency.quantile(0.99) * 1000:.1f} ms, "
+             f"max {live.slowest * 1000:.0f} ms"),
             ("lost", "0"),
         ],
     )  # fmt: skip
@@ -197,15 +196,15 @@ async def _lose_one(stage: _Stage, live: _Writer) -> tuple[BookieProcess, float]
     victim = stage.cluster.bookies[0]
     await stage.cluster.kill(victim)
     began = stage.runtime.now()
-    console.print(f"killed    {victim.id}, which {await stage.naming(victim.id)} ledgers name", markup=False)
+    console.print(f"killed    {victim.id}, used by {await stage.naming(victim.id)} ledgers", markup=False)
 
     async def left() -> str:
         names, marks = await stage.naming(victim.id), await stage.marked()
         if not names and not marks:
             return ""
-        return f"{names} ledgers name it, {marks} are marked"
+        return f"{names} ledgers still use it, {marks} are under-replicated"
 
-    await _watch(stage.runtime, left, lambda: f"; {live.written:,} appends meanwhile")
+    await _watch(stage.runtime, left, lambda: f"; {live.written:,} concurrent appends")
     return victim, stage.runtime.now() - began
 
 
@@ -251,16 +250,16 @@ async def _watch(runtime: Runtime, left: Callable[[], Awaitable[str]], beside: C
 
     Raises `DemoFailure` if that takes too long.
     """
-    began = runtime.now()
+    began = progressed = runtime.now()
     said = ""
     while True:
         text = await left()
         if text != said and text:
             console.print(f"{runtime.now() - began:6.1f} s  {text}{beside()}", markup=False)
-            said = text
+            said, progressed = text, runtime.now()
         if not text:
-            console.print(f"{runtime.now() - began:6.1f} s  whole again", markup=False)
+            console.print(f"{runtime.now() - began:6.1f} s  fully replicated", markup=False)
             return
-        if runtime.now() - began > PATIENCE_SECONDS:
-            raise DemoFailure(f"after {PATIENCE_SECONDS:.0f} s it is not whole again: {text}")
+        if runtime.now() - progressed > PATIENCE_SECONDS:
+            raise DemoFailure(f"repair made no progress for {PATIENCE_SECONDS:.0f} s: {text}")
         await asyncio.sleep(LOOK_SECONDS)

@@ -21,25 +21,29 @@ CHECK_LONG_AGO_MS = 21 * 24 * 3600 * 1000
 def listunderreplicated(
     cluster: ClusterOptions,
     missing: Annotated[
-        str, typer.Option("--missingreplica", "-missingreplica", "-mr", help="Those that lost this bookie's copies.")
+        str, typer.Option("--missingreplica", "-missingreplica", "-mr", help="Only ledgers that miss this bookie.")
     ] = "",
     excluding: Annotated[
         str,
-        typer.Option("--excludingmissingreplica", "-excludingmissingreplica", "-emr", help="Those that did not."),
+        typer.Option(
+            "--excludingmissingreplica", "-excludingmissingreplica", "-emr", help="Omit ledgers that miss this bookie."
+        ),
     ] = "",
     print_missing: Annotated[
-        bool, typer.Option("--printmissingreplica", "-printmissingreplica", "-pmr", help="Which bookies' copies.")
+        bool, typer.Option("--printmissingreplica", "-printmissingreplica", "-pmr", help="Print the missing bookies.")
     ] = False,
     print_worker: Annotated[
         bool,
-        typer.Option("--printreplicationworkerid", "-printreplicationworkerid", "-prw", help="Who repairs them."),
+        typer.Option(
+            "--printreplicationworkerid", "-printreplicationworkerid", "-prw", help="Print each ledger's worker."
+        ),
     ] = False,
     only_count: Annotated[
-        bool, typer.Option("--onlydisplayledgercount", "-onlydisplayledgercount", "-c", help="How many there are.")
+        bool, typer.Option("--onlydisplayledgercount", "-onlydisplayledgercount", "-c", help="Print only the count.")
     ] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """List ledgers that are marked for repair: copies of them are missing."""
+    """List under-replicated ledgers."""
 
     def wanted(replicas: Any) -> bool:
         return (not missing or missing in replicas) and (not excluding or excluding not in replicas)
@@ -74,7 +78,7 @@ def _print_mark(mark: UnderreplicatedLedger, worker: str | None, with_missing: b
 
 @grouped
 def whoisauditor(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
-    """Print which autorecovery process looks after lost bookies."""
+    """Print the elected auditor."""
 
     async def look(driver: MetadataDriver) -> str | None:
         return await driver.auditor.current()
@@ -89,13 +93,11 @@ def whoisauditor(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
 @grouped
 def autorecovery(
     cluster: ClusterOptions,
-    enable: Annotated[bool, typer.Option("--enable", "-enable", "-e", help="Repair again.")] = False,
-    disable: Annotated[
-        bool, typer.Option("--disable", "-disable", "-d", help="Repair nothing in the whole cluster.")
-    ] = False,
+    enable: Annotated[bool, typer.Option("--enable", "-enable", "-e", help="Enable autorecovery.")] = False,
+    disable: Annotated[bool, typer.Option("--disable", "-disable", "-d", help="Disable autorecovery.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Switch the repair of lost copies on or off for the whole cluster; without options: say how it stands."""
+    """Enable or disable autorecovery for the whole cluster. Without options, print its state."""
 
     async def change(driver: MetadataDriver) -> tuple[bool, str]:
         marks = driver.underreplication
@@ -123,7 +125,7 @@ def autorecovery(
 
 @grouped
 def queryautorecoverystatus(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
-    """List the ledgers that are being repaired now, and by whom."""
+    """List the ledgers that are being re-replicated, with their workers."""
 
     async def look(driver: MetadataDriver) -> list[tuple[int, str]]:
         marks = driver.underreplication
@@ -144,13 +146,16 @@ def queryautorecoverystatus(cluster: ClusterOptions, as_json: JsonOption = False
 @grouped
 def lostbookierecoverydelay(
     cluster: ClusterOptions,
-    get: Annotated[bool, typer.Option("--get", "-get", "-g", help="Print it.")] = False,
-    seconds: Annotated[int | None, typer.Option("--set", "-set", "-s", min=0, help="Seconds.")] = None,
+    get: Annotated[bool, typer.Option("--get", "-get", "-g", help="Print the delay.")] = False,
+    seconds: Annotated[int | None, typer.Option("--set", "-set", "-s", min=0, help="New delay in seconds.")] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """How long a lost bookie may take to come back before its copies are made again. Setting it asks for an audit."""
+    """Get or set the delay before a lost bookie's ledgers are re-replicated.
+
+    Setting it to 0 or to its current value triggers an audit.
+    """
     if get == (seconds is not None):
-        fail("say one of --get and --set SECONDS", EXIT_USAGE)
+        fail("specify exactly one of --get and --set SECONDS", EXIT_USAGE)
 
     async def change(driver: MetadataDriver) -> int:
         marks = driver.underreplication
@@ -170,7 +175,7 @@ def lostbookierecoverydelay(
 
 @grouped
 def triggeraudit(cluster: ClusterOptions) -> None:
-    """Ask the auditor to look for lost bookies now."""
+    """Trigger an immediate audit for lost bookies."""
     in_cluster(cluster, manual.trigger_audit)
 
 
@@ -182,18 +187,21 @@ def forceauditchecks(
         typer.Option("--checkallledgerscheck", "-checkallledgerscheck", "-calc", help="The check of all ledgers."),
     ] = False,
     placement: Annotated[
-        bool, typer.Option("--placementpolicycheck", "-placementpolicycheck", "-ppc", help="Of the placement.")
+        bool,
+        typer.Option("--placementpolicycheck", "-placementpolicycheck", "-ppc", help="The placement policy check."),
     ] = False,
-    replicas: Annotated[bool, typer.Option("--replicascheck", "-replicascheck", "-rc", help="Of replicas.")] = False,
+    replicas: Annotated[
+        bool, typer.Option("--replicascheck", "-replicascheck", "-rc", help="The replicas check.")
+    ] = False,
 ) -> None:
-    """Have periodic checks be due when an auditor begins the next time."""
+    """Make the selected periodic checks run as soon as the next auditor starts."""
     chosen = {
         CheckKind.ALL_LEDGERS: ("CheckAllLedgersCTime", all_ledgers),
         CheckKind.PLACEMENT_POLICY: ("PlacementPolicyCheckCTime", placement),
         CheckKind.REPLICAS: ("ReplicasCheckCTime", replicas),
     }
     if not any(wanted for _, wanted in chosen.values()):
-        fail("say at least one of -calc, -ppc and -rc", EXIT_USAGE)
+        fail("specify at least one of -calc, -ppc and -rc", EXIT_USAGE)
     long_ago = execute(_now_ms) - CHECK_LONG_AGO_MS
 
     async def change(driver: MetadataDriver) -> None:

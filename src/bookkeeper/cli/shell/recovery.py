@@ -10,42 +10,38 @@ from typing import Annotated, Any
 import typer
 
 from ...autorecovery.daemon import connected, repair_with
-from ...autorecovery.manual import LedgerOutcome, Recovery, decommission, ledgers_of
+from ...autorecovery.manual import LedgerOutcome, Recovery, decommission, ledgers_of, remove_cookie
 from ...autorecovery.repair import Repair
+from ...autorecovery.salvage import close_unrecoverable
 from ...client.client import BookKeeper
-from ...config import ServerConfiguration
-from ...errors import ConfigurationError, CookieNotFound
-from ...metadata.api import ANY, MetadataDriver
+from ...errors import ConfigurationError
+from ...metadata.api import MetadataDriver
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...runtime import Runtime
 from ...types import BookieId, parse_bookie_id
 from ..options import JsonOption, grouped
 from ..output import EXIT_ERROR, EXIT_USAGE, complain, console, execute, fail, print_json, remark
-from ..settings import bookie_settings
+from ..target import Target, announce
 from .common import ClusterOptions, sure
 
 
 def _connected(
     cluster: ClusterOptions,
     work: Callable[[MetadataDriver, BookKeeper, Repair], Awaitable[Any]],
+    target: Target | None = None,
     **overrides: object,
 ) -> Any:
     """Run `work` with a driver, a client and repair by the settings that are there; returns what it returns."""
     uri = cluster.address()
-    try:
-        config = bookie_settings(cluster.conf, EXIT_USAGE, **overrides) if cluster.conf else _plain(overrides)
-    except ConfigurationError as error:
-        fail(str(error), EXIT_USAGE)
+    config = cluster.settings(**overrides)
 
     async def main(runtime: Runtime) -> Any:
         async with connected(runtime, config, uri) as (driver, client):
+            if target is not None:
+                await target.verify(driver)
             return await work(driver, client, repair_with(runtime, config, driver, client))
 
     return execute(main)
-
-
-def _plain(overrides: dict[str, object]) -> ServerConfiguration:
-    return ServerConfiguration.from_mapping({key: value for key, value in overrides.items() if value is not None})
 
 
 def _bookies(text: str) -> list[BookieId]:
@@ -57,46 +53,88 @@ def _bookies(text: str) -> list[BookieId]:
 
 @grouped
 def recover(
-    bookies: Annotated[str, typer.Argument(metavar="BOOKIE[,BOOKIE...]", help="Those whose copies are made again.")],
+    bookies: Annotated[str, typer.Argument(metavar="BOOKIE[,BOOKIE...]", help="Bookies whose data is re-replicated.")],
     cluster: ClusterOptions,
-    query: Annotated[bool, typer.Option("--query", "-query", "-q", help="Only list the ledgers concerned.")] = False,
+    query: Annotated[bool, typer.Option("--query", "-query", "-q", help="Only list the affected ledgers.")] = False,
     dry_run: Annotated[
-        bool, typer.Option("--dryrun", "-dryrun", "-dr", help="Only print what would be moved where.")
+        bool, typer.Option("--dryrun", "-dryrun", "-dr", help="Print the planned moves; change nothing.")
     ] = False,
-    force: Annotated[bool, typer.Option("--force", "-force", "-f", help="Do not ask.")] = False,
-    ledger_id: Annotated[int | None, typer.Option("--ledger", "-ledger", "-l", min=0, help="Only this one.")] = None,
+    force: Annotated[bool, typer.Option("--force", "-force", "-f", help="Do not ask for confirmation.")] = False,
+    ledger_id: Annotated[
+        int | None, typer.Option("--ledger", "-ledger", "-l", min=0, help="Recover only this ledger.")
+    ] = None,
     skip_open: Annotated[
-        bool, typer.Option("--skipOpenLedgers", "-skipOpenLedgers", "-sk", help="Fence no writer.")
+        bool, typer.Option("--skipOpenLedgers", "-skipOpenLedgers", "-sk", help="Skip open ledgers.")
     ] = False,
     delete_cookie: Annotated[
-        bool, typer.Option("--deleteCookie", "-deleteCookie", "-d", help="Take their cookies away afterwards.")
+        bool,
+        typer.Option(
+            "--deleteCookie",
+            "-deleteCookie",
+            "-d",
+            help="Delete the bookies' cookies if no ledger needs them any more.",
+        ),
     ] = False,
     skip_unrecoverable: Annotated[
         bool,
         typer.Option(
-            "--skipUnrecoverableLedgers", "-skipUnrecoverableLedgers", "-sku", help="Ledgers that fail are no failure."
+            "--skipUnrecoverableLedgers",
+            "-skipUnrecoverableLedgers",
+            "-sku",
+            help="Skip unrecoverable ledgers and exit with 0.",
         ),
     ] = False,
     rate: Annotated[
-        int, typer.Option("--replicationRate", "-replicationRate", "-rate", help="Bytes a second; -1: no bound.")
-    ] = -1,
+        int | None,
+        typer.Option(
+            "--replicationRate", "-replicationRate", "-rate", help="Maximum bytes per second; -1 for no limit."
+        ),
+    ] = None,
     as_json: JsonOption = False,
+    close: Annotated[
+        bool,
+        typer.Option(
+            "--closeUnrecoverable",
+            help="With --ledger: if too few bookies are left to recover it, close it at its last surviving entry. "
+            "Entries that only the named bookies held are lost.",
+        ),
+    ] = False,
 ) -> None:
-    """Copy what these bookies hold to others, and take them out of the ledgers' metadata.
+    """Re-replicate the ledgers of these bookies to others, and remove the bookies from the ledger metadata.
 
-    They may run or not: one that runs is drained. Ledgers that are being written to them are ended, and their writers
-    fenced, unless --skipOpenLedgers is said.
+    The bookies may be running or stopped. Ledgers that are being written to them are fenced and closed, unless
+    --skipOpenLedgers is given.
     """
     sources = _bookies(bookies)
-    if not (query or dry_run or force) and not sure(f"Are you sure to recover {', '.join(sources)}?"):
-        fail("nothing was changed", EXIT_ERROR)
+    if close and (ledger_id is None or skip_open or query):
+        fail("--closeUnrecoverable needs --ledger, and excludes --skipOpenLedgers and --query", EXIT_USAGE)
+    target = None
+    if not (query or dry_run):
+        target = announce(cluster, f"the ledgers of {', '.join(sources)}")
+        if close:
+            remark(f"ledger {ledger_id} will lose the entries that only these bookies held")
+        if not force and not sure(f"Are you sure to recover {', '.join(sources)}?"):
+            fail("nothing was changed", EXIT_ERROR)
 
+    if close:
+        assert ledger_id is not None
+        closed = _connected(
+            cluster,
+            lambda driver, client, _: close_unrecoverable(driver, client.context, ledger_id, sources, dry_run=dry_run),
+            target,
+        )
+        if closed is not None:
+            remark(f"{'Would close' if dry_run else 'Closed'} ledger {ledger_id} at entry {closed.last_entry_id}")
+            if dry_run:
+                if as_json:
+                    print_json([_as_json(LedgerOutcome(ledger_id, fenced=True))])
+                return
     if query:
         _print_query(_connected(cluster, partial(_concerned, sources, ledger_id)), sources, as_json)
         return
     said = (lambda _: None) if as_json else partial(_print_outcome, sources=sources, dry_run=dry_run)
     job = _Job(sources, ledger_id, skip_open, dry_run, delete_cookie, said)
-    outcomes = _connected(cluster, job.run, replicationRateByBytes=rate)
+    outcomes = _connected(cluster, job.run, target, replicationRateByBytes=rate)
     if as_json:
         print_json([_as_json(outcome) for outcome in outcomes])
     failed = [outcome for outcome in outcomes if outcome.error]
@@ -134,7 +172,7 @@ class _Job:
                 self.said(outcome)
         if self.delete_cookies and not self.dry_run and not any(outcome.error for outcome in outcomes):
             for bookie in self.sources:
-                await _delete_cookie(driver, bookie)
+                await remove_cookie(driver, bookie)
         return outcomes
 
 
@@ -143,7 +181,7 @@ def _marked(ensemble: tuple[BookieId, ...], sources: list[BookieId]) -> str:
 
 
 def _print_outcome(outcome: LedgerOutcome, sources: list[BookieId], dry_run: bool) -> None:
-    done = "Recovered" if not dry_run else "Would recover"
+    done = "Cannot recover" if outcome.error else "Would recover" if dry_run else "Recovered"
     fence = "  [fence required]" if outcome.fenced else ""
     console.print(f"{done} ledger {outcome.ledger_id} :{fence}", markup=False, soft_wrap=True)
     for move in outcome.moves:
@@ -189,34 +227,31 @@ def _print_query(records: list[LedgerMetadata], sources: list[BookieId], as_json
     )
 
 
-async def _delete_cookie(driver: MetadataDriver, bookie: BookieId) -> bool:
-    try:
-        await driver.cookies.remove(bookie, ANY)
-    except CookieNotFound:
-        return False
-    return True
-
-
 @grouped
 def decommissionbookie(
     cluster: ClusterOptions,
-    bookie: Annotated[
-        str, typer.Option("--bookieid", "-bookieid", help="The bookie, which has been stopped for good.")
-    ],
+    bookie: Annotated[str, typer.Option("--bookieid", "-bookieid", help="Id of the permanently stopped bookie.")],
 ) -> None:
-    """Wait until autorecovery has made the copies of a stopped bookie again, then take its cookie away."""
+    """Wait until autorecovery has re-replicated the ledgers of a stopped bookie, then delete its cookie.
+
+    Ledgers that make no progress are listed with the reason.
+    """
     (source,) = _bookies(bookie)
+    target = announce(cluster, f"bookie {source}")
 
     def waits(ledgers: int, seconds: float) -> None:
         remark(
             f"Count of Ledgers which need to be rereplicated: {ledgers}, waiting {seconds:.0f} seconds for next check"
         )
 
-    async def work(driver: MetadataDriver, _client: BookKeeper, repair: Repair) -> bool:
-        await decommission(driver, repair, source, waits)
-        return await _delete_cookie(driver, source)
+    def blocked(ledger_id: int, reason: str) -> None:
+        remark(f"ledger {ledger_id} is blocked: {reason}")
 
-    had_cookie = _connected(cluster, work)
+    async def work(driver: MetadataDriver, _client: BookKeeper, repair: Repair) -> bool:
+        await decommission(driver, repair, source, waits, blocked)
+        return await remove_cookie(driver, source)
+
+    had_cookie = _connected(cluster, work, target)
     console.print(
         f"The ledgers stored in the given decommissioning bookie: {source} are properly replicated",
         markup=False,

@@ -18,12 +18,12 @@ from .common import ClusterOptions, with_client
 
 @grouped
 def why(
-    ledger_id: Annotated[int, typer.Argument(metavar="LEDGER", min=0)],
+    ledger_id: Annotated[int, typer.Argument(metavar="LEDGER", min=0, help="Ledger id.")],
     cluster: ClusterOptions,
-    entry_id: Annotated[int | None, typer.Argument(metavar="[ENTRY]", min=0, help="None: the last one.")] = None,
+    entry_id: Annotated[int | None, typer.Argument(metavar="[ENTRY]", min=0, help="Default: the last entry.")] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Say why an entry can or cannot be read: what each of its bookies has, and what to do. Changes nothing.
+    """Explain why an entry can or cannot be read, with the state of each copy and a remedy. Changes nothing.
 
     Exits with 1 if it cannot be read.
     """
@@ -32,7 +32,7 @@ def why(
         try:
             return await look_into(driver, client, ledger_id, entry_id)
         except NoSuchLedgerOnMetadataError:
-            fail(f"there is no ledger {ledger_id}: it was never made, or is deleted")
+            fail(f"there is no ledger {ledger_id}: it was never created, or has been deleted")
 
     findings = with_client(cluster, look)
     verdict = judge(findings)
@@ -73,8 +73,8 @@ def _show(findings: Findings, verdict: Verdict) -> None:
     confirmed = "unknown" if findings.last_confirmed is None else findings.last_confirmed
     end = f"last entry {metadata.last_entry_id}" if metadata.closed else f"last confirmed {confirmed}"
     console.print(
-        f"ledger {metadata.ledger_id}: {metadata.state.name}, {end}, {metadata.ensemble_size} bookies, "
-        f"{metadata.write_quorum} copies, {metadata.ack_quorum} of them waited for",
+        f"ledger {metadata.ledger_id}: {metadata.state.name}, {end}, ensemble size {metadata.ensemble_size}, "
+        f"write quorum {metadata.write_quorum}, ack quorum {metadata.ack_quorum}",
         markup=False,
         soft_wrap=True,
     )
@@ -83,7 +83,7 @@ def _show(findings: Findings, verdict: Verdict) -> None:
     if findings.witnesses:
         print_table(
             None,
-            ["bookie", "is", f"entry {findings.entry_id}"],
+            ["bookie", "state", f"entry {findings.entry_id}"],
             [(each.bookie, each.registration.value, each.text) for each in findings.witnesses],
         )
     console.print(verdict.summary, markup=False, soft_wrap=True)

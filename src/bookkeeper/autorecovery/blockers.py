@@ -1,0 +1,74 @@
+"""Why ledgers still depend on a bookie that is being decommissioned. Changes nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import islice
+
+from ..errors import NoSuchLedger, ReadError
+from ..metadata.api import MetadataDriver
+from ..metadata.ledger_metadata import LedgerMetadata
+from ..types import BookieId
+from .checker import Damage
+from .fragments import fragments_of
+from .repair import Repair
+from .salvage import beyond_recovery
+
+PROBED_ENTRIES = 256
+"""Entries of a ledger that one call reads in search of an unreadable one."""
+
+
+class Blockers:
+    """Diagnoses ledgers a little at a time, so that the caller notices soon when they are repaired."""
+
+    def __init__(self, driver: MetadataDriver, repair: Repair, bookie: BookieId) -> None:
+        self._driver = driver
+        self._repair = repair
+        self._bookie = bookie
+        self._probed: dict[int, int] = {}  # ledger -> first entry that has not been read
+
+    async def reason(self, ledger_id: int) -> str:
+        """What blocks a ledger, with the remedy; empty if nothing was found yet. Raises `MetadataError`."""
+        if not await self._driver.underreplication.is_enabled():
+            return "autorecovery is disabled; run `bookkeeper shell autorecovery -enable`"
+        if await self._driver.auditor.current() is None:
+            return "no autorecovery process is running; start `bookkeeper autorecovery`"
+        try:
+            record = (await self._driver.ledgers.read(ledger_id)).value
+        except NoSuchLedger:
+            return ""
+        available = await self._repair.standing.available()
+        return next(self._obstacles(record, available), "") or await self._unreadable(record)
+
+    def _damages(self, record: LedgerMetadata) -> Iterator[Damage]:
+        for fragment in fragments_of(record, -1):
+            if self._bookie in fragment.ensemble:
+                yield Damage(fragment, frozenset({fragment.ensemble.index(self._bookie)}))
+
+    def _obstacles(self, record: LedgerMetadata, available: frozenset[BookieId]) -> Iterator[str]:
+        """Those that the metadata shows, the gravest first."""
+        lost = [bookie for bookie in record.last_ensemble[1] if bookie not in available]
+        if beyond_recovery(record, lost):
+            yield (
+                "too few of its bookies are left to recover it; restart one, or accept the loss of its end with "
+                f"`bookkeeper shell recover {','.join(lost)} --ledger {record.ledger_id} --closeUnrecoverable`"
+            )
+        for damage in self._damages(record):
+            if not damage.fragment.fewest_copies(available):
+                yield "some entries have no copy on a running bookie; restart one of its bookies, or delete the ledger"
+            if not self._repair.replaceable(record, damage):
+                yield "no spare bookie can take its copies; add a writable bookie"
+        if not record.closed and self._bookie in lost:
+            yield "it is open; it will be closed after openLedgerRereplicationGracePeriod"
+
+    async def _unreadable(self, record: LedgerMetadata) -> str:
+        for damage in self._damages(record):
+            rest = damage.fragment.part(self._probed.get(record.ledger_id, 0), damage.fragment.last)
+            if entry_ids := [*islice(rest.holds(min(damage.bad)), PROBED_ENTRIES)]:
+                try:
+                    await self._repair.probe(record, damage, entry_ids)
+                except ReadError as error:
+                    return str(error.args[0])
+                self._probed[record.ledger_id] = entry_ids[-1] + 1
+                break
+        return ""

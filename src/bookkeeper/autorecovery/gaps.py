@@ -1,0 +1,78 @@
+"""Finding the entries that a running bookie lacks, so that they can be copied to it in place.
+
+A writer without a spare bookie continues on its ack quorum, which leaves gaps in the middle of a fragment where the
+checker's sample does not look. The bookie's list of entries shows them. A bookie that returns no list is asked for
+every entry instead.
+
+Filling a gap needs no fence. It changes no metadata, and it gives a bookie only entries that the writer addressed to
+it. That also holds after the last add confirmed: the writer hears no acknowledgement of the copy, and to a recovery it
+looks like the write-back of a concurrent recovery.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Collection
+from dataclasses import replace
+from itertools import islice
+
+from ..client.reads.replicas import Copy, Replicas
+from ..errors import from_code
+from ..protocol.availability import Availability
+from ..types import BookieId
+from .fragments import Fragment
+
+WINDOW = 4096
+"""Entries that are compared in one loop iteration."""
+
+LIST_SECONDS = 60.0
+
+
+class GapFinder:
+    """Examines one ledger once: each bookie's list is requested once and then kept."""
+
+    def __init__(self, replicas: Replicas) -> None:
+        self._replicas = replicas
+        self._lists: dict[BookieId, Availability | None] = {}
+
+    async def _list(self, bookie: BookieId) -> Availability | None:
+        if bookie not in self._lists:
+            try:
+                async with asyncio.timeout(LIST_SECONDS):
+                    self._lists[bookie] = await self._replicas.listed(bookie)
+            except TimeoutError:
+                self._lists[bookie] = None
+        return self._lists[bookie]
+
+    async def with_tail(self, fragment: Fragment, peers: Collection[BookieId]) -> Fragment:
+        """Extend an open ledger's last fragment over what the peers hold: it may have been acknowledged."""
+        lists = [await self._list(bookie) if bookie in peers else None for bookie in fragment.ensemble]
+        held: list[Availability | tuple[()]] = [() if found is None else found for found in lists]
+        following = fragment.last + 1
+        while any(following in held[index] for index in self._replicas.distribution.write_set(following)):
+            following += 1
+            if following % WINDOW == 0:
+                await asyncio.sleep(0)
+        return replace(fragment, last=following - 1)
+
+    async def missing(self, fragment: Fragment, index: int, *, verify: bool) -> AsyncIterator[list[int]]:
+        """The entries that the bookie at an index lacks, ascending, in non-empty groups.
+
+        With `verify` every copy is read, so that damaged ones count too. Raises `BKError` if the bookie is unreachable.
+        """
+        bookie = fragment.ensemble[index]
+        listed = None if verify else await self._list(bookie)
+        expected = fragment.holds(index)
+        while window := [*islice(expected, WINDOW)]:
+            if found := await self._unreadable(bookie, window) if listed is None else listed.missing(window):
+                yield found
+            await asyncio.sleep(0)
+
+    async def _unreadable(self, bookie: BookieId, entry_ids: list[int]) -> list[int]:
+        found = []
+        async for entry_id, reply in self._replicas.each(bookie, entry_ids):
+            if reply.transient:
+                raise from_code(reply.code, ledger_id=self._replicas.metadata.ledger_id, bookie=bookie)
+            if not isinstance(self._replicas.examine(entry_id, reply), Copy):
+                found.append(entry_id)
+        return found

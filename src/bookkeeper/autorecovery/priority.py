@@ -1,0 +1,95 @@
+"""Repair order: ledgers with the fewest surviving copies go first.
+
+The auditor reads every ledger's metadata anyway, so it ranks the ledgers and publishes the urgent ones in one record.
+Workers take those first, and then any marked ledger. The record is advisory: marks alone say what needs repair, and
+Java's workers ignore it.
+
+Format (ASCII): a line `1 <time of the audit in ms>`, where 1 is the version, then one line of space-separated ledger
+ids for each number of surviving copies, ascending. An empty record means that no ledger is more urgent than another.
+"""
+
+from __future__ import annotations
+
+import logging
+
+from ..errors import LockHeld
+from ..metadata.api import LedgerLock, UnderreplicationStore
+from ..runtime import Runtime
+from ..runtime.waiting.rate_limit import RateLimit
+
+log = logging.getLogger(__name__)
+
+MAX_RANKED = 20_000
+"""Ledgers in the record. With the longest ids it takes 400 KB, within ZooKeeper's limit."""
+
+REFRESH_SECONDS = 1.0
+
+
+class Ranking:
+    """The ledgers that one audit marked, by their number of surviving copies."""
+
+    def __init__(self) -> None:
+        self._tiers: dict[int, list[int]] = {}
+
+    def add(self, ledger_id: int, copies: int) -> None:
+        """A ledger without any copy is not ranked, because there is nothing to read it from."""
+        if copies > 0 and len(tier := self._tiers.setdefault(copies, [])) < MAX_RANKED:
+            tier.append(ledger_id)
+
+    def encode(self, now_ms: int) -> bytes:
+        """The record. The least urgent tier is implied."""
+        lines, capacity = [], MAX_RANKED
+        for copies in sorted(self._tiers)[:-1]:
+            tier = self._tiers[copies][:capacity]
+            capacity -= len(tier)
+            lines.append(" ".join(map(str, tier)))
+        return "\n".join([f"1 {now_ms}", *lines]).encode() if lines else b""
+
+
+def decode_tiers(data: bytes) -> list[list[int]]:
+    """The ledger ids of a record, most urgent first. An unreadable record ranks nothing."""
+    header, *lines = data.split(b"\n")
+    if header.startswith(b"1 ") and all(word.isdigit() and len(word) < 20 for word in data.split()):
+        return [[*map(int, line.split())] for line in lines]
+    if data:
+        log.warning("ignoring a repair order of unknown format; ledgers are repaired in random order")
+    return []
+
+
+class RepairQueue:
+    """Locks marked ledgers, the urgent ones first. One call at a time."""
+
+    def __init__(self, runtime: Runtime, marks: UnderreplicationStore, tasks_per_second: float) -> None:
+        self._runtime = runtime
+        self._marks = marks
+        self._rate = RateLimit(runtime, tasks_per_second)
+        self._random = runtime.random("repair order")
+        self._record = b""
+        self._read_at = float("-inf")
+        self._urgent: list[int] = []  # the most urgent is last
+
+    async def take(self) -> LedgerLock:
+        """Wait for a marked ledger and lock it. Raises `MetadataError`."""
+        await self._refresh()
+        while self._urgent:
+            ledger_id = self._urgent.pop()
+            if await self._marks.info(ledger_id) is None:
+                continue
+            await self._rate.take(1)
+            await self._marks.wait_enabled()
+            try:
+                return await self._marks.acquire(ledger_id, with_mark=True)
+            except LockHeld:
+                continue
+        return await self._marks.get()
+
+    async def _refresh(self) -> None:
+        if self._runtime.now() - self._read_at < REFRESH_SECONDS:
+            return
+        record = await self._marks.get_repair_order()
+        self._read_at = self._runtime.now()
+        if record != self._record:
+            self._record, self._urgent = record, []
+            for tier in reversed(decode_tiers(record)):
+                self._random.shuffle(tier)  # so that workers seldom compete for a lock
+                self._urgent += tier
