@@ -1,18 +1,16 @@
-"""How soon a cluster is whole again after it lost a bookie, Java's autorecovery and ours: `make bench-heal`.
+"""Re-replication after the loss of a bookie, compared with Apache BookKeeper: `make bench-heal`.
 
-Five bookies of each kind in turn, with a replication worker in each, hold the same closed ledgers, with three copies.
-A writer appends all the time to ledgers of its own, a record every few milliseconds. One bookie is killed; the time is
-taken from when ZooKeeper has lost it until no ledger names it and nothing is marked any more, or `--at-most` so long.
-Nothing is throttled; with `--rate` both are alike (`replicationRateByBytes`, of each worker), and `--default-pace`
-leaves ours at its default (`replicationTimeShare`).
+For each system and entry size, five bookies with autorecovery hold the same closed ledgers, with three copies. A writer
+appends to its own ledger every few milliseconds. One bookie is killed. The time runs from the end of its ZooKeeper
+session until no ledger names it and none is marked. Both systems use their default replication settings.
 
-    python -m bench.heal                         10,000 ledgers, 4 GB (about ten minutes)
-    python -m bench.heal --quick                 1,000 ledgers, 400 MB
+    python -m bench.heal                         10,000 ledgers: 400 entries of 100 B, then 97 of 4 KB
+    python -m bench.heal --quick                 500 ledgers, and a shorter baseline for the writer
     python -m bench.heal --pairs 3 --rate 5000000 --json heal.json
-    python -m bench.heal --quick --only ours --set rwLedgersAtOnce=1
+    python -m bench.heal --quick --only ours --sizes 100 --set rwLedgersAtOnce=1
 
-A ratio above 1 is in our favour. "Writer before" is the same writer in the seconds before the bookie was killed, when
-the bookies have flushed what was written.
+A ratio above 1 is in our favour. "Writer before" is the same writer before the bookie is killed. Short runs include the
+warm-up of Java's JIT compiler.
 """
 
 from __future__ import annotations
@@ -46,14 +44,11 @@ from tests.interop.support import peer
 from tests.interop.support.cluster import JAVA, OURS, Cluster
 
 BOOKIES = 5
-ENTRY_BYTES = 4096
 WRITER_BYTES = 1024
 WRITER_PAUSE = 0.005
 """Seconds between two appends of the writer."""
-SETTLE_SECONDS = 15.0
+SETTLE_SECONDS = 11.0
 """How long the writer writes before it counts: more than the bookies' `flushInterval`, for they have much to flush."""
-BEFORE_SECONDS = 40.0
-"""How long it writes then, until the bookie is killed."""
 LOOK_SECONDS = 0.2
 MARKS = "underreplication/ledgers/0000/0000/0000"
 MOST_LEDGERS = 0xF000
@@ -82,6 +77,7 @@ class Outcome:
     """Of one system, once."""
 
     system: str
+    entry_bytes: int
     ledgers: int
     """That had lost a copy, and are whole."""
     left: int
@@ -128,9 +124,9 @@ class Writer:
         return self.latency.quantile(0.5) * 1000, self.latency.quantile(0.99) * 1000
 
 
-async def fill(client: BookKeeper, ledgers: int, entries: int) -> None:
+async def fill(client: BookKeeper, ledgers: int, entries: int, size: int) -> None:
     """Write the ledgers, and close them."""
-    body = bytes(range(256)) * (ENTRY_BYTES // 256)
+    body = (bytes(range(256)) * (size // 256 + 1))[:size]
     turns = asyncio.Semaphore(LEDGERS_AT_ONCE)
 
     async def one() -> None:
@@ -144,11 +140,13 @@ async def fill(client: BookKeeper, ledgers: int, entries: int) -> None:
     print("\r\033[K", end="", file=sys.stderr)
 
 
-async def heal(system: str, cluster: Cluster, ledgers: int, entries: int, at_most: float) -> Outcome:
+async def heal(system: str, cluster: Cluster, size: int, arguments: argparse.Namespace) -> Outcome:
     """Fill a running cluster, take a bookie from it, and wait until it is whole, or for `at_most` seconds."""
+    ledgers, at_most = arguments.ledgers, arguments.at_most
+    entries = max(1, min(arguments.max_entries, arguments.megabytes * 1_000_000 // (ledgers * size)))
     driver = open_driver(cluster.uri, RealRuntime())
     async with bookkeeper.connect(runtime=RealRuntime(), driver=driver) as client:
-        await fill(client, ledgers, entries)
+        await fill(client, ledgers, entries, size)
         lost = cluster.bookies[0]
         names = [record async for record in ledgers_of(driver, (BookieId(lost.id),))]
         assert names, "the bookie held nothing"
@@ -157,7 +155,7 @@ async def heal(system: str, cluster: Cluster, ledgers: int, entries: int, at_mos
         try:
             await _write_on(writing, SETTLE_SECONDS)
             writer.forget()
-            await _write_on(writing, BEFORE_SECONDS)
+            await _write_on(writing, arguments.before)
             before = writer.percentiles
             await asyncio.to_thread(lost.stop, signal.SIGKILL)
             await asyncio.to_thread(_gone, cluster.zk, f"{cluster.root}/available/{lost.id}")
@@ -165,20 +163,19 @@ async def heal(system: str, cluster: Cluster, ledgers: int, entries: int, at_mos
             began = time.monotonic()
             left = names
             while left and time.monotonic() < began + at_most:
-                await _until_unmarked(cluster, writing, began + at_most)
+                await _until_unmarked(cluster, writing, began + at_most, marked=left is not names)
                 seconds, during = time.monotonic() - began, writer.percentiles
                 left = [record async for record in ledgers_of(driver, (BookieId(lost.id),))]
         finally:
             writing.cancel()
             await asyncio.wait([writing])
     copied = len(names) - len(left)
-    return Outcome(system, copied, len(left), copied * entries * ENTRY_BYTES / 1e6, seconds, *before, *during)
+    return Outcome(system, size, copied, len(left), copied * entries * size / 1e6, seconds, *before, *during)
 
 
-async def _until_unmarked(cluster: Cluster, writing: asyncio.Future[None], end: float) -> None:
+async def _until_unmarked(cluster: Cluster, writing: asyncio.Future[None], end: float, *, marked: bool) -> None:
     """Wait until ledgers have been marked and none is any more, or the time is up. This must cost next to nothing, for
     the writer is in this process: all marks are in one directory, whose names ZooKeeper counts."""
-    marked = False
     while time.monotonic() < end:
         await _write_on(writing, LOOK_SECONDS)
         marks = await asyncio.to_thread(cluster.zk.exists, f"{cluster.root}/{MARKS}")
@@ -221,14 +218,11 @@ def running(
 def settings_of(arguments: argparse.Namespace) -> dict[str, object]:
     """What the bookies are told, of both kinds."""
     said: dict[str, object] = dict(each.split("=", 1) for each in arguments.set)
-    if not arguments.default_pace:
-        said.setdefault("replicationTimeShare", 1)
     return {**SETTINGS, "replicationRateByBytes": arguments.rate, **said}
 
 
-def measure(arguments: argparse.Namespace, directory: Path, address: str) -> list[tuple[Outcome, Outcome]]:
+def measure(arguments: argparse.Namespace, directory: Path, address: str, size: int) -> list[tuple[Outcome, Outcome]]:
     """Pairs, Java's first in each second one."""
-    entries = max(1, arguments.megabytes * 1_000_000 // (arguments.ledgers * ENTRY_BYTES))
     zk = KazooClient(address, timeout=60)
     zk.start()
     pairs = []
@@ -241,7 +235,7 @@ def measure(arguments: argparse.Namespace, directory: Path, address: str) -> lis
                     tempfile.TemporaryDirectory(dir=directory) as place,
                     running(zk, address, Path(place), kind, settings_of(arguments), number) as cluster,
                 ):
-                    found[kind] = asyncio.run(heal(kind, cluster, arguments.ledgers, entries, arguments.at_most))
+                    found[kind] = asyncio.run(heal(kind, cluster, size, arguments))
                     print(json.dumps(asdict(found[kind])), file=sys.stderr)
             if arguments.only is None:
                 pairs.append((found[JAVA], found[OURS]))
@@ -258,19 +252,22 @@ def table(pairs: list[tuple[Outcome, Outcome]]) -> list[str]:
         return float(statistics.median(getattr(pair[system], name) for pair in pairs))
 
     rows = [
-        ("until whole, s", "seconds", True),
+        ("repair time, s", "seconds", True),
         ("copied, MB/s", "rate", False),
         ("writer before, p99 ms", "before_p99", True),
-        ("writer meanwhile, p50 ms", "during_p50", True),
-        ("writer meanwhile, p99 ms", "during_p99", True),
+        ("writer during repair, p50 ms", "during_p50", True),
+        ("writer during repair, p99 ms", "during_p99", True),
     ]
-    lines = ["| | Java | ours | ratio |", "|---|---|---|---|"]
+    lines = [f"| entries of {pairs[0][0].entry_bytes} B | Java | ours | ratio |", "|---|---|---|---|"]
     for title, name, lower in rows:
         java, ours = median(0, name), median(1, name)
-        lines.append(f"| {title} | {java:.1f} | {ours:.1f} | {java / ours if lower else ours / java:.2f} |")
+        above, below = (java, ours) if lower else (ours, java)
+        ratio = above / below if below else float("inf")
+        lines.append(f"| {title} | {java:.2f} | {ours:.2f} | {ratio:.2f} |")
+    lines.append(f"| ledgers left at the time limit | {median(0, 'left'):.0f} | {median(1, 'left'):.0f} | |")
     for system, name in enumerate((JAVA, OURS)):
         rise = median(system, "during_p99") / median(system, "before_p99")
-        lines.append(f"| p99 meanwhile / before, {name} | {rise:.2f} | | |")
+        lines.append(f"| p99 during repair / before, {name} | {rise:.2f} | | |")
     return lines
 
 
@@ -278,34 +275,40 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--ledgers", type=int, default=10_000)
     parser.add_argument("--megabytes", type=int, default=4_000, help="in all ledgers together, before replication")
-    parser.add_argument("--rate", type=int, default=-1, help="replicationRateByBytes of both; -1: as quick as it goes")
-    parser.add_argument("--default-pace", action="store_true", help="ours copies for its default share of the time")
+    parser.add_argument("--rate", type=int, default=-1, help="replicationRateByBytes of both; -1 for no limit")
+    parser.add_argument("--default-pace", action="store_true", help="deprecated: this is the default")
+    parser.add_argument("--sizes", type=int, nargs="+", default=[100, 4096], help="entry sizes in bytes")
+    parser.add_argument("--max-entries", type=int, default=400, help="per ledger; limits the volume of small entries")
+    parser.add_argument("--before", type=float, default=40.0, help="seconds of the writer's baseline")
     parser.add_argument("--pairs", type=int, default=1)
     parser.add_argument(
         "--set", action="append", default=[], metavar="KEY=VALUE", help="another setting of the bookies"
     )
-    parser.add_argument("--only", choices=(JAVA, OURS), help="one of them, its figures alone")
-    parser.add_argument("--at-most", type=float, default=1800.0, help="seconds; what is copied then is what counts")
-    parser.add_argument("--quick", action="store_true", help="a tenth of it")
-    parser.add_argument("--json", type=Path, help="write the figures there, too")
+    parser.add_argument("--only", choices=(JAVA, OURS), help="measure only this system")
+    parser.add_argument("--at-most", type=float, default=1800.0, help="time limit of each repair in seconds")
+    parser.add_argument("--quick", action="store_true", help="a twentieth of the data and of the baseline")
+    parser.add_argument("--json", type=Path, help="also write the results to this file")
     parser.add_argument("--directory", type=Path, help="where the clusters' directories are made")
     arguments = parser.parse_args()
     if arguments.quick:
-        arguments.ledgers, arguments.megabytes = arguments.ledgers // 10, arguments.megabytes // 10
+        arguments.ledgers, arguments.megabytes = arguments.ledgers // 20, arguments.megabytes // 20
+        arguments.before /= 20
     if not 0 < arguments.ledgers <= MOST_LEDGERS:
         parser.error(f"--ledgers: from 1 to {MOST_LEDGERS:,}")
-    if arguments.at_most <= 0:
-        parser.error("--at-most: more than 0 seconds")
+    if min(arguments.at_most, arguments.before, arguments.max_entries, *arguments.sizes) <= 0:
+        parser.error("--at-most, --before, --max-entries and --sizes must be positive")
     peer.set_up()
     with tempfile.TemporaryDirectory(prefix="heal-", dir=arguments.directory) as temporary, asyncio.Runner() as loop:
         server = LocalZooKeeper(Path(temporary) / "zookeeper")
         loop.run(server.start())
         try:
-            pairs = measure(arguments, Path(temporary), server.address)
+            pairs = []
+            for size in arguments.sizes:
+                if measured := measure(arguments, Path(temporary), server.address, size):
+                    print("\n".join(table(measured)), end="\n\n", flush=True)
+                    pairs += measured
         finally:
             loop.run(server.stop())
-    if pairs:
-        print("\n".join(table(pairs)))
     if arguments.json is not None:
         report: dict[str, Any] = {**vars(arguments), "pairs": [[asdict(each) for each in pair] for pair in pairs]}
         arguments.json.write_text(json.dumps(report, default=str, indent=1) + "\n")
