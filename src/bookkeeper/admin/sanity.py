@@ -56,7 +56,7 @@ async def try_bookie(
         async with asyncio.timeout(timeout):
             await try_ledger(client, await client.claim_ledger(ledger_id), [b"entry-%d" % n for n in range(entries)])
     except TimeoutError:
-        raise BookKeeperError(f"bookie {bookie} was not done after {timeout:.0f} s") from None
+        raise BookKeeperError(f"bookie {bookie} did not finish the test within {timeout:.0f} s") from None
     finally:
         with suppress(BKError):
             await client.delete_ledger(ledger_id)

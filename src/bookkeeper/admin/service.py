@@ -42,7 +42,9 @@ async def serving(
         metrics.stalls.start()
         held.callback(metrics.stalls.stop)
         if config.httpServerEnabled:
-            server = AdminServer(runtime, Routes(_api(runtime, config, metrics, bookie, held)))
+            hosts = [runtime.hostname(), config.httpServerHost, config.advertisedAddress or "localhost"]
+            hosts += config.httpServerAllowedHosts.split(",")
+            server = AdminServer(runtime, Routes(_api(runtime, config, metrics, bookie, held), hosts))
             held.push_async_callback(server.close)
             await server.start(config.httpServerHost, config.httpServerPort)
         elif config.statsProviderClass and config.prometheusStatsHttpEnable:

@@ -182,7 +182,7 @@ async def test_ledgers(api: Served) -> None:
     assert list(page) == [str(number) for number in range(1000, 1200)]
     assert (await api.get(f"{API}/ledger/read?ledger_id={first}&page=1&end_entry_id=1")).status == 500
     for wrong in ("metadata", "read", "metadata?ledger_id=99", "read?ledger_id=x"):
-        assert (await api.get(f"{API}/ledger/{wrong}")).status in (404, 500)
+        assert (await api.get(f"{API}/ledger/{wrong}")).status in (400, 404)
     found = await ask(api.port, f"{API}/ledger/delete?ledger_id={first}", "DELETE")
     assert found.json == f"Deleted ledger: {first}"
     assert await api.json(f"{API}/ledger/list") == {str(second): None}
@@ -224,11 +224,11 @@ async def test_long_work_is_taken_and_done(api: Served, caplog: pytest.LogCaptur
     assert found.text == f"Success send decommission Bookie command {api.bookie.bookie_id}"
 
     async def said() -> bool:
-        return "is not shutdown yet" in caplog.text and "recovery of gone:3181 is done" in caplog.text
+        return "is not shutdown yet" in caplog.text and "recovery of gone:3181 finished" in caplog.text
 
     await until(said, "both have ended")
     for path, wrong in (("bookie", "{}"), ("bookie", '{"bookie_dest": []}'), ("bookie", ""), ("decommission", "{}")):
-        assert (await api.put(f"{root}/{path}", wrong)).status in (404, 500)
+        assert (await api.put(f"{root}/{path}", wrong)).status in (400, 404)
     assert (await api.put(f"{root}/bookie", '{"bookie_src": []}')).text == "Not found method. Should be PUT method"
 
 

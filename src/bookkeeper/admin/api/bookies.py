@@ -42,7 +42,7 @@ class BookieEndpoints:
         if request.method != "PUT" or not request.body:
             return text("Request body not found. should contains k-v pairs", 404)
         names = ", ".join(request.json_object())
-        return text(f"{names}: settings do not change while a bookie runs: change its file, and start it again", 400)
+        return text(f"{names}: settings cannot change at run time; edit the configuration file and restart", 400)
 
     async def list(self, request: Request) -> Reply:
         if request.method != "GET":

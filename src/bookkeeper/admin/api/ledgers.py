@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
+from dataclasses import replace
 from typing import Any
 
 from ...metadata.formats.ledger import serialize
@@ -45,6 +46,11 @@ def described(record: LedgerMetadata) -> dict[str, Any]:
     }
 
 
+def _serialized(record: LedgerMetadata) -> str:
+    """The stored form, with an empty password."""
+    return serialize(replace(record, password=b"") if record.password else record).decode("utf-8", "replace")
+
+
 class LedgerEndpoints:
     """Those of ledgers."""
 
@@ -65,7 +71,7 @@ class LedgerEndpoints:
             return text("Not found method. Should be DELETE method", 404)
         if "ledger_id" not in request.parameters:
             return text("Not ledger found. Should provide ledger_id=<id>", 404)
-        ledger_id = int(request.parameters["ledger_id"])
+        ledger_id = request.integer("ledger_id")
         await (await self._access.client()).delete_ledger(ledger_id)
         return as_json(f"Deleted ledger: {ledger_id}")
 
@@ -76,12 +82,12 @@ class LedgerEndpoints:
         if not request.flag("print_metadata"):
             found = [str(ledger_id) async for bucket in driver.ledgers.ranges() for ledger_id in bucket.ids]
             return as_json(dict.fromkeys(found))
-        page = int(request.parameters.get("page", "-1"))
+        page = request.integer("page", -1, minimum=-1)
         decoded = request.flag("decode_meta")
         shown = {}
         async with aclosing(self._of_page(page)) as ledgers:
             async for record in ledgers:
-                value = described(record) if decoded else serialize(record).decode("utf-8", "replace")
+                value = described(record) if decoded else _serialized(record)
                 shown[str(record.ledger_id)] = value
         return as_json(shown)
 
@@ -100,7 +106,7 @@ class LedgerEndpoints:
     async def metadata(self, request: Request) -> Reply:
         if request.method != "GET" or "ledger_id" not in request.parameters:
             return NOT_GET
-        ledger_id = int(request.parameters["ledger_id"])
+        ledger_id = request.integer("ledger_id")
         record = (await (await self._access.driver()).ledgers.read(ledger_id)).value
         return as_json({str(ledger_id): described(record)})
 
@@ -108,8 +114,8 @@ class LedgerEndpoints:
         given = request.parameters
         if request.method != "GET" or "ledger_id" not in given:
             return text("Not found method. Should be GET method, with ledger_id provided", 404)
-        start, end = int(given.get("start_entry_id", "0")), int(given.get("end_entry_id", "-1"))
-        page = int(given.get("page", "-1"))
+        start, end = request.integer("start_entry_id"), request.integer("end_entry_id", -1, minimum=-1)
+        page = request.integer("page", -1, minimum=-1)
         if page > 0 and ("start_entry_id" in given or "end_entry_id" in given):
             shown = given.get("start_entry_id", "-1"), given.get("end_entry_id", "-1")
             return text(
@@ -117,7 +123,7 @@ class LedgerEndpoints:
             )
         found = {}
         client = await self._access.client()
-        async with client.open_ledger_as_admin(int(given["ledger_id"])) as reader:
+        async with client.open_ledger_as_admin(request.integer("ledger_id")) as reader:
             last = reader.last_add_confirmed
             if page > 0:
                 found["Entries for page: "] = str(page)

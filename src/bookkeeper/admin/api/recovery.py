@@ -12,11 +12,10 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
-from ...autorecovery.manual import Recovery, decommission, ledgers_of, trigger_audit
-from ...errors import AlreadyDisabled, AlreadyEnabled, BookKeeperError, CookieNotFound, NotInitialized
-from ...metadata.api import ANY, MetadataDriver
+from ...autorecovery.manual import Recovery, decommission, ledgers_of, remove_cookie, trigger_audit
+from ...errors import AlreadyDisabled, AlreadyEnabled, BookKeeperError, ConfigurationError, NotInitialized
 from ...runtime import Runtime, TaskScope
-from ...types import BookieId
+from ...types import BookieId, parse_bookie_id
 from ..http.messages import BadBodyError, Handler, Reply, Request, as_json, text, truth
 from .access import Access
 from .ledgers import NOT_GET
@@ -29,6 +28,16 @@ NOT_PUT = text("Not found method. Should be PUT method", 404)
 BAD_JSON = "Failed to deserialize Object from Json string"
 
 Job = Callable[[], Awaitable[None]]
+
+
+def _bookie(value: object) -> BookieId:
+    """Raises `BadBodyError`."""
+    if not isinstance(value, str):
+        raise BadBodyError("a bookie id must be a string")
+    try:
+        return parse_bookie_id(value)
+    except ConfigurationError as error:
+        raise BadBodyError(str(error)) from None
 
 
 class Background:
@@ -55,10 +64,10 @@ class Background:
         while True:
             while self._waiting:
                 name, job = self._waiting.popleft()
-                log.info("%s begins", name)
+                log.info("%s started", name)
                 try:
                     await job()
-                    log.info("%s is done", name)
+                    log.info("%s finished", name)
                 except BookKeeperError as error:
                     log.error("%s failed: %s", name, error)
                 except Exception:
@@ -97,9 +106,9 @@ class RecoveryEndpoints:
             if "enabled" not in request.parameters:
                 return text(f"Param 'enabled' not found in {dict(request.parameters)}", 400)
             try:
-                await (marks.enable() if request.flag("enabled") else marks.disable())
+                await (marks.enable() if truth(request.parameters["enabled"], default=True) else marks.disable())
             except (AlreadyEnabled, AlreadyDisabled):
-                log.debug("autorecovery stands as it was asked to")
+                log.debug("autorecovery is already in the requested state")
         elif request.method != "GET":
             return text("Not found method. Should be GET or PUT method", 404)
         return as_json({"enabled": await marks.is_enabled()})
@@ -110,14 +119,18 @@ class RecoveryEndpoints:
         try:
             asked = request.json_object()
             if unknown := asked.keys() - {"bookie_src", "delete_cookie"}:
-                raise BadBodyError(f"{', '.join(sorted(unknown))} is not known")
-            sources = asked["bookie_src"]
+                raise BadBodyError(f"unknown fields: {', '.join(sorted(unknown))}")
+            if not isinstance(asked.get("bookie_src"), list):
+                raise BadBodyError("bookie_src must be a list of bookie ids")
+            sources = [*map(_bookie, asked["bookie_src"])]
             delete = truth(asked.get("delete_cookie"), default=False)
         except BadBodyError as error:
             return text(f"ERROR parameters: {error}", 404)
         if request.method != "PUT" or not sources:
             return NOT_PUT
-        source = BookieId(str(sources[0]))
+        source = sources[0]
+        if len(sources) > 1:
+            log.warning("recovering only %s: as in Java, the other ids in bookie_src are ignored", source)
         return self._begin(
             f"recovery of {source}", lambda: self._recover(source, delete), "Success send recovery request command."
         )
@@ -134,7 +147,7 @@ class RecoveryEndpoints:
         if failed:
             raise BookKeeperError(f"{failed} ledgers could not be recovered")
         if delete_cookie:
-            await _delete_cookie(driver, source)
+            await remove_cookie(driver, source)
 
     async def decommission(self, request: Request) -> Reply:
         if not request.body:
@@ -144,7 +157,7 @@ class RecoveryEndpoints:
         asked = request.json_object()
         if not asked.get("bookie_src"):
             return text("Request body not contains bookie_src.", 404)
-        source = BookieId(str(asked["bookie_src"]))
+        source = _bookie(asked["bookie_src"])
         delete = truth(asked.get("delete_cookie"), default=False)
         done = f"Success send decommission Bookie command {source}"
         return self._begin(f"decommission of {source}", lambda: self._decommission(source, delete), done)
@@ -153,14 +166,17 @@ class RecoveryEndpoints:
         driver = await self._access.driver()
 
         def waits(left: int, seconds: float) -> None:
-            log.info("decommission of %s: %d ledgers are left; next look in %.0f s", source, left, seconds)
+            log.info("decommission of %s: %d ledgers are left; next check in %.0f s", source, left, seconds)
 
-        await decommission(driver, await self._access.repair(), source, waits)
+        def blocked(ledger_id: int, reason: str) -> None:
+            log.warning("decommission of %s: ledger %d is blocked: %s", source, ledger_id, reason)
+
+        await decommission(driver, await self._access.repair(), source, waits, blocked)
         if delete_cookie:
-            await _delete_cookie(driver, source)
+            await remove_cookie(driver, source)
 
     def _begin(self, name: str, job: Job, answer: str) -> Reply:
-        return text(answer) if self._background.add(name, job) else text("too many jobs wait already", 503)
+        return text(answer) if self._background.add(name, job) else text("too many jobs are queued; retry later", 503)
 
     async def marked(self, request: Request) -> Reply:
         if request.method != "GET":
@@ -207,14 +223,7 @@ class RecoveryEndpoints:
         if "delay_seconds" not in asked:
             return text("Request body not contains lostBookieRecoveryDelay.", 404)
         seconds = asked["delay_seconds"]
-        if isinstance(seconds, bool) or not isinstance(seconds, int) or seconds < 0:
-            raise BadBodyError(f"delay_seconds={seconds!r} is no number of seconds")
+        if isinstance(seconds, bool) or not isinstance(seconds, int) or not 0 <= seconds < 2**31:
+            raise BadBodyError(f"delay_seconds must be an integer from 0 to {2**31 - 1}")
         await marks.set_lost_bookie_recovery_delay(seconds)
         return text(f"Success set lostBookieRecoveryDelay to {seconds}")
-
-
-async def _delete_cookie(driver: MetadataDriver, bookie: BookieId) -> None:
-    try:
-        await driver.cookies.remove(bookie, ANY)
-    except CookieNotFound:
-        log.info("bookie %s had no cookie", bookie)

@@ -89,15 +89,15 @@ class ThisBookieEndpoints:
         if request.method == "PUT":
             asked = request.json_object()
             if unknown := asked.keys() - {"readOnly"}:
-                raise BadBodyError(f"{', '.join(sorted(unknown))} is not known")
+                raise BadBodyError(f"unknown fields: {', '.join(sorted(unknown))}")
             if truth(asked.get("readOnly"), default=False):
                 if not self._config.readOnlyModeEnabled:
                     return text("Bookie is disabled ReadOnly mode, cannot transit to readOnly mode", 400)
-                state.to_read_only("an operator asked for it", manual=True)
+                state.to_read_only("requested through the HTTP API", manual=True)
             elif state.forced_read_only:
                 return text("Bookie is in forceReadOnly mode, cannot transit to writable mode", 400)
             else:
-                state.to_writable("an operator asked for it", manual=True)
+                state.to_writable("requested through the HTTP API", manual=True)
             await state.settled()
         elif request.method != "GET":
             return text("Unsupported method. Should be GET or PUT method", 404)
@@ -150,7 +150,7 @@ class ThisBookieEndpoints:
         if request.method != "PUT":
             return text("Not found method. Should be PUT method", 404)
         return text(
-            "Exception while updating cookie for storage expansion: a bookie takes new directories when it starts, and "
-            "DbLedgerStorage spreads ledgers over those that it began with",
+            "Exception while updating cookie for storage expansion: directories cannot be added at run time, and "
+            "DbLedgerStorage cannot change its number of ledger directories",
             500,
         )

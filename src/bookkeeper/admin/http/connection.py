@@ -1,7 +1,7 @@
 """One HTTP connection: bytes in, one request at a time, bytes out. `h11` knows the protocol.
 
 While a request is served nothing more is read. A request that is too large, or is none, is answered and ends the
-connection; so does silence (`AdminServer` looks for that).
+connection; so does one that arrives too slowly (`AdminServer` checks that).
 """
 
 from __future__ import annotations
@@ -9,18 +9,21 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine
+from dataclasses import replace
 from typing import Any, cast
 
 import h11
 
 from ...errors import BookKeeperError
-from .messages import Handler, Reply, request_of, text
+from .messages import BadBodyError, Handler, Reply, request_of, text
 
 log = logging.getLogger(__name__)
 
 MOST_HEADER_BYTES = 64 << 10
 """Of a request without its body."""
 MOST_BODY_BYTES = 1 << 20
+MOST_BODY_CHUNKS = 4096
+"""Each chunk costs time on the bookie's event loop, however small it is."""
 
 Spawn = Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
 
@@ -40,15 +43,18 @@ class AdminConnection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._request: h11.Request | None = None
         self._body = bytearray()
+        self._chunks = 0
+        self._peer = ""
         self._writable = asyncio.Event()
         self._writable.set()
         self.serving: asyncio.Task[None] | None = None
         """The request that is served now."""
         self.quiet_ticks = 0
-        """Looks of the server since anything was received."""
+        """Checks by the server since the last response."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
+        self._peer = str((transport.get_extra_info("peername") or ("",))[0])
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002
         self._transport = None
@@ -64,7 +70,6 @@ class AdminConnection(asyncio.Protocol):
         self._writable.set()
 
     def data_received(self, data: bytes) -> None:
-        self.quiet_ticks = 0
         self._go_on(data)
 
     def eof_received(self) -> bool:
@@ -75,6 +80,13 @@ class AdminConnection(asyncio.Protocol):
         """End it."""
         if self._transport is not None:
             self._transport.close()
+
+    def expire(self) -> None:
+        """Close a connection that has not delivered a complete request in time."""
+        if self._http.their_state is h11.SEND_BODY or self._http.trailing_data[0]:
+            self._refuse(text("the request was not completed in time", 408))
+        else:
+            self.close()
 
     def _go_on(self, data: bytes | None = None) -> None:
         """Take what was received, up to the end of a request."""
@@ -96,13 +108,17 @@ class AdminConnection(asyncio.Protocol):
 
     def _take(self, event: object) -> None:
         if isinstance(event, h11.Request):
-            self._request, self._body = event, bytearray()
+            self._request, self._body, self._chunks = event, bytearray(), 0
+            # h11 limits only a head that arrives in several reads.
+            if len(event.target) + sum(len(name) + len(value) for name, value in event.headers) > MOST_HEADER_BYTES:
+                raise h11.RemoteProtocolError(f"the headers exceed {MOST_HEADER_BYTES:,} bytes", 431)
             if self._http.they_are_waiting_for_100_continue:
                 self._write(self._http.send(h11.InformationalResponse(status_code=100, headers=[])))
         elif isinstance(event, h11.Data):
             self._body += event.data
-            if len(self._body) > MOST_BODY_BYTES:
-                raise TooLargeError(f"a body has at most {MOST_BODY_BYTES:,} bytes")
+            self._chunks += event.chunk_start
+            if len(self._body) > MOST_BODY_BYTES or self._chunks > MOST_BODY_CHUNKS:
+                raise TooLargeError(f"the body exceeds {MOST_BODY_BYTES:,} bytes or {MOST_BODY_CHUNKS:,} chunks")
         elif isinstance(event, h11.EndOfMessage):
             assert self._transport is not None
             self._transport.pause_reading()
@@ -112,12 +128,18 @@ class AdminConnection(asyncio.Protocol):
         """Answer the request that is there."""
         got, body = self._request, bytes(self._body)
         assert got is not None
-        content_type = dict(got.headers).get(b"content-type", b"").decode("latin-1")
-        request = request_of(got.method.decode("ascii"), got.target.decode("latin-1"), content_type, body)
-        reply = await self._answer(request)
-        self._send(reply, with_body=request.method != "HEAD")
+        headers = {name.decode("ascii"): value.decode("latin-1") for name, value in got.headers}
+        method, target = got.method.decode("ascii"), got.target.decode("latin-1")
+        try:
+            request = request_of(method, target, headers.get("content-type", ""), body)
+        except BadBodyError as error:
+            reply = text(str(error), 400)
+        else:
+            reply = await self._answer(replace(request, headers=headers, peer=self._peer))
+        self._send(reply, with_body=method != "HEAD")
         await self._writable.wait()
         self.serving = None
+        self.quiet_ticks = 0
         if self._transport is None:
             return
         if self._http.our_state is h11.MUST_CLOSE or self._http.their_state is h11.MUST_CLOSE:
@@ -129,11 +151,12 @@ class AdminConnection(asyncio.Protocol):
 
     def _refuse(self, reply: Reply) -> None:
         if self._http.our_state in (h11.IDLE, h11.SEND_RESPONSE):
-            self._send(reply)
+            head = self._http.our_state is h11.SEND_RESPONSE and self._request and self._request.method == b"HEAD"
+            self._send(reply, with_body=not head)
         self.close()
 
     def _send(self, reply: Reply, *, with_body: bool = True) -> None:
-        headers = [("content-length", str(len(reply.body)))]
+        headers = [("content-length", str(len(reply.body))), ("x-content-type-options", "nosniff")]
         if reply.content_type is not None:
             headers.append(("content-type", reply.content_type))
         if reply.allow is not None:

@@ -7,8 +7,10 @@ is there for is 404, with a page as Java has it. An endpoint that fails is 500, 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
+from ...errors import NoSuchLedger, NoSuchLedgerOnMetadataError
+from .browsers import refusal
 from .messages import BadBodyError, Handler, Reply, Request, text
 
 log = logging.getLogger(__name__)
@@ -24,7 +26,9 @@ FAILED = text("Internal Server Error", 500)
 class Routes:
     """Endpoints by path."""
 
-    def __init__(self, handlers: Mapping[str, Handler]) -> None:
+    def __init__(self, handlers: Mapping[str, Handler], allowed_hosts: Collection[str] = ()) -> None:
+        """`allowed_hosts`: names that browsers may use, besides `localhost` and IP addresses."""
+        self._allowed_hosts = {name.strip().lower() for name in allowed_hosts}
         self._handlers = handlers
 
     async def answer(self, request: Request) -> Reply:
@@ -34,10 +38,22 @@ class Routes:
             return NOT_FOUND
         if request.method not in METHODS:
             return Reply(405, allow=",".join(METHODS))
+        reply = await self._call(handler, request)
+        if request.method != "GET" and request.path.startswith("/api/"):
+            # A body with settings may contain secrets.
+            details = "" if request.path.endswith("/server_config") else (dict(request.parameters), request.body[:200])
+            log.info("%s %s %.300r from %s: %d", request.method, request.path, details, request.peer, reply.status)
+        return reply
+
+    async def _call(self, handler: Handler, request: Request) -> Reply:
+        if request.path.startswith("/api/") and (reason := refusal(request, self._allowed_hosts)):
+            return text(reason, 403)
         try:
             return await handler(request)
         except BadBodyError as error:
             return text(f"Failed to handle the request, exception: {error}", 400)
+        except (NoSuchLedger, NoSuchLedgerOnMetadataError) as error:
+            return text(str(error), 404)
         except Exception:
             log.exception("%s %s failed", request.method, request.path)
             return FAILED

@@ -22,7 +22,7 @@ MOST_CONNECTIONS = 100
 """At once; more are closed."""
 LOOK_SECONDS = 15.0
 QUIET_LOOKS = 4
-"""A connection on which nothing came for so many looks, and nothing is served, is closed."""
+"""A connection on which no complete request came for so many looks, and nothing is served, is closed."""
 
 
 class AdminServer:
@@ -52,7 +52,7 @@ class AdminServer:
                 "httpServerEnabled=false",
             ) from error
         self._scope.spawn(self._look_again(), name="looks")
-        log.info("HTTP on %s:%d", host, self.port)
+        log.info("HTTP API listening on %s:%d", host, self.port)
 
     async def close(self) -> None:
         """Idempotent."""
@@ -86,7 +86,7 @@ class AdminServer:
         for connection in list(self._connections):
             connection.quiet_ticks += 1
             if connection.serving is None and connection.quiet_ticks > QUIET_LOOKS:
-                connection.close()
+                connection.expire()
 
 
 class _Refused(asyncio.Protocol):

@@ -1,0 +1,30 @@
+"""Keeps web pages from calling the API through an operator's browser (spec safety §9, SEC-44, SEC-45).
+
+A page can send a cross-site request, which its `Origin` header shows, or point its own host name at this server (DNS
+rebinding), which the `Host` header shows. Browsers send `Origin` with every PUT, POST and DELETE. Other clients may use
+any host name: scripts and probes reach bookies under names that a bookie cannot know.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from ipaddress import ip_address
+from urllib.parse import urlsplit
+
+from .messages import Request
+
+
+def refusal(request: Request, allowed_hosts: Collection[str]) -> str:
+    """Why a browser's request is refused; empty if it is accepted. `allowed_hosts` are in lower case."""
+    host, origin = request.headers.get("host", "").lower(), request.headers.get("origin")
+    if origin is None and not request.headers.get("user-agent", "").startswith("Mozilla/"):
+        return ""
+    if origin is not None and origin.lower().partition("://")[2] != host:
+        return "cross-origin requests are not allowed"
+    try:
+        name = urlsplit(f"//{host}").hostname or ""
+        if name != "localhost" and name not in allowed_hosts and "*" not in allowed_hosts:
+            ip_address(name)
+    except ValueError:
+        return "unknown host name; use an IP address, or add the name to httpServerAllowedHosts"
+    return ""
