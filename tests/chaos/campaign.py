@@ -1,0 +1,86 @@
+"""Runs the scenarios in a seeded order, and checks the history after each."""
+
+import asyncio
+import random
+import time
+
+from . import disks, faults, procedures
+from .cluster import Cluster
+
+BACKGROUND = (faults.lagging_follower, faults.leader_loss, faults.reset_connections, faults.pause_zookeeper_server)
+"""Faults that also run concurrently with a scenario of `COMBINABLE`."""
+
+COMBINABLE = (
+    faults.kill_bookies,
+    faults.kill_client,
+    faults.pause_bookie,
+    faults.pause_and_fence_client,
+    faults.partition,
+    faults.half_open_connections,
+    faults.garble_traffic,
+    faults.slow_bookie,
+    procedures.drain,
+    procedures.repair_by_hand,
+    procedures.refill_disk,
+    procedures.format_without_decommission,
+)
+
+FIRST = (faults.take_over_during_lag, procedures.replace_disks_under_idle_writer, procedures.reinitialise_metadata)
+"""Run first, so that a short campaign exercises each safeguard of `reverts`."""
+
+EXCLUSIVE = (
+    faults.kill_during_replay,
+    faults.kill_during_compaction,
+    faults.exhaust_descriptors,
+    faults.step_clock,
+    faults.full_disk,
+    faults.power_loss,
+    faults.sync_error,
+    faults.sync_stall,
+    faults.zookeeper_outage,
+    procedures.rolling_restart,
+    procedures.rebuild_indexes,
+    procedures.back_up_and_restore,
+    procedures.restore_old_snapshot,
+    procedures.wrong_commands,
+)
+
+SCENARIOS = {each.__name__: each for each in FIRST + BACKGROUND + COMBINABLE + EXCLUSIVE}
+UNAVAILABLE = {"ext4": (), "tmpfs": ("power_loss",), "directory": ("power_loss", "full_disk")}[disks.KIND]
+STEP_SECONDS = 900
+
+
+def schedule(seed):
+    """Endless steps, each a list of scenarios that run concurrently. Every round has each scenario once."""
+    rng = random.Random(seed)
+    rest = [each for name, each in SCENARIOS.items() if each not in FIRST and name not in UNAVAILABLE]
+    while True:
+        for scenario in rng.sample(FIRST, len(FIRST)) + rng.sample(rest, len(rest)):
+            yield [scenario, rng.choice(BACKGROUND)] if scenario in COMBINABLE and rng.random() < 0.6 else [scenario]
+
+
+async def run(root, seed, steps, seconds):
+    """Returns a summary. Raises `Violation` if data is lost, and other errors if the cluster does not recover."""
+    cluster, rng, count = Cluster(root), random.Random(seed), 0
+    try:
+        await cluster.start(rng)
+        started = time.monotonic()
+        for count, step in enumerate(steps, 1):
+            print(f"{time.strftime('%X')} {count:3} {'+'.join(each.__name__ for each in step)}", flush=True)
+            async with asyncio.timeout(STEP_SECONDS):
+                await asyncio.gather(
+                    *(each(cluster, random.Random(f"{seed} {count} {each.__name__}")) for each in step)
+                )
+                await cluster.settle()
+                await cluster.checker.check(rng)
+            if time.monotonic() - started >= seconds:
+                break
+        await asyncio.gather(*(each.kill() for each in cluster.clients))
+        await cluster.checker.check(rng, everything=True)
+    finally:
+        await cluster.close()
+    history = cluster.history
+    return (
+        f"{count} steps in {(time.monotonic() - started) / 60:.1f} minutes; acknowledged {history.total('entries'):,} "
+        f"entries in {len(history.ledgers):,} ledgers and {history.total('records'):,} stream records; lost = 0"
+    )

@@ -1,0 +1,87 @@
+"""The real-process scenarios of spec safety §7.2, and the campaign's ability to detect a missing safeguard."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from .process import REPOSITORY
+
+pytestmark = [pytest.mark.long, pytest.mark.zookeeper]
+needs_mounts = pytest.mark.skipif(
+    os.geteuid() != 0 or not os.path.exists("/dev/loop-control"), reason="needs root and loop devices"
+)
+
+
+def chaos(*arguments):
+    return subprocess.run(
+        [sys.executable, "-m", "tests.chaos", *arguments], cwd=REPOSITORY, text=True, capture_output=True
+    )
+
+
+def survives(*steps):
+    done = chaos(*steps)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert done.stdout.endswith("lost = 0\n")
+
+
+@needs_mounts
+def test_power_loss_and_full_disks():
+    """RT-3, RT-4, RT-13."""
+    survives("power_loss", "full_disk")
+
+
+def test_crashes_during_replay_and_compaction():
+    """RT-5, RT-23, RT-24."""
+    survives("kill_during_replay", "kill_during_compaction")
+
+
+def test_pauses_and_limits():
+    """RT-7, RT-8, RT-32, RT-33."""
+    survives("pause_and_fence_client", "pause_bookie", "exhaust_descriptors", "step_clock")
+
+
+def test_network_faults():
+    """RT-9, RT-10, RT-11, RT-12, RT-25."""
+    survives("partition", "half_open_connections", "reset_connections", "garble_traffic", "slow_bookie")
+
+
+def test_failing_and_slow_syncs():
+    """RT-14, RT-15."""
+    survives("sync_error", "sync_stall")
+
+
+def test_emptied_bookies():
+    """RT-17."""
+    survives("replace_disks_under_idle_writer", "refill_disk", "format_without_decommission")
+
+
+def test_zookeeper_faults():
+    """RT-19."""
+    survives("leader_loss", "zookeeper_outage", "pause_zookeeper_server", "take_over_during_lag")
+
+
+def test_maintenance():
+    survives("rolling_restart", "drain", "repair_by_hand", "rebuild_indexes", "wrong_commands")
+
+
+def test_restored_metadata():
+    survives("reinitialise_metadata", "back_up_and_restore", "restore_old_snapshot")
+
+
+@pytest.mark.parametrize(
+    ("safeguard", "scenario"),
+    [
+        ("fresh-reads", "take_over_during_lag"),
+        ("empty-bookie", "replace_disks_under_idle_writer"),
+        ("cluster-identity", "reinitialise_metadata"),
+    ],
+)
+def test_data_is_lost_without_the_safeguard(safeguard, scenario):
+    done = chaos("--revert", safeguard, scenario)
+    assert done.returncode == 1, done.stdout + done.stderr
+    assert "DATA LOSS" in done.stdout
+    shutil.rmtree(re.search(r"logs in (\S+)", done.stdout)[1])
