@@ -1,0 +1,93 @@
+"""Clusters written by earlier releases (see `cluster.py`) open with all their data, and accept new writes."""
+
+import contextlib
+import json
+import tarfile
+from pathlib import Path
+
+import pytest
+
+import bookkeeper
+import bookkeeper.sync
+
+from . import cluster
+from .cluster import ENTRIES, RECORDS
+from .record import RELEASES
+
+WITHOUT_STREAMS = {"a71b183"}
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.name)
+def test_stored_cluster_opens(release, tmp_path):
+    with tarfile.open(release / "cluster.tar.xz") as archive:
+        archive.extractall(tmp_path, filter="data")
+    with contextlib.chdir(tmp_path), bookkeeper.sync.connect(cluster.URI) as client, cluster.running(client):
+        check_ledgers(client)
+        if release.name not in WITHOUT_STREAMS:
+            with cluster.open_namespace() as namespace:
+                check_streams(namespace)
+                check_spark_output(namespace)
+
+
+def check_ledgers(client):
+    ids = list(client.list_ledgers())
+    assert cluster.DELETED not in ids
+    for ledger_id, digest in enumerate(cluster.DIGESTS):
+        metadata = client.get_ledger_metadata(ledger_id)
+        assert (metadata.digest_type.name, metadata.custom_metadata) == (digest, {"owner": b"release"})
+    assert not client.is_closed(cluster.OPEN)
+    for ledger_id in (*range(len(cluster.DIGESTS)), cluster.OPEN):
+        for bookie in cluster.BOOKIES:
+            assert list(client.list_entries_of(ledger_id, bookie)) == [*range(len(ENTRIES))]
+    for ledger_id in (*range(len(cluster.DIGESTS)), cluster.STRIPED, cluster.OPEN):
+        with client.recover_ledger(ledger_id, password=b"s") as reader:
+            assert [entry.data for entry in reader] == ENTRIES
+    with client.create_ledger(**cluster.SHAPE) as writer:
+        assert writer.id > max(ids)
+        assert writer.read_entry(writer.append(b"new")).data == b"new"
+
+
+def payloads(namespace, name, **options):
+    with namespace.open_reader(name, tail=False, **options) as reader:
+        return [record.payload for record in reader]
+
+
+def check_streams(namespace):
+    for name in ("plain", "lz4", "published"):
+        assert payloads(namespace, name) == RECORDS
+    assert payloads(namespace, "plain", subscriber="billing") == RECORDS[4:]
+    assert payloads(namespace, "truncated") == RECORDS[8:]
+    assert namespace.codec("keyed") is bookkeeper.Codec.KV1
+    (keyed,) = payloads(namespace, "keyed")
+    assert bookkeeper.KeyedRecord.decode(keyed) == bookkeeper.KeyedRecord(**cluster.KEYED)
+
+    with namespace.open_writer("crashed") as writer:
+        writer.append(b"new")
+    assert payloads(namespace, "crashed") == [*RECORDS, b"new"]
+
+    assert namespace.last_published("sink").epoch == 7
+    assert cluster.publish(namespace, 7).already
+    assert not cluster.publish(namespace, 8).already
+    assert payloads(namespace, "published") == RECORDS * 2
+
+
+def check_spark_output(namespace):
+    """Reads with the code that Spark's jobs use, without starting a JVM."""
+    pytest.importorskip("pyspark")
+    from pyarrow import fs, parquet
+
+    from bookkeeper.spark.jobs.export_manifest import Manifest
+    from bookkeeper.spark.streaming.offsets import Offset
+
+    manifest = Manifest(fs.LocalFileSystem(), f"{cluster.ROOT}/export")
+    assert manifest.summary()
+    assert {ledger_id: each.entries for ledger_id, each in manifest.ledgers().items()} == {0: 20, 1: 20}
+    exported = parquet.read_table([f"export/{path}" for path in sorted(manifest.paths())])
+    assert exported["payload"].to_pylist() == ENTRIES * 2
+
+    offset = Offset.from_json(json.loads(Path("checkpoint/offsets/0").read_text().splitlines()[-1]))
+    with namespace.open_writer("plain") as writer:
+        writer.append(b"new")
+    assert payloads(namespace, "plain", start="{}/{}/{}".format(*offset.places["plain"].where)) == [b"new"]
+
+    assert payloads(namespace, "offloaded") == RECORDS
