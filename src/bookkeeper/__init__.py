@@ -78,12 +78,14 @@ if TYPE_CHECKING:
         ZKError,
     )
     from .metadata.ledger_metadata import LedgerMetadata
+    from .streams.archive import ArchiveError
     from .streams.errors import (
         CorruptEntryError,
         EndOfStreamError,
         EpochConflictError,
         IdleReaderError,
         RecordTooLargeError,
+        SegmentLimitError,
         StagingLostError,
         StreamClosedError,
         StreamEmptyError,
@@ -102,7 +104,7 @@ if TYPE_CHECKING:
     from .streams.publishing.marker import PublishKey
     from .streams.publishing.publisher import Published
     from .streams.publishing.staged import StagedSegment, Staging
-    from .streams.reading.reader import EARLIEST, LATEST, Record, StreamReader, TxId
+    from .streams.reading.reader import EARLIEST, LATEST, Record, SequenceId, StreamReader, TxId
     from .streams.reading.subscriptions import Subscriptions
     from .streams.reading.verify import CheckedSegment
     from .streams.retention.choice import RetentionMode, RetentionPolicy
@@ -182,12 +184,14 @@ _PUBLIC = {
         "ZKError",
     ),
     "metadata.ledger_metadata": ("LedgerMetadata",),
+    "streams.archive": ("ArchiveError",),
     "streams.errors": (
         "CorruptEntryError",
         "EndOfStreamError",
         "IdleReaderError",
         "EpochConflictError",
         "RecordTooLargeError",
+        "SegmentLimitError",
         "StagingLostError",
         "StreamClosedError",
         "StreamEmptyError",
@@ -217,6 +221,7 @@ _PUBLIC = {
         "EARLIEST",
         "LATEST",
         "Record",
+        "SequenceId",
         "StreamReader",
         "TxId",
     ),
@@ -235,6 +240,9 @@ _PUBLIC = {
 _HOMES = {name: home for home, names in _PUBLIC.items() for name in names}
 
 __all__ = [
+    "ArchiveError",
+    "SegmentLimitError",
+    "SequenceId",
     "__version__",
     "AccessError",
     "AddEntryQuorumTimeoutError",
