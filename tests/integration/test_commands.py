@@ -29,7 +29,7 @@ class Result:
     @property
     def error(self) -> str:
         """The one line that says what was wrong."""
-        lines = [line for line in self.err.splitlines() if line.strip()]
+        lines = [line for line in self.err.splitlines() if line.strip() and not line.startswith("target: ")]
         assert self.code != 0
         assert len(lines) == 1, self.err
         assert lines[0].startswith("error: ")
@@ -196,7 +196,7 @@ async def test_the_doctor_says_what_is_wrong(uri: str, tmp_path: Path) -> None:
     assert (await run("doctor", uri=empty)).code == 2
     assert (await run("shell", "initnewcluster", uri=empty)).code == 0
     nobody = await run("doctor", uri=empty)
-    assert (nobody.code, "danger: no bookie can be written" in nobody.out) == (1, True)
+    assert (nobody.code, "danger: no bookie is writable" in nobody.out) == (1, True)
 
 
 async def test_standard_input_and_raw_payloads(uri: str) -> None:

@@ -55,9 +55,7 @@ COMMANDS = {
     "shell": CommandPlace(
         "shell", "app", "Administer clusters and inspect a bookie's files, as with BookKeeper's admin shell."
     ),
-    "doctor": CommandPlace(
-        "doctor.command", "doctor", "Say what is wrong with a cluster, and what to do about it. Changes nothing."
-    ),
+    "doctor": CommandPlace("doctor.command", "doctor", "Diagnose a cluster and suggest remedies. Read-only."),
     "ledger": CommandPlace("ledger", "app", "Create, append to, read, follow, inspect, list and delete ledgers."),
     "stream": CommandPlace(
         "stream", "app", "Create, append to, read, follow, inspect, truncate and delete streams: logs without an end."
@@ -73,7 +71,7 @@ COMMANDS = {
     "demo-heal": CommandPlace(
         "local.heal_demo",
         "demo_heal",
-        "Kill a bookie for good, wipe another one, and watch the cluster become whole again by itself.",
+        "Kill one bookie permanently, wipe another, and watch the cluster re-replicate their data.",
     ),
     "spark": CommandPlace(
         "spark", "app", "Export, scrub and measure ledgers, ingest files, offload streams, with Apache Spark."

@@ -13,7 +13,8 @@ from bookkeeper.cli.settings import ClusterOptions, bookie_settings
 from bookkeeper.metadata import drivers
 
 COMMANDS = {path: command for path, command in all_commands().items() if not hasattr(command, "commands")}
-OWN_CLUSTER = {"version", "localbookie", "demo", "demo-heal", "spark demo", "spark demo-pipeline"}
+NO_SETTINGS = {"version", "metadata verify", "localbookie", "demo", "demo-heal", "spark demo", "spark demo-pipeline"}
+"""These use no cluster, or create their own."""
 FILES_ONLY = {
     f"shell {verb}"
     for verb in (
@@ -26,7 +27,7 @@ FILES_ONLY = {
         "check-db-ledgers-index",
     )
 }
-SPARK_FIRST = {"spark ingest", "spark rebuild"}
+SPARK_FIRST = {"spark ingest", "spark mend", "spark rebuild"}
 """These start Spark before they connect."""
 
 ARGUMENTS = {
@@ -37,6 +38,7 @@ ARGUMENTS = {
     "shell updatecookie": "-l",
     "shell lostbookierecoverydelay": "-g",
     "shell forceauditchecks": "-calc",
+    "stream policy": "s",
     "stream truncate": "s 1/0/0",
     "spark offload": "archive s -N distributedlog-memory://file/streams",
     "spark ingest": "in s --checkpoint c -N distributedlog-memory://file/streams",
@@ -70,7 +72,7 @@ def run(path, *more):
     return COMMANDS[path].main([*words, *more], standalone_mode=False)
 
 
-@pytest.mark.parametrize("path", sorted(COMMANDS.keys() - OWN_CLUSTER))
+@pytest.mark.parametrize("path", sorted(COMMANDS.keys() - NO_SETTINGS))
 def test_every_command_reads_bookie_conf(path, conf, monkeypatch, capsys):
     conf.write_text(conf.read_text() + "zkTimeout=soon\n")
     monkeypatch.setenv("BOOKIE_CONF", str(conf))
@@ -83,9 +85,12 @@ class Connected(BaseException):
     """Ends a command, past its retries, when it opens the metadata store."""
 
 
-@pytest.mark.parametrize("path", sorted(COMMANDS.keys() - OWN_CLUSTER - FILES_ONLY - SPARK_FIRST))
+@pytest.mark.parametrize("path", sorted(COMMANDS.keys() - NO_SETTINGS - FILES_ONLY - SPARK_FIRST))
 def test_every_command_connects_to_the_typed_cluster_with_its_credentials(path, conf, monkeypatch):
     seen = []
+    if path == "metadata restore":
+        for step in ("shell initnewcluster", "metadata backup"):
+            assert not run(step, "--uri", f"sqlite://{conf.parent}/meta.db")
 
     def driver(uri, runtime, settings):
         seen.append((str(uri), settings.get("zkAuth"), settings.get("zkEnableSecurity")))
