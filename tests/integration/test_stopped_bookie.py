@@ -92,7 +92,7 @@ async def test_a_location_index_is_built_anew(cluster: LocalCluster) -> None:
         for table in path.glob("*.sst"):
             table.write_bytes(b"")
         code, out, err = await shell(victim, "rebuild-db-ledger-locations-index")
-    assert (code, err.startswith("target: the location index")) == (0, True)
+        assert (code, err.startswith("target: the location index")) == (0, True)
         assert out == f"{path.parent}: the location index was rebuilt with {ENTRIES} entries\n"
         assert (path.parent / "locations.damaged").is_dir()
         assert (await shell(victim, "localconsistencycheck"))[0] == 0
@@ -110,7 +110,7 @@ async def test_a_ledgers_index_is_built_anew_and_fences_all(cluster: LocalCluste
         path = index_of(victim, "ledgers")
         shutil.rmtree(path)
         code, out, err = await shell(victim, "rebuild-db-ledgers-index", "-v", "--force")
-    assert (code, err.startswith("target: the ledgers index")) == (0, True)
+        assert (code, err.startswith("target: the ledgers index")) == (0, True)
         ids = sorted([closed.id, left_open.id, empty.id])
         assert out.splitlines() == [
             *(f"ledger {ledger_id}" for ledger_id in ids),
