@@ -1,12 +1,14 @@
 """Clients during maintenance: no spare bookie, rolling restarts, moved ledgers and frame limits."""
 
 import asyncio
+import random
 
 import pytest
 
 from bookkeeper.client.store import Calls, Home, StoreTree
 from bookkeeper.errors import NotEnoughBookiesError
 from bookkeeper.types import LedgerState
+from tests.support.scale import scaled
 
 from .healing import bad_copies, close, closed_ledgers, healers, names_in, until
 from .scenario import BOOKIES, play, power_off, refused
@@ -201,3 +203,30 @@ def test_metadata_timeout_applies_to_each_part_of_a_long_list():
         assert await StoreTree(SlowTree(), Calls(Home(), "slow", 10)).get_many(paths) == paths
 
     play(story, bookies=1)
+
+
+@pytest.mark.parametrize("seed", range(scaled(4, 60)))
+def test_random_outages_within_the_quorum_fail_no_append(seed):
+    rng = random.Random(seed)
+    size, write, ack = [(3, 3, 2), (4, 3, 2), (5, 5, 3), (3, 3, 1)][seed % 4]
+    names = [f"b{number + 1}" for number in range(size)]
+
+    async def story(s):
+        writer = await s.create(await s.connect("w", protocol=rng.choice(["v2", "v3"])), size, write, ack)
+        for _ in range(6):
+            pending = s.push(writer, rng.randrange(4))
+            await asyncio.sleep(rng.choice([0, 0.001]))
+            outages = {name: rng.choice(["cut", "crash"]) for name in rng.sample(names, write - ack)}
+            for name, kind in outages.items():
+                s.cut("w", name) if kind == "cut" else await power_off(s, name)
+            for _ in range(rng.randrange(5)):
+                pending += s.push(writer, 2)
+                await asyncio.sleep(rng.choice([0, 0.3, 3]))
+                writer._keeper.check()
+            for append in pending:
+                await s.wait(append)
+            for name, kind in outages.items():
+                s.cut("w", name, False) if kind == "cut" else await s.start(name)
+        await s.recover(await s.connect("r"), writer.id)
+
+    play(story, bookies=size, seed=seed)
