@@ -14,9 +14,9 @@ import os
 import sys
 import time
 
-from tests.simulation import sink_story, stream_story
+from tests.simulation import sink_story, stream_story, writer_scenario
 
-STORIES = {"streams": stream_story.tell, "sinks": sink_story.tell}
+STORIES = {"streams": stream_story.tell, "sinks": sink_story.tell, "writers": writer_scenario.run}
 
 RUNS_PER_PROCESS = 200
 """A process ends after so many, and takes with it what Python has not given back."""

@@ -674,20 +674,21 @@ class Namespace:
             try:
                 if right is not None:
                     await self._take_read_locks(right, name, subscriber, exclusive, lock_timeout)
-                if start is None and subscriber is not None:
-                    if (stored := await self.subscriptions(name).get(subscriber)) is not None:
-                        reader.position = stored
-                    elif begin != EARLIEST:  # a restart before the first ack must not skip to a later end
-                        await reader._resolve()
-                        await reader.ack()
-                        return reader
-                await reader._resolve()
+                await self._resolve_start(reader, name, subscriber if start is None else None)
             except BaseException:
                 await reader.close()
                 raise
             return reader
 
         return Opening(opened(), "Namespace.open_reader")
+
+    async def _resolve_start(self, reader: StreamReader, name: str, resuming: str | None) -> None:
+        stored = None if resuming is None else await self.subscriptions(name).get(resuming)
+        if stored is not None:
+            reader.position = stored
+        await reader._resolve()
+        if resuming is not None and stored is None and reader.position != EARLIEST:
+            await reader.ack()  # a restart before the first ack must not skip to a later end
 
     async def _take_read_locks(
         self, right: ReadRight, name: str, subscriber: str | None, exclusive: bool, timeout: float | None
