@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -13,8 +13,9 @@ from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, T
 
 from ..errors import BookKeeperError, ConfigurationError
 from ..spark.launch import require_packages, spark_session
-from .options import JsonOption, UriOption, pairs
-from .output import EXIT_USAGE, console, counted, entries_text, fail, human_bytes, notes, print_json, text_of
+from .options import JsonOption, pairs
+from .output import EXIT_USAGE, console, counted, entries_text, fail, human_bytes, notes, print_json, remark, text_of
+from .settings import SparkClusterOptions
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
@@ -76,7 +77,7 @@ class SparkOptions:
 class JobOptions:
     """What every job is told: which ledgers, what to do, where Spark runs, how to print."""
 
-    uri: UriOption
+    store: SparkClusterOptions
     ledgers: LedgersOption = "all"
     where: WhereOption = None
     open_ledgers: OpenOption = "lac"
@@ -92,10 +93,13 @@ class JobOptions:
         require_packages()
         from ..spark.options import ReadOptions
 
-        given = {"uri": self.uri, "ledgers": self.ledgers, "password": password, "openLedgers": self.open_ledgers}
+        uri = self.store.cluster.address()
+        given = {"uri": uri, "ledgers": self.ledgers, "password": password, "openLedgers": self.open_ledgers}
         given |= {f"ledgerMetadata.{key}": value for key, value in pairs("--where", self.where)}
-        given |= dict(pairs("--option", self.option))
-        return ReadOptions.parse(given)
+        options = ReadOptions.parse(given | with_settings(self.store, "--option", self.option))
+        if options.open_ledgers == "recover" and not self.dry_run:
+            announce(self.store, options, "fencing and closing the selected open ledgers")
+        return options
 
     def reading_as_admin(self) -> ReadOptions:
         """The same, with the passwords that are in the metadata."""
@@ -106,9 +110,45 @@ class JobOptions:
         return SparkOptions(self.master, self.conf, self.verbose, self.as_json).on_spark(name, doing)
 
 
-def parsed_as_admin(uri: str, ledgers: str, option: list[str] | None) -> ReadOptions:
+def parsed_as_admin(store: SparkClusterOptions, ledgers: str, option: list[str] | None) -> ReadOptions:
     """Options of a job that looks after a cluster: which ledgers, with the passwords that are in the metadata."""
-    return JobOptions(uri, ledgers, option=option).reading_as_admin()
+    return JobOptions(store, ledgers, option=option).reading_as_admin()
+
+
+def with_settings(store: SparkClusterOptions, flag: str, typed: list[str] | None) -> dict[str, str]:
+    """The typed options of a job, on top of the client settings from the settings file and the environment."""
+    given = dict(pairs(flag, typed))
+    taken = {key.lower() for key in given}
+    if "readtimeout" in taken:
+        taken.add("bk.readentrytimeoutsec")
+    settings = {f"bk.{key}": value for key, value in store.cluster.client_values().items()}
+    return {key: value for key, value in settings.items() if key.lower() not in taken} | given
+
+
+def announce(store: SparkClusterOptions, options: ReadOptions, action: str) -> None:
+    """Name the cluster that a job is about to change. Ends the command if the settings are ambiguous about it."""
+    store.cluster.target()
+    remark(f"{action} in {options.uri}")
+
+
+def check_namespace(store: SparkClusterOptions, namespace: str, options: Mapping[str, str]) -> None:
+    """Raises `ConfigurationError` if the command line names a cluster that the namespace is not bound to."""
+    if not store.cluster.explicit:
+        return
+    from ..spark.options import ReadOptions
+    from ..spark.session import namespace_session, session_once
+
+    settings = {key: value for key, value in options.items() if key.lower().startswith("bk.")}
+    named = ReadOptions.parse({**settings, "uri": store.cluster.target(), "ledgers": "all"})
+    how = (named.configuration(), named.metadata_timeout)
+    with session_once(named.uri, *how) as cluster, namespace_session(namespace, *how) as streams:
+        bound = streams.client.client
+        expected = cluster.run(cluster.client.context.driver.admin.instance_id())
+        if streams.run(bound.context.driver.admin.instance_id()) != expected:
+            raise ConfigurationError(
+                f"namespace {namespace} belongs to {bound.service_uri}, not to {named.uri}: "
+                "correct --namespace or the cluster; nothing was changed"
+            )
 
 
 @contextmanager

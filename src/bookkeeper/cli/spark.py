@@ -13,9 +13,21 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ..spark.launch import require_java, require_packages
-from .jobs import DryRunOption, JobOptions, MasterOption, RowsOption, SparkOptions, cli_errors, show_amounts, write_rows
+from .jobs import (
+    DryRunOption,
+    JobOptions,
+    MasterOption,
+    RowsOption,
+    SparkOptions,
+    check_namespace,
+    cli_errors,
+    show_amounts,
+    with_settings,
+    write_rows,
+)
 from .options import PasswordOption, grouped, pairs
 from .output import console, counted, execute, fail, human_bytes, print_json, print_table
+from .settings import SparkClusterOptions
 from .upkeep.mending import mend
 from .upkeep.offload import offload
 from .upkeep.rebuild import rebuild
@@ -58,7 +70,7 @@ def export(
         from ..spark.jobs import export as work
 
         if job.dry_run:
-            plan = work.plan_export(options, output, append=append)
+            plan = work.plan_export(options, output, append=append, resume=resume)
             _show_plan(plan, output, job.as_json)
             return
         with job.on_spark("export", "exporting") as (spark, on_progress):
@@ -108,6 +120,7 @@ def ingest(
     source: Annotated[str, typer.Argument(help="A directory or pattern of files; with -f jdbc the name of a table.")],
     stream: Annotated[str, typer.Argument(help="The stream; it is made if it is not there.")],
     spark_options: SparkOptions,
+    store: SparkClusterOptions,
     once: OnceOptions,
     namespace: Annotated[
         str,
@@ -139,7 +152,8 @@ def ingest(
         require_packages()
         from ..spark.jobs import ingest as work
 
-        reading, writing = dict(pairs("--option", option)), dict(pairs("--write-option", write_option))
+        reading, writing = dict(pairs("--option", option)), with_settings(store, "--write-option", write_option)
+        check_namespace(store, namespace, writing)
         plan = work.IngestPlan(
             namespace, stream, source, format, once.checkpoint, once.sink_id, once.epoch, payload, reading, writing
         )

@@ -31,6 +31,7 @@ launch    starting Spark from a command
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
@@ -57,9 +58,16 @@ __all__ = [
 ]  # fmt: skip
 
 
-def enable(spark: SparkSession) -> None:
-    """Register the data source with this session. Needed only where Spark does not find it by itself, as on a Spark
-    Connect server that was started without this package."""
+def enable(spark: SparkSession, *, pushdown: bool | None = None) -> None:
+    """Register the data source with a session.
+
+    Needed only where Spark does not discover it, such as a Spark Connect server started without this package.
+
+    `pushdown` is deprecated and ignored: Spark reuses one query's pushed filter for the next query on the same
+    DataFrame, which drops rows. Filters still work; use the `where` option to limit what is read from the bookies.
+    """
+    if pushdown is not None:
+        warnings.warn("pushdown= is deprecated and ignored; use the `where` option", DeprecationWarning, stacklevel=2)
     require_packages()
     from .source import BookKeeperDataSource
 
@@ -167,6 +175,7 @@ def offload(
     older_than: float = 0.0,
     keep: int = 0,
     delete: bool = False,
+    repair: bool = False,
     apply: bool = False,
     at_once: int | None = None,
     on_progress: OnProgress | None = None,
@@ -191,7 +200,9 @@ def offload(
 
     named = {"stream": stream, "streamPattern": pattern}
     given = {"uri": uri, **{key: value for key, value in named.items() if value is not None}, **_as_text(options)}
-    job = work.OffloadJob(StreamOptions.parse(given, streaming=False), archive, older_than, keep, delete, at_once)
+    job = work.OffloadJob(
+        StreamOptions.parse(given, streaming=False), archive, older_than, keep, delete, at_once, repair
+    )
     return work.offload(spark, job, apply=apply, on_progress=on_progress)
 
 

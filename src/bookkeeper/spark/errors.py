@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
 from ..errors import BookKeeperError, ConfigurationError
+from ..streams.archive.errors import ArchiveError as ArchiveError
 
 
 class OptionError(ConfigurationError):
@@ -64,10 +65,6 @@ class StreamLossError(BookKeeperError):
 
 class ExportError(BookKeeperError):
     """What was written is not what was read, or not all of it."""
-
-
-class ArchiveError(BookKeeperError):
-    """A file that a segment was offloaded to is gone, damaged, or not what was written."""
 
 
 class JobError(BookKeeperError):

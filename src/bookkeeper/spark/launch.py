@@ -98,10 +98,11 @@ def spark_session(
             "spark.ui.enabled": "false",
             "spark.ui.showConsoleProgress": "false",
             "spark.driver.extraJavaOptions": f"-Dlog4j2.configurationFile={logging.as_uri()}",
+            "spark.sql.redaction.options.regex": "(?i)url|zkauth",
             "spark.sql.shuffle.partitions": "8",
         }
         master = master or os.environ.get("MASTER")
-        if master is None or master.startswith("local"):
+        if master is None or master.startswith(("local", "spark://127.0.0.1:")):
             defaults["spark.driver.host"] = "127.0.0.1"
             defaults["spark.driver.bindAddress"] = "127.0.0.1"
         builder = SparkSession.builder.appName(name).master(master or "local[*]")

@@ -208,6 +208,10 @@ class ReadOptions:
         """The same for other columns."""
         return replace(self, columns=columns, columns_given=True)
 
+    def without_recovery(self) -> ReadOptions:
+        """The same for a dry run, which must not fence a writer."""
+        return replace(self, open_ledgers="lac") if self.open_ledgers == "recover" else self
+
     def password_for(self, stored: bytes | None, ledger_id: int) -> bytes:
         """A ledger's password; `stored` is what its metadata say. Raises `UnauthorizedError` for a wrong one."""
         if self.as_admin and stored is not None:

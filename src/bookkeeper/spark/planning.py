@@ -203,6 +203,12 @@ def fits(metadata: LedgerMetadata, selection: Selection) -> bool:
     return all(has.get(key.lower()) == value.encode() for key, value in selection.custom)
 
 
+async def closed_metadata(bk: BookKeeper, ledger_id: int) -> LedgerMetadata:
+    """The metadata of a ledger that should be closed. "Closed" is final; any other state may be a stale read."""
+    metadata = await bk.get_ledger_metadata(ledger_id)
+    return metadata if metadata.closed else await bk.get_ledger_metadata(ledger_id, fresh=True)
+
+
 async def snapshot_of(bk: BookKeeper, metadata: LedgerMetadata, options: ReadOptions) -> Snapshot | None:
     """How far a ledger is to be read; None if `openLedgers` leaves it out."""
     if metadata.closed:

@@ -21,6 +21,7 @@ import logging
 from collections import deque
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import dropwhile
 
 from ..client.client import BookKeeper
 from ..client.reads.columns import PackedRun, take_run
@@ -105,7 +106,19 @@ def digest_of(metadata: LedgerMetadata, options: ReadOptions) -> Digest:
 class RangeReader:
     """Reads the ranges of one partition: `pieces()` gives them in order."""
 
-    def __init__(self, bk: BookKeeper, ranges: Sequence[EntryRange], options: ReadOptions, tally: Tally) -> None:
+    def __init__(
+        self,
+        bk: BookKeeper,
+        ranges: Sequence[EntryRange],
+        options: ReadOptions,
+        tally: Tally,
+        *,
+        stop_at_deleted: bool = False,
+    ) -> None:
+        """`stop_at_deleted`: a deleted ledger ends `pieces()` without an error; the caller must handle `unread`."""
+        self.unread: list[EntryRange] = []
+        """What is left after such a stop, starting in the deleted ledger."""
+        self._stop_at_deleted = stop_at_deleted
         self._bk = bk
         self._ranges = ranges
         self._options = options
@@ -125,7 +138,13 @@ class RangeReader:
                 if not under_way:
                     return
                 chunk, reading = under_way[0]
-                done, piece = await reading
+                try:
+                    done, piece = await reading
+                except NoSuchLedgerOnMetadataError:
+                    if not self._stop_at_deleted:
+                        raise
+                    self.unread = self._from(chunk)
+                    return
                 under_way.popleft()
                 if done < chunk.last:
                     rest = chunk._replace(first=done + 1)
@@ -140,6 +159,11 @@ class RangeReader:
                 task.cancel()
             if left:
                 await asyncio.wait(left)
+
+    def _from(self, chunk: EntryRange) -> list[EntryRange]:
+        """The ranges from the start of a chunk on."""
+        own, *later = dropwhile(lambda each: each.ledger_id != chunk.ledger_id or each.last < chunk.first, self._ranges)
+        return [own._replace(first=chunk.first), *later]
 
     def _chunks(self) -> Iterator[EntryRange]:
         for piece in self._ranges:
@@ -174,7 +198,7 @@ class RangeReader:
             self._tally.lost.append((chunk.ledger_id, chunk.first))
             return chunk.first, None
         except NoSuchLedgerOnMetadataError:
-            if self._options.fail_on_data_loss:
+            if self._options.fail_on_data_loss or self._stop_at_deleted:
                 raise
             log.warning("ledger %d was deleted meanwhile; what was not read yet is left out", chunk.ledger_id)
             return chunk.last, None
@@ -199,6 +223,8 @@ class RangeReader:
                 await asyncio.sleep(pause)
                 continue
             why = await Replicas(self._bk.context, ledger.metadata, ledger.digest).diagnose(chunk.first)
+            if why.lost:  # bookies also drop deleted ledgers, which a lagging metadata server may still show
+                await self._bk.get_ledger_metadata(chunk.ledger_id, fresh=True)
             kind = DataLossError if why.lost else ReplicasUnavailableError
             raise kind(chunk.ledger_id, chunk.first, why.reasons)
 

@@ -16,7 +16,7 @@ import asyncio
 import os
 import sys
 import threading
-from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Generator, Iterator
 from contextlib import contextmanager
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -63,7 +63,7 @@ class Connected(Generic[C]):
             future.cancel()
             raise
 
-    def stream(self, items: AsyncGenerator[T, None]) -> Iterator[T]:
+    def stream(self, items: AsyncGenerator[T, None]) -> Generator[T, None, None]:
         """The items of an asynchronous generator, which is closed however the caller ends."""
         try:
             while (got := self.run(_next(items))) is not None:
@@ -176,6 +176,12 @@ def _is_of_spark() -> bool:
     return spec is not None and spec.name.startswith("pyspark.")
 
 
+def _tuned(config: ClientConfiguration) -> ClientConfiguration:
+    """A client tunes the allocator only if that is set explicitly. Do so in Spark's own processes."""
+    explicit = {"allocatorPoolingPolicy": config.allocatorPoolingPolicy}
+    return config.model_copy(update=explicit) if _is_of_spark() else config
+
+
 _CACHE = _Cache()
 
 
@@ -184,7 +190,7 @@ def session(uri: str, config: ClientConfiguration, timeout: float) -> Iterator[S
     """A connected client of this process. Raises `MetadataStoreError` when the metadata service does not answer within
     `timeout` seconds, `ConfigurationError` for an address that is none."""
     key = (uri, timeout, config.model_dump_json())
-    with _CACHE.lease(key, lambda: Connected(uri, aio.connect(uri, config=config), timeout)) as leased:
+    with _CACHE.lease(key, lambda: Connected(uri, aio.connect(uri, config=_tuned(config)), timeout)) as leased:
         yield leased
 
 
@@ -198,7 +204,7 @@ def namespace_session(
     """
 
     def opened() -> Connected[Namespace]:
-        opening = open_namespace(where, config=config, replication=replication)
+        opening = open_namespace(where, config=_tuned(config), replication=replication)
         return Connected(where, opening, timeout)
 
     with _CACHE.lease((where, timeout, config.model_dump_json(), replication), opened) as leased:

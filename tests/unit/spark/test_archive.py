@@ -15,13 +15,14 @@ pytest.importorskip("pyspark")
 from pyarrow import fs
 
 from bookkeeper.spark.archive.ranges import ArchivedRange
-from bookkeeper.spark.archive.segment_file import COLUMNS, archive, check, first_from
+from bookkeeper.spark.archive.segment_file import archive, verify
 from bookkeeper.spark.errors import ArchiveError
-from bookkeeper.spark.jobs.offloading import archived_before, wanted
+from bookkeeper.spark.jobs.offload_plan import deletion, wanted
 from bookkeeper.spark.streaming.archived_rows import ArchiveReader
 from bookkeeper.spark.streaming.records import TYPES
 from bookkeeper.spark.streaming.stream_options import StreamOptions
-from bookkeeper.streams.dlsn import DLSN, LOWER_BOUND
+from bookkeeper.streams.archive.parquet import COLUMNS, first_from
+from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.formats.segment import SegmentMetadata
 from bookkeeper.streams.retention.offloaded import Offloaded
 
@@ -44,26 +45,30 @@ def test_what_is_complete_and_old_enough_is_offloaded() -> None:
     assert [each.number for each in wanted(segments, (), 10_000, 0)] == [2, 3, 4, 5]
     assert [each.number for each in wanted(segments, (3,), 10_000, 1)] == [2, 4]
     assert [each.number for each in wanted(segments, (), 3000, 0)] == [2, 3]
-    assert wanted(segments, (), 10_000, 9) == []
+    for keep in range(4, 12):
+        assert wanted(segments, (), 10_000, keep) == []
 
 
-@given(st.sets(st.integers(1, 6)), st.none() | st.integers(1, 8), st.integers(0, 6))
+@given(
+    st.sets(st.integers(1, 6)), st.none() | st.integers(1, 8), st.integers(0, 6), st.integers(0, 7), st.integers(0, 9)
+)
 def test_nothing_is_deleted_but_what_is_in_the_archive_and_read(
-    archived: set[int], unread: int | None, complete: int
+    archived: set[int], unread: int | None, complete: int, old: int, keep: int
 ) -> None:
     segments = [segment(number, completed=number <= complete) for number in range(1, 7)]
     index = {number: copy(segments[number - 1]) for number in archived}
-    before = archived_before(segments, index, None if unread is None else DLSN(unread, 0, 0))
-    gone = [each.number for each in segments if DLSN(each.number, 0, 0) < before]
-    assert set(gone) <= archived
-    assert all(number <= complete and (unread is None or number < unread) for number in gone)
+    planned = deletion(segments, index, 1000 * old, keep, None if unread is None else DLSN(unread, 0, 0))
+    gone = [each.number for each in planned.segments]
+    assert set(gone) <= archived | {each.number for each in wanted(segments, archived, 1000 * old, keep)}
+    last = min(old, complete - max(keep, 1))
+    assert all(number <= last and (unread is None or number < unread) for number in gone)
     next_one = len(gone) + 1
-    assert next_one not in archived or next_one > complete or next_one == unread, "and no less than that"
+    assert next_one > last or next_one == unread, "and no less than that"
 
 
 def test_a_copy_of_another_ledger_does_not_count() -> None:
     index = {1: copy(segment(1, ledger_id=99))}
-    assert archived_before([segment(1)], index, None) == LOWER_BOUND
+    assert deletion([segment(1), segment(2)], index, 10_000, 0, None) == ([], "its file is of another ledger")
 
 
 @given(st.integers(0, 50), st.integers(0, 50), st.integers(0, 5), st.none() | st.integers(0, 5), st.integers(0, 10**6))
@@ -123,9 +128,10 @@ def test_a_file_must_be_what_was_written(file: str, tmp_path: Path) -> None:
     files = fs.LocalFileSystem()
     again = archive(files, file, "this", SCHEMA, [], 0)
     assert again.rows == len(PLACES), "it is whole: nothing is read for it again"
-    check(files, file, again.rows, again.sums)
+    indexed = replace(copy(segment(1)), uri=file, rows=again.rows, sums=again.sums)
+    verify(indexed)
     with pytest.raises(ArchiveError, match="not the file"):
-        check(files, file, again.rows, "other sums")
+        verify(replace(indexed, sums="other sums"))
     with pytest.raises(ArchiveError, match="choose another archive"):
         archive(files, file, "that", SCHEMA, [], 0)
     with pytest.raises(ArchiveError, match="3 records were read, and the segment's metadata say 4"):

@@ -6,9 +6,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ..jobs import OptionOption, SparkOptions, cli_errors, parsed_as_admin
-from ..options import UriOption, grouped
+from ..jobs import OptionOption, SparkOptions, announce, cli_errors, parsed_as_admin
+from ..options import grouped
 from ..output import complain, console, counted, human_bytes, print_json, print_table
+from ..settings import SparkClusterOptions
 from .rereplicate import ApplyOption, AtOnceOption, RateOption
 
 if TYPE_CHECKING:
@@ -21,7 +22,7 @@ EXIT_FOUND = 3
 @grouped
 def mend(
     found: Annotated[str, typer.Argument(help="The --state of a scrub (its last one that finished), or its --output.")],
-    uri: UriOption,
+    store: SparkClusterOptions,
     spark_options: SparkOptions,
     apply: ApplyOption = False,
     rate: RateOption = -1,
@@ -34,7 +35,9 @@ def mend(
     it: their ledgers are marked. Exit code 3 when something is left.
     """
     with cli_errors():
-        options = parsed_as_admin(uri, "all", option)
+        options = parsed_as_admin(store, "all", option)
+        if apply:
+            announce(store, options, "repairing replicas")
         from ...spark.jobs import mending as work
 
         place = work.rows_of(found)

@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from ..jobs import OptionOption, SparkOptions, cli_errors
-from ..options import grouped, pairs
-from ..output import EXIT_USAGE, console, counted, fail, human_bytes, print_json, print_table
+from ..jobs import OptionOption, SparkOptions, check_namespace, cli_errors, with_settings
+from ..options import grouped
+from ..output import EXIT_USAGE, console, counted, fail, human_bytes, print_json, print_table, remark
+from ..settings import SparkClusterOptions
 from .rereplicate import ApplyOption
 
 if TYPE_CHECKING:
@@ -33,12 +34,16 @@ class Segments:
         typer.Option("--delete", help="Then delete the ledgers of what is in the archive, from the old end on."),
     ] = False
     at_once: Annotated[int | None, typer.Option("--at-once", min=1, help="Tasks at most.")] = None
+    repair: Annotated[
+        bool, typer.Option("--repair", help="Rewrite missing or damaged files of segments that still have ledgers.")
+    ] = False
 
 
 @grouped
 def offload(
     archive: Annotated[str, typer.Argument(help="A directory, or an address such as s3://bucket/path.")],
     spark_options: SparkOptions,
+    store: SparkClusterOptions,
     segments: Segments,
     namespace: Annotated[
         str,
@@ -63,7 +68,10 @@ def offload(
     with cli_errors():
         from ...spark import offload as work
 
-        reading: dict[str, Any] = dict(pairs("--option", option))
+        reading: dict[str, Any] = with_settings(store, "--option", option)
+        check_namespace(store, namespace, reading)
+        if apply and segments.delete:
+            remark(f"offloading {stream or pattern} in {namespace} and deleting the offloaded ledgers")
         on_spark = spark_options.on_spark("offload", "offloading") if apply else nullcontext((None, None))
         with on_spark as (spark, on_progress):
             report = work(
@@ -93,11 +101,16 @@ def _show(report: OffloadReport) -> None:
         if rows:
             print_table(None, ("stream", "segment", "records", "size"), rows)
         console.print(f"{segments} ({human_bytes(report.bytes)}) would be offloaded to {report.archive}", markup=False)
-        if report.deleted:
-            console.print(f"{len(report.deleted):,} ledgers are in the archive and would be deleted", markup=False)
-        console.print("nothing was changed: say --apply to do it")
+        _show_deletion(report, "would be deleted")
+        console.print("dry run: nothing was changed; add --apply to run it")
         return
     files = human_bytes(report.file_bytes)
     console.print(f"{report.rows:,} records of {segments} offloaded to {report.archive}: {files}", markup=False)
+    _show_deletion(report, "deleted")
+
+
+def _show_deletion(report: OffloadReport, outcome: str) -> None:
     if report.deleted:
-        console.print(f"{len(report.deleted):,} ledgers deleted", markup=False)
+        typer.echo(f"{len(report.deleted):,} ledgers {outcome} from {report.namespace}")
+    for each in report.kept:
+        typer.echo(f"{each['stream']}: keeping the ledgers from segment {each['segment']} on: {each['reason']}")

@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ..jobs import OptionOption, RowsOption, SparkOptions, cli_errors, parsed_as_admin, write_rows
-from ..options import UriOption, grouped
+from ..jobs import OptionOption, RowsOption, SparkOptions, announce, cli_errors, parsed_as_admin, write_rows
+from ..options import grouped
 from ..output import EXIT_ERROR, EXIT_USAGE, complain, console, fail, print_json
+from ..settings import SparkClusterOptions
 from .rereplicate import ApplyOption
 
 if TYPE_CHECKING:
@@ -19,7 +20,7 @@ if TYPE_CHECKING:
 @grouped
 def rebuild(
     ledgers: Annotated[str, typer.Argument(metavar="IDS", help="Ids to look for: 0-99999, or 5,10-20.")],
-    uri: UriOption,
+    store: SparkClusterOptions,
     spark_options: SparkOptions,
     bookies: Annotated[int, typer.Option("--bookies", min=1, help="So many must run; with fewer nothing is done.")],
     password_file: Annotated[
@@ -44,7 +45,9 @@ def rebuild(
     closed at their last entry. Records that are there are left alone. Exit code 1 when a ledger is undecided.
     """
     with cli_errors():
-        options = parsed_as_admin(uri, ledgers, option)
+        options = parsed_as_admin(store, ledgers, option)
+        if apply:
+            announce(store, options, "fencing ledgers and rebuilding their metadata")
         from ...spark.jobs import rebuild as work
 
         known = work.Known(_passwords(password_file), ensemble, quorum, bookies, end_at_gaps)

@@ -7,9 +7,19 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ...types import parse_bookie_id
-from ..jobs import LedgersOption, OptionOption, RowsOption, SparkOptions, cli_errors, parsed_as_admin, write_rows
-from ..options import UriOption, grouped
+from ..jobs import (
+    LedgersOption,
+    OptionOption,
+    RowsOption,
+    SparkOptions,
+    announce,
+    cli_errors,
+    parsed_as_admin,
+    write_rows,
+)
+from ..options import grouped
 from ..output import EXIT_ERROR, complain, console, counted, human_bytes, print_json
+from ..settings import SparkClusterOptions
 
 if TYPE_CHECKING:
     from ...spark.jobs.rereplicate import RereplicatePlan, RereplicateReport
@@ -24,7 +34,7 @@ AtOnceOption = Annotated[int | None, typer.Option("--max-tasks", min=1, help="Ta
 @grouped
 def rereplicate(
     bookies: Annotated[str, typer.Argument(metavar="BOOKIE[,BOOKIE...]", help="Those that are lost.")],
-    uri: UriOption,
+    store: SparkClusterOptions,
     spark_options: SparkOptions,
     ledgers: LedgersOption = "all",
     recover_open: Annotated[
@@ -42,7 +52,9 @@ def rereplicate(
     again: it goes on with what is left. Exit code 1 when something is left.
     """
     with cli_errors():
-        options = parsed_as_admin(uri, ledgers, option)
+        options = parsed_as_admin(store, ledgers, option)
+        if apply:
+            announce(store, options, "re-replicating ledgers")
         from ...spark.jobs import rereplicate as work
 
         lost = [parse_bookie_id(name.strip()) for name in bookies.split(",")]

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from ..jobs import JobOptions, RowsOption, cli_errors, show_amounts, write_rows
+from ..jobs import JobOptions, RowsOption, announce, cli_errors, show_amounts, write_rows
 from ..options import grouped
 from ..output import console, human_bytes, print_json, print_table
 from .mending import EXIT_FOUND, show_mended
@@ -81,6 +81,8 @@ def scrub(
             amounts = (len(plan.ledgers), plan.entries, plan.bytes, len(plan.units))
             show_amounts(*amounts, "would be checked, every copy", job.as_json)
             return
+        if repair:
+            announce(job.store, work.options, "scrubbing and repairing replicas")
         _show_before(work, job.as_json)
         from ...spark.jobs.mending import mend
         from ...spark.jobs.scrub import scrub as run

@@ -21,6 +21,8 @@ class ArchivedRange:
     """The first record of entry `last` that is left out; None: none is."""
     bytes: int = 0
     """Of payload; an estimate."""
+    sums: str | None = None
+    """The checksums that the file's footer must have."""
 
     def parts(self, wanted: int) -> list[ArchivedRange]:
         """The same in pieces of about so many bytes."""

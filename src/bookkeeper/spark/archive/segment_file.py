@@ -2,46 +2,38 @@
 
     ARCHIVE/<stream, percent-encoded>/<segment, 18 digits>-<ledger>.parquet
 
-    stream, segment, ledger_id, entry_id, slot, txid, sequence_id, timestamp, payload, key, headers, event_time
-
-The columns are those of a read of the stream (`streaming.records`); rows are in the stream's order, in row groups that
-say which entries they have. The footer has what the file is of, and the checksums of its rows.
+`streams.archive.parquet` describes the format and reads it.
 
 Theory of operation
 
-- A task writes to a temporary name, which Spark ignores, and sums up the rows on the way. It reads the file back, and
-  compares; the segment's record says how many rows there must be. Then the file gets its name, and only then the
-  stream's index a record of it (`streams.names.offloaded`). So what the index names was read back and is whole.
-- Who is killed on the way leaves a temporary file, or a file that the index does not name. The latter is taken as it is
-  the next time, if it is of this very segment and reads back as its footer says.
+- A task writes to a temporary name, which Spark ignores, and computes checksums of the rows. It syncs the file, reads
+  it back and compares checksums and record count. Then it renames the file and syncs the directories. Only then does
+  the stream's index name it (`streams.retention.offloaded`).
+- A killed task leaves a temporary file, or a file that the index does not name. The next run syncs and reuses the
+  latter if it is of the same segment and matches the checksums in its footer.
 """
 
 from __future__ import annotations
 
 import uuid
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from urllib.parse import quote
 
 import pyarrow as pa
-import pyarrow.compute as pc
 import pyarrow.parquet as pq
 from pyarrow import fs
 
+from ...streams.archive.parquet import CODEC, RAW_PAYLOAD, SEGMENT, SUMS, chunk_rows, open_copy, opened
+from ...streams.formats.keyed import Codec
+from ...streams.retention.offloaded import Offloaded
 from ..errors import ArchiveError
-from ..files import open_files
+from ..files import make_durable, open_files, publish, sync_file
 from .sums import RowSums
-
-COLUMNS = (
-    "stream", "segment", "ledger_id", "entry_id", "slot", "txid", "sequence_id", "timestamp", "payload", "key",
-    "headers", "event_time",
-)  # fmt: skip
 
 ROW_GROUP_BYTES = 64 << 20
 TEMPORARY = ".parquet.tmp"
-SUMS, SEGMENT = b"bookkeeper.sums", b"bookkeeper.segment"
-"""Keys in a file's footer: checksums, and what it is of."""
 
 
 @dataclass(frozen=True)
@@ -69,7 +61,7 @@ def archive(
     Raises `ArchiveError` if there is another file of this name, or what is written is not what is to be.
     """
     found = _made(files, path, identity)
-    if found is not None:
+    if found is not None and (rows < 0 or found.rows >= rows):
         return found
     files.create_dir(path.rpartition("/")[0], recursive=True)
     temporary = f"{path.rpartition('/')[0]}/.{uuid.uuid4()}{TEMPORARY}"
@@ -77,10 +69,11 @@ def archive(
         sums = _write(files, temporary, identity, schema, batches)
         if 0 <= rows != sums.rows:
             raise ArchiveError(f"{path}: {sums.rows} records were read, and the segment's metadata say {rows}")
+        sync_file(files, temporary)
         again = read_back(files, temporary)
         if str(again) != str(sums):
             raise ArchiveError(f"{path}: read back {again} and not {sums}, as was written")
-        files.move(temporary, path)
+        publish(files, temporary, path)
     except BaseException:
         with suppress(OSError):
             files.delete_file(temporary)
@@ -95,25 +88,27 @@ def _made(files: fs.FileSystem, path: str, identity: str) -> Archived | None:
             footer = parquet.metadata.metadata or {}
         if footer.get(SEGMENT, b"").decode() != identity:
             raise ArchiveError(f"{path} is there already, and not of {identity}: choose another archive")
+        make_durable(files, path)
         sums = read_back(files, path)
     except FileNotFoundError:
         return None
-    except (pa.ArrowInvalid, OSError):
+    except (pa.ArrowException, OSError, KeyError, UnicodeDecodeError):
         return None  # it is damaged: it is made anew
     if str(sums) != footer.get(SUMS, b"").decode():
         return None
     return Archived(sums.rows, str(sums), files.get_file_info(path).size)
 
 
-def check(files: fs.FileSystem, path: str, rows: int, sums: str) -> None:
-    """Whether a file is still what it was, by its footer. Raises `ArchiveError`."""
-    try:
-        with opened(files, path) as parquet:
-            footer, there = parquet.metadata.metadata or {}, parquet.metadata.num_rows
-    except (pa.ArrowInvalid, OSError) as error:
-        raise ArchiveError(f"{path} cannot be read: {error}") from error
-    if there != rows or footer.get(SUMS, b"").decode() != sums:
-        raise ArchiveError(f"{path} is not the file that was written: it has {there} rows, and should have {rows}")
+def verify(copy: Offloaded) -> None:
+    """Sync an indexed file, read all of it and compare it with the index. Raises `ArchiveError`."""
+    sums = RowSums()
+    with open_copy(copy.uri, copy.rows, copy.sums) as parquet:
+        make_durable(*open_files(copy.uri))
+        for group in range(parquet.num_row_groups):
+            for batch in parquet.iter_batches(chunk_rows(copy), row_groups=[group]):
+                sums.add(batch)
+    if str(sums) != copy.sums:
+        raise ArchiveError(f"{copy.uri} is damaged: its rows do not match the checksums in the index")
 
 
 def read_back(files: fs.FileSystem, path: str) -> RowSums:
@@ -123,32 +118,6 @@ def read_back(files: fs.FileSystem, path: str) -> RowSums:
         for batch in parquet.iter_batches():
             sums.add(batch)
     return sums
-
-
-@contextmanager
-def opened(files: fs.FileSystem, path: str) -> Iterator[pq.ParquetFile]:
-    """A file whose pages are checked as they are read."""
-    with files.open_input_file(path) as stream:
-        yield pq.ParquetFile(stream, page_checksum_verification=True)
-
-
-def first_from(uri: str, rows: int, txid: int) -> tuple[int, int] | None:
-    """Entry and slot of the first record of a file with this transaction id or a higher one; None: there is none.
-
-    Raises `ArchiveError`.
-    """
-    try:
-        files, path = open_files(uri)
-        with opened(files, path) as parquet:
-            if parquet.metadata.num_rows != rows:
-                raise ArchiveError(f"{uri} has {parquet.metadata.num_rows} rows, and was written with {rows}")
-            for batch in parquet.iter_batches(columns=["entry_id", "slot", "txid"]):
-                later = batch.filter(pc.greater_equal(batch.column("txid"), txid))
-                if later.num_rows:
-                    return later.column("entry_id")[0].as_py(), later.column("slot")[0].as_py()
-    except (pa.ArrowInvalid, OSError) as error:
-        raise ArchiveError(f"the segment that was offloaded to {uri} cannot be read: {error}") from error
-    return None
 
 
 def _write(
@@ -170,5 +139,6 @@ def _write(
                 waiting, size = [], 0
         if waiting:
             writer.write_table(pa.Table.from_batches(waiting))
-        writer.add_key_value_metadata({SUMS.decode(): str(sums), SEGMENT.decode(): identity})
+        codec = Codec.KV1 if RAW_PAYLOAD in schema.names else Codec.RAW
+        writer.add_key_value_metadata({SUMS: str(sums), SEGMENT: identity, CODEC: codec.value})
     return sums

@@ -8,6 +8,8 @@ import google_crc32c
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from ...streams.archive.parquet import RAW_PAYLOAD
+
 NUMBERS = ("entry_id", "slot", "txid", "sequence_id")
 BYTES = ("payload", "key")
 
@@ -23,6 +25,8 @@ class RowSums:
 
     def add(self, batch: pa.RecordBatch) -> None:
         """The next rows, however they are cut into batches."""
+        if not batch.num_rows:
+            return
         for name in NUMBERS:
             self._extend(name, _numbers(batch.column(name)))
         self._extend("event_time", _numbers(batch.column("event_time").cast(pa.int64())))
@@ -35,6 +39,10 @@ class RowSums:
         headers = batch.column("headers")
         some = enumerate(headers.to_pylist(), self.rows) if headers.null_count < len(headers) else ()
         self._extend("headers", b"".join(repr(row).encode() for row in some if row[1] is not None))
+        if RAW_PAYLOAD in batch.schema.names:
+            for row, raw in enumerate(batch.column(RAW_PAYLOAD).to_pylist(), self.rows):
+                if raw is not None:
+                    self._extend(RAW_PAYLOAD, b"%d:%d:%b" % (row, len(raw), raw))
         self.rows += batch.num_rows
 
     def _extend(self, name: str, data: bytes) -> None:

@@ -5,6 +5,7 @@ export   ledgers as Parquet files; export_file is one of them, export_manifest w
          whether they are what was planned
 ingest   files, and tables of other databases, into streams
 rereplicate  what lost bookies held, to others; repairing is what its tasks repair with
+offload_plan     which segments an offload copies and deletes; pure
 offloading  segments of streams as Parquet files, which may leave the cluster then
 rebuild  records that the metadata store has lost; inference is what lists of entries tell
 scrub    every copy of every entry against the metadata; mending writes again what it found bad

@@ -17,18 +17,19 @@ Theory of operation
 
 from __future__ import annotations
 
+import logging
 import uuid
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any
+from typing import Any, NamedTuple
 
 from pyarrow import fs
 from pyspark.sql import SparkSession
 from pyspark.sql.types import ArrayType, LongType, StringType, StructField, StructType
 
 from ..errors import ExportError, OptionError
-from ..files import open_files
+from ..files import for_spark, join, location_of, open_files, publish
 from ..options import ReadOptions
 from ..planning import EntryRange, Plan, plan_read
 from ..session import Session
@@ -37,6 +38,9 @@ from .export_file import PART, TEMPORARY, part_name, write_part
 from .export_manifest import DIRECTORY, OLD_MANIFEST, Exported, Manifest
 from .running import Counter, OnProgress, connected, on_units, watched
 
+log = logging.getLogger(__name__)
+
+SET_ASIDE = "_interrupted"
 COLUMNS = ("ledger_id", "entry_id", "payload", "length", "last_confirmed")
 
 SCHEMA = StructType(
@@ -83,7 +87,7 @@ class Output:
     def __init__(self, output: str) -> None:
         """Raises `OptionError` for an address that is none, `ExportError` for one that another version wrote."""
         self.files, self.root = open_files(output)
-        self.location = output if "://" in output else self.root
+        self.location = location_of(output)
         """What executors open."""
         self.manifest = Manifest(self.files, self.root)
         found = _listed(self.files, self.root)
@@ -105,28 +109,45 @@ class Output:
                 raise ExportError(f"{self.root} was exported with {what}={before.get(what)!r}, and not {now[what]!r}")
         return self.manifest.ledgers()
 
-    def check(self, plan: Plan, append: bool, resume: bool) -> None:
-        """Raises `ExportError` if there are files that no manifest names, and that this export does not go on with."""
+    def check(self, plan: Plan, append: bool, resume: bool) -> list[str]:
+        """Return the files of an interrupted export that this one cannot reuse. Raises `ExportError` for others."""
         left = {
             name
             for name in self._names - set(self.manifest.paths())
-            if not name.startswith(f"{DIRECTORY}/") and not name.rpartition("/")[2].startswith((".", "_"))
+            if not name.startswith((f"{DIRECTORY}/", f"{SET_ASIDE}/"))
+            and not name.rpartition("/")[2].startswith((".", "_"))
         }
         if not left:
-            return
+            return []
         if not resume:
             raise ExportError(
                 f"{self.root} is not empty: choose another output, or go on with an export that stopped (resume)"
             )
         foreign = sorted(left - {part_name(ranges) for ranges in plan.partitions})
-        if append:  # ledgers have grown since: what the export that stopped had planned is planned differently now
-            for name in [name for name in foreign if PART.fullmatch(name)]:
-                self.files.delete_file(f"{self.root}/{name}")
-                foreign.remove(name)
+        # Ledgers may have grown since, so that the interrupted export had other file names.
+        outdated = [name for name in foreign if append and PART.fullmatch(name)]
+        foreign = sorted(set(foreign) - set(outdated))
         if foreign:
             raise ExportError(
                 f"{self.root} holds {foreign[0]}, which is not part of this export: the ledgers or the options differ"
             )
+        return outdated
+
+    def set_aside(self, names: Sequence[str]) -> None:
+        """Hide files from readers. They are kept, because their ledgers may have been deleted since."""
+        if not names:
+            return
+        directory = f"{self.root}/{SET_ASIDE}/{uuid.uuid4()}"
+        self.files.create_dir(directory, recursive=True)
+        for name in names:
+            publish(self.files, f"{self.root}/{name}", f"{directory}/{name}")
+        log.warning("moved %d files of an interrupted export to %s; delete them if not needed", len(names), directory)
+
+    def check_visible(self, files: Sequence[Mapping[str, Any]]) -> None:
+        """Raises `ExportError` unless the driver sees the files that the tasks wrote."""
+        for info in self.files.get_file_info([f"{self.root}/{file['path']}" for file in files]):
+            if not info.size:
+                raise ExportError(f"{info.path} is missing: the driver and all executors must share the output")
 
     def tidy(self) -> None:
         """Remove what tasks left that were killed or repeated."""
@@ -141,11 +162,28 @@ def _shape(options: ReadOptions) -> dict[str, Any]:
     return {"columns": list(_columns(options)), "entries": entries}
 
 
-def plan_export(options: ReadOptions, output: str = "", *, append: bool = False) -> Plan:
-    """What an export would write. Raises as `plan_read`, and `ExportError`."""
-    exported = Output(output).exported(options, append) if output else {}
-    with connected(options) as here:
-        return here.run(plan_read(here.client, options, _already(exported)))
+class _Prepared(NamedTuple):
+    """The plan of an export, for the dry run and the real run alike."""
+
+    plan: Plan
+    exported: dict[int, Exported]
+    outdated: list[str]
+    instance_id: str | None
+
+
+def _prepare(options: ReadOptions, here: Output | None, append: bool, resume: bool) -> _Prepared:
+    exported = here.exported(options, append) if here else {}
+    with connected(options) as session:
+        instance_id = session.run(session.client.context.driver.admin.instance_id())
+        if here and here.manifest.generations and here.manifest.summary().get("instance_id") not in (None, instance_id):
+            raise ExportError(f"{here.root} holds an export of another cluster: choose another output")
+        plan = session.run(plan_read(session.client, options, _already(exported)))
+    return _Prepared(plan, exported, here.check(plan, append, resume) if here else [], instance_id)
+
+
+def plan_export(options: ReadOptions, output: str = "", *, append: bool = False, resume: bool = False) -> Plan:
+    """Return what an export would write, without changing anything. Raises as `plan_read`, and `ExportError`."""
+    return _prepare(options.without_recovery(), Output(output) if output else None, append, resume).plan
 
 
 def _already(exported: Mapping[int, Exported]) -> dict[int, int | None]:
@@ -170,19 +208,18 @@ def export(
     """
     columns = _columns(options)
     here = Output(output)
-    exported = here.exported(options, append)
-    with connected(options) as session:
-        plan = session.run(plan_read(session.client, options, _already(exported)))
-    here.check(plan, append, resume)
+    plan, exported, outdated, instance_id = _prepare(options, here, append, resume)
+    here.set_aside(outdated)
     run_id = str(uuid.uuid4())
     rows = _written(spark, options.with_columns(columns), plan, here.location, compression, resume, on_progress)
     ledgers = added_up(plan, rows, exported, options.fail_on_data_loss)
     here.tidy()
     files = _files(plan, rows)
+    here.check_visible(files)
     totals = _totals(ledgers, files)
     manifest = ""
     if ledgers or not here.manifest.generations:
-        manifest = here.manifest.add({**_about(run_id, options), **totals}, ledgers, files)
+        manifest = here.manifest.add({**_about(run_id, options), "instance_id": instance_id, **totals}, ledgers, files)
     return ExportReport(run_id, here.location, manifest=manifest, **totals)
 
 
@@ -258,7 +295,7 @@ def _about(run_id: str, options: ReadOptions) -> dict[str, Any]:
 def exported_paths(output: str) -> list[str]:
     """The files of all finished exports to an output: what to give to `spark.read.parquet` while one is under way."""
     here = Output(output)
-    return [f"{here.location.rstrip('/')}/{name}" for name in here.manifest.paths()]
+    return [for_spark(join(here.location, name)) for name in here.manifest.paths()]
 
 
 def _listed(files: fs.FileSystem, root: str) -> list[fs.FileInfo]:

@@ -7,8 +7,8 @@ a column, so that many small ledgers share a file.
 
 Theory of operation
 
-- A task writes to a temporary name, which Spark ignores, and on the way sums ids and payloads. It reads the file back,
-  compares the sums, and gives the file its name. So a file with its name is whole and was read once.
+- A task writes to a temporary name, which Spark ignores, and on the way sums ids and payloads. It syncs the file,
+  reads it back, compares the sums, and renames it durably. So a file with its final name is complete.
 - The same name means the same entries: a file that is there and reads back as its footer says is left alone, whoever
   made it. There is no moment without it, and a task that was given up long ago changes nothing.
 """
@@ -31,6 +31,7 @@ import pyarrow.parquet as pq
 from pyarrow import fs
 
 from ..errors import ExportError
+from ..files import make_durable, publish, sync_file
 from ..options import ReadOptions
 from ..pieces import Piece
 from ..planning import EntryRange
@@ -110,6 +111,7 @@ def write_part(
     tally = Tally()
     try:
         _write_rows(here, options, files, temporary, ranges, compression, sums, tally)
+        sync_file(files, temporary)
         again = read_back(files, temporary)
         if str(again) != str(sums):
             raise ExportError(f"{name}: read back {again} and not {sums}, as was written")
@@ -118,7 +120,7 @@ def write_part(
             sums = found
             files.delete_file(temporary)
         else:
-            files.move(temporary, path)
+            publish(files, temporary, path)
     except BaseException:
         with suppress(OSError):
             files.delete_file(temporary)
@@ -134,6 +136,7 @@ def whole(files: fs.FileSystem, path: str) -> Sums | None:
             metadata = pq.ParquetFile(stream).metadata.metadata or {}
         if SUMS not in metadata:
             return None
+        make_durable(files, path)
         found = read_back(files, path)
     except (FileNotFoundError, pa.ArrowInvalid, OSError):
         return None

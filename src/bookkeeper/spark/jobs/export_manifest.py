@@ -22,6 +22,7 @@ import pyarrow.parquet as pq
 from pyarrow import fs
 
 from ..errors import ExportError
+from ..files import make_durable, publish, sync_file
 
 FORMAT = 2
 """Version of the manifest. 1 was one JSON file, and a directory for each ledger."""
@@ -116,16 +117,24 @@ class Manifest:
             raise ExportError(f"{self._root}: another export to the same output finished meanwhile: run this one again")
         self._files.create_dir(self._root, recursive=True)
         for kind, schema, rows in (("ledgers.parquet", LEDGERS, ledgers), ("files.parquet", FILES, files)):
-            with self._files.open_output_stream(self._path(generation, kind)) as stream:
-                pq.write_table(pa.Table.from_pylist(list(rows), schema), stream)
+            self._write(self._path(generation, kind), pa.Table.from_pylist(list(rows), schema))
         content = json.dumps({"format": FORMAT, "generation": generation, **summary}, indent=2).encode() + b"\n"
         temporary = f"{self._root}/.{uuid.uuid4()}.tmp"
         with self._files.open_output_stream(temporary) as stream:
             stream.write(content)
         path = self._path(generation, "json")
-        self._files.move(temporary, path)
+        sync_file(self._files, temporary)
+        publish(self._files, temporary, path)
         self.generations.append(generation)
         return path
+
+    def _write(self, path: str, table: pa.Table) -> None:
+        with self._files.open_output_stream(path) as stream:
+            pq.write_table(table, stream, write_page_checksum=True)
+        make_durable(self._files, path)
+        with self._files.open_input_file(path) as stream:
+            if not pq.ParquetFile(stream, page_checksum_verification=True).read().equals(table):
+                raise ExportError(f"{path} differs from what was written: check the storage, then resume the export")
 
     def _path(self, generation: int, kind: str) -> str:
         return f"{self._root}/{generation:08d}.{kind}"

@@ -42,6 +42,7 @@ from ...errors import BKError, BookKeeperError, MetadataError, NoSuchLedgerOnMet
 from ...metadata.api import LedgerLock
 from ...types import BookieId
 from ..errors import JobError
+from ..files import for_spark, join
 from ..options import ReadOptions
 from ..session import Session
 from .repairing import Tools, tools
@@ -142,7 +143,7 @@ def rows_of(place: str) -> str:
     Raises `JobError` for a state in which none is finished, `OptionError` for a place that is none."""
     state = State(place, rows_too=True)
     scrub = state.newest()
-    where = state.location if scrub is None else f"{state.location.rstrip('/')}/{scrub.name}/rows"
+    where = for_spark(state.location if scrub is None else join(state.location, f"{scrub.name}/rows"))
     return where if "://" in where else Path(where).as_uri()
 
 

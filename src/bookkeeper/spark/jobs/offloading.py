@@ -2,45 +2,48 @@
 
 Theory of operation
 
-- The driver lists the segments that are complete, old enough, and not in a stream's index yet. Each is a task, which
-  makes its file (`segment_file`) and then writes the index (`streams.retention.offloaded`). From then on Spark finds
-  the rows in both places and reads one of them. Who is killed on the way has lost what is in no index: begin again.
-- With `delete` the segments at the old end of each stream that are in its index, and whose files are there and have the
-  footer that was written, are truncated and deleted. What a subscriber has not read stays: readers that are not Spark's
-  do not know of the files.
-- Nothing is written or deleted unless `apply` says so.
+- The driver makes one plan (`offload_plan`). A dry run reports it; a real run executes it and never deletes more.
+- A task writes a durable, verified file (`segment_file`) and then adds it to the stream's index. A killed job loses
+  only what is not indexed yet.
+- Before any ledger is deleted, the driver opens its file, which catches a directory that only an executor can see.
+  Files from earlier runs are also synced and read in full. Subscribers are checked again just before the deletion.
 """
 
 from __future__ import annotations
 
-import asyncio
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import closing, nullcontext
 from dataclasses import dataclass, field, replace
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
 from pyspark.sql import SparkSession
 
 from ...errors import IncorrectParameterError
 from ...runtime.api import Runtime
 from ...runtime.real import RealRuntime
+from ...streams.archive.parquet import COLUMNS, RAW_PAYLOAD, open_copy
 from ...streams.dlsn import DLSN, LOWER_BOUND
 from ...streams.formats.keyed import Codec
 from ...streams.formats.segment import SegmentMetadata, Truncation
 from ...streams.namespace import Namespace
-from ...streams.reading.cursor import numbered
 from ...streams.retention.offloaded import Offloaded
-from ..archive.segment_file import COLUMNS, archive, check, file_name
+from ..archive.segment_file import archive, file_name, verify
 from ..bounds import ALL
-from ..errors import plain_errors
-from ..files import open_files
-from ..planning import AT_ONCE, cut, snapshot_of
+from ..errors import ArchiveError, plain_errors
+from ..files import join, location_of, open_files
+from ..planning import AT_ONCE, EntryRange, Snapshot, closed_metadata, cut, gather_bounded
 from ..reading import RangeReader, Tally
 from ..session import Connected, namespace_session
 from ..streaming.following import Facts
 from ..streaming.records import RecordBatches
 from ..streaming.stream_options import StreamOptions
-from .running import Counter, OnProgress, watched
+from .offload_plan import deletion, wanted
+from .running import Counter, OnProgress, spark_errors, watched
+
+T = TypeVar("T")
+R = TypeVar("R")
 
 
 @dataclass(frozen=True)
@@ -59,6 +62,8 @@ class OffloadJob:
     """Truncate and delete what is in the archive."""
     at_once: int | None = None
     """Tasks at most; None: one for each segment."""
+    repair: bool = False
+    """Verify the files of segments that still have ledgers, and rewrite missing or damaged ones."""
 
     def __post_init__(self) -> None:
         if self.older_than < 0 or self.keep < 0:
@@ -74,7 +79,7 @@ class OffloadJob:
     @property
     def location(self) -> str:
         """Of the archive, as executors and readers open it."""
-        return self.archive if "://" in self.archive else open_files(self.archive)[1]
+        return location_of(self.archive)
 
 
 @dataclass(frozen=True)
@@ -88,6 +93,10 @@ class Unit:
     bytes: int
     """Payload of the ledger."""
     keyed: bool
+    uri: str
+    ranges: tuple[EntryRange, ...]
+    indexed: Offloaded | None = None
+    """The index record of a file that is to be repaired."""
 
     def identity(self, namespace: str) -> str:
         """Which segment it is, among all that ever were."""
@@ -104,6 +113,19 @@ class Unit:
         }
 
 
+@dataclass
+class StreamPlan:
+    """What an offload does with one stream."""
+
+    name: str
+    units: list[Unit]
+    doomed: list[SegmentMetadata] = field(default_factory=list)
+    """Segments whose ledgers are to be deleted."""
+    relied_on: list[Offloaded] = field(default_factory=list)
+    """Their files from earlier runs."""
+    kept: dict[str, Any] | None = None
+
+
 @dataclass(frozen=True)
 class OffloadReport:
     """What was done, or with `applied` false would be."""
@@ -116,8 +138,11 @@ class OffloadReport:
     """Segments that are to be offloaded."""
     offloaded: list[dict[str, Any]] = field(default_factory=list)
     deleted: list[dict[str, Any]] = field(default_factory=list)
-    """Segments whose ledgers are gone. Not applied: that would be truncated, as far as they are in the archive now."""
+    """Segments whose ledgers were deleted, or in a dry run would be."""
     seconds: float = 0.0
+    namespace: str = ""
+    kept: list[dict[str, Any]] = field(default_factory=list)
+    """With `delete`: the oldest segment of each stream that keeps its ledger, and the reason."""
 
     @property
     def rows(self) -> int:
@@ -140,157 +165,182 @@ class OffloadReport:
 def offload(
     spark: SparkSession | None, job: OffloadJob, *, apply: bool = False, on_progress: OnProgress | None = None
 ) -> OffloadReport:
-    """Do it; without `apply` only say what would be done, which needs no Spark.
+    """Plan an offload and, with `apply`, execute it. Without a Spark session the work runs in this process.
 
-    Raises `ArchiveError` if the archive has something else where a file is to be, or what was written is not what was
-    read; `StreamNotFoundError`; what reading raises.
+    Raises `ArchiveError` for a missing, damaged or foreign file, `StreamNotFoundError`, and the errors of a read.
     """
     began = time.monotonic()
+    open_files(job.archive)  # a dry run refuses an unusable location too
     with plain_errors(), job.session() as here:
-        names, units = here.run(_plan(here.client, job, RealRuntime()))
-    report = OffloadReport(apply, job.location, len(names), [unit.as_dict() for unit in units])
-    if apply and units:
-        assert spark is not None
-        report.offloaded.extend(_offloaded(spark, job, units, on_progress))
+        plans = here.run(_plan(here.client, job, RealRuntime()))
+    units = [unit for plan in plans for unit in plan.units]
+    planned = [unit.as_dict() for unit in units]
+    report = OffloadReport(apply, job.location, len(plans), planned, namespace=job.options.reads.uri)
+    relied_on = [copy for plan in plans for copy in plan.relied_on]
+    written = _offloaded(spark, job, units, on_progress) if apply and units else []
+    for unit, copy in zip(units, written, strict=apply):
+        report.offloaded.append({**unit.as_dict(), "rows": copy.rows, "uri": copy.uri, "file_bytes": copy.file_bytes})
     if job.delete:
+        _refuse(_problems([*relied_on, *written], full=False))
+        if apply and relied_on:
+            _refuse(_distributed(spark, job, relied_on, partial(_problems, full=True)))
         with plain_errors(), job.session() as here:
-            for name in names:
-                report.deleted.extend(here.run(_delete(here.client, name, apply=apply)))
+            for plan in plans:
+                gone = here.run(_delete(here.client, plan)) if apply and plan.doomed else plan.doomed
+                report.deleted.extend(_named(plan.name, segment) for segment in gone)
+        report.kept.extend(plan.kept for plan in plans if plan.kept is not None)
     return replace(report, seconds=time.monotonic() - began)
+
+
+def _named(stream: str, segment: SegmentMetadata) -> dict[str, Any]:
+    return {"stream": stream, "segment": segment.number, "ledger_id": segment.ledger_id}
+
+
+def _distributed(
+    spark: SparkSession | None, job: OffloadJob, items: Sequence[T], work: Callable[[Iterable[T]], Iterable[R]]
+) -> list[R]:
+    """The results of `work`, in the order of the items."""
+    if spark is None:
+        return list(work(items))
+    with spark_errors():
+        parts = spark.sparkContext.parallelize(items, min(len(items), job.at_once or len(items)))
+        return parts.mapPartitions(work).collect()
 
 
 # --- planning ---
 
 
-async def _plan(namespace: Namespace, job: OffloadJob, runtime: Runtime) -> tuple[list[str], list[Unit]]:
+async def _plan(namespace: Namespace, job: OffloadJob, runtime: Runtime) -> list[StreamPlan]:
     options = job.options
     names = list(options.logs)
     if options.pattern is not None:
         names = [name async for name in namespace.list(recursive=True) if options.reads_stream(name)]
-    units: list[Unit] = []
-    for name in names:
-        units += await _units(namespace, job, name, runtime.wall_ms())
-    return names, units
+    completed_before = runtime.wall_ms() - int(job.older_than * 1000)
+    return [await _plan_stream(namespace, job, name, completed_before) for name in names]
 
 
-async def _units(namespace: Namespace, job: OffloadJob, name: str, now_ms: int) -> list[Unit]:
+async def _plan_stream(namespace: Namespace, job: OffloadJob, name: str, completed_before: int) -> StreamPlan:
     index = namespace.offloads(name)
-    done, life = await index.load(), await index.life()
+    life = await index.life()
     segments = (await namespace.info(name)).segments
-    due = wanted(segments, done.keys(), now_ms - int(job.older_than * 1000), job.keep)
-    keyed = bool(due) and await namespace.codec(name) is Codec.KV1
-    units = []
-    for start in range(0, len(due), AT_ONCE):
-        some = due[start : start + AT_ONCE]
-        ledgers = await asyncio.gather(*(namespace.client.get_ledger_metadata(each.ledger_id) for each in some))
-        for segment, ledger in zip(some, ledgers, strict=True):
-            entries = ledger.last_entry_id + 1
-            units.append(Unit(name, life, numbered(segments, segment), entries, ledger.length, keyed))
-    return units
+    done = await index.load()
+    keyed = await namespace.codec(name) is Codec.KV1
+
+    async def unit_of(segment: SegmentMetadata) -> Unit:
+        ledger = await closed_metadata(namespace.client, segment.ledger_id)
+        if not ledger.closed:
+            raise ArchiveError(
+                f"cannot offload segment {segment.number} of {name}: its ledger {segment.ledger_id} is not closed; "
+                "check the stream with `bookkeeper stream verify`"
+            )
+        last, copy = ledger.last_entry_id, done.get(segment.number)
+        ranges = tuple(cut(Snapshot(ledger, last, ledger.length), ALL.within(segment.first.entry, last)))
+        uri = copy.uri if copy else join(job.location, file_name(name, segment.number, segment.ledger_id))
+        return Unit(name, life, segment, last + 1, ledger.length, keyed, uri, ranges, copy)
+
+    due = wanted(segments, done.keys(), completed_before, job.keep)
+    if job.repair:
+        ledgers = {segment.ledger_id for segment in segments}
+        due += [_as_copied(copy) for copy in done.values() if copy.segment.ledger_id in ledgers]
+    plan = StreamPlan(name, await gather_bounded(unit_of, due, AT_ONCE))
+    if job.delete:
+        plan.doomed, reason = deletion(segments, done, completed_before, job.keep, await _unread(namespace, name))
+        copied = {segment.number for segment in due}
+        others = [segment for segment in plan.doomed if segment.number not in copied]
+        assert all(segment.number in done or segment.truncation is Truncation.TRUNCATED for segment in others)
+        plan.relied_on = [done[segment.number] for segment in others if segment.number in done]
+        if reason is not None:
+            plan.kept = {**_named(name, segments[len(plan.doomed)]), "reason": reason}
+    return plan
 
 
-def wanted(
-    segments: Sequence[SegmentMetadata], done: Iterable[int], completed_before: int, keep: int
-) -> list[SegmentMetadata]:
-    """The segments to be offloaded: complete, old enough, not truncated, not in the index. Pure."""
-    there = set(done)
-    complete = [segment for segment in segments if segment.completed and segment.number > 0]
-    return [
-        segment
-        for segment in complete[: len(complete) - keep]
-        if segment.number not in there
-        and segment.completed_ms <= completed_before
-        and segment.truncation is not Truncation.TRUNCATED
-    ]
+def _as_copied(copy: Offloaded) -> SegmentMetadata:
+    """Undo a later truncation of a segment that was copied whole."""
+    return replace(copy.segment, status=0) if copy.rows == copy.segment.records else copy.segment
 
 
 # --- files ---
 
 
 def _offloaded(
-    spark: SparkSession, job: OffloadJob, units: Sequence[Unit], on_progress: OnProgress | None
-) -> list[dict[str, Any]]:
-    """Make the files on Spark, and write the indexes."""
-    counter = Counter(spark)
-    location = job.location
+    spark: SparkSession | None, job: OffloadJob, units: Sequence[Unit], on_progress: OnProgress | None
+) -> list[Offloaded]:
+    """Write the files and index them."""
+    counter = None if spark is None else Counter(spark)
 
-    def run(mine: Iterable[Unit]) -> Iterator[dict[str, Any]]:
+    def run(mine: Iterable[Unit]) -> Iterator[Offloaded]:
         with plain_errors(), job.session() as here:
             for unit in mine:
-                copy = _offload_one(here, job, unit, f"{location}/{file_name(unit.stream, *_of(unit))}")
-                counter.add(copy.rows, unit.bytes)
-                yield {**unit.as_dict(), "rows": copy.rows, "uri": copy.uri, "file_bytes": copy.file_bytes}
+                copy = _offload_one(here, job, unit)
+                if counter is not None:
+                    counter.add(copy.rows, unit.bytes)
+                yield copy
 
     rows, size = sum(unit.segment.records for unit in units), sum(unit.bytes for unit in units)
-    with watched(counter, rows, size, on_progress):
-        parts = spark.sparkContext.parallelize(units, min(len(units), job.at_once or len(units)))
-        return parts.mapPartitions(run).collect()
+    with nullcontext() if counter is None else watched(counter, rows, size, on_progress):
+        return _distributed(spark, job, units, run)
 
 
-def _of(unit: Unit) -> tuple[int, int]:
-    return unit.segment.number, unit.segment.ledger_id
-
-
-def _offload_one(here: Connected[Namespace], job: OffloadJob, unit: Unit, uri: str) -> Offloaded:
+def _offload_one(here: Connected[Namespace], job: OffloadJob, unit: Unit) -> Offloaded:
     """In a task: the file, then the record in the index."""
-    namespace, segment, reads = here.client, unit.segment, job.options.reads
-    bk, tally = namespace.client, Tally()
-
-    async def looked_up() -> Any:
-        return await snapshot_of(bk, await bk.get_ledger_metadata(segment.ledger_id), reads)
-
+    namespace, segment, tally = here.client, unit.segment, Tally()
+    reads = replace(job.options.reads, fail_on_data_loss=True)  # the file will stand in for the whole ledger
     first = (segment.first.entry, segment.first.slot)
     facts = Facts(
         unit.stream, segment.number, segment.enveloped, segment.first_txid, segment.sequence_id, first, keyed=unit.keyed
     )
-    ranges = cut(here.run(looked_up()), ALL.within(segment.first.entry, unit.entries - 1))
-    maker = RecordBatches(
-        replace(job.options.with_columns(COLUMNS), txid_as_timestamp=True), {segment.ledger_id: facts}
-    )
-    batches = maker.batches(here.stream(RangeReader(bk, ranges, reads, tally).pieces()))
-    files, path = open_files(uri)
+    columns = (*COLUMNS, RAW_PAYLOAD) if unit.keyed else COLUMNS
+    maker = RecordBatches(replace(job.options, columns=columns, txid_as_timestamp=True), {segment.ledger_id: facts})
+    files, path = open_files(unit.uri)
     rows = segment.records if segment.truncation is Truncation.ACTIVE else -1
-    made = archive(files, path, unit.identity(namespace.path), maker.schema, batches, rows)
+    with closing(here.stream(RangeReader(namespace.client, unit.ranges, reads, tally).pieces())) as pieces:
+        made = archive(files, path, unit.identity(namespace.path), maker.schema, maker.batches(pieces), rows)
     tally.report()
-    copy = Offloaded(segment, segment.sequence_id, unit.entries, unit.bytes, made.rows, uri, made.file_bytes, made.sums)
-    here.run(namespace.offloads(unit.stream).add(copy))
+    if unit.indexed is not None:
+        if made.sums != unit.indexed.sums:
+            raise ArchiveError(
+                f"cannot reproduce {unit.uri}: the codec or truncation of {unit.stream} changed since the offload; "
+                "restore the file from a backup"
+            )
+        return unit.indexed
+    copy = Offloaded(
+        segment, segment.sequence_id, unit.entries, unit.bytes, made.rows, unit.uri, made.file_bytes, made.sums
+    )
+    here.run(namespace.offloads(unit.stream).add(copy, unit.life))
     return copy
 
 
-# --- the end of ledgers ---
+# --- deleting ledgers ---
 
 
-async def _delete(namespace: Namespace, name: str, *, apply: bool) -> list[dict[str, Any]]:
-    """Truncate and delete what is in the archive, from the old end on."""
-    index = await namespace.offloads(name).load()
-    segments = (await namespace.info(name)).segments
-    before = archived_before(segments, index, await _unread(namespace, name))
-    gone = [each for each in segments if each.completed and DLSN(each.number, 0, 0) < before and each.number in index]
-    for segment in gone:
-        copy = index[segment.number]
-        files, path = open_files(copy.uri)
-        check(files, path, copy.rows, copy.sums)
-    if apply and gone:
-        retained = await namespace.truncate(name, before, delete=True)
-        gone = list(retained.deleted)
-    return [{"stream": name, "segment": segment.number, "ledger_id": segment.ledger_id} for segment in gone]
+def _problems(copies: Iterable[Offloaded], *, full: bool) -> Iterator[str]:
+    """What is wrong with these files, judging by their footers or by their full content."""
+    for copy in copies:
+        try:
+            if full:
+                verify(copy)
+            else:
+                with open_copy(copy.uri, copy.rows, copy.sums):
+                    pass
+        except ArchiveError as error:
+            yield " ".join(str(error).split())
 
 
-def archived_before(segments: Sequence[SegmentMetadata], index: Any, unread: DLSN | None) -> DLSN:
-    """The position before which all of a stream is in the archive, and read by its subscribers. Pure.
+def _refuse(problems: Iterable[str]) -> None:
+    for problem in problems:
+        raise ArchiveError(
+            f"{problem}; no ledger was deleted. Check that the driver and all executors share the archive, "
+            "and rewrite missing or damaged files with --repair (repair=True)"
+        )
 
-    - `index`: what is in the archive, by number.
-    - `unread`: the first position that a subscriber has still to read; None: there are no subscribers.
-    """
-    before = LOWER_BOUND
-    for segment in segments:
-        copy = index.get(segment.number)
-        if not segment.completed or copy is None or copy.segment.ledger_id != segment.ledger_id:
-            break
-        if unread is not None and unread < DLSN(segment.number + 1, 0, 0):
-            break
-        before = DLSN(segment.number + 1, 0, 0)
-    return before
+
+async def _delete(namespace: Namespace, plan: StreamPlan) -> Sequence[SegmentMetadata]:
+    """Delete the planned ledgers, except those that a subscriber has come to need during the job."""
+    unread = await _unread(namespace, plan.name)
+    read = [segment for segment in plan.doomed if unread is None or segment.number < unread.segment]
+    if len(read) < len(plan.doomed):
+        plan.kept = {**_named(plan.name, plan.doomed[len(read)]), "reason": "a subscriber has not read past it"}
+    return await namespace.release_offloaded(plan.name, read)
 
 
 async def _unread(namespace: Namespace, name: str) -> DLSN | None:

@@ -165,18 +165,19 @@ def plan_scrub(
 
     Raises `OptionError`, `JobError` if that one was asked for something else, and what `plan_read` raises.
     """
+    looking = options.without_recovery() if dry_run else options
     if state is None:
         if choice.since_last:
             raise OptionError("since=last needs a state: the directory that says what the last scrubs have seen")
         with connected(options) as here:
-            return Work(options, here.run(plan_of(here.client, options, choice)))
+            return Work(options, here.run(plan_of(here.client, looking, choice)))
     kept, asked = State(state), _asked(options, choice)
     before = kept.seen()
     scrub = kept.unfinished(asked)
     if scrub is not None:
         return Work(options, scrub.plan(), scrub, before, scrub.done(), scrub.about()["run_id"])
     with connected(options) as here:
-        plan = here.run(plan_of(here.client, options, choice, before))
+        plan = here.run(plan_of(here.client, looking, choice, before))
     if dry_run:
         return Work(options, plan)
     scrub = kept.begin(asked, plan)

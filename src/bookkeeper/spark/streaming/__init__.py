@@ -10,6 +10,7 @@ stream_options  what there is to say, and what goes together
 starting        where a query begins, or a read ends
 conditions      which records of a read are given
 looking         what is in the cluster now
+fallback        the file of a segment whose ledger was deleted during a read
 following       a query's offsets, and the work of each batch
 records         types of the columns of records, and batches of them
 record_arrays   records of an entry as arrays

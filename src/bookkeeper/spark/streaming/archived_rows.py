@@ -7,11 +7,9 @@ from collections.abc import Callable, Iterator, Sequence
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from ...streams.archive.parquet import open_copy, row_groups
 from ...streams.dlsn import DLSN
 from ..archive.ranges import ArchivedRange
-from ..archive.segment_file import opened
-from ..errors import ArchiveError
-from ..files import open_files
 from .records import TYPES
 from .stream_options import StreamOptions
 
@@ -46,19 +44,11 @@ class ArchiveReader:
     def batches(self, ranges: Sequence[ArchivedRange]) -> Iterator[pa.RecordBatch]:
         """All rows, in order. Raises `ArchiveError` for a file that is gone, damaged, or another one."""
         for piece in ranges:
-            try:
-                yield from self._of(piece)
-            except (pa.ArrowInvalid, OSError) as error:
-                raise ArchiveError(f"the segment that was offloaded to {piece.uri} cannot be read: {error}") from error
+            yield from self._of(piece)
 
     def _of(self, piece: ArchivedRange) -> Iterator[pa.RecordBatch]:
-        files, path = open_files(piece.uri)
-        with opened(files, path) as parquet:
-            if parquet.metadata.num_rows != piece.rows:
-                raise ArchiveError(
-                    f"{piece.uri} has {parquet.metadata.num_rows} rows, and was written with {piece.rows}"
-                )
-            groups = groups_of(parquet.metadata, piece)
+        with open_copy(piece.uri, piece.rows, piece.sums) as parquet:
+            groups = row_groups(parquet.metadata, piece.first, piece.last)
             for batch in parquet.iter_batches(self._max_rows, row_groups=groups, columns=self._wanted()):
                 rows = batch.filter(_within(batch, piece))
                 if rows.num_rows:
@@ -77,22 +67,6 @@ class ArchiveReader:
         if name in _MADE:
             return _MADE[name][1](rows)
         return rows.column(self._renamed.get(name, name)).cast(TYPES[name][1])
-
-
-def groups_of(metadata: pa.parquet.FileMetaData, piece: ArchivedRange) -> list[int]:
-    """The row groups that have some of these entries, by what they say of themselves."""
-    place = metadata.schema.to_arrow_schema().get_field_index("entry_id")
-    found = []
-    for group in range(metadata.num_row_groups):
-        statistics = _statistics(metadata, group, place)
-        if statistics is None or (statistics[0] <= piece.last and statistics[1] >= piece.first):
-            found.append(group)
-    return found
-
-
-def _statistics(metadata: pa.parquet.FileMetaData, group: int, column: int) -> tuple[int, int] | None:
-    said = metadata.row_group(group).column(column).statistics
-    return (said.min, said.max) if said is not None and said.has_min_max else None
 
 
 def _within(batch: pa.RecordBatch, piece: ArchivedRange) -> pa.Array:

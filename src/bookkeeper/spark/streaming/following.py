@@ -23,7 +23,7 @@ from ..planning import EntryRange, Snapshot, counted, cut, into_partitions
 from .admission import UNLIMITED, admit, waiting
 from .looking import Seen, Sight
 from .offsets import Offset
-from .spans import Log, Place, Reach, between, resume
+from .spans import Log, Place, Reach, between, latest, resume
 from .starting import LATEST, AtTxid, Starting
 from .stream_options import StreamOptions, check_count
 
@@ -126,7 +126,7 @@ class Follower:
         match begin:
             case AtTxid(txid):
                 assert position is not None
-                place, end = log.place(position.segment, position.entry, position.slot), log.end(log.earliest)
+                place, end = log.place(position.segment, position.entry, position.slot), latest(log)
                 if place.where < end.where:
                     return max(place, log.earliest, key=lambda at: at.where)
                 if wanted.must_exist:
@@ -137,7 +137,7 @@ class Follower:
                 return end
             case (int(number), int(entry), int(slot)):
                 return log.place(number, entry, slot)
-        return log.end(log.earliest) if begin == LATEST else log.earliest
+        return latest(log) if begin == LATEST else log.earliest
 
     async def fix_target(self) -> None:
         """Read no further than what is there now. Raises `StreamNotFoundError`, `NoSuchLedgerOnMetadataError`."""
@@ -195,7 +195,7 @@ class Follower:
         same = view is not None and {n: p.where for n, p in start.places.items()} == {
             n: p.where for n, p in view.ends.items()
         }
-        if view is not None and same and now - self._looked < self._options.min_poll:
+        if view is not None and same and self.target is None and now - self._looked < self._options.min_poll:
             return _View(view.logs, {name: view.ends[name] for name in start.places})
         self._view = await self._view_from({**start.places, **await self._newcomers(start.places)})
         self._looked = now
@@ -256,7 +256,7 @@ class Follower:
             place, end = view.starts[name], ends[name]
             reached = log.end(place)
             if reached.where < end.where:
-                self._sight.lose(name, f"it ends at {reached}, and was to be read to {end}")
+                self._sight.lose(name, resume(log, reached).lost or f"it ends at {reached}, before {end}")
             reaches = between(log, place, end)
             keyed = bool(reaches) and await self._sight.keyed(name)
             for reach in reaches:
@@ -304,7 +304,9 @@ class Follower:
 
 def _archived(copy: Offloaded, reach: Reach) -> ArchivedRange:
     size = int(reach.span.entry_bytes * (reach.last - reach.first + 1))
-    return ArchivedRange(copy.uri, copy.rows, reach.first, reach.last, reach.first_slot, reach.stop_slot, size)
+    return ArchivedRange(
+        copy.uri, copy.rows, reach.first, reach.last, reach.first_slot, reach.stop_slot, size, copy.sums
+    )
 
 
 def _packed(ranges: Sequence[ArchivedRange], wanted: int) -> Iterator[list[ArchivedRange]]:

@@ -16,6 +16,7 @@ from operator import attrgetter
 
 from ...client.client import BookKeeper
 from ...errors import BookKeeperError, NoSuchLedgerOnMetadataError, StreamNotFoundError
+from ...streams.archive import find_txid, with_copies
 from ...streams.dlsn import DLSN
 from ...streams.formats.keyed import Codec
 from ...streams.formats.segment import SegmentMetadata, Truncation
@@ -23,10 +24,9 @@ from ...streams.namespace import Namespace
 from ...streams.reading.cursor import numbered
 from ...streams.retention.offloaded import Offloaded, OffloadIndex
 from ...streams.segments import SegmentStore
-from ..archive.segment_file import first_from
 from ..errors import OptionError, StreamLossError
 from ..options import ReadOptions
-from ..planning import AT_ONCE, Snapshot, gather_bounded, snapshot_of
+from ..planning import AT_ONCE, Snapshot, closed_metadata, gather_bounded, snapshot_of
 from .spans import Log, Place, Span
 
 log = logging.getLogger(__name__)
@@ -125,13 +125,13 @@ class Sight:
         `StreamNotFoundError`, `ArchiveError`."""
         assert self._namespace is not None  # ledgers have no transaction ids
         segments = await self._segments(self._namespace, name)
-        copies = await self._copies(self._namespace, name)
-        for segment in _merged(segments, copies):
+        copies = await self._copies(self._namespace, name, segments)
+        for segment in with_copies(segments, copies):
             copy = copies.get(segment.number)
             if copy is not None and segment.last_txid >= txid and self._in_archive(segment, copy, segments):
-                found = first_from(copy.uri, copy.rows, txid)
+                found = await find_txid(self._client.context.runtime, copy, txid)
                 if found is not None:
-                    return DLSN(segment.number, *found)
+                    return found
         return await self._namespace.position_for(name, txid=txid)
 
     async def _segments(self, namespace: Namespace, name: str) -> Sequence[SegmentMetadata]:
@@ -141,22 +141,24 @@ class Sight:
             store = self._stores[name] = await namespace.segment_store(name)
         return (await store.load()).segments
 
-    async def _copies(self, namespace: Namespace, name: str) -> Mapping[int, Offloaded]:
+    async def _copies(
+        self, namespace: Namespace, name: str, live: Sequence[SegmentMetadata]
+    ) -> Mapping[int, Offloaded]:
         """In the archive, by the segments' numbers."""
         if self._read_from == "ledger":
             return {}
         index = self._indexes.get(name)
         if index is None:
             index = self._indexes[name] = namespace.offloads(name)
-        return await index.load()
+        copies = dict(await index.load())
+        for segment in live:
+            if segment.number in copies and copies[segment.number].segment.ledger_id != segment.ledger_id:
+                del copies[segment.number]
+        return copies
 
     def _in_archive(self, segment: SegmentMetadata, copy: Offloaded | None, live: Sequence[SegmentMetadata]) -> bool:
         """Whether a segment is read there. If its ledger is gone, it is in any case. `live`: in order."""
-        if copy is None:
-            return False
-        if self._read_from == "archive" or not _is_among(segment, live):
-            return True
-        return segment.truncation is Truncation.TRUNCATED or segment.first > copy.segment.first
+        return copy is not None and (self._read_from == "archive" or not _is_among(segment, live))
 
     async def _look_at_ledger(self, name: str) -> Log:
         snapshot = await self._snapshot(int(name))
@@ -165,8 +167,8 @@ class Sight:
 
     async def _look_at_stream(self, namespace: Namespace, name: str, since: Place | None) -> Log:
         live = await self._segments(namespace, name)
-        copies = await self._copies(namespace, name)
-        segments = _merged(live, copies)
+        copies = await self._copies(namespace, name, live)
+        segments = with_copies(live, copies)
         if any(segment.number == 0 for segment in segments):
             raise OptionError(f"stream {name} has segments without numbers, as DistributedLog wrote long ago")
         least = since.number if since is not None else 0
@@ -201,18 +203,20 @@ class Sight:
 
         async def take(segment: SegmentMetadata) -> Snapshot | None:
             try:
-                return await self._snapshot(segment.ledger_id)
+                return await self._snapshot(segment.ledger_id, completed=segment.completed)
             except NoSuchLedgerOnMetadataError:
                 return None
 
         taken = await gather_bounded(take, segments, AT_ONCE)
         return dict(zip((segment.ledger_id for segment in segments), taken, strict=True))
 
-    async def _snapshot(self, ledger_id: int) -> Snapshot:
+    async def _snapshot(self, ledger_id: int, *, completed: bool = False) -> Snapshot:
         known = self._closed.get(ledger_id)
         if known is not None:
             return known
-        metadata = await self._client.get_ledger_metadata(ledger_id)
+        metadata = await (
+            closed_metadata(self._client, ledger_id) if completed else self._client.get_ledger_metadata(ledger_id)
+        )
         snapshot = await snapshot_of(self._client, metadata, self._reads)
         assert snapshot is not None  # openLedgers is lac
         if snapshot.metadata.closed:
@@ -247,13 +251,6 @@ def _archived(copy: Offloaded) -> Span:
         first_entry=first.entry,
         first_slot=first.slot,
     )
-
-
-def _merged(live: Sequence[SegmentMetadata], copies: Mapping[int, Offloaded]) -> Sequence[SegmentMetadata]:
-    """The segments that there are, and before them those of which there are only copies."""
-    numbers = {segment.number for segment in live}
-    gone = [copy.segment for number, copy in copies.items() if number not in numbers]
-    return sorted([*live, *gone], key=lambda segment: segment.order) if gone else live
 
 
 def _is_among(segment: SegmentMetadata, live: Sequence[SegmentMetadata]) -> bool:

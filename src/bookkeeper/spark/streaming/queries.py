@@ -69,6 +69,7 @@ def _rows(options: StreamOptions, work: ReadWork) -> Iterator[pa.RecordBatch]:
     from ..reading import RangeReader, Tally
     from ..session import session
     from .archived_rows import ArchiveReader
+    from .fallback import Fallback
 
     reads = options.reads
     tally = Tally()
@@ -77,10 +78,16 @@ def _rows(options: StreamOptions, work: ReadWork) -> Iterator[pa.RecordBatch]:
             yield from ArchiveReader(options).batches(work.archived)
         return
     with plain_errors(), session(work.cluster, reads.configuration(), reads.metadata_timeout) as connected:
-        reader = RangeReader(connected.client, [EntryRange(*piece) for piece in work.ranges], reads, tally)
-        pieces = connected.stream(reader.pieces())
-        maker = RecordBatches(options, work.facts) if options.kind == STREAMS else BatchMaker(reads)
-        yield from maker.batches(pieces)
+        ranges, of_streams = [EntryRange(*piece) for piece in work.ranges], options.kind == STREAMS
+        maker = RecordBatches(options, work.facts) if of_streams else BatchMaker(reads)
+        fallback = Fallback(options)
+        while ranges:
+            reader = RangeReader(connected.client, ranges, reads, tally, stop_at_deleted=of_streams)
+            yield from maker.batches(connected.stream(reader.pieces()))
+            ranges = reader.unread
+            if ranges:
+                deleted = ranges.pop(0)
+                yield from ArchiveReader(options).batches(fallback.ranges(deleted, work.facts[deleted.ledger_id]))
         tally.report()
 
 

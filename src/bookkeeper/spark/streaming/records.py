@@ -67,6 +67,7 @@ TYPES: dict[str, tuple[DataType, pa.DataType]] = {
     "timestamp": (TimestampType(), _MOMENT),
     "event_time": (TimestampType(), _MOMENT),
     "payload": (BinaryType(), pa.binary()),
+    "raw_payload": (BinaryType(), pa.binary()),
     "key": (BinaryType(), pa.binary()),
     "value": (BinaryType(), pa.binary()),
     "topic": (StringType(), pa.string()),
@@ -104,6 +105,13 @@ class Entry(NamedTuple):
     def values(self) -> Iterable[bytes | None]:
         return self.stored.payloads if self.keyed is None else (each.value for each in self.keyed)
 
+    def raw_payloads(self) -> Iterable[bytes | None]:
+        """For offload: the payloads that cannot be restored from the other columns."""
+        assert self.keyed is not None
+        for payload, record in zip(self.stored.payloads, self.keyed, strict=True):
+            restorable = 0 <= (record.event_ms or 0) <= LATEST_MS and record.encode() == payload
+            yield None if restorable else payload
+
     def keys(self) -> Iterable[bytes | None]:
         return repeat(None, len(self.stored)) if self.keyed is None else (each.key for each in self.keyed)
 
@@ -138,6 +146,7 @@ _VALUES: dict[str, Callable[[Entry], Iterable[Any]]] = {
     "offset": Entry.sequence_ids,
     "payload": Entry.values,
     "value": Entry.values,
+    "raw_payload": Entry.raw_payloads,
     "key": Entry.keys,
     "headers": Entry.headers,
 }

@@ -41,8 +41,8 @@ class Place(NamedTuple):
         return self.number, self.entry, self.slot
 
     def __str__(self) -> str:
-        slot = f", record {self.slot}" if self.slot else ""
-        return (f"segment {self.number}, " if self.number else "") + f"entry {self.entry}{slot}"
+        """For a stream, a form that `startingOffsets` accepts."""
+        return f"{self.number}/{self.entry}/{self.slot}" if self.number else f"entry {self.entry}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,9 +147,19 @@ def resume(log: Log, start: Place) -> Resumed:
     first = log.earliest
     if start.where < first.where:
         return Resumed(first, f"what follows {start} was truncated; the first that is left is {first}")
-    if own is None and (after := next((span for span in log.spans if span.number > start.number), None)) is not None:
-        return Resumed(log.place(*after.first.where), f"segment {start.number} is missing")
+    if own is None or own.truncated:
+        after = next((span for span in log.spans if span.number > start.number and not span.truncated), None)
+        if after is not None:
+            return Resumed(log.place(*after.first.where), f"segment {start.number} is missing")
     return Resumed(start, None)
+
+
+def latest(log: Log) -> Place:
+    """The end of a log, beyond any gap that retention has left between offloaded segments and ledgers."""
+    end = log.end(log.earliest)
+    while (following := resume(log, end).place).where > end.where:
+        end = log.end(following)
+    return end
 
 
 class Reach(NamedTuple):

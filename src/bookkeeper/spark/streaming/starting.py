@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -22,7 +23,7 @@ from ...streams.errors import SegmentFormatError
 from ...types import MAX_LEDGER_ID
 from ..errors import OptionError
 from ..values import choice, flag, number
-from .offsets import STREAMS
+from .offsets import FORMAT, LEDGERS, STREAMS
 
 EARLIEST, LATEST = "earliest", "latest"
 BY_TIME = (
@@ -85,8 +86,14 @@ def parse_starting(
     text = given.get(option.lower(), default).strip().lower()
     if text in (EARLIEST, LATEST):
         return Starting(text)
-    example = '{"clicks": "<dlsn>"}' if kind == STREAMS else '{"5": 17}'
-    wanted = f"earliest, nor latest, nor JSON such as {example}"
+    if kind == STREAMS and not text.startswith("{"):
+        with suppress(ValueError, SegmentFormatError):  # reported below
+            begin = _begin(given[option.lower()].strip(), kind)
+            if names is None or len(set(names)) != 1:
+                raise OptionError(f'{option}: with several streams, give a position for each: {{"clicks": "1/0/5"}}')
+            return Starting(begin)
+    example = '{"clicks": "1/0/5"}' if kind == STREAMS else '{"5": 17}'
+    wanted = f"earliest, latest, or JSON such as {example}"
     return Starting(default, _each(given, option, names, wanted, lambda value: _begin(value, kind)))
 
 
@@ -102,30 +109,41 @@ def _each(
     try:
         found = json.loads(text)
         if not isinstance(found, dict):
-            raise ValueError("it is no object")
+            raise ValueError("expected a JSON object")
+        found = _unwrapped(found)
         places = {str(name): place(value) for name, value in found.items()}
     except (ValueError, TypeError, KeyError, SegmentFormatError) as error:
-        refused = "neither" if " nor " in wanted else "no"
-        raise OptionError(f"{option}={text!r} is {refused} {wanted}: {error}") from None
+        raise OptionError(f"{option}={text!r} must be {wanted}: {error}") from None
     if names is not None and set(places) != set(names):
         raise OptionError(f"{option} names {', '.join(sorted(places))}, but what is read is {', '.join(sorted(names))}")
     return places
+
+
+def _unwrapped(found: dict[str, Any]) -> dict[str, Any]:
+    """The places in an offset from a query's progress or checkpoint; anything else is returned as it is."""
+    places = found.get(STREAMS, found.get(LEDGERS))
+    return places if found.get("v") == FORMAT and isinstance(places, dict) else found
 
 
 def _begin(value: Any, kind: str) -> Begin:
     if value in (-1, -2):
         return LATEST if value == -1 else EARLIEST
     if kind != STREAMS:
-        return (0, _place(value), 0)
-    if isinstance(value, str):
-        position = DLSN.parse(value)
-        return (_place(position.segment), _place(position.entry), _place(position.slot))
-    if isinstance(value, dict) and set(value) == {"l", "e"}:
-        return (_place(value["l"]), _place(value["e"]), 0)
-    raise ValueError(f"{value!r} is no place")
+        return (0, _place(value["e"] if isinstance(value, dict) else value), 0)
+    if isinstance(value, dict) and {"l", "e"} <= set(value) <= {"l", "e", "o", "a"}:
+        value = [value["l"], value["e"], value.get("o", 0)]
+    elif isinstance(value, str):
+        if value.lower() in (EARLIEST, LATEST):
+            return value.lower()
+        value = list(DLSN.parse(value))
+    if not isinstance(value, list) or len(value) != len(DLSN._fields):
+        raise ValueError(f"{value!r} is not a position")
+    segment, entry, slot = value
+    place = (_place(segment), _place(entry), 0 if slot == -1 else _place(slot))  # slot -1: before the first record
+    return EARLIEST if place == (0, 0, 0) else place
 
 
 def _place(value: Any) -> int:
     if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= MAX_LEDGER_ID:
-        raise ValueError(f"{value!r} is no place")
+        raise ValueError(f"{value!r} is not a position")
     return value

@@ -35,7 +35,7 @@ from pyarrow import fs
 
 from ...bounds import ALL
 from ...errors import JobError, OptionError
-from ...files import open_files
+from ...files import location_of, make_durable, open_files, publish, sync_file
 from .plan import NOTHING_SEEN, Looked, Piece, ScrubPlan, Seen
 
 FORMAT = 1
@@ -56,7 +56,7 @@ class State:
 
     def __init__(self, place: str, *, rows_too: bool = False) -> None:
         self.files, self.root = open_files(place)
-        self.location = place if "://" in place else self.root
+        self.location = location_of(place)
         try:
             found = self.files.get_file_info(fs.FileSelector(self.root, allow_not_found=True))
         except NotADirectoryError:
@@ -190,7 +190,8 @@ class Scrub:
             while some := list(islice(coming, ROWS_AT_ONCE)):
                 writer.write_table(pa.table(_columns(some, schema), schema))
                 yield from some
-        self._files.move(temporary, f"{self.root}/rows/{unit:06d}.parquet")
+        sync_file(self._files, temporary)
+        publish(self._files, temporary, f"{self.root}/rows/{unit:06d}.parquet")
 
     def finish(self, report: Mapping[str, Any], clean: Seen) -> None:
         """The scrub is over. What tasks left that were killed is removed."""
@@ -216,12 +217,14 @@ class Scrub:
     def _write(self, name: str, table: pa.Table) -> None:
         with self._files.open_output_stream(f"{self.root}/{name}") as stream:
             pq.write_table(table, stream)
+        make_durable(self._files, f"{self.root}/{name}")
 
     def _write_json(self, name: str, content: Mapping[str, Any]) -> None:
         temporary = f"{self.root}/.{uuid.uuid4()}{TEMPORARY}"
         with self._files.open_output_stream(temporary) as stream:
             stream.write(json.dumps(content, indent=2).encode() + b"\n")
-        self._files.move(temporary, f"{self.root}/{name}")
+        sync_file(self._files, temporary)
+        publish(self._files, temporary, f"{self.root}/{name}")
 
 
 def _columns(rows: Iterable[tuple[Any, ...]], schema: pa.Schema) -> list[pa.Array]:
