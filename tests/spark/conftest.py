@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -24,7 +25,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             item.add_marker(pytest.mark.spark)
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LiveCluster]:
     """Four bookies."""
     running = LiveCluster(tmp_path_factory.mktemp("bookies"), 4)
@@ -32,9 +33,17 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LiveCluster]:
     running.close()
 
 
-@pytest.fixture(scope="module")
-def spark() -> Iterator[SparkSession]:
-    """Spark on two threads of this machine, as it is without any call of ours. A process has one Spark at a time."""
-    with spark_session("tests", "local[2]") as session:
-        yield session
+@pytest.fixture(scope="package")
+def shared_spark() -> Iterator[ExitStack]:
+    """Owns the local session. A process has one Spark at a time, so tests of a standalone cluster close this first."""
+    with ExitStack() as stack:
+        yield stack
     close_idle()
+
+
+@pytest.fixture(scope="module")
+def spark(shared_spark: ExitStack) -> SparkSession:
+    """The shared session on two threads; `spark_session` starts one only if none is running."""
+    session = shared_spark.enter_context(spark_session("tests", "local[2]"))
+    session.conf.set("spark.sql.shuffle.partitions", "2")
+    return session

@@ -223,7 +223,7 @@ class SparkCluster:
             "SPARK_HOME": str(Path(pyspark.__file__).parent),
             "SPARK_LOCAL_IP": "127.0.0.1",
             "SPARK_WORKER_DIR": str(directory / "work"),
-            "SPARK_MASTER_OPTS": "-Dspark.deploy.maxExecutorRetries=-1",
+            "SPARK_MASTER_OPTS": "-Dspark.deploy.maxExecutorRetries=-1 -Dspark.master.rest.enabled=false",
             "SPARK_DAEMON_MEMORY": "256m",
             "PYSPARK_PYTHON": sys.executable,
         }

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -29,8 +30,9 @@ def executors(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SparkCluster
 
 
 @pytest.fixture(scope="module")
-def remote(executors: SparkCluster) -> Iterator[SparkSession]:
+def remote(executors: SparkCluster, shared_spark: ExitStack) -> Iterator[SparkSession]:
     """A session on that cluster."""
+    shared_spark.close()
     settings = {
         "spark.driver.host": "127.0.0.1",
         "spark.executor.memory": "512m",
@@ -40,6 +42,7 @@ def remote(executors: SparkCluster) -> Iterator[SparkSession]:
         yield session
 
 
+@pytest.mark.long
 def test_reading_and_jobs_on_a_standalone_cluster(
     remote: SparkSession, executors: SparkCluster, cluster: LiveCluster, tmp_path: Path
 ) -> None:
@@ -55,6 +58,7 @@ def test_reading_and_jobs_on_a_standalone_cluster(
 
 
 @pytest.mark.timeout(1800)
+@pytest.mark.long
 def test_executors_and_a_bookie_killed_while_they_read(
     remote: SparkSession, executors: SparkCluster, cluster: LiveCluster
 ) -> None:

@@ -52,6 +52,7 @@ def test_lines_are_ingested_once_and_new_files_later(spark: SparkSession, stream
     assert sorted(streams.payloads("lines")) == numbers(0, 350)
 
 
+@pytest.mark.long
 def test_parquet_becomes_json_or_what_the_sql_says(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     spark.range(50).selectExpr("id", "concat('n', id) as name").write.parquet(str(tmp_path / "rows"))
     for stream, payload in (("as-json", None), ("as-sql", "name")):
@@ -69,6 +70,7 @@ def test_parquet_becomes_json_or_what_the_sql_says(spark: SparkSession, streams:
     assert sorted(streams.payloads("as-sql")) == sorted(b"n%d" % n for n in range(50))
 
 
+@pytest.mark.long
 def test_a_table_over_jdbc_is_ingested_once(spark: SparkSession, streams: Streams) -> None:
     url = "jdbc:derby:memory:ingested;create=true"
     spark.range(20).selectExpr("cast(id as int) as n").write.jdbc(url, "numbers")
@@ -84,6 +86,7 @@ def test_a_table_over_jdbc_is_ingested_once(spark: SparkSession, streams: Stream
     assert sorted(json.loads(each)["n"] for each in streams.payloads("table")) == list(range(20))
 
 
+@pytest.mark.long
 def test_what_is_wrong(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     def run(**wrong: object) -> None:
         bookkeeper.spark.ingest(spark, streams.where, "x", str(tmp_path), **wrong)  # type: ignore[arg-type]

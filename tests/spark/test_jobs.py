@@ -21,6 +21,7 @@ from bookkeeper.errors import BookKeeperError
 from bookkeeper.spark.errors import ExportError, OptionError
 from bookkeeper.spark.jobs.export import exported_paths
 from bookkeeper.types import DigestType
+from bookkeeper.version import install_hint
 
 from .support import LiveCluster, corrupt, lose, spark_command
 
@@ -32,6 +33,7 @@ def payloads(count: int, tag: str) -> list[bytes]:
 # --- export --------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_an_export_is_read_back_by_anybody(spark: SparkSession, cluster: LiveCluster, tmp_path: Path) -> None:
     data = {cluster.write(payloads(n, "x"), password=b"p", custom_metadata={"k": b"v"}): n for n in (2000, 1, 0, 7000)}
     heard = []
@@ -66,6 +68,7 @@ def test_an_export_is_read_back_by_anybody(spark: SparkSession, cluster: LiveClu
         bookkeeper.spark.export(spark, cluster.uri, first, str(tmp_path / "out"), password="p")
 
 
+@pytest.mark.long
 def test_many_small_ledgers_share_a_file(spark: SparkSession, cluster: LiveCluster, tmp_path: Path) -> None:
     made = [cluster.write(payloads(n % 4, "small")) for n in range(30)]
     report = bookkeeper.spark.export(spark, cluster.uri, f"{made[0]}-{made[-1]}", str(tmp_path / "out"))
@@ -113,8 +116,12 @@ def test_an_export_is_added_to(spark: SparkSession, cluster: LiveCluster, tmp_pa
         export()
     assert export(resume=True).rows == 100
     assert not stray.exists()
+    assert [path.read_bytes() for path in out.glob(f"_interrupted/*/{stray.name}")] == [b"torn"]
+    assert export().rows == 0
+    assert spark.read.parquet(str(out)).count() == 3601
 
 
+@pytest.mark.long
 def test_an_export_of_some_entries_is_added_to(spark: SparkSession, cluster: LiveCluster, tmp_path: Path) -> None:
     """What was not asked for is not missed when the ledger is closed at last."""
     with bookkeeper.sync.connect(cluster.uri) as bk, bk.create_ledger() as writer:
@@ -128,6 +135,7 @@ def test_an_export_of_some_entries_is_added_to(spark: SparkSession, cluster: Liv
     assert [row.entry_id for row in rows] == list(range(5, 201))
 
 
+@pytest.mark.long
 def test_an_export_that_stopped_goes_on(spark: SparkSession, cluster: LiveCluster, tmp_path: Path) -> None:
     ledger_id = cluster.write(payloads(3000, "y"))
     out = tmp_path / "out"
@@ -153,6 +161,7 @@ def test_an_export_that_stopped_goes_on(spark: SparkSession, cluster: LiveCluste
         bookkeeper.spark.export(spark, cluster.uri, ledger_id, str(out), resume=True)
 
 
+@pytest.mark.long
 def test_errors_of_jobs_are_one_line(spark: SparkSession, cluster: LiveCluster, tmp_path: Path) -> None:
     ledger_id = cluster.write(payloads(100, "lost"))
     with cluster.stopped():
@@ -171,6 +180,7 @@ def test_errors_of_jobs_are_one_line(spark: SparkSession, cluster: LiveCluster, 
 # --- scrub ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_a_scrub_finds_every_planted_fault_and_nothing_else(spark: SparkSession, cluster: LiveCluster) -> None:
     dice = random.Random(1)
     ledgers = {
@@ -218,6 +228,7 @@ def test_a_scrub_finds_every_planted_fault_and_nothing_else(spark: SparkSession,
     assert report.statuses["underreplicated"] + report.statuses.get("gap", 0) == len(short)
 
 
+@pytest.mark.long
 def test_a_scrub_tells_what_it_could_not_ask_from_what_is_not_there(spark: SparkSession, cluster: LiveCluster) -> None:
     ledger_id = cluster.write(payloads(500, "away"))
     victim = cluster.bookie(cluster.metadata(ledger_id).last_ensemble[1][1])
@@ -291,10 +302,11 @@ def test_mistakes_are_one_line(cluster: LiveCluster, monkeypatch: pytest.MonkeyP
     code, _, told = command(cluster, "usage", "-l", ledger_id)
     assert (code, told) == (
         1,
-        "error: Spark support needs the Python package pyarrow: pip install 'bookkeeper-ledger[spark]'\n",
+        f"error: Spark support needs the Python package pyarrow: {install_hint('spark')}\n",
     )
 
 
+@pytest.mark.long
 def test_a_session_that_is_there_does_not_become_another(cluster: LiveCluster, spark: SparkSession) -> None:
     ledger_id = str(cluster.write(payloads(3, "there")))
     for other in (["--master", "local[7]"], ["--conf", "spark.sql.shuffle.partitions=3"]):
@@ -305,6 +317,7 @@ def test_a_session_that_is_there_does_not_become_another(cluster: LiveCluster, s
     assert spark.range(3).count() == 3, "it goes on"
 
 
+@pytest.mark.long
 def test_a_scrub_as_a_command(cluster: LiveCluster, tmp_path: Path, spark: SparkSession) -> None:
     ledger_id = cluster.write(payloads(300, "command"))
     with cluster.stopped():

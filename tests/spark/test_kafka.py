@@ -80,6 +80,7 @@ def test_batch_jobs(spark: SparkSession, places: Places) -> None:
     assert strings(read(spark, places, streamPattern="topic[23]")) == sorted(messages, key=str)
 
 
+@pytest.mark.long
 def test_streaming_jobs(spark: SparkSession, places: Places, tmp_path: Path) -> None:
     """From one topic to others, with headers, by a query that copies all columns but the topic."""
     headers = [("trace", bytearray(b"1")), ("gone", None)]
@@ -113,6 +114,7 @@ def test_streaming_jobs(spark: SparkSession, places: Places, tmp_path: Path) -> 
     ]
 
 
+@pytest.mark.long
 def test_native_columns_have_the_key_too(spark: SparkSession, streams: Streams, places: Places) -> None:
     frame = spark.createDataFrame([("k", "v")], "key string, payload string")
     frame.write.format("bookkeeper").options(**places.sink(stream="native")).mode("append").save()
@@ -123,6 +125,7 @@ def test_native_columns_have_the_key_too(spark: SparkSession, streams: Streams, 
     assert native.schema("key binary").load().collect() == [(b"k",)]
 
 
+@pytest.mark.long
 def test_rows_that_would_lose_their_key_are_refused(spark: SparkSession, streams: Streams, places: Places) -> None:
     streams.append("raw", [b"KV\x01 is a value, for the stream has no keys"])
     assert read(spark, places, stream="raw", includeHeaders="true").collect()[0][:2] == (

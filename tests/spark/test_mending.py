@@ -73,6 +73,7 @@ def found_in(report: bookkeeper.spark.ScrubReport) -> set[Fault]:
 
 
 @pytest.mark.parametrize("seed", [1, 2] if FULL else [1])
+@pytest.mark.long
 def test_100_faults_of_all_kinds_are_found_and_mended(spark: SparkSession, cluster: LiveCluster, seed: int) -> None:
     dice = random.Random(seed)
     types = (DigestType.CRC32C, DigestType.MAC, DigestType.CRC32)
@@ -124,6 +125,7 @@ def test_100_faults_of_all_kinds_are_found_and_mended(spark: SparkSession, clust
     assert again.clean, again.problems
 
 
+@pytest.mark.long
 def test_what_cannot_be_mended_is_said(spark: SparkSession, cluster: LiveCluster) -> None:
     ledger_id = cluster.write(payloads(77)[:200])
     ensemble = cluster.metadata(ledger_id).last_ensemble[1]

@@ -64,6 +64,7 @@ def live(streams: Streams, name: str) -> list[int]:
     return streams.do(look)
 
 
+@pytest.mark.long
 def test_a_stream_reads_the_same_before_and_after(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     streams.append("clicks", numbers(0, 1000), roll=150)
     before = everything(spark, streams, "clicks")
@@ -85,7 +86,7 @@ def test_a_stream_reads_the_same_before_and_after(spark: SparkSession, streams: 
     assert [each["segment"] for each in report.deleted] == live_before(before)[:-1]
     assert live(streams, "clicks") == live_before(before)[-1:], "the newest completed segment always stays"
     assert everything(spark, streams, "clicks") == before
-    assert streams.payloads("clicks") == [], "other readers do not know of the files"
+    assert streams.payloads("clicks") == numbers(0, 1000), "the Python reader follows the files too"
 
     streams.append("clicks", numbers(1000, 1100))
     assert [bytes(row.payload) for row in rows(spark, streams, "clicks")] == numbers(0, 1100)
@@ -102,6 +103,7 @@ def listed(archive: Path) -> list[dict[str, str]]:
     return [{"uri": str(path)} for path in sorted(archive.rglob("*.parquet"))]
 
 
+@pytest.mark.long
 def test_a_part_of_a_stream_begins_and_ends_in_files(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     async def write(namespace: Namespace) -> None:
         policy = WritePolicy(buffer_bytes=100, roll_records=40)
@@ -131,6 +133,7 @@ def test_a_part_of_a_stream_begins_and_ends_in_files(spark: SparkSession, stream
     assert [part(**options) for options in asked] == before
 
 
+@pytest.mark.long
 def test_keys_and_headers_come_back(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     async def create(namespace: Namespace) -> None:
         await namespace.create("keyed")
@@ -165,6 +168,7 @@ def test_a_query_goes_on_from_files_to_ledgers(spark: SparkSession, streams: Str
     assert query.rows == numbers(0, 350)
 
 
+@pytest.mark.long
 def test_only_what_is_old_enough_and_read_goes(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     streams.append("young", numbers(0, 300), roll=50)
     segments = live(streams, "young")
@@ -180,6 +184,7 @@ def test_only_what_is_old_enough_and_read_goes(spark: SparkSession, streams: Str
     assert live(streams, "young") == segments[2:]
 
 
+@pytest.mark.long
 def test_a_file_that_is_gone_or_damaged_is_said(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     streams.append("fragile", numbers(0, 200), roll=100)
     offload(spark, streams, tmp_path, "fragile", apply=True)
@@ -197,6 +202,7 @@ def test_a_file_that_is_gone_or_damaged_is_said(spark: SparkSession, streams: St
     assert len(rows(spark, streams, "fragile")) == 200, "the ledgers are there"
 
 
+@pytest.mark.long
 def test_a_job_that_was_killed_is_begun_again(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     """Of a killed task there is a temporary file, a damaged one, or a whole one that the index does not name."""
     streams.append("killed", numbers(0, 300), roll=100)
@@ -225,6 +231,7 @@ def test_a_job_that_was_killed_is_begun_again(spark: SparkSession, streams: Stre
     assert [bytes(row.payload) for row in rows(spark, streams, "killed")] == numbers(500, 510), "another life"
 
 
+@pytest.mark.long
 def test_what_was_overwritten_does_not_come_back(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     streams.append("replaced", numbers(0, 200), roll=100)
     offload(spark, streams, tmp_path, "replaced", apply=True)

@@ -109,6 +109,7 @@ async def run_async_block(code: str, orders: Orders) -> dict[str, Any]:
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.long
 def test_the_python_of_the_page(spark: SparkSession, orders: Orders, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("LEDGER_PASSWORD", "s")
     names: dict[str, Any] = {"bookkeeper": bookkeeper, "spark": spark}
@@ -127,6 +128,7 @@ def test_the_python_of_the_page(spark: SparkSession, orders: Orders, monkeypatch
 
 @pytest.mark.skipif(not FULL, reason="`make test-spark`: each command starts a JVM")
 @pytest.mark.timeout(1800)
+@pytest.mark.long
 def test_the_commands_of_the_page(orders: Orders) -> None:
     (orders.directory / "passwords.txt").write_text("s\n")
     places = {**orders.places, " /data/": f" {orders.directory}/data/", " /archive": f" {orders.directory}/archive"}

@@ -10,6 +10,7 @@ import pytest
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.long
 def test_the_pipeline_loses_and_doubles_nothing_when_all_that_can_die_is_killed(tmp_path: Path) -> None:
     source = tmp_path / "input.txt"
     source.write_bytes(b"".join(b"%s line %d \xff\r\n" % ((b"def", b"  if", b"x")[n % 3], n) for n in range(3000)))

@@ -69,6 +69,7 @@ def test_every_column_of_every_entry(spark: SparkSession, cluster: LiveCluster) 
 
 
 @pytest.mark.parametrize("digest", list(DigestType))
+@pytest.mark.long
 def test_every_digest_and_striped_ledgers(spark: SparkSession, cluster: LiveCluster, digest: DigestType) -> None:
     data = payloads(3000, digest.value)
     whole = cluster.write(data, digest=digest, password=b"secret")
@@ -77,6 +78,7 @@ def test_every_digest_and_striped_ledgers(spark: SparkSession, cluster: LiveClus
         assert contents(read(spark, cluster, ledger_id, password="secret")) == data
 
 
+@pytest.mark.long
 def test_entries_of_all_sizes_in_small_batches(spark: SparkSession, cluster: LiveCluster) -> None:
     data = [bytes([n & 0xFF]) * size for n, size in enumerate([0, 1, 100_000, 7, 0, 3_000_000, 5, 5, 5, 4096, 4095, 0])]
     ledger_id = cluster.write(data)
@@ -85,6 +87,7 @@ def test_entries_of_all_sizes_in_small_batches(spark: SparkSession, cluster: Liv
     assert contents(read(spark, cluster, ledger_id, **{"bk.protocol": "v3"})) == data
 
 
+@pytest.mark.long
 def test_ledgers_by_list_range_and_custom_metadata(spark: SparkSession, cluster: LiveCluster) -> None:
     teams = [b"b", b"a"] * 3
     made = [cluster.write([b"%d" % n], custom_metadata={"team": team, "run": b"7"}) for n, team in enumerate(teams)]
@@ -106,6 +109,7 @@ def test_ledgers_by_list_range_and_custom_metadata(spark: SparkSession, cluster:
     assert spark.sql("select cast(payload as string) as text from v").collect()[0].text == "0"
 
 
+@pytest.mark.long
 def test_columns_and_schema(spark: SparkSession, cluster: LiveCluster) -> None:
     ledger_id = cluster.write(payloads(10))
     frame = read(spark, cluster, ledger_id, columns="payload, entry_id")
@@ -117,6 +121,7 @@ def test_columns_and_schema(spark: SparkSession, cluster: LiveCluster) -> None:
     assert "cannot be read as string" in failure(wrong.count)
 
 
+@pytest.mark.long
 def test_work_is_split_by_bytes_and_fragments_and_small_ledgers_are_packed(
     spark: SparkSession, cluster: LiveCluster
 ) -> None:
@@ -131,6 +136,7 @@ def test_work_is_split_by_bytes_and_fragments_and_small_ledgers_are_packed(
     assert partitions(ledgers=f"{small[0]}-{small[-1]}") == 1
 
 
+@pytest.mark.long
 def test_conditions_at_load_time_decide_what_is_read(spark: SparkSession, cluster: LiveCluster) -> None:
     data = payloads(4000)
     first = cluster.write(data)
@@ -153,6 +159,7 @@ def test_conditions_at_load_time_decide_what_is_read(spark: SparkSession, cluste
     assert read(spark, cluster, f"{second},{secret}", passwords=f'{{"{secret}": "p"}}').count() == 8000
 
 
+@pytest.mark.long
 def test_a_dataframe_used_twice_gives_each_use_its_rows(spark: SparkSession, cluster: LiveCluster) -> None:
     """Spark keeps one plan for each load. Nothing a query does may change what another one reads."""
     data = payloads(4000)
@@ -184,6 +191,7 @@ def test_a_dataframe_used_twice_gives_each_use_its_rows(spark: SparkSession, clu
     spark.catalog.dropTempView("twice")
 
 
+@pytest.mark.long
 def test_the_first_action_fixes_what_a_dataframe_reads(spark: SparkSession, cluster: LiveCluster) -> None:
     with silent(cluster) as bk, bk.create_ledger() as writer:
         writer.append_many([b"x"] * 10)
@@ -196,6 +204,7 @@ def test_the_first_action_fixes_what_a_dataframe_reads(spark: SparkSession, clus
         assert read(spark, cluster, writer.id).count() >= 21
 
 
+@pytest.mark.long
 def test_what_ledgers_cannot_be_is_told_in_one_line(spark: SparkSession, cluster: LiveCluster) -> None:
     ledger_id = cluster.write(payloads(10))
     options = f"uri '{cluster.uri}', ledgers '{ledger_id}'"
@@ -214,6 +223,7 @@ def test_what_ledgers_cannot_be_is_told_in_one_line(spark: SparkSession, cluster
     )
 
 
+@pytest.mark.long
 def test_entry_bounds_as_options(spark: SparkSession, cluster: LiveCluster) -> None:
     data = payloads(300)
     ledger_id = cluster.write(data)
@@ -235,6 +245,7 @@ def test_a_ledger_that_is_being_written(spark: SparkSession, cluster: LiveCluste
             writer.append(b"now they did")
 
 
+@pytest.mark.long
 def test_errors_are_told_at_the_driver(spark: SparkSession, cluster: LiveCluster) -> None:
     ledger_id = cluster.write(payloads(10), password=b"p")
 
@@ -252,6 +263,7 @@ def test_errors_are_told_at_the_driver(spark: SparkSession, cluster: LiveCluster
     assert read(spark, cluster, f"{ledger_id},987654", password="p", failOnDataLoss=False).count() == 10
 
 
+@pytest.mark.long
 def test_one_damaged_copy_is_passed_over_and_counted_and_all_of_them_fail_the_query(
     spark: SparkSession, cluster: LiveCluster
 ) -> None:

@@ -62,6 +62,7 @@ def a_ledger_whose_bookie_dies(cluster: LiveCluster) -> int:
         return writer.id
 
 
+@pytest.mark.long
 def test_everything_reads_back_after_the_store_was_wiped(
     spark: SparkSession, wiped: LiveCluster, tmp_path: Path
 ) -> None:
@@ -117,6 +118,17 @@ def test_everything_reads_back_after_the_store_was_wiped(
     assert not scrubbed.statuses.keys() - {"missing", "underreplicated"}, scrubbed.problems
 
 
+def test_one_lost_record_is_rebuilt(spark: SparkSession, cluster: LiveCluster) -> None:
+    ledger_id = cluster.write(payloads(50, 1))
+    cluster.with_store(lambda driver: driver.ledgers.remove(ledger_id))
+    code, out, err = spark_command("rebuild", str(ledger_id), "--bookies", "4", "--apply", uri=cluster.uri)
+    assert (code, out) == (0, "ledgers found: rebuilt: 1\n"), err
+    assert cluster.uri in err
+    with bookkeeper.sync.connect(cluster.uri) as bk, bk.open_ledger(ledger_id) as reader:
+        assert [entry.data for entry in reader.read(0, reader.last_add_confirmed)] == payloads(50, 1)
+
+
+@pytest.mark.long
 def test_lost_copies_are_told(spark: SparkSession, wiped: LiveCluster) -> None:
     gap, thin = (wiped.write(payloads(100, tag)) for tag in (70, 71))
     with wiped.stopped():
@@ -138,6 +150,7 @@ def test_lost_copies_are_told(spark: SparkSession, wiped: LiveCluster) -> None:
     assert bookkeeper.spark.scrub(spark, wiped.uri, thin).clean
 
 
+@pytest.mark.long
 def test_a_stream_reads_the_same_after_rebuild_and_offload(
     spark: SparkSession, wiped: LiveCluster, tmp_path: Path
 ) -> None:

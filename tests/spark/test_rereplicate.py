@@ -37,6 +37,7 @@ async def marked(driver: MetadataDriver) -> list[int]:
     return [mark.ledger_id async for mark in driver.underreplication.list()]
 
 
+@pytest.mark.long
 def test_what_lost_bookies_held_is_copied(spark: SparkSession, losing: LiveCluster, tmp_path: Path) -> None:
     shapes = [(3, 3), (4, 2), (2, 2), (4, 3)]
     ledgers = {}
@@ -99,17 +100,17 @@ def test_what_lost_bookies_held_is_copied(spark: SparkSession, losing: LiveClust
     assert scrubbed.clean, scrubbed.problems
 
 
-def test_open_ledgers_are_left_to_their_writers(spark: SparkSession, losing: LiveCluster) -> None:
-    with bookkeeper.sync.connect(losing.uri) as bk:
+def test_open_ledgers_are_left_to_their_writers(spark: SparkSession, cluster: LiveCluster) -> None:
+    with bookkeeper.sync.connect(cluster.uri) as bk:
         writer = bk.create_ledger(ensemble_size=3, write_quorum=3, ack_quorum=2)
         writer.append(b"one")
-        drained = list(losing.metadata(writer.id).last_ensemble[1])[:1]
-        report = bookkeeper.spark.rereplicate(spark, losing.uri, drained, writer.id)
+        drained = list(cluster.metadata(writer.id).last_ensemble[1])[:1]
+        report = bookkeeper.spark.rereplicate(spark, cluster.uri, drained, writer.id)
         assert (report.done, report.plan.open, report.statuses) == (True, 1, {})
-        assert not losing.metadata(writer.id).closed
-        report = bookkeeper.spark.rereplicate(spark, losing.uri, drained, writer.id, recover_open=True)
+        assert not cluster.metadata(writer.id).closed
+        report = bookkeeper.spark.rereplicate(spark, cluster.uri, drained, writer.id, recover_open=True)
         assert report.statuses == {"moved": 1}
-    metadata = losing.metadata(writer.id)
+    metadata = cluster.metadata(writer.id)
     assert metadata.closed
     assert metadata.last_entry_id == 0
     assert drained[0] not in metadata.last_ensemble[1]

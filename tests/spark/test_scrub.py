@@ -29,6 +29,7 @@ def ledgers_of(report: bookkeeper.spark.ScrubReport) -> set[int]:
     return {row.ledger_id for row in report.rows.select("ledger_id").distinct().collect()}
 
 
+@pytest.mark.long
 def test_a_sample(spark: SparkSession, cluster: LiveCluster) -> None:
     made = [cluster.write(payloads(500, f"sample{n}")) for n in range(10)]
     only = f"{made[0]}-{made[-1]}"
@@ -48,6 +49,7 @@ def test_a_sample(spark: SparkSession, cluster: LiveCluster) -> None:
     assert report.entries == 10 * 50
 
 
+@pytest.mark.long
 def test_what_is_new_since_the_last_scrub(spark: SparkSession, cluster: LiveCluster, tmp_path: Path) -> None:
     first = cluster.write(payloads(300, "old"))
     damaged = cluster.write(payloads(300, "damaged"))
@@ -75,6 +77,7 @@ def test_what_is_new_since_the_last_scrub(spark: SparkSession, cluster: LiveClus
         bookkeeper.spark.scrub(spark, cluster.uri, since="last")
 
 
+@pytest.mark.long
 def test_a_scrub_that_is_killed_goes_on(spark: SparkSession, cluster: LiveCluster, tmp_path: Path) -> None:
     ledger_id = cluster.write(payloads(30_000, "killed"))
     state = tmp_path / "state"

@@ -6,6 +6,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pyarrow as pa
@@ -32,7 +33,8 @@ Part = Callable[[Iterator[pa.RecordBatch]], Iterator[pa.RecordBatch]]
 
 
 @pytest.fixture(scope="module")
-def remote(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SparkSession]:
+def remote(tmp_path_factory: pytest.TempPathFactory, shared_spark: ExitStack) -> Iterator[SparkSession]:
+    shared_spark.close()
     running = SparkCluster(tmp_path_factory.mktemp("speculation") / "spark", ("127.0.0.1", "127.0.0.2"))
     settings = {
         "spark.driver.host": "127.0.0.1",
@@ -74,6 +76,7 @@ def race(place: Path, winner: str) -> Part:
 
 
 @pytest.mark.parametrize("winner", ["original", "copy"])
+@pytest.mark.long
 def test_of_two_attempts_one_counts(remote: SparkSession, cluster: LiveCluster, tmp_path: Path, winner: str) -> None:
     streams = Streams(cluster, f"/speculation-{winner}")
     with bookkeeper.sync.connect(cluster.uri) as bk:

@@ -143,6 +143,7 @@ def test_a_stream_is_read_once(spark: SparkSession, streams: Streams) -> None:
     assert {(row.topic, row.partition, row.key) for row in found} == {("once", 0, None)}
 
 
+@pytest.mark.long
 def test_reads_begin_and_end_at_times_and_transaction_ids(spark: SparkSession, streams: Streams) -> None:
     """To the record, also where several records share an entry."""
 
@@ -168,6 +169,7 @@ def test_reads_begin_and_end_at_times_and_transaction_ids(spark: SparkSession, s
         read(startingTimestamp="5000")
 
 
+@pytest.mark.long
 def test_conditions_at_load_time(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     """On a read, and on a query: other rows, but the same places."""
 
@@ -205,6 +207,7 @@ def test_conditions_at_load_time(spark: SparkSession, streams: Streams, tmp_path
     assert query.rows == numbers(20, 90)
 
 
+@pytest.mark.long
 def test_streams_are_found_by_a_pattern_as_they_come(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     streams.append("log-a", numbers(0, 30))
     streams.append("other", numbers(900, 910))
@@ -252,6 +255,7 @@ def test_a_query_reads_each_record_once(spark: SparkSession, streams: Streams, t
     assert len(query.batches) == before, "nothing is new"
 
 
+@pytest.mark.long
 def test_a_start_at_the_end_is_kept_though_nothing_was_read(
     spark: SparkSession, streams: Streams, tmp_path: Path
 ) -> None:
@@ -264,6 +268,7 @@ def test_a_start_at_the_end_is_kept_though_nothing_was_read(
     assert query.rows == numbers(10, 30)
 
 
+@pytest.mark.long
 def test_ledgers_are_followed(spark: SparkSession, cluster: LiveCluster, tmp_path: Path) -> None:
     with bookkeeper.sync.connect(cluster.uri) as bk:
         writer = bk.create_ledger(ensemble_size=3, write_quorum=3, ack_quorum=2)
@@ -280,6 +285,7 @@ def test_ledgers_are_followed(spark: SparkSession, cluster: LiveCluster, tmp_pat
 
 
 @pytest.mark.parametrize("harm", ["truncated", "made anew"])
+@pytest.mark.long
 def test_what_is_gone_is_an_error_or_left_out(spark: SparkSession, streams: Streams, tmp_path: Path, harm: str) -> None:
     name = harm.replace(" ", "-")
     streams.append(name, numbers(0, 200), roll=40)
@@ -314,6 +320,7 @@ def test_what_is_gone_is_an_error_or_left_out(spark: SparkSession, streams: Stre
         ({"ledgers": "all"}, "named one by one"),
     ],
 )
+@pytest.mark.long
 def test_wrong_options_are_told_in_one_line(
     spark: SparkSession, streams: Streams, cluster: LiveCluster, tmp_path: Path, options: dict[str, str], why: str
 ) -> None:
@@ -323,6 +330,7 @@ def test_wrong_options_are_told_in_one_line(
     assert "Traceback (most" not in str(caught.value)
 
 
+@pytest.mark.long
 def test_a_query_waits_for_enough_and_tells_how_far_it_is(
     spark: SparkSession, streams: Streams, tmp_path: Path
 ) -> None:
@@ -355,6 +363,7 @@ def test_a_query_waits_for_enough_and_tells_how_far_it_is(
     assert position.segment > 0
 
 
+@pytest.mark.long
 def test_tasks_have_so_many_records_at_most(spark: SparkSession, streams: Streams, cluster: LiveCluster) -> None:
     streams.append("many", numbers(0, 300))
     frame = spark.read.format("bookkeeper").options(uri=streams.where, stream="many", maxRecordsPerPartition="60")
@@ -366,6 +375,7 @@ def test_tasks_have_so_many_records_at_most(spark: SparkSession, streams: Stream
     assert sorted(raw.load().rdd.glom().map(len).collect()) == [25, 25, 25, 25]
 
 
+@pytest.mark.long
 def test_a_run_that_ends_with_what_is_there_misses_a_stream_that_is_gone(
     spark: SparkSession, streams: Streams, tmp_path: Path
 ) -> None:
@@ -379,6 +389,7 @@ def test_a_run_that_ends_with_what_is_there_misses_a_stream_that_is_gone(
         query.run()
 
 
+@pytest.mark.long
 def test_a_stream_is_waited_for(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     """By a read, and by a query, which then goes on without."""
     options = {"stream": "later", "waitForStream": "2min", "startingOffsets": "earliest"}
@@ -442,6 +453,7 @@ def test_a_batch_write_is_visible_at_once_and_not_repeated(spark: SparkSession, 
     assert leftovers(streams) == []
 
 
+@pytest.mark.long
 def test_small_segments_of_a_batch_are_merged(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     """In the order of the partitions; and those of a query, batch by batch."""
 
@@ -470,6 +482,7 @@ async def _segments_of(namespace: Namespace, name: str) -> int:
     return len((await namespace.info(name)).segments)
 
 
+@pytest.mark.long
 def test_rows_bring_their_transaction_ids(spark: SparkSession, streams: Streams) -> None:
     frame = spark.range(0, 200, 1, 4).selectExpr("id * 10 as txid", "format_string('record %06d', id) as payload")
     options = {"uri": streams.where, "stream": "numbered"}
@@ -488,6 +501,7 @@ def test_rows_bring_their_transaction_ids(spark: SparkSession, streams: Streams)
         fallen.options(uri=streams.where, stream="falling").mode("append").save()
 
 
+@pytest.mark.long
 def test_appended_rows_are_visible_at_once_and_perhaps_twice(
     spark: SparkSession, streams: Streams, tmp_path: Path
 ) -> None:
@@ -538,6 +552,7 @@ def test_appended_rows_are_visible_at_once_and_perhaps_twice(
     assert found[-rows:] == numbers(0, rows), "in order"
 
 
+@pytest.mark.long
 def test_a_query_appends_to_several_streams(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     """Its tasks want the same ones at once."""
     streams.append("mixed", numbers(0, 120), roll=40)
@@ -551,6 +566,7 @@ def test_a_query_appends_to_several_streams(spark: SparkSession, streams: Stream
     assert leftovers(streams) == []
 
 
+@pytest.mark.long
 def test_overwriting_replaces_what_is_there_at_once(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     """By a batch write, and by each batch of a query with outputMode complete; not by one without rows."""
     streams.append("whole", numbers(0, 50), roll=20)
@@ -574,6 +590,7 @@ def test_overwriting_replaces_what_is_there_at_once(spark: SparkSession, streams
         streams.append("whole", numbers(80, 81))
 
 
+@pytest.mark.long
 def test_a_batch_write_that_fails_leaves_nothing(spark: SparkSession, streams: Streams) -> None:
     rows = [("broken", payload) for payload in numbers(0, 50)] + [("broken", bytes(2 << 20))]
     with pytest.raises(PySparkException, match=r"stream broken, row .*2097152 bytes are too many"):
@@ -614,6 +631,7 @@ def test_a_query_writes_each_record_once(spark: SparkSession, streams: Streams, 
     assert leftovers(streams) == []
 
 
+@pytest.mark.long
 def test_a_checkpoint_that_was_put_back_is_refused(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     """Once by the number of the epoch, once by what it was made from."""
     streams.append("back", numbers(0, 10))
@@ -644,6 +662,7 @@ def test_a_checkpoint_that_was_put_back_is_refused(spark: SparkSession, streams:
         ("cast(null as binary) as payload", {"stream": "x"}, "rows have null"),
     ],
 )
+@pytest.mark.long
 def test_wrong_writes_are_told_in_one_line(
     spark: SparkSession, streams: Streams, columns: str, options: dict[str, str], why: str
 ) -> None:

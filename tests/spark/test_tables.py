@@ -37,6 +37,7 @@ def test_ledgers_fragments_and_bookies(spark: SparkSession, cluster: LiveCluster
     assert bookies == [(name, "writable") for name in sorted(one.id for one in cluster.bookies)]
 
 
+@pytest.mark.long
 def test_streams_segments_and_sinks(spark: SparkSession, cluster: LiveCluster) -> None:
     streams = Streams(cluster, "/tabled")
     streams.append("a", numbers(0, 100), roll=30)
@@ -71,6 +72,7 @@ def test_streams_segments_and_sinks(spark: SparkSession, cluster: LiveCluster) -
         ({"table": "ledgers", "columns": "ledger"}, "has no column 'ledger'"),
     ],
 )
+@pytest.mark.long
 def test_what_is_wrong(spark: SparkSession, cluster: LiveCluster, options: dict[str, str], why: str) -> None:
     with pytest.raises(PySparkException, match=why):
         spark.read.format("bookkeeper").options(uri=cluster.uri, **options).load().count()

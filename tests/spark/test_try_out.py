@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -21,6 +22,19 @@ pytestmark = pytest.mark.timeout(600)
 def listens(master: str) -> bool:
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", int(master.rpartition(":")[2]))) == 0
+
+
+def listening_addresses(directory: Path) -> set[str]:
+    """The addresses that the Spark daemons of this cluster listen on, in the kernel's notation."""
+    sockets = set()
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if (process / "fd" / "1").readlink().parent == directory / "spark":
+                for descriptor in (process / "fd").iterdir():
+                    with suppress(OSError):
+                        sockets.add(str(descriptor.readlink()))
+    rows = [line.split() for table in Path("/proc/net").glob("tcp*") for line in table.read_text().splitlines()[1:]]
+    return {row[1].partition(":")[0] for row in rows if row[3] == "0A" and f"socket:[{row[9]}]" in sockets}
 
 
 def jobs_run(uri: str, master: str, directory: Path) -> None:
@@ -38,6 +52,7 @@ def jobs_run(uri: str, master: str, directory: Path) -> None:
 
 
 @pytest.mark.parametrize("how", [signal.SIGTERM, signal.SIGKILL])
+@pytest.mark.long
 def test_jobs_run_on_a_cluster_of_one_command_which_leaves_nothing(tmp_path: Path, how: signal.Signals) -> None:
     command = [sys.executable, "-m", "bookkeeper", "localbookie", "3", "--dir", str(tmp_path), "--spark", "2"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as cluster:
@@ -45,6 +60,7 @@ def test_jobs_run_on_a_cluster_of_one_command_which_leaves_nothing(tmp_path: Pat
         try:
             uri, master = (cluster.stdout.readline().strip().partition("=")[2] for _ in range(2))
             assert listens(master)
+            assert {address[-8:] for address in listening_addresses(tmp_path)} == {"0100007F"}, "loopback only"
             if how is signal.SIGTERM:
                 jobs_run(uri, master, tmp_path)
         finally:

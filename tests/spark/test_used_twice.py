@@ -126,6 +126,7 @@ def load(spark: SparkSession, options: dict[str, Any]) -> DataFrame:
 
 
 @pytest.mark.parametrize("feature", FEATURES)
+@pytest.mark.long
 def test_each_use_of_a_dataframe_gets_its_rows(spark: SparkSession, data: Data, feature: str) -> None:
     options, keys, count = FEATURES[feature](data)
     rows = [tuple(row) for row in load(spark, options).select(*keys).collect()]
@@ -154,6 +155,7 @@ def test_each_use_of_a_dataframe_gets_its_rows(spark: SparkSession, data: Data, 
 
 
 @pytest.mark.parametrize("kind", ["ledger", "stream", "kafka"])
+@pytest.mark.long
 def test_each_use_in_a_query_gets_its_rows(spark: SparkSession, data: Data, tmp_path: Path, kind: str) -> None:
     options: dict[str, Any] = {
         "ledger": {"uri": data.uri, "ledgers": data.ledger, "password": "p", "maxEntriesPerTrigger": 150},
