@@ -16,7 +16,7 @@ import bookkeeper.sync
 from bookkeeper.cli.jobs import JobOptions
 from bookkeeper.cli.settings import SparkClusterOptions
 from bookkeeper.client.client import BookKeeper
-from bookkeeper.errors import StreamConflictError
+from bookkeeper.errors import NoSuchLedgerOnMetadataError, StreamConflictError
 from bookkeeper.spark.errors import ArchiveError, ExportError, OptionError, StreamLossError
 from bookkeeper.spark.files import join, open_files
 from bookkeeper.spark.jobs import offloading
@@ -25,6 +25,7 @@ from bookkeeper.spark.jobs.export_file import write_part
 from bookkeeper.spark.jobs.export_manifest import Manifest
 from bookkeeper.spark.jobs.running import connected
 from bookkeeper.spark.options import ReadOptions
+from bookkeeper.spark.reading import RangeReader
 from bookkeeper.spark.streaming.queries import RecordReader
 from bookkeeper.spark.streaming.stream_options import StreamOptions
 from bookkeeper.streams.archive import find_txid, parquet, read_entries
@@ -229,6 +230,27 @@ def test_reads_in_progress_fall_back_to_the_archive(stream):
     with pytest.raises(StreamLossError, match="segment 1"):
         list(late)
     assert list(late_lenient) == numbers(9, 24)
+
+
+def test_a_read_switches_to_the_file_within_a_ledger(stream, monkeypatch):
+    stream.offload()
+    read = RangeReader._patiently
+
+    async def deleted_after_one_entry(reader, chunk):
+        if chunk.first:
+            raise NoSuchLedgerOnMetadataError("deleted", ledger_id=chunk.ledger_id)
+        return await read(reader, chunk._replace(last=0))
+
+    monkeypatch.setattr(RangeReader, "_patiently", deleted_after_one_entry)
+    assert stream.read(startingOffsets="1/0/1") == numbers(1, 24)
+    with pytest.raises(StreamLossError, match="deleted"):
+        stream.read(readFrom="ledger")
+
+
+def test_a_sealed_stream_is_offloaded(stream):
+    stream.do(lambda namespace: namespace.seal("s"))
+    assert stream.offload(delete=True).rows == 24
+    assert stream.read(readFrom="archive") == numbers(0, 24)
 
 
 def test_every_printed_position_is_accepted(stream):

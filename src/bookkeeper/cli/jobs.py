@@ -143,8 +143,8 @@ def check_namespace(store: SparkClusterOptions, namespace: str, options: Mapping
     how = (named.configuration(), named.metadata_timeout)
     with session_once(named.uri, *how) as cluster, namespace_session(namespace, *how) as streams:
         bound = streams.client.client
-        expected = cluster.run(cluster.client.context.driver.admin.instance_id())
-        if streams.run(bound.context.driver.admin.instance_id()) != expected:
+        expected = cluster.run(cluster.client.context.driver.instance_id())
+        if streams.run(bound.context.driver.instance_id()) != expected:
             raise ConfigurationError(
                 f"namespace {namespace} belongs to {bound.service_uri}, not to {named.uri}: "
                 "correct --namespace or the cluster; nothing was changed"

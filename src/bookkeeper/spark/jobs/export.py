@@ -174,7 +174,7 @@ class _Prepared(NamedTuple):
 def _prepare(options: ReadOptions, here: Output | None, append: bool, resume: bool) -> _Prepared:
     exported = here.exported(options, append) if here else {}
     with connected(options) as session:
-        instance_id = session.run(session.client.context.driver.admin.instance_id())
+        instance_id = session.run(session.client.context.driver.instance_id())
         if here and here.manifest.generations and here.manifest.summary().get("instance_id") not in (None, instance_id):
             raise ExportError(f"{here.root} holds an export of another cluster: choose another output")
         plan = session.run(plan_read(session.client, options, _already(exported)))

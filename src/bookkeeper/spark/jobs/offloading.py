@@ -13,14 +13,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing, nullcontext
+from contextlib import closing, nullcontext, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, TypeVar
 
 from pyspark.sql import SparkSession
 
-from ...errors import IncorrectParameterError
+from ...errors import IncorrectParameterError, NoSuchLedgerOnMetadataError
 from ...runtime.api import Runtime
 from ...runtime.real import RealRuntime
 from ...streams.archive.parquet import COLUMNS, RAW_PAYLOAD, open_copy
@@ -240,8 +240,7 @@ async def _plan_stream(namespace: Namespace, job: OffloadJob, name: str, complet
 
     due = wanted(segments, done.keys(), completed_before, job.keep)
     if job.repair:
-        ledgers = {segment.ledger_id for segment in segments}
-        due += [_as_copied(copy) for copy in done.values() if copy.segment.ledger_id in ledgers]
+        due += await _repairable(namespace, segments, done.values())
     plan = StreamPlan(name, await gather_bounded(unit_of, due, AT_ONCE))
     if job.delete:
         plan.doomed, reason = deletion(segments, done, completed_before, job.keep, await _unread(namespace, name))
@@ -254,9 +253,18 @@ async def _plan_stream(namespace: Namespace, job: OffloadJob, name: str, complet
     return plan
 
 
-def _as_copied(copy: Offloaded) -> SegmentMetadata:
-    """Undo a later truncation of a segment that was copied whole."""
-    return replace(copy.segment, status=0) if copy.rows == copy.segment.records else copy.segment
+async def _repairable(
+    namespace: Namespace, live: Sequence[SegmentMetadata], copies: Iterable[Offloaded]
+) -> list[SegmentMetadata]:
+    """The offloaded segments that still have ledgers. Those copied whole are returned without later truncation."""
+    ledgers = {segment.ledger_id for segment in live}
+    found = []
+    for copy in copies:
+        if copy.segment.ledger_id in ledgers:
+            with suppress(NoSuchLedgerOnMetadataError):  # a truncated segment's record can outlive its ledger
+                await namespace.client.get_ledger_metadata(copy.segment.ledger_id)
+                found.append(replace(copy.segment, status=0) if copy.rows == copy.segment.records else copy.segment)
+    return found
 
 
 # --- files ---

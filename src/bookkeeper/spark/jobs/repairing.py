@@ -64,7 +64,7 @@ class Tools:
         if await self.driver.underreplication.info(lock.ledger_id) is None:
             return
         record, last_confirmed = await self.look(lock.ledger_id)
-        if record.value.closed and not await self.repair.damages(record.value, last_confirmed, 0):
+        if record.value.closed and not await self.repair.fill_gaps(record.value, last_confirmed, 0):
             await lock.mark_replicated()
 
 
