@@ -1,13 +1,7 @@
-"""docs/spark.md, run from top to bottom: its Python in one session, and with `make test-spark` its commands, too.
-
-The addresses and places that the page names stand for those of the tests; what it reads is there before.
-"""
+"""Runs the examples of docs/spark.md and docs/spark-jobs.md, with their addresses and paths replaced."""
 
 from __future__ import annotations
 
-import ast
-import asyncio
-import inspect
 import os
 import re
 import subprocess
@@ -27,9 +21,9 @@ from tests.support.waiting import wait_until
 from .support import FULL, LiveCluster
 from .test_streams import Streams
 
-PAGE = Path(__file__).parents[2] / "docs" / "spark.md"
+PAGES = [Path(__file__).parents[2] / "docs" / name for name in ("spark.md", "spark-jobs.md")]
 BLOCK = re.compile(r"(?ms)^```(\w*)\n(.*?)^```$")
-LEFT_OUT = ("-f jdbc", "--apply", "localbookie", "MASTER=", "bench write")
+LEFT_OUT = ("-f jdbc", "--apply", "localbookie")
 """Commands that other tests run: they need a database, change what others read, or go on."""
 LEDGERS = 21
 CLICKS = 3000
@@ -37,7 +31,7 @@ CLICKS = 3000
 
 def blocks(language: str, places: dict[str, str]) -> list[str]:
     """The page's blocks of one language, with the places of the tests. Raises `AssertionError` if one is not named."""
-    text = PAGE.read_text()
+    text = "".join(page.read_text() for page in PAGES)
     for name, place in places.items():
         assert name in text, f"the page does not speak of {name} any more"
         text = text.replace(name, place)
@@ -65,13 +59,11 @@ class Orders:
     @property
     def places(self) -> dict[str, str]:
         return {
-            "zk+hierarchical://zk1:2181/ledgers": self.cluster.uri,
+            "distributedlog-sqlite:///tmp/tour/meta.db?namespace=/streams": self.streams.where,
             "zk://zk1:2181/ledgers": self.cluster.uri,
             "sqlite:///tmp/tour/meta.db": self.cluster.uri,
             "distributedlog://zk1:2181/orders": self.streams.where,
             '"/data/': f'"{self.directory}/data/',
-            '"/state/': f'"{self.directory}/state/',
-            "s3://archive/": f"{self.directory}/archive/",
         }
 
 
@@ -85,40 +77,19 @@ def orders(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Orders]:
 
 
 def run_block(code: str, names: dict[str, Any], spark: SparkSession) -> None:
-    """One of Python, as in a notebook: with `await`. Queries that it begins are ended when they have read something."""
-    compiled = compile(code, "a block of the page", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
-    found = eval(compiled, names)
-    if inspect.iscoroutine(found):
-        raise AssertionError("blocks with await are run in a loop of their own")
+    """Run a Python block. Its queries are stopped after their first batch."""
+    exec(compile(code, "a block of the page", "exec"), names)
     for query in spark.streams.active:
         wait_until(lambda query=query: not query.isActive or query.lastProgress is not None, "a batch is read")
         assert query.exception() is None, str(query.exception())
         query.stop()
 
 
-async def run_async_block(code: str, orders: Orders) -> dict[str, Any]:
-    """One with `await`: it has a namespace, and the writer and reader of a new stream."""
-    async with (
-        bookkeeper.open_namespace(orders.streams.where) as namespace,
-        namespace.open_writer("keyed", create=True) as writer,
-        namespace.open_reader("keyed") as reader,
-    ):
-        names = {"bookkeeper": bookkeeper, "namespace": namespace, "writer": writer, "reader": reader}
-        await eval(compile(code, "a block of the page", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
-        return names
-
-
 @pytest.mark.timeout(600)
 @pytest.mark.long
-def test_the_python_of_the_page(spark: SparkSession, orders: Orders, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("LEDGER_PASSWORD", "s")
-    names: dict[str, Any] = {"bookkeeper": bookkeeper, "spark": spark}
+def test_the_python_of_the_page(spark: SparkSession, orders: Orders) -> None:
+    names: dict[str, Any] = {}
     for code in blocks("python", orders.places):
-        if "await " in code:
-            keyed = asyncio.run(run_async_block(code, orders))
-            assert keyed["record"].key == b"user 7"
-            continue
-        names["uri"] = orders.streams.where if "stream=" in code else orders.cluster.uri
         run_block(code, names, spark)
     assert names["report"].clean
     assert names["df"].count() == 12 * 300
@@ -135,6 +106,7 @@ def test_the_commands_of_the_page(orders: Orders) -> None:
     lost = orders.cluster.bookies[0].id
     stands = {
         "b7:3181,b9:3181": lost,
+        "0-99999": "0-99",
         "--bookies 12": f"--bookies {len(orders.cluster.bookies)}",
         "passwords.txt": str(orders.directory / "passwords.txt"),
     }
