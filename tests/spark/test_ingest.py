@@ -95,7 +95,7 @@ def test_what_is_wrong(spark: SparkSession, streams: Streams, tmp_path: Path) ->
         run()
     with pytest.raises(OptionError, match="needs a sink id and an epoch"):
         run(format="jdbc", checkpoint="/c")
-    with pytest.raises(OptionError, match="is none of text"):
+    with pytest.raises(OptionError, match="must be one of text"):
         run(format="xml")
     shutil.rmtree(tmp_path)
     with pytest.raises(JobError, match="PATH_NOT_FOUND"):
@@ -113,7 +113,7 @@ def test_the_command_shows_first_and_then_ingests(spark: SparkSession, streams: 
     lines(files, "0.json", [b'{"id": %d, "name": "n%d"}' % (n, n) for n in range(30)])
     given = (str(files), "commanded", "-N", streams.where, "-f", "json", "--checkpoint", str(tmp_path / "state"))
     shown = command(*given, "--payload", "concat(id, ' ', name)", "--dry-run")
-    assert shown.splitlines()[:2] == ["columns: id bigint, name string", "records of commanded, the first ones:"]
+    assert shown.splitlines()[:2] == ["columns: id bigint, name string", "first records for commanded:"]
     assert sorted(shown.splitlines()[2:]) == [f"{n} n{n}" for n in range(5)]
     assert not (tmp_path / "state").exists()
     report = json.loads(command(*given, "--payload", "concat(id, ' ', name)", "--json"))

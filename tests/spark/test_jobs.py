@@ -173,7 +173,7 @@ def test_errors_of_jobs_are_one_line(spark: SparkSession, cluster: LiveCluster, 
     assert "\n" not in str(caught.value)
     partial = bookkeeper.spark.export(spark, cluster.uri, ledger_id, str(tmp_path / "b"), failOnDataLoss=False)
     assert (partial.rows, partial.lost_entries) == (99, 1)
-    with pytest.raises(OptionError, match="read back"):
+    with pytest.raises(OptionError, match="for verification"):
         bookkeeper.spark.export(spark, cluster.uri, ledger_id, str(tmp_path / "c"), columns="entry_id")
 
 
@@ -282,7 +282,7 @@ def test_dry_runs_start_no_spark(cluster: LiveCluster, tmp_path: Path) -> None:
         0,
         "1 ledger with 100 entries, 3.3 KB of payload, in 1 task would be checked, every copy\n",
     )
-    assert command(cluster, "usage", "-l", ledger_id, "-n")[1] == "1 ledger would be looked at\n"
+    assert command(cluster, "usage", "-l", ledger_id, "-n")[1] == "1 ledger would be measured\n"
 
 
 def test_mistakes_are_one_line(cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -136,5 +136,5 @@ def test_rows_that_would_lose_their_key_are_refused(spark: SparkSession, streams
     with pytest.raises(PySparkException, match="stream raw has records without keys") as caught:
         frame.write.format("bookkeeper").options(**places.sink(stream="raw")).mode("append").save()
     assert "Traceback (most" not in str(caught.value)
-    with pytest.raises(PySparkException, match="what Kafka's source and sink call so is streams here"):
+    with pytest.raises(PySparkException, match="the equivalent of this Kafka option is streams"):
         read(spark, places, subscribe="topic1").collect()

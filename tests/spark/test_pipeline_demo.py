@@ -23,7 +23,7 @@ def test_the_pipeline_loses_and_doubles_nothing_when_all_that_can_die_is_killed(
     )
     assert done.returncode == 0, done.stdout + done.stderr
     said = " ".join(done.stdout.split())
-    for killed in ("a Python worker", "bookie 127", "the driver and its Java"):
+    for killed in ("a Python worker", "bookie 127", "the driver and its JVM"):
         assert killed in said
     assert said.endswith("duplicates = 0, lost = 0")
     assert chart.stat().st_size > 10_000

@@ -214,7 +214,7 @@ def test_what_ledgers_cannot_be_is_told_in_one_line(spark: SparkSession, cluster
         lambda: frame.write.format("bookkeeper").option("uri", cluster.uri).mode("append").save()
     )
     payload = frame.select("payload")
-    assert "give the option stream" in failure(
+    assert "set the stream option" in failure(
         lambda: payload.write.format("bookkeeper").option("uri", cluster.uri).mode("append").save()
     )
     required = StructType([StructField("payload", BinaryType(), nullable=False)])
@@ -296,7 +296,7 @@ def test_a_bookie_that_is_down(spark: SparkSession, cluster: LiveCluster) -> Non
         assert read(spark, cluster, safe).selectExpr(CHECKSUM_SQL).collect()[0][0] == checksum(data)
         started = time.monotonic()
         text = failure(lambda: read(spark, cluster, alone).count())
-        assert f"ledger {alone}, entry 0: no good copy within reach. bookie {victim.id}: " in text
+        assert f"ledger {alone}, entry 0: no good copy is reachable. bookie {victim.id}: " in text
         assert time.monotonic() - started < 60
     finally:
         cluster.restart(victim)

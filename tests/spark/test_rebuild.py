@@ -87,7 +87,7 @@ def test_everything_reads_back_after_the_store_was_wiped(
         await driver.ledgers.create(kept, before[kept])
 
     wiped.with_store(put_back)
-    with pytest.raises(JobError, match="5 bookies run, and 6 are expected"):
+    with pytest.raises(JobError, match="5 bookies are running, expected 6"):
         rebuild(spark, options(wiped, ids), Known(expected=6))
     with pytest.raises(OptionError, match="which ids"):
         rebuild(spark, options(wiped, "all"), Known())
@@ -102,7 +102,7 @@ def test_everything_reads_back_after_the_store_was_wiped(
     arguments = ["--bookies", "5", "--passwords", str(passwords), "--apply"]
     code, out, told = spark_command("rebuild", ids, *arguments, uri=wiped.uri)
     assert code == 1, told
-    assert f"ledger {stranger} is undecided: none of the passwords is its own" in told
+    assert f"ledger {stranger} is undecided: none of the passwords matches" in told
     assert f"present: 1, rebuilt: {len(ledgers)}, undecided: 1" in out
 
     with bookkeeper.sync.connect(wiped.uri) as bk:

@@ -93,7 +93,7 @@ def test_a_scrub_that_is_killed_goes_on(spark: SparkSession, cluster: LiveCluste
     units = json.loads((state / "00000000" / "plan.json").read_text())["units"]
     assert 3 < len(done) < units
 
-    with pytest.raises(JobError, match="was asked for other things"):
+    with pytest.raises(JobError, match="used different options"):
         bookkeeper.spark.scrub(spark, cluster.uri, ledger_id, state=str(state), sample="1")
     report = bookkeeper.spark.scrub(spark, cluster.uri, ledger_id, state=str(state), targetPartitionBytes="20k")
     assert report.clean, report.problems
@@ -132,11 +132,11 @@ def test_mistakes_are_one_line(cluster: LiveCluster, tmp_path: Path) -> None:
         code, _, told = spark_command("scrub", *arguments, uri=cluster.uri)
         return code, told
 
-    wrong = "is neither a share such as 5% or 0.05, nor a number such as 500"
+    wrong = "must be a fraction such as 5% or 0.05, or a count such as 500"
     assert command("--sample", "half") == (2, f"error: sample='half' {wrong}\n")
     assert command("--since", "last") == (
         2,
-        "error: since=last needs a state: the directory that says what the last scrubs have seen\n",
+        "error: since=last needs a state directory (--state) with the results of earlier scrubs\n",
     )
     ledger_id = str(cluster.write(payloads(10, "dry")))
     state = tmp_path / "state"

@@ -284,7 +284,7 @@ def test_ledgers_are_followed(spark: SparkSession, cluster: LiveCluster, tmp_pat
     assert max(map(len, query.batches.values())) <= 20
 
 
-@pytest.mark.parametrize("harm", ["truncated", "made anew"])
+@pytest.mark.parametrize("harm", ["truncated", "recreated"])
 @pytest.mark.long
 def test_what_is_gone_is_an_error_or_left_out(spark: SparkSession, streams: Streams, tmp_path: Path, harm: str) -> None:
     name = harm.replace(" ", "-")
@@ -302,7 +302,7 @@ def test_what_is_gone_is_an_error_or_left_out(spark: SparkSession, streams: Stre
         await namespace.delete(name)
 
     streams.do(truncate if harm == "truncated" else delete)
-    if harm == "made anew":
+    if harm == "recreated":
         streams.append(name, numbers(500, 520))
     with pytest.raises(PySparkException, match=f"{name}: .*{harm}.*failOnDataLoss=false"):
         strict.run()
@@ -315,9 +315,9 @@ def test_what_is_gone_is_an_error_or_left_out(spark: SparkSession, streams: Stre
     ("options", "why"),
     [
         ({"stream": "nowhere"}, "there is no stream nowhere"),
-        ({"stream": "once", "ledgers": "5"}, "ledgers: it is for ledgers"),
+        ({"stream": "once", "ledgers": "5"}, "ledgers: applies to ledgers"),
         ({"stream": "once", "startingOffsets": '{"other": -1}'}, "startingOffsets names other"),
-        ({"ledgers": "all"}, "named one by one"),
+        ({"ledgers": "all"}, "explicit ledger ids"),
     ],
 )
 @pytest.mark.long
@@ -577,7 +577,7 @@ def test_overwriting_replaces_what_is_there_at_once(spark: SparkSession, streams
         frame.write.format("bookkeeper").options(**options, sinkId="daily", epoch="1").mode("overwrite").save()
     assert sorted(streams.payloads("whole")) == numbers(50, 80)
     assert streams.payloads("beside") == numbers(0, 5)
-    with pytest.raises(PySparkException, match="no rows to overwrite anything with"):
+    with pytest.raises(PySparkException, match="cannot overwrite a stream with no rows"):
         frame.limit(0).write.format("bookkeeper").options(**options).mode("overwrite").save()
     assert sorted(streams.payloads("whole")) == numbers(50, 80)
 
@@ -593,7 +593,7 @@ def test_overwriting_replaces_what_is_there_at_once(spark: SparkSession, streams
 @pytest.mark.long
 def test_a_batch_write_that_fails_leaves_nothing(spark: SparkSession, streams: Streams) -> None:
     rows = [("broken", payload) for payload in numbers(0, 50)] + [("broken", bytes(2 << 20))]
-    with pytest.raises(PySparkException, match=r"stream broken, row .*2097152 bytes are too many"):
+    with pytest.raises(PySparkException, match=r"stream broken, row .*2097152 bytes exceed the record size limit"):
         frame_of(spark, rows).write.format("bookkeeper").options(uri=streams.where).mode("append").save()
     assert not streams.do(lambda namespace: namespace.exists("broken"))
 
@@ -654,11 +654,15 @@ def test_a_checkpoint_that_was_put_back_is_refused(spark: SparkSession, streams:
     ("columns", "options", "why"),
     [
         ("payload, 1 as n", {"stream": "x"}, "n cannot be written"),
-        ("payload", {}, "give the option stream"),
+        ("payload", {}, "set the stream option"),
         ("1 as payload", {"stream": "x"}, "binary or string"),
-        ("payload", {"stream": "x", "sinkId": "y"}, "go together"),
+        ("payload", {"stream": "x", "sinkId": "y"}, "set together"),
         ("payload", {"stream": "x", "strem": "y"}, "did you mean stream"),
-        ("payload", {"stream": "x", "delivery": "at-least-once", "sinkId": "a", "epoch": "1"}, "nothing is counted"),
+        (
+            "payload",
+            {"stream": "x", "delivery": "at-least-once", "sinkId": "a", "epoch": "1"},
+            "not supported with delivery",
+        ),
         ("cast(null as binary) as payload", {"stream": "x"}, "rows have null"),
     ],
 )

@@ -67,8 +67,8 @@ def test_streams_segments_and_sinks(spark: SparkSession, cluster: LiveCluster) -
 @pytest.mark.parametrize(
     ("options", "why"),
     [
-        ({"table": "tables"}, "is none of ledgers, fragments, bookies, streams, segments, sinks"),
-        ({"table": "bookies", "ledgers": "5"}, "ledgers: it does not go with table=bookies"),
+        ({"table": "tables"}, "must be one of ledgers, fragments, bookies, streams, segments, sinks"),
+        ({"table": "bookies", "ledgers": "5"}, "ledgers: not supported with table=bookies"),
         ({"table": "ledgers", "columns": "ledger"}, "has no column 'ledger'"),
     ],
 )

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from ..spark.options import ReadOptions
 
 LedgersOption = Annotated[
-    str, typer.Option("--ledgers", "-l", help="Ids and ranges: 5,10-20,100- ; or all.", show_default=True)
+    str, typer.Option("--ledgers", "-l", help="Ledger ids and ranges (5,10-20,100-), or all.", show_default=True)
 ]
 WhereOption = Annotated[
     list[str] | None,
@@ -37,7 +37,7 @@ OpenOption = Annotated[
         help="Ledgers still being written: lac (read what is confirmed), skip, or recover (fence and close).",
     ),
 ]
-DryRunOption = Annotated[bool, typer.Option("--dry-run", "-n", help="Say what would be done, and do not.")]
+DryRunOption = Annotated[bool, typer.Option("--dry-run", "-n", help="Show the plan without changing anything.")]
 MasterOption = Annotated[
     str | None,
     typer.Option("--master", "-m", envvar="MASTER", help="Spark master. Default: this machine's cores."),
@@ -47,10 +47,12 @@ ConfOption = Annotated[
 ]
 OptionOption = Annotated[
     list[str] | None,
-    typer.Option("--option", "-o", metavar="KEY=VALUE", help="An option of reads, see docs/spark.md. Repeatable."),
+    typer.Option("--option", "-o", metavar="KEY=VALUE", help="A read option (see docs/spark.md). Repeatable."),
 ]
-VerboseOption = Annotated[bool, typer.Option("--verbose", help="Show what Spark logs.")]
-RowsOption = Annotated[str | None, typer.Option("--output", help="Also write all rows here, as Parquet.")]
+VerboseOption = Annotated[bool, typer.Option("--verbose", help="Show Spark's log.")]
+RowsOption = Annotated[
+    str | None, typer.Option("--output", help="Also write the full results to this directory as Parquet.")
+]
 
 
 @dataclass(frozen=True)

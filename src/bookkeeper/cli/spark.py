@@ -40,9 +40,7 @@ if TYPE_CHECKING:
     from ..spark.jobs.usage import UsageReport
     from ..spark.planning import Plan
 
-app = typer.Typer(
-    no_args_is_help=True, help="Export, scrub and measure ledgers, ingest files, offload streams, with Apache Spark."
-)
+app = typer.Typer(no_args_is_help=True, help="Run Apache Spark jobs: ingest, export, offload, verify and repair data.")
 app.command()(rereplicate)
 app.command()(rebuild)
 app.command()(offload)
@@ -55,16 +53,14 @@ app.command()(mend)
 @app.command()
 @grouped
 def export(
-    output: Annotated[str, typer.Argument(help="A new directory, or an address such as s3://bucket/path.")],
+    output: Annotated[str, typer.Argument(help="A new directory, or a URI such as s3://bucket/path.")],
     job: JobOptions,
     password: PasswordOption = "",
-    resume: Annotated[bool, typer.Option("--resume", help="Go on with an export that stopped.")] = False,
-    append: Annotated[
-        bool, typer.Option("--append", help="Add what a finished export does not hold yet: nightly, for instance.")
-    ] = False,
+    resume: Annotated[bool, typer.Option("--resume", help="Continue an interrupted export.")] = False,
+    append: Annotated[bool, typer.Option("--append", help="Add new ledgers and entries to a finished export.")] = False,
     compression: Annotated[str, typer.Option("--compression", help="zstd, snappy, gzip, lz4 or none.")] = "zstd",
 ) -> None:
-    """Write ledgers to Parquet files, many small ledgers to a file, with a manifest; read them back and compare."""
+    """Export ledgers to verified Parquet files with a manifest."""
     with cli_errors():
         options = job.reading(password)
         from ..spark.jobs import export as work
@@ -91,9 +87,9 @@ def _show_export(report: ExportReport) -> None:
             ("ledgers", f"{report.ledgers:,}"),
             ("entries", f"{report.rows:,}, {human_bytes(report.bytes)} of payload"),
             ("files", f"{report.files:,}, {human_bytes(report.file_bytes)}"),
-            ("read back", "every file, equal to what the bookies gave"),
-            ("damaged copies passed over", f"{report.damaged_copies:,}"),
-            ("manifest", report.manifest or "as it was: there was nothing new"),
+            ("read back", "all files match the data read from the bookies"),
+            ("damaged replicas skipped", f"{report.damaged_copies:,}"),
+            ("manifest", report.manifest or "unchanged: no new data"),
         ],
     )
 
@@ -106,33 +102,44 @@ class OnceOptions:
     """By what it is known which rows are there already."""
 
     checkpoint: Annotated[
-        str | None, typer.Option("--checkpoint", help="Of files: a directory that says what was read. Keep it.")
+        str | None,
+        typer.Option(
+            "--checkpoint", help="For files: the directory that records ingested files. Reuse it on every run."
+        ),
     ] = None
-    sink_id: Annotated[str | None, typer.Option("--sink-id", help="Of JDBC, with --epoch: who writes.")] = None
-    epoch: Annotated[int | None, typer.Option("--epoch", min=0, help="Of JDBC: the same one again writes nothing.")] = (
-        None
-    )
+    sink_id: Annotated[
+        str | None, typer.Option("--sink-id", help="For JDBC: the name of this writer. Requires --epoch.")
+    ] = None
+    epoch: Annotated[
+        int | None, typer.Option("--epoch", min=0, help="For JDBC: the batch number. Repeating it writes nothing.")
+    ] = None
 
 
 @app.command()
 @grouped
 def ingest(
-    source: Annotated[str, typer.Argument(help="A directory or pattern of files; with -f jdbc the name of a table.")],
-    stream: Annotated[str, typer.Argument(help="The stream; it is made if it is not there.")],
+    source: Annotated[str, typer.Argument(help="A directory or glob pattern; with -f jdbc, a table name.")],
+    stream: Annotated[str, typer.Argument(help="Target stream, created if it does not exist.")],
     spark_options: SparkOptions,
     store: SparkClusterOptions,
     once: OnceOptions,
     namespace: Annotated[
         str,
         typer.Option(
-            "--namespace", "-N", envvar="BOOKKEEPER_NAMESPACE", help="Its address: distributedlog://zk1:2181/orders"
+            "--namespace",
+            "-N",
+            envvar="BOOKKEEPER_NAMESPACE",
+            help="Namespace URI, such as distributedlog://zk1:2181/orders.",
         ),
     ],
     format: Annotated[
-        str, typer.Option("--format", "-f", help="text (a line a record), json, csv, parquet, orc or jdbc.")
+        str, typer.Option("--format", "-f", help="text (one record per line), json, csv, parquet, orc or jdbc.")
     ] = "text",
     payload: Annotated[
-        str | None, typer.Option("--payload", help="SQL that makes a record of a row. Default: the row as JSON.")
+        str | None,
+        typer.Option(
+            "--payload", help="SQL expression for the record. Default: the line for text, else the row as JSON."
+        ),
     ] = None,
     option: Annotated[
         list[str] | None,
@@ -140,13 +147,14 @@ def ingest(
     ] = None,
     write_option: Annotated[
         list[str] | None,
-        typer.Option("--write-option", metavar="KEY=VALUE", help="An option of writes, see docs/spark.md. Repeatable."),
+        typer.Option("--write-option", metavar="KEY=VALUE", help="A write option (see docs/spark.md). Repeatable."),
     ] = None,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Write files, or a table over JDBC, to a stream, each row once.
+    """Append files or a JDBC table to a stream.
 
-    After a failure, or when there are more files, begin it again with the same checkpoint.
+    Rerun with the same checkpoint after a failure or to add new files; no row is duplicated.
+    Spark's default parsing can skip files and alter values: see docs/spark-jobs.md.
     """
     with cli_errors():
         require_packages()
@@ -157,7 +165,7 @@ def ingest(
         plan = work.IngestPlan(
             namespace, stream, source, format, once.checkpoint, once.sink_id, once.epoch, payload, reading, writing
         )
-        with spark_options.on_spark("ingest", "looking" if dry_run else "ingesting") as (spark, on_progress):
+        with spark_options.on_spark("ingest", "previewing" if dry_run else "ingesting") as (spark, on_progress):
             if dry_run:
                 _show_preview(work.preview(spark, plan), stream, spark_options.as_json)
                 return
@@ -174,7 +182,7 @@ def _show_preview(found: IngestPreview, stream: str, as_json: bool) -> None:
         print_json(found.as_dict())
         return
     typer.echo(f"columns: {found.columns}")
-    typer.echo(f"records of {stream}, the first ones:" if found.records else "there are no rows")
+    typer.echo(f"first records for {stream}:" if found.records else "there are no rows")
     for record in found.records:
         typer.echo(record.decode(errors="replace"))
 
@@ -185,7 +193,7 @@ def _show_preview(found: IngestPreview, stream: str, as_json: bool) -> None:
 @app.command()
 @grouped
 def usage(job: JobOptions, output: RowsOption = None) -> None:
-    """Bytes by ledger and bookie."""
+    """Report storage use by ledger and bookie."""
     with cli_errors():
         options = job.reading_as_admin()
         from ..spark.jobs import usage as work
@@ -194,7 +202,7 @@ def usage(job: JobOptions, output: RowsOption = None) -> None:
         if job.dry_run:
             _show_usage_plan(len(plan), job.as_json)
             return
-        with job.on_spark("usage", "adding up") as (spark, on_progress):
+        with job.on_spark("usage", "measuring") as (spark, on_progress):
             report = work.usage(spark, options, plan=plan, on_progress=on_progress)
             write_rows(report.rows, output)
     if job.as_json:
@@ -252,7 +260,7 @@ def _show_usage_plan(ledgers: int, as_json: bool) -> None:
     if as_json:
         print_json({"ledgers": ledgers})
     else:
-        console.print(f"{counted(ledgers, 'ledger')} would be looked at")
+        console.print(f"{counted(ledgers, 'ledger')} would be measured")
 
 
 # --- demo ---
@@ -261,9 +269,10 @@ def _show_usage_plan(ledgers: int, as_json: bool) -> None:
 @app.command()
 def demo(
     file: Annotated[
-        Path | None, typer.Argument(help="Input, a line an entry. Default: the sources of Python's standard library.")
+        Path | None,
+        typer.Argument(help="Input file, one entry per line. Default: the sources of Python's standard library."),
     ] = None,
-    chart: Annotated[Path, typer.Option("--chart", help="Where the chart goes.")] = Path("demo-spark.png"),
+    chart: Annotated[Path, typer.Option("--chart", help="Output file for the chart.")] = Path("demo-spark.png"),
     master: MasterOption = None,
 ) -> None:
     """Ingest real data, read it with Spark while a bookie is killed, export it, scrub it, and draw a chart."""
@@ -285,10 +294,12 @@ def demo_pipeline(
     file: Annotated[
         Path | None, typer.Argument(help="Input, lines of text. Default: the sources of Python's standard library.")
     ] = None,
-    chart: Annotated[Path, typer.Option("--chart", help="Where the chart goes.")] = Path("demo-pipeline.png"),
-    drive: Annotated[str | None, typer.Option("--drive", hidden=True, help="Be the driver; FILE: its folder.")] = None,
+    chart: Annotated[Path, typer.Option("--chart", help="Output file for the chart.")] = Path("demo-pipeline.png"),
+    drive: Annotated[
+        str | None, typer.Option("--drive", hidden=True, help="Run as the demo's driver, with FILE as its directory.")
+    ] = None,
 ) -> None:
-    """Files to Parquet through two streams, with a worker, a bookie and the driver killed on the way."""
+    """Stream files to Parquet while a worker, a bookie and the driver are killed."""
     if drive is not None:
         from .local import pipeline
 

@@ -7,8 +7,8 @@
     bookkeeper.spark.export(spark, uri, "all", "s3://archive/ledgers")
     report = bookkeeper.spark.scrub(spark, uri)
 
-Needs `pip install 'bookkeeper-ledger[spark]'` and a Java 17 or newer. Every function raises errors of this package
-(`bookkeeper.BookKeeperError`) with one plain line, whatever Spark made of them on the way.
+Requires Java 17 or newer and the spark extra (`pip install '.[spark]'` in a clone). Jobs raise subclasses of
+`bookkeeper.BookKeeperError`, also for failures in Spark tasks.
 
 source    the data source `bookkeeper`
 options   what a read's options are called, mean, and which go together
@@ -77,10 +77,13 @@ def enable(spark: SparkSession, *, pushdown: bool | None = None) -> None:
 def read_ledgers(
     spark: SparkSession, uri: str, ledgers: str | int = "all", *, where: str | None = None, **options: Any
 ) -> DataFrame:
-    """`spark.read.format("bookkeeper")` with these options; values may be numbers and booleans too.
+    """Return a DataFrame with one row per entry. Shorthand for `spark.read.format("bookkeeper")`.
 
-    `where`: conditions on ids, such as `"ledger_id in (5, 7) and entry_id between 10 and 20"`, which decide what is
-    looked up and read from the bookies. The first action on the DataFrame fixes what it reads: load again to see more.
+    - `ledgers`: ids and ranges such as `"5,10-20"`, or `"all"`.
+    - `where`: conditions on ids that limit what is fetched, such as `"ledger_id in (5, 7) and entry_id < 20"`.
+    - `options`: read options. Values may be strings, numbers or booleans.
+
+    The first action on the DataFrame fixes the entries it reads. Load again to see newer ones.
     """
     require_packages()
     if where is not None:
@@ -89,13 +92,11 @@ def read_ledgers(
 
 
 def lag(namespace: str, progress: Mapping[str, Any], **options: Any) -> dict[str, int]:
-    """For each stream that a query reads, how many records it has not read yet.
+    """Return the number of unread records in each stream of a streaming query. Deleted streams are omitted.
 
-    - `namespace`: its address, as the option `uri` of the query.
-    - `progress`: `query.lastProgress`, or `event.progress` in `onQueryProgress` of a `StreamingQueryListener`.
-    - `options`: settings of the client (`bk.*`), `metadataTimeout`.
-
-    Streams that are gone are left out. Raises what the metadata service raises.
+    - `namespace`: the namespace URI, as in the query's `uri` option.
+    - `progress`: `query.lastProgress`, or `event.progress` in a `StreamingQueryListener`.
+    - `options`: client settings (`bk.*`) and `metadataTimeout`.
     """
     from .options import ReadOptions
     from .session import namespace_session
@@ -118,10 +119,14 @@ def export(
     on_progress: OnProgress | None = None,
     **options: Any,
 ) -> ExportReport:
-    """Write ledgers to Parquet files in `output`, many small ledgers to a file, with a manifest; all read back.
+    """Export ledgers to verified Parquet files with a manifest.
 
-    `append`: add what a finished export does not hold yet. `resume`: go on with one that stopped. `options` are those
-    of a read. Raises `ExportError`, and what reading raises.
+    - `output`: a directory or URI shared by the driver and all executors.
+    - `append`: add new ledgers and entries to a finished export.
+    - `resume`: continue an interrupted export.
+    - `options`: read options.
+
+    Raises `ExportError` if the output holds other data or verification fails, and `JobError` if a task fails.
     """
     parsed = _parse(uri, ledgers, options)
     from .jobs import export as job
@@ -146,16 +151,19 @@ def ingest(
     on_progress: OnProgress | None = None,
     **options: Any,
 ) -> IngestReport:
-    """Write what files have, or a table over JDBC, to a stream, each row once, however often this is begun again.
+    """Append files or a JDBC table to a stream. A rerun does not duplicate rows.
 
-    - `uri`: address of the namespace. `stream` is made if it is not there.
-    - `source`: a directory or pattern of files; for JDBC the name of a table. `format`: text, json, csv, parquet, orc
-      or jdbc. `reading`: options for Spark's reader of it, such as `url` of a database.
-    - `checkpoint`: of files, a directory that says what was read. `sink_id`, `epoch`: of JDBC in its place.
-    - `payload`: SQL that makes a record of a row. None: the line of a text, of other formats the row as JSON.
-    - `options`: those of a write to streams.
+    - `uri`: the namespace URI. `stream` is created if it does not exist.
+    - `source`: a directory or glob pattern; for JDBC, a table name.
+    - `format`: text, json, csv, parquet, orc or jdbc.
+    - `checkpoint`: for files, the directory that records what was ingested.
+    - `sink_id`, `epoch`: for JDBC, the identity of this write.
+    - `payload`: SQL expression for the record. Default: the line for text, else the row as JSON.
+    - `reading`: options for Spark's reader, such as `header` or a database's `url`.
+    - `options`: write options.
 
-    Raises `OptionError`, and `JobError` for whatever went wrong in Spark.
+    Spark's default parsing can skip files and alter values; see docs/spark-jobs.md.
+    Raises `OptionError` for invalid arguments and `JobError` if Spark fails.
     """
     require_packages()
     from .jobs import ingest as job
@@ -181,18 +189,22 @@ def offload(
     on_progress: OnProgress | None = None,
     **options: Any,
 ) -> OffloadReport:
-    """Make Parquet files of completed segments of streams, which reads of the stream by Spark follow from then on.
+    """Copy completed stream segments to Parquet files, and optionally delete their ledgers.
 
-    - `uri`: address of the namespace. `stream` or `pattern` (of whole names): which streams.
-    - `archive`: a directory, or an address such as `s3://bucket/path`, that readers and executors can open.
-    - `older_than`: seconds since a segment was completed. `keep`: so many newest ones are left alone.
-    - `delete`: then truncate the streams as far as they are in the archive and subscribers have read them, and delete
-      the ledgers. Other readers than Spark's find the streams shorter then.
-    - `apply`: do it. Else it is only said what would be done, and `spark` may be None.
-    - `at_once`: tasks at most. `options`: those of a read.
+    Spark, the Python reader and the CLI read offloaded segments as part of the stream; Java's readers do not.
 
-    Begin it again after a failure: what is in the archive is not written again. Raises `ArchiveError`,
-    `StreamNotFoundError`, and what reading raises.
+    - `spark`: the session that runs the tasks. With None they run in this process, one at a time.
+    - `uri`: the namespace URI. Select streams with `stream`, or with `pattern`, which matches full names.
+    - `archive`: a directory or URI shared by the driver, the executors and all readers.
+    - `older_than`: copy and delete only segments completed at least this many seconds ago.
+    - `keep`: neither copy nor delete this many of the newest completed segments.
+    - `delete`: verify the files, then delete the ledgers that all subscribers have read.
+    - `repair`: rewrite missing or damaged files of segments that still have ledgers.
+    - `apply`: make the changes. By default only the plan is returned.
+    - `at_once`: maximum number of concurrent tasks.
+    - `options`: read options.
+
+    Safe to rerun. Raises `ArchiveError`, `StreamNotFoundError`, and `JobError` if a task fails.
     """
     require_packages()
     from .jobs import offloading as work
@@ -218,13 +230,15 @@ def rereplicate(
     on_progress: OnProgress | None = None,
     **options: Any,
 ) -> RereplicateReport:
-    """Copy what lost bookies held to others, and take them out of the ledgers' metadata. Bookies that run are drained.
+    """Re-replicate the data of lost bookies and remove them from the ledgers' ensembles.
 
-    - `recover_open`: ledgers that are being written are fenced, closed and copied, too; else they are left alone.
-    - `rate`: bytes that each task reads in a second at most; -1: no bound. `at_once`: tasks at most.
-    - `options`: those of a read. Raises `ConfigurationError` for a name that no bookie can have.
+    - `lost`: bookie ids. A running bookie is drained.
+    - `recover_open`: fence, close and copy open ledgers too. By default they are skipped.
+    - `rate`: maximum bytes per second read by each task; -1 for no limit.
+    - `at_once`: maximum number of concurrent tasks.
+    - `options`: read options.
 
-    Safe beside autorecovery. Run it again after a failure: what is done is not done again.
+    Safe to rerun, and to run alongside autorecovery. Raises `ConfigurationError` for an invalid bookie id.
     """
     parsed = replace(_parse(uri, ledgers, options), as_admin=True)
     from .jobs import rereplicate as job
@@ -249,16 +263,17 @@ def rebuild(
     on_progress: OnProgress | None = None,
     **options: Any,
 ) -> RebuildReport:
-    """Write records again that the metadata store has lost, from the entries that the bookies list.
+    """Reconstruct lost ledger metadata from the entries on the bookies.
 
-    - `ledgers`: the ids to look for, as `0-99999`. `bookies`: so many must run, or nothing is done.
-    - `passwords`: one of them, or none, is each ledger's.
-    - `ensemble_size`, `write_quorum`: of all of these ledgers, if known.
-    - `end_at_gaps`: a ledger of which nobody lists an entry, but later ones, ends before it unless it was confirmed.
-    - `apply`: fence them and write the records, closed at the last entry. Else it is only said what would be written.
-    - `options`: those of a read.
+    - `ledgers`: the ids to search, such as `"0-99999"`.
+    - `bookies`: the number of bookies in the cluster. All must be running.
+    - `passwords`: candidates for the ledgers' passwords. The empty password is always tried.
+    - `ensemble_size`, `write_quorum`: the values that all these ledgers share, if known.
+    - `end_at_gaps`: close a ledger before its first missing entry, unless that entry is known to be confirmed.
+    - `apply`: fence the ledgers and write their metadata as closed. By default it is only proposed.
+    - `options`: read options.
 
-    Bookies must not collect garbage (`gcWaitTime`) until nothing is undecided. Raises `OptionError`, `JobError`.
+    Keep garbage collection off (`gcWaitTime`) until no ledger is undecided. Raises `OptionError`, `JobError`.
     """
     parsed = replace(_parse(uri, ledgers, options), as_admin=True)
     from .jobs import rebuild as job
@@ -280,15 +295,17 @@ def scrub(
     on_progress: OnProgress | None = None,
     **options: Any,
 ) -> ScrubReport:
-    """Check every replica of every entry. `options` are those of a read; passwords are taken from the metadata.
+    """Verify every replica of every entry. Passwords are taken from the metadata.
 
-    - `sample`: a share (`5%`, `0.05`) or a number of the ledgers. `sample_entries`: of the entries of each ledger;
-      entries that a bookie does not list are found all the same. `seed`: which ones; None: others each time.
-    - `since`: only ledgers made since then (`7d` ago, or `2026-05-01`), or not closed yet; `last`: those that the last
-      scrubs of the same state did not find whole as they are now.
-    - `state`: a directory that executors can write to. A scrub that died is gone on with there.
+    - `sample`: a fraction (`5%`, `0.05`) or a count of the ledgers.
+    - `sample_entries`: the same for each ledger's entries. Entry lists are still compared in full.
+    - `seed`: the seed for sampling; random by default.
+    - `since`: only ledgers that are open or were created since then (`7d`, `2026-05-01`). `last` selects those not yet
+      verified according to `state`.
+    - `state`: a shared directory for progress and results. An interrupted scrub resumes from it.
+    - `options`: read options.
 
-    Raises `OptionError`, and `JobError` when the one to be gone on with was asked for something else.
+    Raises `OptionError`, and `JobError` if an unfinished scrub in `state` used different options.
     """
     parsed = replace(_parse(uri, ledgers, options), as_admin=True)
     from .jobs import scrub as job
@@ -308,13 +325,14 @@ def mend(
     on_progress: OnProgress | None = None,
     **options: Any,
 ) -> MendReport:
-    """Write the copies again that a scrub found missing, damaged or divergent, from good ones.
+    """Rewrite the missing, damaged and divergent replicas that a scrub found.
 
-    - `found`: a report, or its rows, as they were kept.
-    - `rate`: bytes that each task reads in a second at most; -1: no bound. `at_once`: tasks at most.
-    - `options`: those of a read.
+    - `found`: a scrub report or its rows.
+    - `rate`: maximum bytes per second read by each task; -1 for no limit.
+    - `at_once`: maximum number of concurrent tasks.
+    - `options`: read options.
 
-    Safe beside autorecovery. Ledgers of bookies that could not be asked are marked for it.
+    Safe alongside autorecovery. Ledgers on unreachable bookies are marked under-replicated.
     """
     parsed = replace(_parse(uri, "all", options), as_admin=True)
     from .jobs import mending as job
@@ -327,7 +345,7 @@ def mend(
 def usage(
     spark: SparkSession, uri: str, ledgers: str | int = "all", *, on_progress: OnProgress | None = None, **options: Any
 ) -> UsageReport:
-    """Bytes by ledger and bookie. `options` are those of a read; passwords are taken from the metadata."""
+    """Report storage use by ledger and bookie. `options` are read options; passwords come from the metadata."""
     parsed = replace(_parse(uri, ledgers, options), as_admin=True)
     from .jobs import usage as job
 

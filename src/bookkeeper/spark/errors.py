@@ -19,7 +19,7 @@ class OptionError(ConfigurationError):
 
 
 class MissingRequirementError(BookKeeperError):
-    """Spark cannot be used here: a Python package or a Java is missing. The text says what to install."""
+    """A Python package or Java is missing. The message says what to install."""
 
 
 class ReplicaError(BookKeeperError):
@@ -40,19 +40,19 @@ class ReplicaError(BookKeeperError):
 
 
 class DataLossError(ReplicaError):
-    """Every replica answered, and none has a good copy."""
+    """Every replica responded, and none has a good copy."""
 
     summary = "no replica has a good copy"
 
 
 class ReplicasUnavailableError(ReplicaError):
-    """No good copy was read, but not every replica could be asked: trying again later may succeed."""
+    """No good copy was read, but some replicas were unreachable. A retry may succeed."""
 
-    summary = "no good copy within reach"
+    summary = "no good copy is reachable"
 
 
 class StreamLossError(BookKeeperError):
-    """What a query was to read next of a stream or ledger is not there any more."""
+    """Data that a query had yet to read was truncated or deleted."""
 
     def __init__(self, name: str, why: str) -> None:
         super().__init__(name, why)
@@ -60,15 +60,15 @@ class StreamLossError(BookKeeperError):
         self.why = why
 
     def __str__(self) -> str:
-        return f"{self.name}: {self.why}. With failOnDataLoss=false the query goes on with what is left"
+        return f"{self.name}: {self.why}. Set failOnDataLoss=false to skip the missing data"
 
 
 class ExportError(BookKeeperError):
-    """What was written is not what was read, or not all of it."""
+    """The output holds other data, or the export failed verification."""
 
 
 class JobError(BookKeeperError):
-    """Spark could not run a job to its end."""
+    """A Spark job failed."""
 
 
 @contextmanager

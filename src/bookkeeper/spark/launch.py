@@ -60,7 +60,9 @@ def require_java() -> str:
     answer = subprocess.run([java, "-version"], stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     version = re.search(r'version "(\d+)', answer.stderr + answer.stdout)
     if version is None or int(version[1]) < JAVA_VERSION:
-        raise MissingRequirementError(f"Spark needs Java {JAVA_VERSION}, and {java} is another one: {advice}")
+        raise MissingRequirementError(
+            f"Spark needs Java {JAVA_VERSION} or newer, but {java} is older or does not run: {advice}"
+        )
     return java
 
 
@@ -87,7 +89,9 @@ def spark_session(
     if (running := SparkSession.getActiveSession()) is not None:
         where = running.sparkContext.master
         if settings or (master or where) != where:
-            raise JobError(f"this process has a Spark session on {where} already, which cannot become another: stop it")
+            raise JobError(
+                f"this process has a Spark session on {where} already: stop it to use another master or other settings"
+            )
         yield running
         return
     os.environ.setdefault("PYSPARK_PYTHON", sys.executable)

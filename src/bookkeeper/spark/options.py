@@ -189,18 +189,18 @@ class ReadOptions:
         values["max_partition_records"] = number(given, "maxRecordsPerPartition", None, least=1)
         values["max_batch_bytes"] = size(given, "maxBatchBytes", 4 << 20)
         if values["max_batch_bytes"] > LARGEST_BATCH:
-            raise OptionError(f"maxBatchBytes is above {LARGEST_BATCH >> 20} MiB, the most that Arrow batches may have")
+            raise OptionError(f"maxBatchBytes must be at most {LARGEST_BATCH >> 20} MiB")
         values["max_batch_rows"] = number(given, "maxBatchRows", 65536, least=1)
         values["read_concurrency"] = number(given, "readConcurrency", 8, least=1)
         values["max_bytes_per_second"] = size(given, "maxBytesPerSecond", -1)
         values["metadata_timeout"] = seconds(given, "metadataTimeout", 30.0)
         if "readtimeout" in given and "readEntryTimeoutSec" in client:
-            raise OptionError("readTimeout and bk.readEntryTimeoutSec are the same: give one of them")
+            raise OptionError("readTimeout and bk.readEntryTimeoutSec are the same setting: set only one")
         client.setdefault("readEntryTimeoutSec", str(seconds(given, "readTimeout", 10.0)))
         values["client"] = tuple(sorted(client.items()))
         made = cls(**values)
         if "digest_ok" in made.columns and not made.verify_all:
-            raise OptionError("the column digest_ok says whether every copy is good: it needs verify=all")
+            raise OptionError("the column digest_ok needs verify=all")
         made.configuration()
         return made
 
@@ -244,15 +244,13 @@ def _sort_out(options: Mapping[str, str]) -> tuple[dict[str, str], list[tuple[st
         elif (setting := client_setting(key)) is not None:
             client[setting] = value
         elif name in STREAMS:
-            raise OptionError(f"{key}: ledgers are read here; it goes with the option stream, or with readStream")
+            raise OptionError(f"{key}: requires the stream option or readStream")
         elif name in TRIGGERS:
-            raise OptionError(f"{key}: it goes with readStream, and not with read")
+            raise OptionError(f"{key}: valid only with readStream")
         elif name == "table":
-            raise OptionError(
-                f"{key}: metadata tables are read as they are now: it goes with read, not with readStream"
-            )
+            raise OptionError(f"{key}: metadata tables support read, not readStream")
         elif name in NOT_YET:
-            raise OptionError(f"{key}: there is no such thing yet; name ledgers with the option ledgers, or a stream")
+            raise OptionError(f"{key}: unsupported option; select data with ledgers or stream")
         elif name in CATALOG:
             raise OptionError(TABLES)
         elif name in NAMES:
@@ -287,7 +285,7 @@ KAFKA = {
 def similar(name: str, names: Mapping[str, str]) -> str:
     """A hint at an option that may be meant."""
     if name in KAFKA:
-        return f"; what Kafka's source and sink call so is {KAFKA[name]} here"
+        return f"; the equivalent of this Kafka option is {KAFKA[name]}"
     near = difflib.get_close_matches(name, names, 1)
     return f"; did you mean {names[near[0]]}?" if near else ""
 
@@ -296,8 +294,8 @@ def _uri(given: Mapping[str, str]) -> str:
     uri = given.get("uri", "").strip()
     if not uri:
         raise OptionError(
-            "the option uri is missing: the metadata service, as zk+hierarchical://host:2181/ledgers"
-            " or sqlite:///path/meta.db"
+            "the option uri is missing: set it to the metadata service URI, such as "
+            "zk+hierarchical://host:2181/ledgers or sqlite:///path/meta.db"
         )
     return uri
 
@@ -316,9 +314,9 @@ def _passwords(given: Mapping[str, str]) -> dict[str, Any]:
     try:
         found = json.loads(text)
     except ValueError as error:
-        raise OptionError(f"passwords is no JSON: {error}") from None
+        raise OptionError(f"passwords is not valid JSON: {error}") from None
     if not all(isinstance(each, str) for each in found.values()):
-        raise OptionError('passwords: each value must be a text, as in {"5,10-20": "secret", "30-": "other"}')
+        raise OptionError('passwords: each value must be a string, as in {"5,10-20": "secret", "30-": "other"}')
     return {
         "password": password,
         "passwords": tuple((Selection.parse(ledgers), each.encode()) for ledgers, each in found.items()),

@@ -147,7 +147,7 @@ async def take_snapshots(
                 raise NoSuchLedgerOnMetadataError(
                     "there is no such ledger in the metadata store", ledger_id=ledger_id
                 ) from None
-            log.warning("ledger %d does not exist, and is left out", ledger_id)
+            log.warning("skipping ledger %d: it does not exist", ledger_id)
             return None
 
     ids = [

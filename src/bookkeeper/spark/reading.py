@@ -73,7 +73,7 @@ class Tally:
             )
         if self.lost:
             shown = ", ".join(f"{ledger_id}:{entry_id}" for ledger_id, entry_id in self.lost[:10])
-            log.warning("%d entries are lost and were left out (ledger:entry %s)", len(self.lost), shown)
+            log.warning("skipped %d lost entries (ledger:entry %s)", len(self.lost), shown)
 
 
 class _Ledger:
@@ -200,7 +200,7 @@ class RangeReader:
         except NoSuchLedgerOnMetadataError:
             if self._options.fail_on_data_loss or self._stop_at_deleted:
                 raise
-            log.warning("ledger %d was deleted meanwhile; what was not read yet is left out", chunk.ledger_id)
+            log.warning("ledger %d was deleted during the read; skipping its remaining entries", chunk.ledger_id)
             return chunk.last, None
         await self._rate.take(run.payload_bytes)
         bad = ledger.take_bad(run.first, run.last)

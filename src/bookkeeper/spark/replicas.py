@@ -266,7 +266,7 @@ class _Copies:
     def _take_single(self, entry_id: int, reply: Reply) -> None:
         copy = self._replicas.examine(entry_id, reply)
         if reply.unreadable:
-            self.problem(entry_id, CopyStatus.UNREADABLE, "the bookie fails to read it")
+            self.problem(entry_id, CopyStatus.UNREADABLE, "the bookie reported a read error")
             return
         if not isinstance(copy, Copy):
             self.problem(entry_id, copy.status, copy.detail)

@@ -83,13 +83,11 @@ def adopt_schema(options: ReadOptions, schema: StructType) -> ReadOptions:
                 f" {field.dataType.simpleString()}: cast it in the query"
             )
         if not field.nullable:
-            raise OptionError(
-                f"the column {field.name} may be null to Spark, as all columns of this source: say it without NOT NULL"
-            )
+            raise OptionError(f"the column {field.name} must be nullable: declare it without NOT NULL")
     if options.columns_given and columns != options.columns:
         raise OptionError("the schema and the option columns name different columns: give one of them")
     if "digest_ok" in columns and not options.verify_all:
-        raise OptionError("the column digest_ok says whether every copy is good: it needs verify=all")
+        raise OptionError("the column digest_ok needs verify=all")
     return options.with_columns(columns)
 
 

@@ -49,7 +49,7 @@ class Connected(Generic[C]):
     def __init__(self, uri: str, opening: Awaitable[C], timeout: float) -> None:
         self._thread = LoopThread("bookkeeper-spark")
         try:
-            self.client = self.run(_within(timeout, f"{uri} does not answer", opening))
+            self.client = self.run(_within(timeout, f"{uri} did not respond", opening))
         except BaseException:
             self._thread.stop()
             raise

@@ -23,7 +23,7 @@ def number(given: Mapping[str, str], name: str, default: Any, *, least: int) -> 
     if text is None:
         return default
     if not re.fullmatch(r"\s*\d+\s*", text) or int(text) < least:
-        raise OptionError(f"{name}={text!r} is not a number from {least} up")
+        raise OptionError(f"{name}={text!r} must be an integer of at least {least}")
     return int(text)
 
 
@@ -53,7 +53,7 @@ def choice(given: Mapping[str, str], name: str, choices: tuple[str, ...]) -> str
     """One of several words; the first is the default. Raises `OptionError`."""
     value = given.get(name.lower(), choices[0]).strip().lower()
     if value not in choices:
-        raise OptionError(f"{name}={value!r} is none of {', '.join(choices)}")
+        raise OptionError(f"{name}={value!r} must be one of {', '.join(choices)}")
     return value
 
 

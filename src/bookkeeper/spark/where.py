@@ -71,9 +71,8 @@ def parse_conditions(text: str, columns: Mapping[str, Read]) -> dict[str, Bounds
     if rest or condition is None:
         names = " and ".join(filter(None, (", ".join([*columns][:-1]), [*columns][-1])))
         raise OptionError(
-            f"where={text!r}: cannot be understood from {rest.strip()[:40]!r} on. It takes comparisons of "
-            f"{names} with numbers (=, <, <=, >, >=, between, in), joined by and; anything else goes "
-            "into the DataFrame's own where()"
+            f"where={text!r}: syntax error at {rest.strip()[:40]!r}. Compare {names} with numbers (=, <, "
+            "<=, >, >=, between, in) and join conditions with and; use DataFrame.where() for anything else"
         )
     return found
 

@@ -121,7 +121,9 @@ async def test_a_stream_that_cannot_be_given_back_does_not_keep_the_others(
 async def test_rows_that_cannot_be_written_are_named(namespace: Namespace) -> None:
     task = TaskAppender(namespace, BATCH)
     await task.add([("a", [b"x"])])
-    with pytest.raises(RecordTooLargeError, match="stream a, row 3 of the task: 2097152 bytes are too many"):
+    with pytest.raises(
+        RecordTooLargeError, match="stream a, row 3 of the task: 2097152 bytes exceed the record size limit"
+    ):
         await task.add([("a", [b"y", bytes(2 << 20)])])
     await task.abort()
     strict = TaskAppender(namespace, BATCH, create_streams=False)
@@ -155,9 +157,9 @@ async def test_rows_may_bring_their_transaction_ids(namespace: Namespace) -> Non
 @pytest.mark.parametrize(
     ("options", "why"),
     [
-        ({"delivery": "twice"}, "none of exactly-once, at-least-once"),
-        ({"delivery": "at-least-once", "sinkId": "s", "epoch": "1"}, "sinkId: .*nothing is counted"),
-        ({"delivery": "at-least-once", "mergeTargetBytes": "1m"}, "mergeTargetBytes: .*leave it out"),
+        ({"delivery": "twice"}, "must be one of exactly-once, at-least-once"),
+        ({"delivery": "at-least-once", "sinkId": "s", "epoch": "1"}, "sinkId: not supported with delivery"),
+        ({"delivery": "at-least-once", "mergeTargetBytes": "1m"}, "mergeTargetBytes: not supported with delivery"),
     ],
 )
 def test_wrong_options(options: dict[str, str], why: str) -> None:
@@ -170,5 +172,5 @@ def test_overwriting_is_refused() -> None:
     options = SinkOptions.parse({"uri": "x", "stream": "s", "delivery": "At-Least-Once"}, streaming=True)
     assert options.delivery is Delivery.AT_LEAST_ONCE
     assert plan(options, schema).payload == "payload"
-    with pytest.raises(OptionError, match="does not go with overwriting"):
+    with pytest.raises(OptionError, match="supports neither overwrite"):
         plan(options, schema, overwrite=True)

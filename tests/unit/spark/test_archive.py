@@ -134,7 +134,7 @@ def test_a_file_must_be_what_was_written(file: str, tmp_path: Path) -> None:
         verify(replace(indexed, sums="other sums"))
     with pytest.raises(ArchiveError, match="choose another archive"):
         archive(files, file, "that", SCHEMA, [], 0)
-    with pytest.raises(ArchiveError, match="3 records were read, and the segment's metadata say 4"):
+    with pytest.raises(ArchiveError, match="read 3 records, but the segment's metadata lists 4"):
         archive(files, str(tmp_path / "x.parquet"), "x", SCHEMA, [batch(PLACES[:3])], 4)
     assert not list(tmp_path.iterdir()), "nothing is left behind"
     with pytest.raises(ArchiveError, match="has 18 rows, and was written with 17"):

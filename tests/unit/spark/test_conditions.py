@@ -89,7 +89,7 @@ def test_segments_are_left_out() -> None:
         assert where.may_hold(closed, keyed=False, by_txid=True) is closed_one, text
     late = Conditions.parse("timestamp > 200")
     assert late.may_hold(closed, keyed=True, by_txid=True), "records have times of their own"
-    assert late.may_hold(closed, keyed=False, by_txid=False), "transaction ids are no times"
+    assert late.may_hold(closed, keyed=False, by_txid=False), "transaction ids requires txidAsTimestamp=true"
 
 
 def test_times() -> None:

@@ -58,28 +58,28 @@ def test_whole_ledgers_in_any_number_of_files_add_up(sizes: list[int], cuts: lis
     assert [(each["entries"], each["payload_bytes"]) for each in listed] == [(n, n * SIZE) for n in sizes]
     assert [each["last_entry"] for each in listed] == [n - 1 for n in sizes]
     if rows:
-        with pytest.raises(ExportError, match="entries came out of"):
+        with pytest.raises(ExportError, match="entries, expected"):
             added_up(plan, rows[1:], {}, True)
-        with pytest.raises(ExportError, match="entries came out of"):
+        with pytest.raises(ExportError, match="entries, expected"):
             added_up(plan, [*rows, rows[0]], {}, False)
 
 
 def test_entries_that_are_lost_are_allowed_only_when_asked_for() -> None:
     plan = Plan((snapshot(1, 4),), ((EntryRange(1, 0, 3, 0),),))
     assert added_up(plan, [row((1, 3))], {}, False)[0]["entries"] == 3
-    with pytest.raises(ExportError, match="ledger 1: 3 entries came out of 4"):
+    with pytest.raises(ExportError, match="ledger 1: exported 3 entries, expected 4"):
         added_up(plan, [row((1, 3))], {}, True)
 
 
 def test_entries_of_a_ledger_that_was_not_planned_are_an_error() -> None:
-    with pytest.raises(ExportError, match="ledger 9: 2 entries came out of none"):
+    with pytest.raises(ExportError, match="ledger 9: exported 2 entries, expected none"):
         added_up(Plan((), ()), [row((9, 2))], {}, True)
 
 
 def test_bytes_count_together_with_those_of_earlier_exports() -> None:
     plan = Plan((snapshot(1, 4),), ((EntryRange(1, 3, 3, 0),),))
     assert added_up(plan, [row((1, 1))], {1: Exported(2, 3, 3 * SIZE, False)}, True)[0]["first_entry"] == 3
-    with pytest.raises(ExportError, match="ledger 1: 41 payload bytes came out, and its metadata say 40"):
+    with pytest.raises(ExportError, match="ledger 1: exported 41 payload bytes, but its metadata lists 40"):
         added_up(plan, [row((1, 1))], {1: Exported(2, 3, 3 * SIZE + 1, False)}, True)
 
 

@@ -64,7 +64,7 @@ def test_all_options() -> None:
     [
         ({"uri": ""}, "the option uri is missing"),
         ({"legders": "1"}, "there is no option legders; did you mean ledgers?"),
-        ({"stream": "x"}, "it goes with the option stream"),
+        ({"stream": "x"}, "requires the stream option"),
         ({"ledgersFrom": "1"}, "ledgers contradicts ledgersFrom and ledgersTo"),
         ({"path": "2"}, "named twice"),
         ({"ledgers": "5-3"}, "the range 5-3 is empty"),
@@ -75,12 +75,12 @@ def test_all_options() -> None:
         ({"columns": "payload,payload"}, "named twice"),
         ({"columns": " , "}, "names no column"),
         ({"columns": "digest_ok"}, "needs verify=all"),
-        ({"verify": "some"}, "is none of one, all"),
-        ({"openLedgers": "close"}, "is none of lac, skip, recover"),
+        ({"verify": "some"}, "must be one of one, all"),
+        ({"openLedgers": "close"}, "must be one of lac, skip, recover"),
         ({"failOnDataLoss": "yes"}, "neither true nor false"),
-        ({"minPartitions": "0"}, "is not a number from 1 up"),
+        ({"minPartitions": "0"}, "must be an integer of at least 1"),
         ({"maxBatchBytes": "1 parsec"}, "is not a size"),
-        ({"maxBatchBytes": "1g"}, "above 64 MiB"),
+        ({"maxBatchBytes": "1g"}, "at most 64 MiB"),
         ({"readTimeout": "soon"}, "is not a time"),
         ({"readTimeout": "1", "bk.readEntryTimeoutSec": "2"}, "are the same"),
         ({"bk.readTimeuot": "2"}, "no such setting; did you mean readTimeout?"),
@@ -119,8 +119,8 @@ def test_passwords_of_several_ledgers() -> None:
         options.password_for(b"a", 21)
     assert "others" not in repr(options)
     for wrong, told in (
-        ("{nonsense", "passwords is no JSON"),
-        ('{"5": ["s3cret"]}', "each value must be a text"),
+        ("{nonsense", "passwords is not valid JSON"),
+        ('{"5": ["s3cret"]}', "each value must be a string"),
         ('{"five": "s3cret"}', "'five' is neither an id"),
     ):
         with pytest.raises(OptionError, match=told) as caught:

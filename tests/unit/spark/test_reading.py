@@ -100,7 +100,7 @@ async def test_what_is_only_out_of_reach_is_never_left_out(cluster: FakeCluster)
     for bookie in ledger.bookies[1:]:
         ledger.corrupt(bookie, 7)
     ledger.bookies[0].on_request = lambda _: CLOSE
-    with pytest.raises(ReplicasUnavailableError, match="entry 7: no good copy within reach"):
+    with pytest.raises(ReplicasUnavailableError, match="entry 7: no good copy is reachable"):
         await read(cluster, ledger, failOnDataLoss="false")
 
 
@@ -200,5 +200,5 @@ async def test_an_entry_that_a_bookie_fails_to_read_says_nothing_about_its_neigh
     bookie.on_request = torn
     bk = await cluster.connect()
     check = await check_copies(bk, ledger.metadata, DIGEST, 0, 29)
-    assert check.problems == [Problem(9, bookie.id, Copy.UNREADABLE, "the bookie fails to read it")]
+    assert check.problems == [Problem(9, bookie.id, Copy.UNREADABLE, "the bookie reported a read error")]
     assert check.good_copies.tolist() == [quorums[1] - (n == 9) for n in range(30)]

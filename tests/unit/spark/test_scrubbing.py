@@ -54,7 +54,7 @@ def test_a_part_is_a_share_or_a_number(text: str, total: int, count: int) -> Non
 
 @pytest.mark.parametrize("text", ["0", "0%", "101%", "1.5", "-3", "all", "", "5 %%"])
 def test_what_is_no_part_is_refused(text: str) -> None:
-    with pytest.raises(OptionError, match=r"sample='.*' is neither a share such as 5% or 0\.05, nor a number"):
+    with pytest.raises(OptionError, match=r"sample='.*' must be a fraction such as 5% or 0\.05, or a count"):
         Amount.parse("sample", text)
 
 
@@ -127,7 +127,7 @@ def test_since_a_time() -> None:
     assert day.is_new(still_open)
     assert Choice.parse(since="2026-05-01").since_ms == 1_777_593_600_000
     assert Choice.parse(since="2026-05-01T02:00+02:00").since_ms == 1_777_593_600_000
-    with pytest.raises(OptionError, match="since='yesterday' is none of last, an age such as 24h or 7d, or a time"):
+    with pytest.raises(OptionError, match="since='yesterday' must be last, an age such as 24h or 7d, or a time"):
         Choice.parse(since="yesterday")
 
 
@@ -179,7 +179,7 @@ def test_a_scrub_that_died_goes_on_where_it_was(tmp_path: Path) -> None:
 
 def test_another_scrub_does_not_go_on_with_it(tmp_path: Path) -> None:
     State(str(tmp_path)).begin(ASKED, PLAN)
-    with pytest.raises(JobError, match=r"asked for other things \(ledgers=all, no since\) and is not finished"):
+    with pytest.raises(JobError, match=r"used different options \(ledgers=all, no since\): rerun it"):
         State(str(tmp_path)).unfinished({**ASKED, "ledgers": "5-9", "since": "last"})
 
 
@@ -192,7 +192,11 @@ def test_a_plan_that_was_not_written_whole_is_not_there(tmp_path: Path) -> None:
 
 def test_places_that_are_no_state(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    for place, why in ((tmp_path, "holds other files"), (tmp_path / "file", "is a file"), ("gopher://x/y", "no place")):
+    for place, why in (
+        (tmp_path, "holds other files"),
+        (tmp_path / "file", "is a file"),
+        ("gopher://x/y", "cannot open the location"),
+    ):
         with pytest.raises(BookKeeperError, match=why):
             State(str(place))
     State(str(tmp_path / "new")).begin(ASKED, PLAN)

@@ -166,7 +166,7 @@ def test_a_stream_made_anew_is_not_taken_for_the_old_one(start: Place) -> None:
     place, lost = resume(anew, start)
     assert place == Place(1, 0)
     assert lost is not None
-    assert "made anew" in lost
+    assert "recreated" in lost
 
 
 def test_a_segment_that_is_missing_in_the_middle_is_noticed() -> None:

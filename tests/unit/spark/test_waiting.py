@@ -48,8 +48,8 @@ async def test_it_waits_for_so_long_only(namespace: Namespace) -> None:
 @pytest.mark.parametrize(
     ("options", "why"),
     [
-        ({"streamPattern": "x.*", "waitForStream": "5s"}, "a pattern finds streams as they come"),
-        ({"ledgers": "5", "waitForStream": "5s"}, "it goes with the option stream"),
+        ({"streamPattern": "x.*", "waitForStream": "5s"}, "streamPattern discovers new streams"),
+        ({"ledgers": "5", "waitForStream": "5s"}, "requires the stream option"),
         ({"stream": "a", "waitForStream": "soon"}, "is not a time"),
     ],
 )

@@ -65,5 +65,5 @@ def test_what_is_left_is_what_the_conditions_say(
     ],
 )
 def test_what_cannot_be_understood_is_refused(text: str) -> None:
-    with pytest.raises(OptionError, match="joined by and"):
+    with pytest.raises(OptionError, match="join conditions with and"):
         Where.parse(text)

@@ -187,8 +187,8 @@ async def test_rows_have_the_transaction_ids_that_they_bring(namespace: Namespac
     ("txids", "why"),
     [
         ([5, 4], "row 2 of the task: transaction id 4 comes after 5"),
-        ([5, None], "row 2 of the task: None is no transaction id"),
-        ([-1, 0], "row 1 of the task: -1 is no transaction id"),
+        ([5, None], "row 2 of the task: None is not a valid transaction id"),
+        ([-1, 0], "row 1 of the task: -1 is not a valid transaction id"),
         ([2, 3], "row 1 of the task: transaction id 2 comes after 3"),
     ],
 )
@@ -268,7 +268,7 @@ def test_a_fingerprint_is_of_the_offsets_and_not_of_the_time() -> None:
 
 @pytest.mark.parametrize(
     ("options", "why"),
-    [({}, "uri is missing"), ({"uri": "x", "epoch": "3"}, "go together"), ({"uri": "x", "strem": "y"}, "mean stream")],
+    [({}, "uri is missing"), ({"uri": "x", "epoch": "3"}, "set together"), ({"uri": "x", "strem": "y"}, "mean stream")],
 )
 def test_wrong_options(options: dict[str, str], why: str) -> None:
     with pytest.raises(OptionError, match=why):

@@ -58,7 +58,7 @@ class PipelineRun:
         twice, missing = (found - expected).total(), (expected - found).total()
         self.duplicates += twice
         self.lost += missing
-        return f"{found.total():,} {what}, {twice} too many, {missing} missing"
+        return f"{found.total():,} {what}, {twice} duplicated, {missing} missing"
 
 
 async def demo(runtime: Runtime, directory: Path, file: Path | None, chart: Path) -> None:
@@ -67,7 +67,7 @@ async def demo(runtime: Runtime, directory: Path, file: Path | None, chart: Path
     made = PipelineInput.of(lines(source), directory)
     if not made.count:
         raise DemoFailure(f"{source} is empty")
-    console.print(f"input     {made.count:,} lines, {len(made.windows)} counts of windows to come")
+    console.print(f"input     {made.count:,} lines, {len(made.windows)} window counts expected")
     async with (
         LocalCluster(runtime, directory / "cluster", 4) as cluster,
         bookkeeper.connect(cluster.uri, runtime=runtime) as bk,
@@ -87,7 +87,7 @@ async def demo(runtime: Runtime, directory: Path, file: Path | None, chart: Path
     console.print(f"chart     {chart}", markup=False, soft_wrap=True)
     console.print(f"duplicates = {run.duplicates}, lost = {run.lost}")
     if run.duplicates or run.lost:
-        raise DemoFailure("the pipeline gave something else than its input")
+        raise DemoFailure("the pipeline's output does not match its input")
 
 
 @dataclass
@@ -121,10 +121,10 @@ class _Stage:
             if await self.look():
                 moved = self.runtime.now()
             if self.driver is not None and self.driver.returncode is not None:
-                self.say("the driver ended by itself, and is started again")
+                self.say("the driver exited unexpectedly; restarting it")
                 await self.start_driver()
             if self.runtime.now() - moved > PATIENCE_SECONDS:
-                raise DemoFailure(f"for {PATIENCE_SECONDS:.0f} s nothing has moved; the driver said: {self.said()}")
+                raise DemoFailure(f"no progress for {PATIENCE_SECONDS:.0f} s; driver output: {self.said()}")
             await asyncio.sleep(LOOK_SECONDS)
 
     # --- progress ---
@@ -136,7 +136,7 @@ class _Stage:
             return False
         at = self.runtime.now() - self.run.began
         self.run.progress.append((at, counts[0], counts[1]))
-        console.print(f"{at:6.1f} s  {counts[0]:9,} lines, {counts[1]:5,} counts of windows", markup=False)
+        console.print(f"{at:6.1f} s  {counts[0]:9,} lines, {counts[1]:5,} window counts", markup=False)
         return True
 
     async def has_published(self, batches: int) -> bool:
@@ -170,7 +170,7 @@ class _Stage:
         """It does not outlive this process. Raises `DemoFailure` if it was started too often."""
         self.starts += 1
         if self.starts > MOST_STARTS:
-            raise DemoFailure(f"the driver was started {MOST_STARTS} times, and said: {self.said()}")
+            raise DemoFailure(f"giving up after {MOST_STARTS} driver starts; driver output: {self.said()}")
         uri = f"distributedlog-{self.cluster.uri}?namespace=/pipeline"
         words = ("spark", "demo-pipeline", str(self.directory), "--drive", uri)
         with self.log.open("ab") as log:
@@ -208,7 +208,7 @@ class _Stage:
     async def kill_driver(self) -> None:
         """The bookie comes back together with the driver."""
         await self.end_driver()
-        self.say("the driver and its Java killed (SIGKILL)")
+        self.say("the driver and its JVM killed (SIGKILL)")
         await self.cluster.restart(self.cluster.bookies[0])
         await self.start_driver()
 
@@ -224,7 +224,7 @@ class _Stage:
         took = self.run.progress[-1][0]
         return [
             (f"stream {LINES}", self.run.compare(f"records ({size})", records, Counter[Hashable](made.records))),
-            (f"stream {COUNTS}", self.run.compare("counts of windows", counted, windows)),
+            (f"stream {COUNTS}", self.run.compare("window counts", counted, windows)),
             ("Parquet", self.run.compare("rows", kept, windows)),
             *((f"after {at:.0f} s", what) for at, what in self.run.events),
             ("took", f"{took:.0f} s, {self.starts} starts of the driver"),
@@ -275,7 +275,7 @@ def _draw(run: PipelineRun, made: PipelineInput, name: str, target: Path) -> Non
     for at, what in run.events:
         progress.axvline(at, color="#d62828", linestyle=":")
         progress.annotate(what, (at, 4), rotation=90, fontsize=8, ha="right")
-    progress.set(title="published", xlabel="seconds", ylabel="% of what must be there")
+    progress.set(title="published", xlabel="seconds", ylabel="% of expected records")
     progress.legend(loc="upper left")
     _draw_windows(windows, made)
     for panel in (progress, windows):

@@ -105,7 +105,7 @@ class LocalSpark:
         loop = asyncio.get_running_loop()
         while await loop.run_in_executor(None, self._alive) < workers:
             if ended := self.ended():
-                raise ClusterError(f"{ended[0]} of Spark has ended: see {self.log(ended[0])}")
+                raise ClusterError(f"Spark {ended[0]} exited: see {self.log(ended[0])}")
             await asyncio.sleep(LOOK_SECONDS)
 
     def _alive(self) -> int:

@@ -124,7 +124,7 @@ async def _has_last(bk: BookKeeper, ledger_id: int, entry_id: int, bookie: Booki
         if answer.status == Status.EOK:
             return
         await asyncio.sleep(0.2)
-    raise DemoFailure(f"{bookie} does not get its copies")
+    raise DemoFailure(f"{bookie} did not receive all its entries in time")
 
 
 class _OnSpark:
@@ -167,7 +167,7 @@ class _OnSpark:
         exported = self._spark.read.parquet(str(parquet))
         _compare(await _aside(_totals, exported), self._source)
         if await _aside(_words, exported) != self._run.words:
-            raise DemoFailure("the Parquet files give other word counts than the ledger")
+            raise DemoFailure("the word counts of the Parquet files differ from the ledger's")
         self._run.lengths = await _aside(_lengths, exported)
 
     async def restart(self, victim: BookieProcess) -> None:
@@ -219,7 +219,7 @@ def _totals(frame: DataFrame) -> tuple[int, int, int]:
 def _compare(totals: tuple[int, int, int], source: DemoInput) -> None:
     expected = (source.count, source.bytes, source.checksum)
     if totals != expected:
-        raise DemoFailure(f"rows, bytes and checksum are {totals}, and were {expected}")
+        raise DemoFailure(f"rows, bytes and checksum are {totals}, expected {expected}")
 
 
 def _words(frame: DataFrame) -> list[tuple[str, int]]:

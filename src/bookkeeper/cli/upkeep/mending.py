@@ -21,7 +21,9 @@ EXIT_FOUND = 3
 
 @grouped
 def mend(
-    found: Annotated[str, typer.Argument(help="The --state of a scrub (its last one that finished), or its --output.")],
+    found: Annotated[
+        str, typer.Argument(help="The --output or --state directory of a scrub. A state's last finished scrub is used.")
+    ],
     store: SparkClusterOptions,
     spark_options: SparkOptions,
     apply: ApplyOption = False,
@@ -29,10 +31,10 @@ def mend(
     at_once: AtOnceOption = None,
     option: OptionOption = None,
 ) -> None:
-    """Write the copies again that a scrub found missing, damaged or divergent, from good ones.
+    """Rewrite the missing, damaged and divergent replicas that a scrub found.
 
-    Safe beside autorecovery: both lock the ledger they work on. Copies of bookies that could not be asked are left to
-    it: their ledgers are marked. Exit code 3 when something is left.
+    Safe alongside autorecovery. Ledgers on unreachable bookies are marked under-replicated.
+    Exits with 3 if a problem remains.
     """
     with cli_errors():
         options = parsed_as_admin(store, "all", option)
@@ -41,7 +43,7 @@ def mend(
         from ...spark.jobs import mending as work
 
         place = work.rows_of(found)
-        with spark_options.on_spark("mend", "mending") as (spark, on_progress):
+        with spark_options.on_spark("mend", "repairing") as (spark, on_progress):
             rows = work.load_rows(spark, place)
             if not apply:
                 _show_plan(work.plan_mend(rows), spark_options.as_json)
@@ -64,7 +66,7 @@ def _show_plan(plan: MendPlan, as_json: bool) -> None:
         rows = [(name, *(counts.get(each, 0) for each in statuses)) for name, counts in plan.bookies.items()]
         print_table("copies by bookie", ["bookie", *statuses], rows)
     what = f"{counted(plan.copies, 'copy', 'copies')} of {counted(plan.ledgers, 'ledger')}"
-    console.print(f"{what} would be looked after: say --apply", markup=False, soft_wrap=True)
+    console.print(f"{what} would be repaired: add --apply to run it", markup=False, soft_wrap=True)
 
 
 def show_mended(report: MendReport | None) -> None:

@@ -26,14 +26,19 @@ class Segments:
     """Which segments, and what becomes of their ledgers."""
 
     older_than: Annotated[
-        float, typer.Option("--older-than", min=0, help="Only segments that were completed so many seconds ago.")
+        float,
+        typer.Option(
+            "--older-than", min=0, help="Copy and delete only segments completed at least this many seconds ago."
+        ),
     ] = 0.0
-    keep: Annotated[int, typer.Option("--keep", min=0, help="Newest completed segments that are left alone.")] = 0
+    keep: Annotated[
+        int, typer.Option("--keep", min=0, help="Neither copy nor delete the newest N completed segments.")
+    ] = 0
     delete: Annotated[
         bool,
-        typer.Option("--delete", help="Then delete the ledgers of what is in the archive, from the old end on."),
+        typer.Option("--delete", help="Delete the ledgers of offloaded segments after verifying their files."),
     ] = False
-    at_once: Annotated[int | None, typer.Option("--at-once", min=1, help="Tasks at most.")] = None
+    at_once: Annotated[int | None, typer.Option("--at-once", min=1, help="Maximum number of concurrent tasks.")] = None
     repair: Annotated[
         bool, typer.Option("--repair", help="Rewrite missing or damaged files of segments that still have ledgers.")
     ] = False
@@ -41,27 +46,31 @@ class Segments:
 
 @grouped
 def offload(
-    archive: Annotated[str, typer.Argument(help="A directory, or an address such as s3://bucket/path.")],
+    archive: Annotated[str, typer.Argument(help="A directory, or a URI such as s3://bucket/path.")],
     spark_options: SparkOptions,
     store: SparkClusterOptions,
     segments: Segments,
     namespace: Annotated[
         str,
         typer.Option(
-            "--namespace", "-N", envvar="BOOKKEEPER_NAMESPACE", help="Its address: distributedlog://zk1:2181/orders"
+            "--namespace",
+            "-N",
+            envvar="BOOKKEEPER_NAMESPACE",
+            help="Namespace URI, such as distributedlog://zk1:2181/orders.",
         ),
     ],
-    stream: Annotated[str | None, typer.Argument(help="The stream; or give --pattern.")] = None,
+    stream: Annotated[str | None, typer.Argument(help="Stream to offload. Omit it when using --pattern.")] = None,
     pattern: Annotated[
-        str | None, typer.Option("--pattern", help="All streams whose whole name fits this regular expression.")
+        str | None,
+        typer.Option("--pattern", help="Offload all streams whose full name matches this regular expression."),
     ] = None,
     apply: ApplyOption = False,
     option: OptionOption = None,
 ) -> None:
-    """Make Parquet files of completed segments of streams; Spark reads them in place of ledgers that are gone.
+    """Copy completed stream segments to verified Parquet files.
 
-    Each file is read back and compared before it counts. With --delete a stream begins later for other readers than
-    Spark's; what a subscriber has not read stays. Begin it again after a failure.
+    After --delete, Spark and Python readers use the files; Java's readers no longer see these segments.
+    Ledgers that a subscriber has not read are kept. Safe to rerun.
     """
     if (stream is None) == (pattern is None):
         fail("name a stream, or give --pattern", EXIT_USAGE)

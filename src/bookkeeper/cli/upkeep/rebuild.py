@@ -19,30 +19,39 @@ if TYPE_CHECKING:
 
 @grouped
 def rebuild(
-    ledgers: Annotated[str, typer.Argument(metavar="IDS", help="Ids to look for: 0-99999, or 5,10-20.")],
+    ledgers: Annotated[str, typer.Argument(metavar="IDS", help="Ledger ids to search: 0-99999, or 5,10-20.")],
     store: SparkClusterOptions,
     spark_options: SparkOptions,
-    bookies: Annotated[int, typer.Option("--bookies", min=1, help="So many must run; with fewer nothing is done.")],
+    bookies: Annotated[
+        int, typer.Option("--bookies", min=1, help="Number of bookies in the cluster. All must be running.")
+    ],
     password_file: Annotated[
         Path | None,
-        typer.Option("--passwords", help="A file with a password a line. Ledgers without one are tried, too."),
+        typer.Option("--passwords", help="File with one password per line. The empty password is always tried."),
     ] = None,
-    ensemble: Annotated[int | None, typer.Option("--ensemble-size", min=1, help="Of all of them, if known.")] = None,
-    quorum: Annotated[int | None, typer.Option("--write-quorum", min=1, help="Of all of them, if known.")] = None,
+    ensemble: Annotated[
+        int | None,
+        typer.Option("--ensemble-size", min=1, help="The value that all these ledgers share. Default: inferred."),
+    ] = None,
+    quorum: Annotated[
+        int | None,
+        typer.Option("--write-quorum", min=1, help="The value that all these ledgers share. Default: inferred."),
+    ] = None,
     end_at_gaps: Annotated[
         bool,
         typer.Option(
-            "--end-at-gaps", help="End ledgers before an entry that no bookie lists, unless it was confirmed."
+            "--end-at-gaps",
+            help="Close a ledger before its first missing entry, unless that entry is known to be confirmed.",
         ),
     ] = False,
     apply: ApplyOption = False,
     output: RowsOption = None,
     option: OptionOption = None,
 ) -> None:
-    """Write records again that the metadata store has lost, from the entries that the bookies list.
+    """Reconstruct lost ledger metadata from the entries on the bookies.
 
-    Bookies must not collect garbage until nothing is undecided: set gcWaitTime so. With --apply ledgers are fenced, and
-    closed at their last entry. Records that are there are left alone. Exit code 1 when a ledger is undecided.
+    Keep garbage collection off (gcWaitTime) until no ledger is undecided. --apply fences the ledgers and closes them
+    at their last entry. Existing metadata is never changed. Exits with 1 if a ledger is undecided.
     """
     with cli_errors():
         options = parsed_as_admin(store, ledgers, option)
@@ -51,7 +60,7 @@ def rebuild(
         from ...spark.jobs import rebuild as work
 
         known = work.Known(_passwords(password_file), ensemble, quorum, bookies, end_at_gaps)
-        with spark_options.on_spark("rebuild", "looking") as (spark, on_progress):
+        with spark_options.on_spark("rebuild", "searching") as (spark, on_progress):
             report = work.rebuild(spark, options, known, apply=apply, on_progress=on_progress)
             write_rows(report.rows, output)
     if spark_options.as_json:
@@ -77,4 +86,4 @@ def _show(report: RebuildReport) -> None:
     found = ", ".join(f"{status}: {count:,}" for status, count in report.statuses.items()) or "nothing"
     console.print(f"ledgers found: {found}", markup=False)
     if report.inferred:
-        console.print(f"{report.inferred:,} of them lack copies, or have surplus ones: scrub them", markup=False)
+        console.print(f"{report.inferred:,} of them have missing or surplus replicas: run scrub", markup=False)

@@ -24,21 +24,19 @@ from ..settings import SparkClusterOptions
 if TYPE_CHECKING:
     from ...spark.jobs.rereplicate import RereplicatePlan, RereplicateReport
 
-ApplyOption = Annotated[bool, typer.Option("--apply", help="Do it. Without, only say what would be done.")]
-RateOption = Annotated[
-    int, typer.Option("--rate", help="Bytes that each task reads in a second at most; -1: no bound.")
-]
-AtOnceOption = Annotated[int | None, typer.Option("--max-tasks", min=1, help="Tasks at once at most.")]
+ApplyOption = Annotated[bool, typer.Option("--apply", help="Make the changes. Without it, only show the plan.")]
+RateOption = Annotated[int, typer.Option("--rate", help="Maximum bytes per second read by each task; -1 for no limit.")]
+AtOnceOption = Annotated[int | None, typer.Option("--max-tasks", min=1, help="Maximum number of concurrent tasks.")]
 
 
 @grouped
 def rereplicate(
-    bookies: Annotated[str, typer.Argument(metavar="BOOKIE[,BOOKIE...]", help="Those that are lost.")],
+    bookies: Annotated[str, typer.Argument(metavar="BOOKIE[,BOOKIE...]", help="Ids of the lost bookies.")],
     store: SparkClusterOptions,
     spark_options: SparkOptions,
     ledgers: LedgersOption = "all",
     recover_open: Annotated[
-        bool, typer.Option("--recover-open", help="Also ledgers that are being written: they are fenced and closed.")
+        bool, typer.Option("--recover-open", help="Fence, close and copy open ledgers too.")
     ] = False,
     apply: ApplyOption = False,
     rate: RateOption = -1,
@@ -46,10 +44,9 @@ def rereplicate(
     output: RowsOption = None,
     option: OptionOption = None,
 ) -> None:
-    """Copy what lost bookies held to others, and take them out of the ledgers' metadata.
+    """Re-replicate the data of lost bookies and remove them from the ledgers' ensembles.
 
-    Bookies that run are drained. Safe beside autorecovery: both lock the ledger they work on. After a failure run it
-    again: it goes on with what is left. Exit code 1 when something is left.
+    A running bookie is drained. Safe to rerun, and to run alongside autorecovery. Exits with 1 if work remains.
     """
     with cli_errors():
         options = parsed_as_admin(store, ledgers, option)
@@ -86,15 +83,15 @@ def _show_plan(plan: RereplicatePlan, as_json: bool) -> None:
         return
     what = f"{counted(len(plan.ledgers), 'ledger')}, {counted(plan.fragments, 'fragment')}"
     size = f"{counted(plan.total_copies, 'copy', 'copies')} of entries, {human_bytes(plan.total_bytes)} of payload"
-    console.print(f"{what}, {size} would be made again: say --apply", markup=False, soft_wrap=True)
+    console.print(f"{what}, {size} would be re-replicated: add --apply to run it", markup=False, soft_wrap=True)
     _show_left(plan)
 
 
 def _show_left(plan: RereplicatePlan) -> None:
     if plan.open:
-        console.print(f"{counted(plan.open, 'open ledger')} left to their writers", markup=False)
+        console.print(f"{counted(plan.open, 'open ledger')} skipped (see --recover-open)", markup=False)
     if plan.more:
-        console.print("there are more ledgers than one run takes on: run it again afterwards", markup=False)
+        console.print("the limit of ledgers per run was reached: run the command again afterwards", markup=False)
 
 
 def _show(report: RereplicateReport) -> None:

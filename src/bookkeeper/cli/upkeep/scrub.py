@@ -24,30 +24,30 @@ class PartOptions:
     """Which part of the ledgers is looked at, and where it is kept how far that is."""
 
     sample: Annotated[
-        str | None, typer.Option("--sample", metavar="PART", help="Of the ledgers: a share (5%) or a number (500).")
+        str | None,
+        typer.Option("--sample", metavar="PART", help="Check a fraction (5%) or a count (500) of the ledgers."),
     ] = None
     sample_entries: Annotated[
         str | None,
         typer.Option(
             "--sample-entries",
             metavar="PART",
-            help="Of each ledger's entries: a share or a number. Entries that a bookie does not list are found anyway.",
+            help="Read a fraction or a count of each ledger's entries. Entry lists are still compared in full.",
         ),
     ] = None
-    seed: Annotated[int | None, typer.Option("--seed", min=0, help="Which sample. Default: another one each time.")] = (
-        None
-    )
+    seed: Annotated[int | None, typer.Option("--seed", min=0, help="Seed for sampling. Default: random.")] = None
     since: Annotated[
         str | None,
         typer.Option(
             "--since",
             metavar="TIME",
-            help="Ledgers made since then (24h, 7d, 2026-05-01) or not closed; last: not seen whole yet, with --state.",
+            help="Only ledgers that are open or were created since TIME (24h, 7d, 2026-05-01). With --state, "
+            "'last' selects those not yet verified.",
         ),
     ] = None
     state: Annotated[
         str | None,
-        typer.Option("--state", help="A directory: a scrub that died is gone on with, and --since last knows more."),
+        typer.Option("--state", help="Directory for progress and results. Enables resuming and --since last."),
     ] = None
 
     def planned(self, job: JobOptions) -> Work:
@@ -65,13 +65,13 @@ def scrub(
     job: JobOptions,
     part: PartOptions,
     output: RowsOption = None,
-    repair: Annotated[bool, typer.Option("--repair", help="Write copies again that are bad, from good ones.")] = False,
+    repair: Annotated[bool, typer.Option("--repair", help="Rewrite bad replicas from good ones.")] = False,
     rate: RateOption = -1,
 ) -> None:
-    """Read every copy of every entry: is it there, is its digest right, are there as many as the metadata say?
+    """Verify that every replica of every entry exists and has a valid digest.
 
-    Nothing is changed without --repair; `bookkeeper spark mend` repairs later. With --state the same command goes on
-    after a failure. Exit code 3 when something is not as it should be, and was not repaired.
+    Repair with --repair, or later with `bookkeeper spark mend`. With --state, a rerun resumes an interrupted scrub.
+    Exits with 3 if a problem remains.
     """
     mended = None
     with cli_errors():
@@ -104,13 +104,13 @@ def scrub(
 def _show_before(work: Work, as_json: bool) -> None:
     if work.done and not as_json:
         done, units = len(work.done), len(work.plan.units)
-        console.print(f"going on: {done:,} of {units:,} tasks were done", markup=False, soft_wrap=True)
+        console.print(f"resuming: {done:,} of {units:,} tasks are already done", markup=False, soft_wrap=True)
 
 
 def _show(report: ScrubReport) -> None:
     statuses = sorted({status for counts in report.bookies.values() for status in counts} - {"ok"})
     print_table(
-        "good and other copies by bookie",
+        "replicas by bookie and status",
         ["bookie", "ok", *statuses],
         [
             (bookie, counts.get("ok", 0), *(counts.get(status, 0) for status in statuses))
@@ -130,7 +130,7 @@ def _show(report: ScrubReport) -> None:
 
 def _show_problems(problems: list[dict[str, Any]]) -> None:
     print_table(
-        "not as it should be" + (f" (the first {TABLE_ROWS})" if len(problems) > TABLE_ROWS else ""),
+        "problems" + (f" (the first {TABLE_ROWS})" if len(problems) > TABLE_ROWS else ""),
         ["ledger", "entries", "bookie", "status", "detail"],
         [
             (

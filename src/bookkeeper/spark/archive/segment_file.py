@@ -68,11 +68,11 @@ def archive(
     try:
         sums = _write(files, temporary, identity, schema, batches)
         if 0 <= rows != sums.rows:
-            raise ArchiveError(f"{path}: {sums.rows} records were read, and the segment's metadata say {rows}")
+            raise ArchiveError(f"{path}: read {sums.rows} records, but the segment's metadata lists {rows}")
         sync_file(files, temporary)
         again = read_back(files, temporary)
         if str(again) != str(sums):
-            raise ArchiveError(f"{path}: read back {again} and not {sums}, as was written")
+            raise ArchiveError(f"{path} failed verification (wrote {sums}, read {again}): check the storage")
         publish(files, temporary, path)
     except BaseException:
         with suppress(OSError):
@@ -87,7 +87,7 @@ def _made(files: fs.FileSystem, path: str, identity: str) -> Archived | None:
         with opened(files, path) as parquet:
             footer = parquet.metadata.metadata or {}
         if footer.get(SEGMENT, b"").decode() != identity:
-            raise ArchiveError(f"{path} is there already, and not of {identity}: choose another archive")
+            raise ArchiveError(f"{path} already exists and does not belong to {identity}: choose another archive")
         make_durable(files, path)
         sums = read_back(files, path)
     except FileNotFoundError:

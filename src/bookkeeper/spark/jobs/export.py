@@ -59,7 +59,7 @@ SCHEMA = StructType(
 
 @dataclass(frozen=True)
 class ExportReport:
-    """What was written by this run."""
+    """Totals of one export run."""
 
     run_id: str
     output: str
@@ -67,7 +67,7 @@ class ExportReport:
     files: int
     rows: int
     bytes: int
-    """Of payload."""
+    """Payload bytes."""
     file_bytes: int
     damaged_copies: int
     """Copies with a wrong digest that were met and read from other replicas."""
@@ -77,7 +77,7 @@ class ExportReport:
     """Empty if there was nothing to append."""
 
     def as_dict(self) -> dict[str, Any]:
-        """For JSON."""
+        """Return a JSON-serializable summary."""
         return dict(self.__dict__)
 
 
@@ -100,9 +100,7 @@ class Output:
         if not self.manifest.generations:
             return {}
         if not append:
-            raise ExportError(
-                f"{self.root} holds a finished export: add to it (append), choose another output, or remove it"
-            )
+            raise ExportError(f"{self.root} holds a finished export: use --append, choose another output, or remove it")
         before, now = self.manifest.summary(), _shape(options)
         for what in now:
             if before.get(what) != now[what]:
@@ -121,7 +119,7 @@ class Output:
             return []
         if not resume:
             raise ExportError(
-                f"{self.root} is not empty: choose another output, or go on with an export that stopped (resume)"
+                f"{self.root} is not empty: choose another output, or use --resume to continue an interrupted export"
             )
         foreign = sorted(left - {part_name(ranges) for ranges in plan.partitions})
         # Ledgers may have grown since, so that the interrupted export had other file names.
@@ -310,5 +308,5 @@ def _columns(options: ReadOptions) -> tuple[str, ...]:
     columns = options.columns if options.columns_given else COLUMNS
     for needed in ("entry_id", "payload"):
         if needed not in columns:
-            raise OptionError(f"an export without the column {needed} could not be read back and compared")
+            raise OptionError(f"an export needs the column {needed} for verification")
     return columns if "ledger_id" in columns else ("ledger_id", *columns)

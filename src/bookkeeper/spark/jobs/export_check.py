@@ -42,13 +42,13 @@ def added_up(
         want = wanted.get(ledger_id, Wanted(0, 0, snapshot.last))
         before = exported.get(ledger_id)
         if got.entries > want.entries or (fail_on_data_loss and got.entries != want.entries):
-            raise ExportError(f"ledger {ledger_id}: {got.entries} entries came out of {want.entries}")
+            raise ExportError(f"ledger {ledger_id}: exported {got.entries} entries, expected {want.entries}")
         if before is not None and not want.entries and before.closed == snapshot.metadata.closed:
             continue
         _check_bytes(snapshot, got, before or NONE)
         listed.append(_row(snapshot, want, got))
     if written:
-        raise ExportError(f"ledger {min(written)}: {written[min(written)].entries} entries came out of none")
+        raise ExportError(f"ledger {min(written)}: exported {written[min(written)].entries} entries, expected none")
     return listed
 
 
@@ -75,7 +75,7 @@ def _check_bytes(snapshot: Snapshot, got: Written, earlier: Exported) -> None:
     total = earlier.payload_bytes + got.payload_bytes
     if whole and snapshot.metadata.closed and total != snapshot.bytes:
         raise ExportError(
-            f"ledger {snapshot.ledger_id}: {total} payload bytes came out, and its metadata say {snapshot.bytes}"
+            f"ledger {snapshot.ledger_id}: exported {total} payload bytes, but its metadata lists {snapshot.bytes}"
         )
 
 

@@ -114,7 +114,7 @@ def write_part(
         sync_file(files, temporary)
         again = read_back(files, temporary)
         if str(again) != str(sums):
-            raise ExportError(f"{name}: read back {again} and not {sums}, as was written")
+            raise ExportError(f"{name} failed verification (wrote {sums}, read {again}): check the storage")
         found = whole(files, path)
         if found is not None and found.rows >= sums.rows:
             sums = found

@@ -85,7 +85,7 @@ class Manifest:
         with self._files.open_input_stream(self._path(self.generations[-1], "json")) as stream:
             summary: dict[str, Any] = json.loads(stream.read())
         if summary.get("format") != FORMAT:
-            raise ExportError(f"{self._root} has format {summary.get('format')}; this program knows {FORMAT}")
+            raise ExportError(f"{self._root} has format {summary.get('format')}; this version supports format {FORMAT}")
         return summary
 
     def ledgers(self) -> dict[int, Exported]:

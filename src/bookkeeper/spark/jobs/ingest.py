@@ -57,13 +57,11 @@ class IngestPlan:
 
     def __post_init__(self) -> None:
         if self.format not in FORMATS:
-            raise OptionError(f"format={self.format!r} is none of {', '.join(FORMATS)}")
+            raise OptionError(f"format={self.format!r} must be one of {', '.join(FORMATS)}")
         if self.is_query and (self.checkpoint is None or self.epoch is not None):
-            raise OptionError(
-                "an ingest of files needs a checkpoint, and has no epoch: the checkpoint says what was read"
-            )
+            raise OptionError("ingesting files needs a checkpoint and takes no epoch")
         if not self.is_query and (self.sink_id is None or self.epoch is None or self.checkpoint is not None):
-            raise OptionError("an ingest over JDBC needs a sink id and an epoch, and has no checkpoint")
+            raise OptionError("ingesting over JDBC needs a sink id and an epoch, and takes no checkpoint")
 
     @property
     def is_query(self) -> bool:
@@ -85,15 +83,15 @@ class IngestPlan:
 
 @dataclass(frozen=True)
 class IngestReport:
-    """What one run did."""
+    """Totals of one ingest run."""
 
     rows: int
-    """Read in this run; none if all was there before."""
+    """Rows read in this run."""
     batches: int
     seconds: float
 
     def as_dict(self) -> dict[str, Any]:
-        """For JSON."""
+        """Return a JSON-serializable summary."""
         return asdict(self)
 
 
@@ -107,7 +105,7 @@ class IngestPreview:
     """The first ones, as they would be."""
 
     def as_dict(self) -> dict[str, Any]:
-        """For JSON."""
+        """Return a JSON-serializable summary."""
         return {"columns": self.columns, "records": [record.decode(errors="replace") for record in self.records]}
 
 

@@ -92,16 +92,16 @@ Row = tuple[Any, ...]
 
 @dataclass(frozen=True)
 class MendReport:
-    """What became of a scrub's findings. `rows` are all, kept by Spark until `rows.unpersist()`."""
+    """The outcome for each finding of a scrub. Spark caches `rows` until `rows.unpersist()`."""
 
     statuses: dict[str, int]
     """Findings, each about consecutive entries on one bookie, by what became of them."""
     copies: int
     """Written and acknowledged."""
     bytes: int
-    """Of them, as they are stored."""
+    """Stored size of these replicas."""
     problems: list[dict[str, Any]]
-    """What is not whole now; the first `SHOWN`."""
+    """The first `SHOWN` unrepaired findings."""
     rows: DataFrame
 
     @property
@@ -110,7 +110,7 @@ class MendReport:
         return not self.statuses.keys() - WHOLE
 
     def as_dict(self) -> dict[str, Any]:
-        """For JSON."""
+        """Return a JSON-serializable summary."""
         return {
             "done": self.done,
             "statuses": self.statuses,
@@ -133,7 +133,7 @@ class MendPlan:
         return sum(count for counts in self.bookies.values() for count in counts.values())
 
     def as_dict(self) -> dict[str, Any]:
-        """For JSON."""
+        """Return a JSON-serializable summary."""
         return {"ledgers": self.ledgers, "copies": self.copies, "bookies": self.bookies}
 
 
@@ -152,7 +152,7 @@ def load_rows(spark: SparkSession, place: str) -> DataFrame:
     with spark_errors():
         rows = spark.read.parquet(place)
     if missing := [name for name in ("entries", *Finding._fields) if name not in rows.columns]:
-        raise JobError(f"{place} has no rows of a scrub: the column {missing[0]} is missing")
+        raise JobError(f"{place} does not hold scrub results: the column {missing[0]} is missing")
     return rows
 
 

@@ -67,9 +67,9 @@ class OffloadJob:
 
     def __post_init__(self) -> None:
         if self.older_than < 0 or self.keep < 0:
-            raise IncorrectParameterError("older_than is seconds, and keep a number of segments: 0 or more")
+            raise IncorrectParameterError("older_than and keep must not be negative")
         if self.at_once is not None and self.at_once < 1:
-            raise IncorrectParameterError("at_once is a number of tasks: 1 or more")
+            raise IncorrectParameterError("at_once must be at least 1")
 
     def session(self) -> Any:
         """A namespace of this process."""
@@ -103,7 +103,7 @@ class Unit:
         return f"{namespace} {self.stream}.{self.life} segment {self.segment.number} ledger {self.segment.ledger_id}"
 
     def as_dict(self) -> dict[str, Any]:
-        """For JSON."""
+        """Return a JSON-serializable summary."""
         return {
             "stream": self.stream,
             "segment": self.segment.number,
@@ -128,12 +128,12 @@ class StreamPlan:
 
 @dataclass(frozen=True)
 class OffloadReport:
-    """What was done, or with `applied` false would be."""
+    """The result of an offload, or its plan if `applied` is false."""
 
     applied: bool
     archive: str
     streams: int
-    """That were looked at."""
+    """Number of streams examined."""
     planned: list[dict[str, Any]]
     """Segments that are to be offloaded."""
     offloaded: list[dict[str, Any]] = field(default_factory=list)
@@ -150,7 +150,7 @@ class OffloadReport:
 
     @property
     def bytes(self) -> int:
-        """Of payload, as it was planned."""
+        """Payload bytes of the planned segments."""
         return sum(each["bytes"] for each in self.planned)
 
     @property
@@ -158,7 +158,7 @@ class OffloadReport:
         return sum(each["file_bytes"] for each in self.offloaded)
 
     def as_dict(self) -> dict[str, Any]:
-        """For JSON."""
+        """Return a JSON-serializable summary."""
         return {**self.__dict__, "rows": self.rows, "bytes": self.bytes, "file_bytes": self.file_bytes}
 
 

@@ -106,13 +106,13 @@ class Known:
 
 @dataclass(frozen=True)
 class RebuildReport:
-    """What was found. `rows` are all ledgers, kept by Spark until `rows.unpersist()`."""
+    """The outcome for each ledger found. Spark caches `rows` until `rows.unpersist()`."""
 
     run_id: str
     statuses: dict[str, int]
     """Ledgers by status."""
     inferred: int
-    """Of those proposed or rebuilt: copies are missing or surplus, so that more than one record agrees."""
+    """Number of ledgers whose layout is ambiguous because of missing or surplus replicas."""
     undecided: list[dict[str, Any]]
     """The first `SHOWN`."""
     rows: DataFrame
@@ -123,7 +123,7 @@ class RebuildReport:
         return "undecided" not in self.statuses
 
     def as_dict(self) -> dict[str, Any]:
-        """For JSON."""
+        """Return a JSON-serializable summary."""
         return {
             "run_id": self.run_id,
             "done": self.done,
@@ -171,7 +171,7 @@ def _ids(options: ReadOptions) -> list[range]:
     chosen = options.selection
     parts = [range(one, one + 1) for one in chosen.ids] + [range(first, last + 1) for first, last in chosen.ranges]
     if chosen.everything or not parts or any(part.stop - part.start > MOST_IDS for part in parts):
-        raise OptionError(f"say which ids to look for, such as ledgers=0-99999: a range of at most {MOST_IDS:,}")
+        raise OptionError(f"specify which ids to search, such as ledgers=0-99999 (at most {MOST_IDS:,} per range)")
     return parts
 
 
@@ -185,7 +185,7 @@ def _bookies(options: ReadOptions, expected: int) -> tuple[BookieId, ...]:
     with connected(options) as here:
         found = sorted(with_tools(here, options, registered))
     if len(found) < expected:
-        raise JobError(f"{len(found)} bookies run, and {expected} are expected: what the others hold is not known")
+        raise JobError(f"{len(found)} bookies are running, expected {expected}: start all bookies before a rebuild")
     return tuple(found)
 
 
@@ -230,7 +230,7 @@ class _Search:
         held = await self._without_tail(holders, held, digest)
         inferred = infer(held, len(holders), ensemble=self._known.ensemble, quorum=self._known.quorum)
         if inferred is None:
-            raise _UndecidedError("no ensembles agree with what the bookies list")
+            raise _UndecidedError("no ensemble layout matches the bookies' entry lists")
         length = length_of(await self._entry(len(held) - 1, holders, held, [digest]))
         record = self._record(inferred, holders, kind, password, len(held) - 1, length)
         return self._row_of(await self._write(record), inferred, record)
@@ -240,15 +240,15 @@ class _Search:
         lists = await asyncio.gather(*(self._replicas.listed(bookie) for bookie in self._bookies))
         for bookie, listed in zip(self._bookies, lists, strict=True):
             if listed is None:
-                raise _UndecidedError(f"{bookie} does not say what it has")
+                raise _UndecidedError(f"{bookie} did not return its entry list")
         some = [
             (bookie, listed) for bookie, listed in zip(self._bookies, lists, strict=True) if listed and listed.count
         ]
         if len(some) > MOST_BOOKIES:
-            raise _UndecidedError(f"{len(some)} bookies list entries of it, more than {MOST_BOOKIES}")
+            raise _UndecidedError(f"{len(some)} bookies hold its entries; the limit is {MOST_BOOKIES}")
         last = max((listed.groups[-1][1] + listed.groups[-1][2] - 1 for _, listed in some), default=-1)
         if last >= MOST_ENTRIES:
-            raise _UndecidedError(f"it has {last + 1} entries, more than {MOST_ENTRIES}")
+            raise _UndecidedError(f"it has {last + 1} entries; the limit is {MOST_ENTRIES}")
         held = np.zeros(last + 1, np.int64)
         for number, (_, listed) in enumerate(some):
             held |= listed_mask(listed, 0, last).astype(np.int64) << number
@@ -286,7 +286,7 @@ class _Search:
                 reply = await self._replicas.one(bookie, entry_id)
                 if reply.ok and any(self._protects(digest, entry_id, reply.body) for digest in digests):
                     return reply.body
-        raise _UndecidedError(f"no bookie gives entry {entry_id}, or none of the passwords fits its digest")
+        raise _UndecidedError(f"entry {entry_id} is unreadable, or no given password matches its digest")
 
     def _protects(self, digest: Digest, entry_id: int, entry: bytes) -> bool:
         if entry_id == 0 and length_of(entry) != len(entry) - HEADER_SIZE - digest.size:
@@ -305,8 +305,8 @@ class _Search:
                 return password
             for bookie, code in zip(holders, codes, strict=True):
                 if code not in (OK, UnauthorizedError.code):
-                    raise _UndecidedError(f"{bookie} does not fence it: code {code}")
-        raise _UndecidedError("none of the passwords is its own")
+                    raise _UndecidedError(f"fencing failed on {bookie} with code {code}")
+        raise _UndecidedError("none of the passwords matches")
 
     async def _fence_on(self, bookie: BookieId, key: bytes) -> int:
         request = ReadRequest(self._ledger_id, LAST_ADD_CONFIRMED, flags=int(Flags.DO_FENCING), master_key=key)

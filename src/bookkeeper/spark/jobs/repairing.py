@@ -51,7 +51,7 @@ class Tools:
         try:
             lock = await self.driver.underreplication.acquire(ledger_id, with_mark=True)
         except LockHeld:
-            return "somebody else repairs it"
+            return "another process is repairing the ledger"
         try:
             return await while_held(self.tasks, lock, work(lock))
         except LockLostError as error:

@@ -119,7 +119,7 @@ class RereplicatePlan:
         return units
 
     def as_dict(self) -> dict[str, Any]:
-        """For JSON."""
+        """Return a JSON-serializable summary."""
         return {
             "lost": list(self.lost),
             "ledgers": len(self.ledgers),
@@ -133,7 +133,7 @@ class RereplicatePlan:
 
 @dataclass(frozen=True)
 class RereplicateReport:
-    """What was done. `rows` are all fragments, kept by Spark until `rows.unpersist()`."""
+    """The outcome for each fragment. Spark caches `rows` until `rows.unpersist()`."""
 
     run_id: str
     plan: RereplicatePlan
@@ -142,7 +142,7 @@ class RereplicateReport:
     copies: int
     """Written and acknowledged."""
     bytes: int
-    """Of them, as they are stored."""
+    """Stored size of these replicas."""
     problems: list[dict[str, Any]]
     """What was not moved; the first `SHOWN`."""
     rows: DataFrame
@@ -153,7 +153,7 @@ class RereplicateReport:
         return not self.plan.more and not self.statuses.keys() - {"moved"}
 
     def as_dict(self) -> dict[str, Any]:
-        """For JSON."""
+        """Return a JSON-serializable summary."""
         return {
             "run_id": self.run_id,
             "done": self.done,

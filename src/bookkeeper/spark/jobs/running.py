@@ -58,7 +58,7 @@ class Counter:
         try:
             context = spark.sparkContext
         except PySparkException as error:
-            raise JobError("jobs need a classic Spark session; a Spark Connect session can only read") from error
+            raise JobError("this job needs a classic Spark session and cannot run on Spark Connect") from error
         self._rows = context.accumulator(0)
         self._bytes = context.accumulator(0)
 

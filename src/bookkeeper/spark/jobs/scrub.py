@@ -105,13 +105,13 @@ class _Found(NamedTuple):
 
 @dataclass(frozen=True)
 class ScrubReport:
-    """What a scrub found. `rows` are all its rows, kept by Spark until `rows.unpersist()`."""
+    """The findings of a scrub. Spark caches `rows` until `rows.unpersist()`."""
 
     run_id: str
     ledgers: int
     entries: int
     copies: int
-    """Good ones."""
+    """Number of good replicas."""
     bytes: int
     """Payload of the good copies."""
     statuses: dict[str, int]
@@ -128,7 +128,7 @@ class ScrubReport:
         return not self.statuses
 
     def as_dict(self) -> dict[str, Any]:
-        """For JSON."""
+        """Return a JSON-serializable summary."""
         return {
             "run_id": self.run_id,
             "clean": self.clean,
@@ -168,7 +168,7 @@ def plan_scrub(
     looking = options.without_recovery() if dry_run else options
     if state is None:
         if choice.since_last:
-            raise OptionError("since=last needs a state: the directory that says what the last scrubs have seen")
+            raise OptionError("since=last needs a state directory (--state) with the results of earlier scrubs")
         with connected(options) as here:
             return Work(options, here.run(plan_of(here.client, looking, choice)))
     kept, asked = State(state), _asked(options, choice)

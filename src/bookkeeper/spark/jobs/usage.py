@@ -54,7 +54,7 @@ Row = tuple[int, str, int, int, str, int, int, int, int, bool]
 
 @dataclass(frozen=True)
 class UsageReport:
-    """Space by ledger and bookie. `rows` has one for each ledger and bookie, kept by Spark until `rows.unpersist()`."""
+    """Storage use by ledger and bookie. Spark caches `rows` until `rows.unpersist()`."""
 
     ledgers: int
     entries: int
@@ -67,7 +67,7 @@ class UsageReport:
     rows: DataFrame
 
     def as_dict(self) -> dict[str, Any]:
-        """For JSON."""
+        """Return a JSON-serializable summary."""
         return {
             "ledgers": self.ledgers,
             "entries": self.entries,

@@ -131,8 +131,8 @@ class Follower:
                     return max(place, log.earliest, key=lambda at: at.where)
                 if wanted.must_exist:
                     raise OptionError(
-                        f"stream {name} has no record with transaction id {txid} or a higher one; with"
-                        " startingOffsetsByTimestampStrategy=latest it is read from its end"
+                        f"stream {name} has no record with transaction id {txid} or higher; set "
+                        "startingOffsetsByTimestampStrategy=latest to start at its end"
                     )
                 return end
             case (int(number), int(entry), int(slot)):
@@ -184,8 +184,8 @@ class Follower:
         same = names == set(options.logs) if options.pattern is None else all(map(options.reads_stream, names))
         if offset.kind != options.kind or not same:
             raise OptionError(
-                f"the checkpoint is of a query that reads {', '.join(sorted(names))}: to read "
-                f"{options.pattern or ', '.join(options.logs)} begin a new one, with another checkpoint"
+                f"the checkpoint belongs to a query that reads {', '.join(sorted(names))}: use a new checkpoint "
+                f"to read {options.pattern or ', '.join(options.logs)}"
             )
 
     async def _looked_at(self, start: Offset) -> _View:

@@ -74,14 +74,14 @@ class Sight:
         except (StreamNotFoundError, NoSuchLedgerOnMetadataError) as error:
             if since is None:
                 raise
-            self.lose(name, f"it is gone: {error}")
+            self.lose(name, f"it no longer exists: {error}")
             return None
 
     def lose(self, name: str, why: str) -> None:
         """Something that was to be read is not there. Raises `StreamLossError` unless that is allowed."""
         if self._reads.fail_on_data_loss:
             raise StreamLossError(name, why)
-        log.warning("%s: %s; reading goes on with what is left", name, why)
+        log.warning("%s: %s; skipping the missing data", name, why)
 
     def forget(self, names: Collection[str], kept: set[int]) -> None:
         """Keep only these streams and ledgers in mind."""
@@ -100,7 +100,7 @@ class Sight:
             async with asyncio.timeout(timeout):
                 for name in names:
                     while not await self._namespace.exists(name):
-                        log.info("stream %s is not there yet", name)
+                        log.info("waiting for stream %s to be created", name)
                         await asyncio.sleep(pause)
 
     async def names(self) -> list[str]:
@@ -118,7 +118,7 @@ class Sight:
         try:
             await self._namespace.subscriptions(name).commit(subscriber, position)
         except BookKeeperError as error:
-            log.warning("%s: how far %s has come could not be stored: %s", name, subscriber, error)
+            log.warning("%s: cannot store the position of subscriber %s: %s", name, subscriber, error)
 
     async def find(self, name: str, txid: int) -> DLSN:
         """Where the first record of a stream is with this transaction id or a higher one, or would be. Raises
@@ -170,7 +170,7 @@ class Sight:
         copies = await self._copies(namespace, name, live)
         segments = with_copies(live, copies)
         if any(segment.number == 0 for segment in segments):
-            raise OptionError(f"stream {name} has segments without numbers, as DistributedLog wrote long ago")
+            raise OptionError(f"stream {name} has segments in DistributedLog's format 1, which Spark cannot read")
         least = since.number if since is not None else 0
         archived = {s.number for s in segments if self._in_archive(s, copies.get(s.number), live)}
         wanted = [
@@ -190,7 +190,7 @@ class Sight:
                 self.seen[segment.ledger_id] = Seen(None, segment, copy)
                 spans.append(_archived(copy))
             elif gone:
-                self.lose(name, f"ledger {segment.ledger_id} of segment {segment.number} is gone")
+                self.lose(name, f"ledger {segment.ledger_id} of segment {segment.number} no longer exists")
                 own = since is not None and since.number == segment.number
                 spans.append(Span(segment.number, segment.ledger_id, since.entry if own and since else 0, final=True))
             else:

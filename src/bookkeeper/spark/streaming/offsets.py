@@ -55,12 +55,12 @@ class Offset:
         """Raises `OptionError` for what is no offset of this source."""
         try:
             if found["v"] != FORMAT:
-                raise ValueError("its format is not known here")
+                raise ValueError("unknown format version")
             kind = STREAMS if STREAMS in found else LEDGERS
             initial = _decode(found["i0"]) if "i0" in found else None
             return cls(kind, _decode(found[kind]), initial, bool(found.get("first", False)))
         except (KeyError, TypeError, ValueError, AttributeError) as error:
-            raise OptionError(f"the checkpoint has an offset that is none of this source ({error}): {found}") from None
+            raise OptionError(f"the checkpoint has an invalid offset for this source ({error}): {found}") from None
 
     def to(self, places: Places, newcomers: Places | None = None) -> Offset:
         """The end of a batch that begins here. This very offset if it reads nothing, and is not the first one.
@@ -103,5 +103,5 @@ def _decode(found: Mapping[str, Mapping[str, Any]]) -> dict[str, Place]:
 
 def _id(value: object) -> int:
     if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= MAX_LEDGER_ID:
-        raise ValueError(f"{value!r} is no number of a segment, an entry or a ledger")
+        raise ValueError(f"{value!r} is not a valid segment, entry or ledger id")
     return value

@@ -162,12 +162,13 @@ def adopt_record_schema(options: StreamOptions, schema: StructType) -> StreamOpt
     """The options for a schema that the user gave. Raises `OptionError` if it does not fit the data."""
     columns = check_record_columns([field.name for field in schema.fields], tuple(TYPES))
     if not set(columns) <= set(options.every):
-        raise OptionError(f"the schema has columns that are not read; there are {', '.join(options.every)}")
+        raise OptionError(f"the schema has unavailable columns; choose from {', '.join(options.every)}")
     for field in schema.fields:
         wanted = TYPES[field.name][0]
         if field.dataType != wanted or not field.nullable:
             raise OptionError(
-                f"the column {field.name} is {wanted.simpleString()} and may be null: say it so, and cast in the query"
+                f"the column {field.name} is {wanted.simpleString()} and nullable: declare that type and cast "
+                "in the query"
             )
     return options.with_columns(columns)
 

@@ -139,14 +139,14 @@ def resume(log: Log, start: Place) -> Resumed:
     """Whether all that follows a place is still there."""
     holder = log.at(start.number if start.entry else start.number - 1)
     if holder is not None and start.after is not None and holder.ledger_id != start.after:
-        return Resumed(log.earliest, f"it was deleted and made anew after {start} was reached")
+        return Resumed(log.earliest, f"it was deleted and recreated after the query reached {start}")
     top = log.spans[-1].number if log.spans else 0
     own = log.at(start.number)
     if start.number > top + 1 or (own is not None and own.end is not None and start.entry > own.end):
-        return Resumed(log.earliest, f"it ends before {start}, which was reached: it was made anew")
+        return Resumed(log.earliest, f"it ends before {start}: the position is wrong, or it was deleted and recreated")
     first = log.earliest
     if start.where < first.where:
-        return Resumed(first, f"what follows {start} was truncated; the first that is left is {first}")
+        return Resumed(first, f"the data at {start} was truncated; the first available position is {first}")
     if own is None or own.truncated:
         after = next((span for span in log.spans if span.number > start.number and not span.truncated), None)
         if after is not None:

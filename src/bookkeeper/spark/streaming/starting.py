@@ -74,7 +74,7 @@ def parse_starting(
     timestamp = number(given, f"{side}Timestamp", None, least=0)
     txid = number(given, f"{side}Txid", None, least=0)
     if (timestamp is not None or by_time.lower() in given) and not flag(given, "txidAsTimestamp", True):
-        raise OptionError(f"{side}Timestamp: with txidAsTimestamp=false transaction ids are no times")
+        raise OptionError(f"{side}Timestamp requires txidAsTimestamp=true")
     if timestamp is not None:
         return Starting(AtTxid(timestamp), must_exist=must_exist)
     if by_time.lower() in given:
@@ -115,7 +115,7 @@ def _each(
     except (ValueError, TypeError, KeyError, SegmentFormatError) as error:
         raise OptionError(f"{option}={text!r} must be {wanted}: {error}") from None
     if names is not None and set(places) != set(names):
-        raise OptionError(f"{option} names {', '.join(sorted(places))}, but what is read is {', '.join(sorted(names))}")
+        raise OptionError(f"{option} names {', '.join(sorted(places))}, but the query reads {', '.join(sorted(names))}")
     return places
 
 

@@ -76,12 +76,12 @@ class StreamOptions:
         own = {*STREAM_OPTIONS, *TRIGGERS, *(("columns", "where") if of_streams else ())}
         rest = {key: value for key, value in options.items() if key.lower() not in own}
         if not streaming:
-            _refuse(given, TRIGGERS, "it goes with readStream, and not with read")
+            _refuse(given, TRIGGERS, "valid only with readStream")
         if streaming:
             endings = [name for name in STREAM_OPTIONS if name.startswith("ending")]
-            _refuse(given, endings, "a streaming query has no end: it goes with read")
+            _refuse(given, endings, "valid only with read; a streaming query has no end")
         if of_streams:
-            _refuse(given, _OF_LEDGERS, "it is for ledgers, and this reads streams")
+            _refuse(given, _OF_LEDGERS, "applies to ledgers, not to streams")
             reads = ReadOptions.parse({**rest, "ledgers": "all"})
             pattern, names = _pattern(given), _names(given)
             columns, every = _columns(given)
@@ -89,7 +89,7 @@ class StreamOptions:
             _refuse(
                 given,
                 ("rowmode", "includeheaders", "txidastimestamp", "readfrom", "waitforstream", *BY_TIME),
-                "it goes with the option stream",
+                "requires the stream option",
             )
             reads = ReadOptions.parse(rest)
             pattern, names = None, _ledgers(reads)
@@ -164,7 +164,7 @@ def _limits(given: Mapping[str, str]) -> Limits:
 def _patience(given: Mapping[str, str]) -> Patience:
     least = number(given, "minEntriesPerTrigger", None, least=1)
     if least is None:
-        _refuse(given, ("maxtriggerdelay",), "it goes with minEntriesPerTrigger")
+        _refuse(given, ("maxtriggerdelay",), "requires minEntriesPerTrigger")
     most = number(given, "maxEntriesPerTrigger", None, least=1)
     if least is not None and most is not None and least > most:
         raise OptionError(f"minEntriesPerTrigger={least} is more than maxEntriesPerTrigger={most}")
@@ -173,7 +173,7 @@ def _patience(given: Mapping[str, str]) -> Patience:
 
 def _wait(given: Mapping[str, str]) -> float:
     if "streampattern" in given:
-        _refuse(given, ("waitforstream",), "it goes with stream and streams; a pattern finds streams as they come")
+        _refuse(given, ("waitforstream",), "requires stream or streams; streamPattern discovers new streams itself")
     return seconds(given, "waitForStream", 0.0)
 
 
@@ -182,9 +182,9 @@ def _source_id(given: Mapping[str, str], kind: str) -> str | None:
     if name is None:
         return None
     if kind != STREAMS:
-        raise OptionError("sourceId: it names a subscriber of streams, and ledgers have none")
+        raise OptionError("sourceId: applies only to streams; ledgers have no subscribers")
     if not name or "/" in name:
-        raise OptionError(f"sourceId={name!r} is no name of a subscriber")
+        raise OptionError(f"sourceId={name!r} must be non-empty and contain no slash")
     return name
 
 
@@ -195,7 +195,7 @@ def _pattern(given: Mapping[str, str]) -> str | None:
     try:
         re.compile(pattern)
     except re.error as error:
-        raise OptionError(f"streamPattern={pattern!r} is no regular expression: {error}") from None
+        raise OptionError(f"streamPattern={pattern!r} is not a valid regular expression: {error}") from None
     return pattern
 
 
@@ -216,7 +216,7 @@ def _names(given: Mapping[str, str]) -> tuple[str, ...]:
 def _ledgers(reads: ReadOptions) -> tuple[str, ...]:
     selection = reads.selection
     if selection.everything or selection.ranges or selection.custom:
-        raise OptionError("readStream follows ledgers that are named one by one: ledgers=5 or ledgers=5,7")
+        raise OptionError("readStream needs explicit ledger ids, such as ledgers=5 or ledgers=5,7")
     for name, found, default in (
         ("entriesFrom", reads.entries_from, 0),
         ("entriesTo", reads.entries_to, None),
@@ -224,7 +224,7 @@ def _ledgers(reads: ReadOptions) -> tuple[str, ...]:
         ("openLedgers", reads.open_ledgers, "lac"),
     ):
         if found != default:
-            raise OptionError(f"{name}: it goes with read, and not with readStream; see startingOffsets")
+            raise OptionError(f"{name}: valid only with read; for readStream see startingOffsets")
     return tuple(str(ledger_id) for ledger_id in selection.ids)
 
 
@@ -235,7 +235,9 @@ def _columns(given: Mapping[str, str]) -> tuple[tuple[str, ...], tuple[str, ...]
         every: tuple[str, ...] = (*KAFKA_COLUMNS, HEADERS)
         usual = every if flag(given, "includeHeaders", False) else KAFKA_COLUMNS
     else:
-        _refuse(given, ("includeheaders",), "it goes with rowMode=kafka; else columns may name key and headers")
+        _refuse(
+            given, ("includeheaders",), "requires rowMode=kafka; in native mode, list headers in the columns option"
+        )
         every, usual = (*RECORD_COLUMNS, KEY, HEADERS), RECORD_COLUMNS
     if "columns" not in given:
         return usual, every

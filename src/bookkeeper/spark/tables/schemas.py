@@ -127,7 +127,7 @@ class TableOptions:
         allowed = selecting if name in _OF_LEDGERS else []
         for key in rest:
             if key.lower() not in _COMMON and not key.lower().startswith(CLIENT) and key not in allowed:
-                raise OptionError(f"{key}: it does not go with table={name}")
+                raise OptionError(f"{key}: not supported with table={name}")
         if not selecting:
             rest["ledgers"] = "all"
         made = cls(name, ReadOptions.parse(rest), tuple(TABLES[name]))
@@ -142,7 +142,7 @@ class TableOptions:
             if name not in every:
                 raise OptionError(f"table={self.table} has no column {name!r}; the columns are {', '.join(every)}")
         if not names or len(set(names)) < len(names):
-            raise OptionError("name each column of the table once, and at least one")
+            raise OptionError("columns must list at least one column, without duplicates")
         return replace(self, columns=names)
 
     def adopt(self, schema: StructType) -> Self:
@@ -151,7 +151,8 @@ class TableOptions:
         for ours, theirs in zip(made.spark_schema.fields, schema.fields, strict=True):
             if ours.dataType != theirs.dataType or not theirs.nullable:
                 raise OptionError(
-                    f"the column {ours.name} is {ours.dataType.simpleString()} and may be null: cast in the query"
+                    f"the column {ours.name} is {ours.dataType.simpleString()} and nullable: declare that type and "
+                    "cast in the query"
                 )
         return made
 

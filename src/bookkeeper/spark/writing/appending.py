@@ -83,7 +83,11 @@ class TaskAppender:
             try:
                 await writer.abort()
             except BookKeeperError as error:  # the others are to be given back all the same
-                log.warning("stream %s is given back when the session ends: %s", stream, error)
+                log.warning(
+                    "cannot close the writer of stream %s; its lock is released when the session ends: %s",
+                    stream,
+                    error,
+                )
 
     async def _append(self, stream: str, payloads: Sequence[bytes], txids: Sequence[int] | None) -> None:
         writer = self._open.get(stream)

@@ -50,7 +50,7 @@ def check(messages: Sequence[Written | None], epoch: int) -> Batch | None:
     """The one batch that all messages are of; None: there are none. Raises `JobError` if they do not fit together."""
     written = [message for message in messages if message is not None]
     if len(written) < len(messages):
-        raise JobError("a task of the batch has not told what it wrote")
+        raise JobError("a task of the batch returned no commit message")
     if not written:
         return None
     batch = written[0].batch
@@ -120,12 +120,12 @@ async def commit(
         except PASSING as error:
             if runtime.now() + PAUSE >= deadline:
                 raise
-            log.warning("sink %s, epoch %d is tried again: %s", batch.sink, epoch, error)
+            log.warning("sink %s, epoch %d: retrying the commit: %s", batch.sink, epoch, error)
             await asyncio.sleep(PAUSE)
     try:
         await end_runs(namespace, messages)
     except BookKeeperError as error:
-        log.warning("sink %s, epoch %d: what was not published is deleted later: %s", batch.sink, epoch, error)
+        log.warning("sink %s, epoch %d: cleanup of unpublished ledgers is deferred: %s", batch.sink, epoch, error)
 
 
 class _How(NamedTuple):
@@ -147,7 +147,9 @@ async def _publish(
     if key is not None and any(message is not None and message.skipped for message in messages):
         decision = decide(await namespace.last_published(key.sink), key, reset=how.reset)
         if decision is not Decision.DONE:
-            raise EpochConflictError(f"sink {key.sink}: epoch {key.epoch} was published, and is not any more")
+            raise EpochConflictError(
+                f"sink {key.sink}: the marker of published epoch {key.epoch} changed during the write"
+            )
         return
     if key is None and not drafts:
         return
@@ -159,7 +161,7 @@ async def _publish(
     done = await namespace.publish_segments(
         drafts, key, staging=run, reset=how.reset, supersede=how.overwrite, lock_timeout=how.lock_timeout
     )
-    log.info("%s: %s", key or "a batch", "was published before" if done.already else done.streams)
+    log.info("%s: %s", key or "a batch", "already published" if done.already else done.streams)
 
 
 def _run_of(messages: Sequence[Written | None]) -> str | None:

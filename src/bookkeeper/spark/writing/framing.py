@@ -66,15 +66,15 @@ def plain(stream: str, fields: Fields) -> Sequence[bytes]:
     """Values alone. Raises `OptionError` if there is more, or less."""
     if any(key is not None for key in fields.keys or ()) or any(fields.headers or ()):
         raise OptionError(
-            f"stream {stream} has records without keys, and rows have a key or headers: leave these columns out, write "
-            "to another stream, or set its policy to the codec kv1, with Namespace.set_policy"
+            f"stream {stream} has records without keys, but the rows have a key or headers: drop these "
+            "columns, write to another stream, or set the codec kv1 with Namespace.set_policy"
         )
     if isinstance(fields.values, Column) and not fields.values.array.null_count:
         return fields.values
     values = [value for value in fields.values if value is not None]
     if len(values) < len(fields.values):
         missing = len(fields.values) - len(values)
-        raise OptionError(f"{missing} rows have null for {fields.column}: a record has a payload")
+        raise OptionError(f"{missing} rows have null for {fields.column}: only keyed streams accept null values")
     return values
 
 

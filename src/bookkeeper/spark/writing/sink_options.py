@@ -101,7 +101,9 @@ class SinkOptions:
         given, client = _sort_out(options)
         uri = given.get("uri", "").strip()
         if not uri:
-            raise OptionError("the option uri is missing: the namespace, as distributedlog://host:2181/orders")
+            raise OptionError(
+                "the option uri is missing: set it to the namespace URI, such as distributedlog://host:2181/orders"
+            )
         delivery = _delivery(given)
         sink_id, epoch = _identity(given, streaming=streaming)
         compression = Compression[choice(given, "compression", ("none", "lz4")).upper()]
@@ -136,7 +138,7 @@ def _delivery(given: Mapping[str, str]) -> Delivery:
     found = Delivery(choice(given, "delivery", tuple(Delivery)))
     wrong = [name for name in OF_EXACTLY_ONCE if name.lower() in given]
     if found is Delivery.AT_LEAST_ONCE and wrong:
-        raise OptionError(f"{wrong[0]}: with delivery={found} nothing is counted or merged; leave it out")
+        raise OptionError(f"{wrong[0]}: not supported with delivery={found}")
     return found
 
 
@@ -145,9 +147,9 @@ def _identity(given: Mapping[str, str], *, streaming: bool) -> tuple[str | None,
     epoch = number(given, "epoch", None, least=0)
     sink_id = given.get("sinkid")
     if streaming and epoch is not None:
-        raise OptionError("epoch: a streaming query counts its batches itself; it goes with df.write")
+        raise OptionError("epoch: valid only with df.write; a streaming query numbers its own batches")
     if not streaming and (epoch is None) != (sink_id is None):
-        raise OptionError("sinkId and epoch go together: they make a batch write that is repeated do nothing")
+        raise OptionError("sinkId and epoch must be set together; they make a batch write idempotent")
     if sink_id is not None and not sink_id:
         raise OptionError("sinkId is empty")
     return sink_id, epoch
@@ -180,16 +182,17 @@ def layout(columns: Sequence[tuple[str, str]], options: SinkOptions) -> Layout:
     targets = [name for name in TARGETS if name in types]
     others = sorted(set(types) - {*TYPES, *(OF_KAFKA if "value" in types else ())})
     if len(payloads) != 1 or len(targets) > 1 or others:
-        what = f"{', '.join(others)} cannot be written" if others else "that is not what there is"
+        what = f"{', '.join(others)} cannot be written" if others else "the columns do not match"
         raise OptionError(
-            "a record has a column payload (or value), and perhaps stream (or topic), key, headers, timestamp, txid: "
-            f"{what}. Put what you have into the payload, as with to_json(struct(*))"
+            "rows need one column payload (or value) and may have stream (or topic), key, headers, "
+            f"timestamp, txid: {what}. Serialize other columns into the payload, for example with "
+            "to_json(struct(*))"
         )
     for name, wanted in TYPES.items():
         if name in types and types[name] not in wanted:
-            raise OptionError(f"the column {name} is {types[name]}: {' or '.join(wanted)} can be written")
+            raise OptionError(f"the column {name} is {types[name]}: cast it to {' or '.join(wanted)}")
     if not targets and options.stream is None:
-        raise OptionError("give the option stream, or a column stream, to say where records go")
+        raise OptionError("no target stream: set the stream option or add a stream column")
     optional = {name: name if name in types else None for name in ("key", "headers", "timestamp", TXID)}
     return Layout(payloads[0], targets[0] if targets else None, **optional)
 

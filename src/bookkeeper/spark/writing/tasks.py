@@ -101,7 +101,8 @@ def too_large(stream: str, payloads: Sequence[bytes], before: int, error: Record
     """Which row of a task it is; `before`: rows before the payloads."""
     largest = max(range(len(payloads)), key=lambda number: len(payloads[number]))
     return RecordTooLargeError(
-        f"stream {stream}, row {before + largest + 1} of the task: {len(payloads[largest])} bytes are too many: {error}"
+        f"stream {stream}, row {before + largest + 1} of the task: {len(payloads[largest])} bytes "
+        f"exceed the record size limit: {error}"
     )
 
 
@@ -112,11 +113,11 @@ def check_txids(stream: str, txids: Sequence[int | None], last: int, before: int
     """
     for row, txid in enumerate(txids, before + 1):
         if txid is None or not 0 <= txid < END_TXID:
-            raise TxidOrderError(f"stream {stream}, row {row} of the task: {txid} is no transaction id")
+            raise TxidOrderError(f"stream {stream}, row {row} of the task: {txid} is not a valid transaction id")
         if txid < last:
             raise TxidOrderError(
-                f"stream {stream}, row {row} of the task: transaction id {txid} comes after {last}: in a stream they "
-                "never fall, so sort the rows by txid"
+                f"stream {stream}, row {row} of the task: transaction id {txid} comes after {last}: ids must "
+                "not decrease, so sort the rows by txid"
             )
         last = txid
 
@@ -211,8 +212,8 @@ class TaskWriter:
     async def _begin(self, stream: str) -> StagedSegment:
         if len(self._open) >= self._max_ledgers:
             raise OptionError(
-                f"a task has rows for more than {self._max_ledgers} streams, and each takes a ledger: raise "
-                "maxLedgersPerTask, or let the rows of a stream go to few tasks, as with repartition('stream')"
+                f"a task has rows for more than {self._max_ledgers} streams: raise maxLedgersPerTask or use "
+                "repartition('stream')"
             )
         await refuse_missing(self._namespace, stream, create=self._create)
         if self._staging is None:
@@ -232,5 +233,5 @@ class TaskWriter:
                     self._lost = error
                     return
             except BookKeeperError as error:
-                log.warning("run %s could not be told to be alive: %s", path, error)
+                log.warning("heartbeat of run %s failed: %s", path, error)
             await asyncio.sleep(self._beat_seconds / 2)

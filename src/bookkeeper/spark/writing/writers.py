@@ -41,7 +41,7 @@ class TaskMessage(WriterCommitMessage):
 def plan(options: SinkOptions, schema: StructType, overwrite: bool = False) -> Layout:
     """Raises `OptionError` for what cannot be written."""
     if overwrite and options.delivery is Delivery.AT_LEAST_ONCE:
-        raise OptionError("delivery=at-least-once appends: it does not go with overwriting, nor outputMode complete")
+        raise OptionError("delivery=at-least-once supports neither overwrite nor outputMode complete")
     return layout([(field.name, field.dataType.simpleString()) for field in schema.fields], options)
 
 
@@ -84,7 +84,7 @@ def _write(options: SinkOptions, columns: Layout, batch: Batch, rows: Iterator[p
             try:
                 connected.run(writer.abort())
             except BookKeeperError as error:
-                log.warning("what a failed task has left is cleaned up later: %s", error)
+                log.warning("cleanup after a failed task is deferred: %s", error)
             raise
 
 
@@ -122,7 +122,7 @@ class RecordWriter(DataSourceArrowWriter):
             return
         with plain_errors(), _connected(options) as connected:
             if self._overwrite and not any(each is None or each.rows or each.skipped for each in told):
-                raise JobError("there are no rows to overwrite anything with; Namespace.truncate empties a stream")
+                raise JobError("cannot overwrite a stream with no rows; use Namespace.truncate to empty it")
             connected.run(
                 commit(
                     connected.client,
@@ -161,7 +161,7 @@ class QueryWriter(DataSourceStreamArrowWriter):
         epoch = context.getLocalProperty("streaming.sql.batchId") if context is not None else None
         with plain_errors():
             if query is None or epoch is None:
-                raise JobError("Spark does not say which batch of which query this is")
+                raise JobError("Spark did not pass the query id and batch id to the task")
         batch = Batch(self._options.sink_id or query, int(epoch), self._run, query, counted=True)
         return _write(self._options, self._columns, batch, iterator)
 

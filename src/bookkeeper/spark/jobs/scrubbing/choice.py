@@ -50,7 +50,7 @@ class Amount:
             return cls(number=int(match[1]))
         share = float(match[1]) / (100 if match[2] else 1) if match is not None else 0.0
         if not 0 < share <= 1:
-            raise OptionError(f"{name}={text!r} is neither a share such as 5% or 0.05, nor a number such as 500")
+            raise OptionError(f"{name}={text!r} must be a fraction such as 5% or 0.05, or a count such as 500")
         return cls(share)
 
     def of(self, total: int) -> int:
@@ -111,7 +111,7 @@ def _milliseconds(text: str) -> int:
         at = datetime.fromisoformat(text.strip())
     except ValueError:
         raise OptionError(
-            f"since={text!r} is none of last, an age such as 24h or 7d, or a time such as 2026-05-01T00:00"
+            f"since={text!r} must be last, an age such as 24h or 7d, or a time such as 2026-05-01T00:00"
         ) from None
     return round(1000 * (at if at.tzinfo else at.replace(tzinfo=UTC)).timestamp())
 

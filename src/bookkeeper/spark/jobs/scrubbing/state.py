@@ -60,11 +60,11 @@ class State:
         try:
             found = self.files.get_file_info(fs.FileSelector(self.root, allow_not_found=True))
         except NotADirectoryError:
-            raise OptionError(f"state={place!r} is a file: give a directory of its own") from None
+            raise OptionError(f"state={place!r} is a file: use a dedicated directory") from None
         names = [info.path.rpartition("/")[2] for info in found if info.type is fs.FileType.Directory]
         self._numbers = sorted(int(name) for name in names if re.fullmatch(r"\d{8}", name))
         if not self._numbers and not rows_too and any(info.type is fs.FileType.File for info in found):
-            raise OptionError(f"state={place!r} holds other files: give a directory of its own")
+            raise OptionError(f"state={place!r} holds other files: use a dedicated directory")
 
     def _scrub(self, number: int) -> Scrub:
         return Scrub(self.files, f"{self.root}/{number:08d}")
@@ -79,7 +79,7 @@ class State:
         scrubs = list(map(self._scrub, reversed(self._numbers)))
         finished = next((scrub for scrub in scrubs if scrub.finished), None)
         if scrubs and finished is None:
-            raise JobError(f"{self.root}: no scrub has finished there: give the command again that began it")
+            raise JobError(f"{self.root}: no scrub has finished there; rerun the scrub command to finish it")
         return finished
 
     def unfinished(self, asked: Mapping[str, Any]) -> Scrub | None:
@@ -89,11 +89,11 @@ class State:
             return None
         about = scrub.about()
         if about.get("format") != FORMAT:
-            raise JobError(f"{scrub.root} has format {about.get('format')}; this program knows {FORMAT}")
+            raise JobError(f"{scrub.root} has format {about.get('format')}; this version supports format {FORMAT}")
         if about["asked"] != dict(asked):
             raise JobError(
-                f"{scrub.root}: the scrub that began at {about['started']} was asked for other things"
-                f" ({_told(about['asked'], asked)}) and is not finished: give them again to finish it, or remove it"
+                f"{scrub.root}: the unfinished scrub from {about['started']} used different options "
+                f"({_told(about['asked'], asked)}): rerun it with those options, or remove this directory"
             )
         return scrub
 
