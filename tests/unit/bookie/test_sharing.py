@@ -622,6 +622,4 @@ def test_lines_that_clients_cause_are_few_and_those_left_out_are_told() -> None:
     assert [text for text in shown if text] == ["closing peer"] * LINES
     assert line("another %s", 1001.0) == "another peer"
     assert line("closing %s", 1001.0, logging.CRITICAL) == "closing peer"
-    assert (
-        line("closing %s", 1000.0 + WINDOW_SECONDS) == f"closing peer (and {100 - LINES} more lines like this before)"
-    )
+    assert line("closing %s", 1000.0 + WINDOW_SECONDS) == f"closing peer ({100 - LINES} similar messages suppressed)"
