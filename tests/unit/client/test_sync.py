@@ -544,7 +544,7 @@ def test_many_entries_are_made_on_the_callers_thread_as_there_is_room(cluster: F
             copying = threading.Thread(target=lambda: copy.append_many(copied()), name="the caller", daemon=True)
             copying.start()
             wait_until(lambda: len(copy._queue._crowd) == 1, "the copy waits for room")
-            assert made == 2048  # one chunk on its way, one waiting
+            assert made == 101  # the bound, and one waiting
             release_adds(cluster, thread)
             copying.join(60)
             assert makers == {"the caller"}
@@ -566,14 +566,14 @@ def test_many_entries_that_fail_tell_what_is_safe(bk: bookkeeper.sync.BookKeeper
         def refused_in_the_end() -> Iterator[bytes]:
             for i in range(2, 4000):
                 if i == 1500:
-                    wait_until(lambda: writer.last_add_confirmed == 1025, "the first chunk is acknowledged")
+                    wait_until(lambda: writer.last_add_confirmed == 1499, "the earlier entries are acknowledged")
                     for bookie in cluster.bookies:
                         bookie.on_request = lambda request: Status.EFENCED if isinstance(request, AddRequest) else None
                 yield payload(i)
 
         with pytest.raises(BKError) as failure:
             writer.append_many(refused_in_the_end())
-        assert failure.value.acknowledged == list(range(2, 1026))
+        assert failure.value.acknowledged == list(range(2, 1500))
 
 
 def test_a_gap_is_filled_although_everything_behind_it_takes_all_room(
