@@ -73,9 +73,7 @@ COMMANDS = {
         "demo_heal",
         "Kill one bookie permanently, wipe another, and watch the cluster re-replicate their data.",
     ),
-    "spark": CommandPlace(
-        "spark", "app", "Export, scrub and measure ledgers, ingest files, offload streams, with Apache Spark."
-    ),
+    "spark": CommandPlace("spark", "app", "Run Apache Spark jobs: ingest, export, offload, verify and repair data."),
     "version": CommandPlace("app", "version", "Print the versions of this program and its main dependencies."),
 }
 

@@ -69,34 +69,38 @@ def quorums(ensemble: int, write_quorum: int | None, ack_quorum: int | None) -> 
     return ensemble, write, write // 2 + 1 if ack_quorum is None else ack_quorum
 
 
+EnsembleOption = Annotated[
+    int, typer.Option("--ensemble", "-e", min=1, help="Ensemble size: the number of bookies that store the ledger.")
+]
+WriteQuorumOption = Annotated[
+    int | None,
+    typer.Option("--write-quorum", "-w", min=1, help="Replicas of each entry. Default: the ensemble size, at most 3."),
+]
+AckQuorumOption = Annotated[
+    int | None,
+    typer.Option(
+        "--ack-quorum",
+        "-a",
+        min=1,
+        help="Replicas that must acknowledge an append. Default: a majority of the write quorum.",
+    ),
+]
+MetadataOption = Annotated[
+    list[str] | None,
+    typer.Option("--metadata", "-m", metavar="KEY=VALUE", help="Custom metadata of the ledger. Repeatable."),
+]
+
+
 @app.command()
 @grouped
 def create(
     cluster: ClusterOptions,
     password: PasswordOptions,
-    ensemble: Annotated[
-        int, typer.Option("--ensemble", "-e", min=1, help="Ensemble size: the number of bookies that store the ledger.")
-    ] = 3,
-    write_quorum: Annotated[
-        int | None,
-        typer.Option(
-            "--write-quorum", "-w", min=1, help="Replicas of each entry. Default: the ensemble size, at most 3."
-        ),
-    ] = None,
-    ack_quorum: Annotated[
-        int | None,
-        typer.Option(
-            "--ack-quorum",
-            "-a",
-            min=1,
-            help="Replicas that must acknowledge an append. Default: a majority of the write quorum.",
-        ),
-    ] = None,
+    ensemble: EnsembleOption = 3,
+    write_quorum: WriteQuorumOption = None,
+    ack_quorum: AckQuorumOption = None,
     digest: Annotated[DigestType, typer.Option("--digest", help="Digest type of the entries.")] = DigestType.CRC32C,
-    metadata: Annotated[
-        list[str] | None,
-        typer.Option("--metadata", "-m", metavar="KEY=VALUE", help="Custom metadata of the ledger. Repeatable."),
-    ] = None,
+    metadata: MetadataOption = None,
     as_json: JsonOption = False,
 ) -> None:
     """Reserve a ledger and print its id. Write to it with `ledger append`."""

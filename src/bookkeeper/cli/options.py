@@ -16,15 +16,6 @@ import typer
 
 from .output import EXIT_USAGE, fail
 
-UriOption = Annotated[
-    str,
-    typer.Option(
-        "--uri",
-        "-u",
-        envvar="BOOKKEEPER_URI",
-        help="Metadata service, as in bk_server.conf: zk+hierarchical://host:2181/ledgers or sqlite:///path/meta.db",
-    ),
-]
 PasswordOption = Annotated[
     str,
     typer.Option(

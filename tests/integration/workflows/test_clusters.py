@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 import shutil
 
+import bookkeeper
+
 from .conftest import Operating, both_stores
 
 
@@ -43,8 +45,9 @@ async def test_w02_a_cluster_is_formatted_and_removed(operating: Operating) -> N
             shutil.rmtree(bookie.directory / place)
         await op.cluster.restart(bookie)
         op.written.clear()
-        await op.write(ensemble_size=1, write_quorum=1, ack_quorum=1)
-        await op.is_sound("too-few-bookies")
+        async with bookkeeper.connect(op.cluster.uri) as op.bk:  # the old client belongs to the old cluster
+            await op.write(ensemble_size=1, write_quorum=1, ack_quorum=1)
+            await op.is_sound("too-few-bookies")
 
         instance = now.split()[-1]
         nuke = "bookkeeper shell nukeexistingcluster -i $INSTANCE"

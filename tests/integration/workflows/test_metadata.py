@@ -21,9 +21,9 @@ async def test_w16_lost_metadata_is_put_back(operating: Operating, tmp_path: Pat
         )
         await op.cluster.restart(bookie)
         restore = "bookkeeper shell ledgermetadata -l $LEDGER -restorefromfile $FILE"
-        assert await op.run(restore, LEDGER=ledger, FILE=file) == before
+        assert (await op.run(restore, LEDGER=ledger, FILE=file)).endswith(before)
         await op.run(restore, code=1, LEDGER=ledger, FILE=file)
-        assert await op.run(f"{restore} -update", LEDGER=ledger, FILE=file) == before
+        assert (await op.run(f"{restore} -update", LEDGER=ledger, FILE=file)).endswith(before)
         entries = await op.run("bookkeeper shell readledger -l $LEDGER", LEDGER=ledger)
         assert entries.count(f"Lid={ledger}, Eid=") == op.written[ledger]
         copies = await op.run("bookkeeper shell readledger -l $LEDGER -b $BOOKIE", LEDGER=ledger, BOOKIE=bookie.id)

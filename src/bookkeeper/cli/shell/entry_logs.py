@@ -31,23 +31,26 @@ def _entry_log(log: str, conf: Path | None, base: int = 10) -> tuple[Path, int]:
     return path, log_id
 
 
+LedgerIdOption = Annotated[
+    int | None, typer.Option("--ledgerid", "-ledgerid", "-l", min=0, help="Only entries of this ledger.")
+]
+EntryIdOption = Annotated[
+    int | None, typer.Option("--entryid", "-entryid", "-e", min=0, help="Only this entry; requires -l.")
+]
+EndOption = Annotated[
+    int | None,
+    typer.Option("--endpos", "-endpos", "-ep", min=0, help="Only records that start at or before this byte offset."),
+]
+
+
 def readlog(
     log: Annotated[str, typer.Argument(help="Entry log id (decimal), or the path of a .log file.")],
     conf: ConfOption = None,
     message: MessageOption = False,
-    ledger_id: Annotated[
-        int | None, typer.Option("--ledgerid", "-ledgerid", "-l", min=0, help="Only entries of this ledger.")
-    ] = None,
-    entry_id: Annotated[
-        int | None, typer.Option("--entryid", "-entryid", "-e", min=0, help="Only this entry; requires -l.")
-    ] = None,
+    ledger_id: LedgerIdOption = None,
+    entry_id: EntryIdOption = None,
     start: Annotated[int, typer.Option("--startpos", "-startpos", "-sp", min=0, help="Start at this byte offset.")] = 0,
-    end: Annotated[
-        int | None,
-        typer.Option(
-            "--endpos", "-endpos", "-ep", min=0, help="Only records that start at or before this byte offset."
-        ),
-    ] = None,
+    end: EndOption = None,
     as_json: JsonLinesOption = False,
 ) -> None:
     """Print the entries in an entry log.

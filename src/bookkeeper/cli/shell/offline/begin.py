@@ -44,26 +44,29 @@ def initbookie(conf: ConfOption = None, as_json: JsonOption = False) -> None:
         print(f"Bookie {name} may be started for the first time")
 
 
+NonInteractiveOption = Annotated[
+    bool,
+    typer.Option(
+        "--nonInteractive",
+        "-nonInteractive",
+        "-n",
+        help="Do not prompt; fail if data exists, unless --force is given.",
+    ),
+]
+ForceOption = Annotated[bool, typer.Option("--force", "-force", "-f", help="With -n, format even if data exists.")]
+DeleteCookieOption = Annotated[
+    bool,
+    typer.Option(
+        "--deleteCookie", "-deleteCookie", "-d", help="Also delete the bookie's cookie from the metadata store."
+    ),
+]
+
+
 def bookieformat(
     conf: ConfOption = None,
-    non_interactive: Annotated[
-        bool,
-        typer.Option(
-            "--nonInteractive",
-            "-nonInteractive",
-            "-n",
-            help="Do not prompt; fail if data exists, unless --force is given.",
-        ),
-    ] = False,
-    force: Annotated[
-        bool, typer.Option("--force", "-force", "-f", help="With -n, format even if data exists.")
-    ] = False,
-    delete_cookie: Annotated[
-        bool,
-        typer.Option(
-            "--deleteCookie", "-deleteCookie", "-d", help="Also delete the bookie's cookie from the metadata store."
-        ),
-    ] = False,
+    non_interactive: NonInteractiveOption = False,
+    force: ForceOption = False,
+    delete_cookie: DeleteCookieOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """Delete all data in a stopped bookie's journal, ledger and index directories.

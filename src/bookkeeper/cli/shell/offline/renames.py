@@ -25,34 +25,37 @@ HOSTNAME = "hostname"
 IP = "ip"
 
 
+BookieIdOption = Annotated[
+    str | None,
+    typer.Option(
+        "--bookieId",
+        "-bookieId",
+        "-b",
+        help="Change the id to the `hostname` or `ip` form; must match useHostNameAsBookieID.",
+    ),
+]
+ExpandOption = Annotated[
+    bool,
+    typer.Option(
+        "--expandstorage",
+        "-expandstorage",
+        "-e",
+        help="Accept newly configured empty directories. DbLedgerStorage cannot add ledger directories.",
+    ),
+]
+DeleteOption = Annotated[
+    bool,
+    typer.Option("--delete", "-delete", "-d", help="Delete the cookies from the directories and the metadata store."),
+]
+
+
 def updatecookie(
     word: Annotated[str | None, typer.Argument(help="Pass `force` after -delete to skip the confirmation.")] = None,
     conf: ConfOption = None,
-    bookie_id: Annotated[
-        str | None,
-        typer.Option(
-            "--bookieId",
-            "-bookieId",
-            "-b",
-            help="Change the id to the `hostname` or `ip` form; must match useHostNameAsBookieID.",
-        ),
-    ] = None,
-    expand: Annotated[
-        bool,
-        typer.Option(
-            "--expandstorage",
-            "-expandstorage",
-            "-e",
-            help="Accept newly configured empty directories. DbLedgerStorage cannot add ledger directories.",
-        ),
-    ] = False,
+    bookie_id: BookieIdOption = None,
+    expand: ExpandOption = False,
     list_: Annotated[bool, typer.Option("--list", "-list", "-l", help="List the cookies.")] = False,
-    delete: Annotated[
-        bool,
-        typer.Option(
-            "--delete", "-delete", "-d", help="Delete the cookies from the directories and the metadata store."
-        ),
-    ] = False,
+    delete: DeleteOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """Update, list or delete the cookies of a stopped bookie.
