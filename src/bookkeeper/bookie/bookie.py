@@ -37,6 +37,7 @@ from .integrity.aliases import Aliases
 from .integrity.peers import OpenPeers
 from .integrity.protection import protect
 from .integrity.repair import repair
+from .integrity.status import announce_refill
 from .journal.apply import RecordApplier
 from .journal.journals import Journals
 from .journal.replay import Damage
@@ -335,6 +336,8 @@ class Bookie:
         if self._stamp is not None:
             await parts.checkpointer.flush()  # the mark must not name a journal of a replaced disk any more
             await self._stamp.write()
+        if await parts.storage.needs_integrity_check():
+            await announce_refill(parts.driver, parts.identity.bookie_id)
 
     def _repair(self, parts: Parts) -> None:
         """Get back what was lost, beside serving."""

@@ -35,5 +35,6 @@ aliases     other ids that lead to this bookie
 protection  fence and limbo, before anything is served
 full_check  recover, copy, leave limbo
 repair      when the full check runs
+status      the record that shows a refill to operators
 peers       what it needs of other bookies: the contract
 """

@@ -14,6 +14,7 @@ from ...types import BookieId
 from ..storage.api import LedgerStorage
 from .full_check import FullCheck
 from .peers import OpenPeers
+from .status import withdraw_refill
 
 log = logging.getLogger(__name__)
 
@@ -35,18 +36,19 @@ async def repair(
 
     Waits while `may_write` is false: a full disk is not for copies. Raises `FatalBookieError`.
     """
-    while await storage.needs_integrity_check():
+    while True:
         try:
-            async with open_peers(runtime, config, bookie_id) as peers:
-                check = FullCheck(runtime, config, driver.ledgers, storage, bookie_id, peers)
-                pause = ROUND_SECONDS
-                while True:
-                    if may_write() and await check.round():
-                        return
-                    await asyncio.sleep(pause)
-                    pause = min(2 * pause, MAX_ROUND_SECONDS)
+            if await storage.needs_integrity_check():
+                async with open_peers(runtime, config, bookie_id) as peers:
+                    check = FullCheck(runtime, config, driver.ledgers, storage, bookie_id, peers)
+                    pause = ROUND_SECONDS
+                    while not (may_write() and await check.round()):
+                        await asyncio.sleep(pause)
+                        pause = min(2 * pause, MAX_ROUND_SECONDS)
+            await withdraw_refill(driver, bookie_id)  # also if the previous run crashed just before this step
+            return
         except (MetadataError, BKError, ConfigurationError) as error:
-            log.warning("cannot restore lost entries, will retry: %s", error)
+            log.warning("cannot complete the check for lost entries, will retry: %s", error)
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise

@@ -221,6 +221,10 @@ class LedgerStorage(ABC):
     async def list_entries(self, ledger_id: int) -> Sequence[int]:
         """Ids of all entries held, ascending. Raises `NoLedgerError`."""
 
+    async def has_entries(self, ledger_id: int) -> bool:
+        """Whether any entry of the ledger is stored here."""
+        return self.ledger_exists(ledger_id) and bool(await self.held_entries(ledger_id))
+
     @abstractmethod
     async def held_entries(self, ledger_id: int) -> Sequence[int]:
         """As `list_entries`, also in limbo: what is not among them may have been lost. Raises `NoLedgerError`."""

@@ -151,6 +151,9 @@ class DbLedgerStorage(LedgerStorage):
             self.ledgers,
             self.delete_ledger,
             may_delete,
+            drop_entries=self.drop_entries,
+            has_entries=self.has_entries,
+            is_registered=metadata.registration.is_registered,
         )
 
     def start(self) -> None:
@@ -233,7 +236,6 @@ class DbLedgerStorage(LedgerStorage):
             self.delete_ledger(ledger_id)
 
     async def has_entries(self, ledger_id: int) -> bool:
-        """Whether any entry of the ledger is stored here."""
         try:
             return await self._of(ledger_id).reads.has_entries(ledger_id)
         except NoLedgerError:

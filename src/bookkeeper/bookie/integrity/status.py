@@ -1,0 +1,40 @@
+"""Tells operators which bookies still lack entries, so that nobody replaces the next disk too early.
+
+An empty tree record `<RestoreStore.directory>/<instance id>/refill-<bookie id>` exists from before the bookie registers
+until it has all of its entries back. All calls raise `MetadataError`.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from urllib.parse import quote
+
+from ...errors import RecordExists
+from ...metadata.api import MetadataDriver
+from ...types import BookieId
+
+PREFIX = "refill-"
+
+
+async def announce_refill(driver: MetadataDriver, bookie_id: BookieId) -> None:
+    directory = await _directory(driver)
+    await driver.tree.make(directory)
+    with suppress(RecordExists):
+        await driver.tree.create(f"{directory}/{PREFIX}{bookie_id}", b"")
+
+
+async def withdraw_refill(driver: MetadataDriver, bookie_id: BookieId) -> None:
+    path = f"{await _directory(driver)}/{PREFIX}{bookie_id}"
+    if (record := await driver.tree.get(path, fresh=True)) is not None:
+        await driver.tree.delete(path, record.version)
+
+
+async def refilling_bookies(driver: MetadataDriver) -> list[BookieId]:
+    """Bookies that have not finished a refill, running or not. Decommissioned ones are left out."""
+    listing = await driver.tree.children(await _directory(driver))
+    names = frozenset(listing.names if listing else ())
+    return sorted(bookie for bookie in (await driver.discovery.list_all()).value if f"{PREFIX}{bookie}" in names)
+
+
+async def _directory(driver: MetadataDriver) -> str:
+    return f"{driver.restores.directory}/{quote(await driver.admin.instance_id() or 'none', safe='')}"
