@@ -2,12 +2,14 @@
 
 import asyncio
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
 from bookkeeper.bookie.integrity.status import refilling_bookies
 from bookkeeper.bookie.storage.collection.store_guard import StoreGuard
 from bookkeeper.bookie.storage.db_storage import DbLedgerStorage
+from bookkeeper.protocol import v3
 from bookkeeper.protocol.digest import master_key
 from bookkeeper.protocol.messages import AddRequest, Flags
 from bookkeeper.simulation.harm.losses import FORMAT
@@ -85,17 +87,18 @@ def test_a_bookie_accepts_copies_of_a_ledger_that_it_collected_as_over_replicate
 
         async def replicate():
             result = asyncio.get_running_loop().create_future()
-            request = AddRequest(
-                ledger_id=writer.id,
-                entry_id=0,
-                master_key=master_key(PASSWORD),
-                entry=copy,
-                flags=int(Flags.RECOVERY_ADD),
+            sink = SimpleNamespace(
+                on_add_stored=lambda _, entry_id: result.set_result([entry_id]),
+                on_add_responses=lambda _, stored, _failed: result.set_result(stored),
             )
-            r.context.bookies.call(s.cluster.bookie_id(name), request, None, lambda code, _: result.set_result(code))
+            request = AddRequest(
+                ledger_id=writer.id, entry_id=0, master_key=master_key(PASSWORD), entry=copy, flags=Flags.RECOVERY_ADD
+            )
+            channel = r.context.bookies.open_add_channel(s.cluster.bookie_id(name), writer.id, sink, version=3)
+            channel.send(v3.encode_request(request))
             return await result
 
-        assert await s.on("r", replicate()) == 0
+        assert await s.on("r", replicate()) == [0]
         assert await s.on(name, storage(s, name).read_entry(writer.id, 0)) == copy
 
     play(scenario, bookies=4, settings={**FREQUENT_GC, "gcOverreplicatedLedgerWaitTime": 4000})

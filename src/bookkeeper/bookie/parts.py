@@ -82,16 +82,8 @@ def build(
     )
     stats = BookieStats()
     ledgers = LedgerTable(runtime, storage, config.ledgerHandleCacheSize)
-    ledger_paths = [current(root) for root in directories.ledger]
-    guard = StoreGuard(
-        runtime,
-        driver,
-        identity.bookie_id,
-        ledger_paths,
-        storage.ledgers,
-        ledgers.fence_orphan,
-        has_entries=storage.has_entries,
-    )
+    own, paths = identity.bookie_id, [current(root) for root in directories.ledger]
+    guard = StoreGuard(runtime, driver, own, paths, storage.ledgers, ledgers.fence_orphan, storage.has_entries)
     storage.use_metadata(driver, identity.bookie_id, guard.allows_deletion)
     ground = Ground(runtime, config, storage, journals, ledgers, state, stats, failed)
     reads = ReadPath(ground, Fences(ground), disks)

@@ -40,7 +40,7 @@ async def test_a_missing_log_is_reported(tmp_path: Path) -> None:
         await add(storage, 1, range(5))
     (tmp_path / "d0" / "current" / "0.log").unlink()
     async with opened(tmp_path) as storage:
-        with pytest.raises(CorruptStorageError, match="gone"):
+        with pytest.raises(CorruptStorageError, match="is missing"):
             await storage.read_entry(1, 0)
         with pytest.raises(CorruptStorageError):
             await storage.read_run(1, 0, 10, 1000)

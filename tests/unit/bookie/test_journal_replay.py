@@ -92,7 +92,7 @@ def test_a_name_that_is_not_hexadecimal_is_ignored_with_a_warning(caplog: pytest
         put(box.disk, f"{DIRECTORY}/backup-1.txn", b"BKLG")
         box.journal(6, java([1]))
         assert box.replayed() == ([1], LogMark(6, 1024))
-    assert "backup-1.txn is not the name of a journal" in caplog.text
+    assert "backup-1.txn: not a valid journal file name" in caplog.text
 
 
 @pytest.mark.parametrize("kind", ["ours", "java"])

@@ -43,7 +43,7 @@ def test_a_damaged_copy_is_reported_and_the_others_count(disk: SimulatedDisk, ca
     marks(disk, "/l0", "/l1").write(LogMark(5, 9000))
     disk.names["/l1/lastMark"].seen[7] ^= 2
     assert marks(disk, "/l0", "/l1").read() == (LogMark(5, 9000), True)
-    assert "/l1/lastMark is damaged" in caplog.text
+    assert "damaged log mark /l1/lastMark" in caplog.text
     disk.names["/l0/lastMark"].seen[3] ^= 2
     assert marks(disk, "/l0", "/l1").read() == (START, True), "everything is replayed"
     assert "all copies of the log mark are damaged" in caplog.text

@@ -39,6 +39,18 @@ from tests.support.waiting import until
 OTHER_KEY = b"x" * 20
 
 
+async def cluster_with_issued_ids() -> RealRuntime:
+    """A ledger whose id the store never issued would look like a metadata restore, and be fenced at the restart."""
+    runtime = RealRuntime()
+    await init_cluster(runtime)
+    driver = open_driver(METADATA_URI, runtime)
+    await driver.open()
+    for _ in range(10):
+        await driver.ids.allocate()
+    await driver.close()
+    return runtime
+
+
 @pytest.fixture
 def home(tmp_path: Path) -> Path:
     """The bookie's directory; crash images are made beside it."""
@@ -50,7 +62,7 @@ def home(tmp_path: Path) -> Path:
 @pytest.mark.parametrize("checkpointed", [False, True])
 async def test_acknowledged_entries_keys_fences_and_lacs_outlast_a_kill(home: Path, checkpointed: bool) -> None:
     """PI-10, BI-1, BI-2, BI-3, BI-23, FX-43, FX-44, gap G2."""
-    runtime = RealRuntime()
+    runtime = await cluster_with_issued_ids()
     async with running_bookie(home, runtime, flushInterval=3_600_000) as bookie, RawClient.to(bookie) as client:
         for i in range(100):
             client.send(v2.encode_add_request(KEY, entry(1, i)))
@@ -78,7 +90,7 @@ async def test_acknowledged_entries_keys_fences_and_lacs_outlast_a_kill(home: Pa
 
 async def test_a_second_kill_after_replay_loses_nothing(home: Path) -> None:
     """R11, BI-8."""
-    runtime = RealRuntime()
+    runtime = await cluster_with_issued_ids()
     for round_ in range(3):
         async with running_bookie(home, runtime, flushInterval=3_600_000) as bookie, RawClient.to(bookie) as client:
             for i in range(round_ * 10):
@@ -155,7 +167,7 @@ async def test_damage_in_a_synced_journal_stops_the_start(home: Path) -> None:
 async def test_a_ledger_that_was_deleted_and_created_anew_is_the_new_one_after_a_kill(
     home: Path, flushed: bool
 ) -> None:
-    runtime = RealRuntime()
+    runtime = await cluster_with_issued_ids()
     async with running_bookie(home, runtime, flushInterval=3_600_000) as bookie, RawClient.to(bookie) as client:
         assert (await client.v2(fence(7))).status == Status.ENOENTRY
         assert (await client.v2(add(7, 0, flags=2))).status == Status.EOK

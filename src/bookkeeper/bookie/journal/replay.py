@@ -70,7 +70,7 @@ class Damage:
         if not self._skip_invalid:
             raise error
         self._on_skip()
-        log.error("%s; skipping the affected records, which will be restored from other bookies", error)
+        log.error("%s; skipping the affected records (skipReplayJournalInvalidRecord, or a replaced disk)", error)
 
 
 def believable(files: Files, directory: str, mark: LogMark) -> bool:
