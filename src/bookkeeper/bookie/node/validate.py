@@ -137,7 +137,7 @@ def warn(config: ServerConfiguration) -> None:
     """Say which settings do nothing yet, and which are dangerous."""
     idle = promises.without_effect(config)
     if idle:
-        log.warning("settings that have no effect yet (docs/not-there-yet.md): %s", ", ".join(idle))
+        log.warning("settings that have no effect yet (docs/compatibility.md): %s", ", ".join(idle))
     if not config.journalSyncData and not config.dataIntegrityChecking:
         log.warning(
             "journalSyncData=false without dataIntegrityChecking: after a loss of power this bookie may deny entries "
