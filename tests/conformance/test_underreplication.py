@@ -273,3 +273,12 @@ async def test_a_cancelled_poll_leaves_no_lock_behind(store: StoreUnderTest, tur
     lock = await until(q.underreplication.poll)
     assert lock is not None
     assert lock.ledger_id == 5
+
+
+async def test_a_report_repeated_during_a_repair_is_kept(store):
+    marks = (await store.open()).underreplication
+    await marks.mark(5, ["a:1"])
+    lock = await marks.get()
+    await marks.mark(5, ["a:1"])
+    assert not await lock.mark_replicated()
+    assert (await marks.info(5)).replicas == ("a:1",)
