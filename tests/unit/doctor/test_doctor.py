@@ -18,7 +18,9 @@ from bookkeeper.doctor.findings import CHECKS, Finding, Severity, examine
 from bookkeeper.doctor.look import look, sort_in
 from bookkeeper.doctor.picture import EXAMPLES, BookieSeen, Kind, Ledgers, Picture, Worth
 from bookkeeper.errors import CorruptMetadata
+from bookkeeper.metadata.api import Versioned
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
+from bookkeeper.metadata.restores import Hold, HoldStatus
 from bookkeeper.quorum.distribution import Distribution, quorum_coverage
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.types import BookieId, LedgerState
@@ -102,6 +104,7 @@ def kind(*ledgers: int) -> Kind:
 SLOW = SOUND.bookies | {B: BookieSeen(2.0, 100, 60)}
 CASES: dict[str, tuple[Picture, Severity]] = {
     "not-initialised": (Picture(initialised=False), Severity.DANGER),
+    "metadata-restored": (replace(SOUND, restore=HoldStatus(Versioned(Hold("test", 1), 0), {}, [])), Severity.WARNING),
     "unreadable": (replace(SOUND, ledgers=Ledgers(unreadable=kind(4))), Severity.DANGER),
     "unrecoverable": (replace(SOUND, ledgers=Ledgers(unrecoverable=kind(4))), Severity.DANGER),
     "corrupt-metadata": (replace(SOUND, ledgers=Ledgers(corrupt=kind(4))), Severity.DANGER),
