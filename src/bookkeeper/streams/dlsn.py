@@ -35,14 +35,14 @@ _URL_SAFE = str.maketrans("-_", "+/")
 
 
 class DLSN(NamedTuple):
-    """The position of a record. Positions compare as they stand in the stream."""
+    """The position of a record. Positions compare in stream order."""
 
     segment: int
     """Number of its segment, from 1."""
     entry: int
     """Id of its entry in the segment's ledger."""
     slot: int
-    """Records before it in the entry."""
+    """Index of the record in its entry."""
 
     def __str__(self) -> str:
         """The text form: 36 characters."""
@@ -52,11 +52,11 @@ class DLSN(NamedTuple):
         return _LAYOUT.pack(1, self.segment, self.entry, self.slot)
 
     def next(self) -> Self:
-        """Where the record after this one may be: reading from here gives what comes after this one."""
+        """Return the position at which to resume after this record."""
         return self._replace(slot=self.slot + 1)
 
     def next_segment(self) -> Self:
-        """The beginning of the segment after this one."""
+        """Return the first position of the next segment."""
         return self._replace(segment=self.segment + 1, entry=0, slot=0)
 
     @classmethod
@@ -65,7 +65,7 @@ class DLSN(NamedTuple):
         size = _SIZES.get(data[0]) if data else None
         if size is None or len(data) != size:
             head = f"version {data[0]}" if data else "no version"
-            raise SegmentFormatError(f"{len(data)} bytes with {head} are no position of a stream")
+            raise SegmentFormatError(f"{len(data)} bytes with {head} are not a stream position")
         if any(data[_LAYOUT.size :]):
             raise SegmentFormatError("a position of version 0 must end with zeros")
         _, segment, entry, slot = _LAYOUT.unpack_from(data)

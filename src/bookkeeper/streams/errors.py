@@ -6,22 +6,19 @@ from ..errors import StreamError
 
 
 class UnsupportedVersionError(StreamError):
-    """A record of a stream has a version that this program does not know."""
+    """Stream metadata has an unsupported format version."""
 
     code = 521
 
 
 class SegmentFormatError(StreamError):
-    """The record of a segment is not what it must be."""
+    """Segment metadata or the text of a position is malformed."""
 
     code = 506
 
 
 class CorruptEntryError(StreamError):
-    """An entry of a stream is not what it must be.
-
-    `offset` is where in the entry's payload the trouble begins; of compressed records, where in them.
-    """
+    """An entry of a stream is malformed. `offset` is the byte of the entry, or of its decompressed records."""
 
     code = 520
 
@@ -37,7 +34,7 @@ class RecordTooLargeError(StreamError):
 
 
 class TxidOrderError(StreamError):
-    """The transaction id is lower than one before it, or none that a record may have."""
+    """A transaction id is lower than the previous one or out of range."""
 
     code = 513
 
@@ -49,7 +46,7 @@ class EndOfStreamError(StreamError):
 
 
 class TruncatedError(StreamError):
-    """The stream does not have this position any more. `first_available`: the text of the first one that it has."""
+    """Unread records were truncated. `first_available` is the text of the position where the stream continues."""
 
     code = 511
 
@@ -59,11 +56,11 @@ class TruncatedError(StreamError):
 
 
 class IdleReaderError(StreamError, TimeoutError):
-    """Nothing came for as long as the reader was told to wait. It may be used again."""
+    """No record arrived within `idle_timeout`. The reader remains usable."""
 
 
 class StreamEmptyError(StreamError):
-    """The stream has no records, or none that is left."""
+    """The stream has no retained records."""
 
     code = 509
 
@@ -73,7 +70,7 @@ class EpochConflictError(StreamError):
 
 
 class StagingLostError(StreamError):
-    """The ledgers of a run cannot be published: they were published already, or given up."""
+    """A run has ended: it was already published or abandoned."""
 
 
 class StreamClosedError(StreamError):
@@ -83,8 +80,7 @@ class StreamClosedError(StreamError):
 
 
 class TransmitError(StreamError):
-    """An entry of the stream could not be stored; what was appended may be part of the stream or not. `rc` is the
-    result code of the client."""
+    """An entry could not be stored; its records may or may not be in the stream. `rc` is the client's result code."""
 
     code = 507
 

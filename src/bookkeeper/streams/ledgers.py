@@ -23,7 +23,7 @@ DIGEST = DigestType.CRC32
 
 @dataclass(frozen=True, slots=True)
 class Replication:
-    """On how many bookies a segment is: as `create_ledger` takes it."""
+    """The replication of a stream's segments, as for `create_ledger`."""
 
     ensemble_size: int = 3
     """Bookies that a segment is spread over."""
@@ -32,9 +32,9 @@ class Replication:
     ack_quorum: int = 2
     """Copies that an append waits for."""
     password: bytes = b""
-    """Of the ledgers; Java's `digestPw`. One for all streams of a namespace."""
+    """The ledger password (Java's `digestPw`), shared by all streams of a namespace."""
     digest: DigestType = DIGEST
-    """How entries are protected. Java's readers of streams know none but CRC32."""
+    """The entry checksum. Java's stream readers support only CRC32."""
 
 
 class StreamLedgers:
@@ -115,7 +115,7 @@ class StreamLedgers:
         try:
             await ledger.close()
         except BKError as error:
-            log.info("ledger %d is left as it is: %s", ledger.id, error)
+            log.info("ledger %d could not be closed: %s", ledger.id, error)
 
     async def open(self, ledger_id: int) -> LedgerReader:
         """To be read; a writer of it is not disturbed."""

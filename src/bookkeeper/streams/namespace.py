@@ -80,32 +80,32 @@ LOST_AFTER = 24 * 3600.0
 """Seconds after which a run that nobody has heard of counts as dead."""
 
 Position = DLSN
-"""Where a record is in a stream. `str(position)` is text to store, `Position.parse(text)` the way back."""
+"""The position of a record. Store `str(position)` and restore it with `Position.parse`."""
 
 
 @dataclass(frozen=True, slots=True)
 class StreamInfo:
-    """A stream as its metadata has it."""
+    """A stream's metadata, returned by `Namespace.info`."""
 
     name: str
     """Its name in the namespace."""
     segments: Sequence[SegmentMetadata]
-    """In order; only the last ones can be open."""
+    """The segments in the cluster, in order; only the last ones can be open."""
     last_txid: int
     """The highest transaction id of completed segments; 0 if there is none."""
     owner: str | None
-    """Who writes it, or is about to; None: nobody."""
+    """The client id of the lock holder, or None."""
     offloaded: Sequence[Offloaded] = ()
     """The segments that have a copy in an archive, in order; they may no longer be in `segments`."""
 
     @property
     def sealed(self) -> bool:
-        """Whether nothing can be appended any more."""
+        """Whether the stream was sealed and accepts no more records."""
         return self.last_txid == END_TXID
 
     @property
     def records(self) -> int:
-        """Records of completed segments; what is in the open one is not known here."""
+        """The number of records in the completed `segments`."""
         return sum(segment.records for segment in self.segments)
 
 
@@ -119,7 +119,7 @@ class _Owned:
 
 
 class Namespace:
-    """The streams of one namespace. See the module; made by `open_namespace`. An async context manager."""
+    """A set of named streams, returned by `open_namespace`. An async context manager."""
 
     def __init__(
         self,
@@ -133,7 +133,7 @@ class Namespace:
         federated: bool = False,
     ) -> None:
         self.path = path
-        """The record of the namespace in its metadata store."""
+        """The namespace's path in its metadata store."""
         self._client = client
         self._runtime = client.context.runtime
         self._tree = tree
@@ -154,7 +154,7 @@ class Namespace:
         await self.close()
 
     async def close(self) -> None:
-        """End the session and the client, unless that was handed in. Writers are not closed. Idempotent."""
+        """Close the session, and the client unless it was passed in. Close writers first. Idempotent."""
         await self._opened.aclose()
 
     def __repr__(self) -> str:
@@ -162,23 +162,24 @@ class Namespace:
 
     @property
     def client(self) -> BookKeeper:
-        """Of the cluster that has the ledgers."""
+        """The client of the cluster that stores the ledgers."""
         return self._client
 
     # --- streams ---
 
     async def create(self, name: str, *, exist_ok: bool = False) -> None:
-        """Make a stream. Raises `StreamExistsError` (unless `exist_ok`), `InvalidStreamNameError`."""
+        """Create a stream. Raises `StreamExistsError` (unless `exist_ok`), `InvalidStreamNameError`."""
         await self._changeable().create(name, exist_ok=exist_ok)
 
     async def exists(self, name: str) -> bool:
-        """Whether there is a stream of this name. Raises `InvalidStreamNameError`."""
+        """Return whether the stream exists. Raises `InvalidStreamNameError`."""
         return await (await self._home(name)).exists(name)
 
     async def delete(self, name: str, *, missing_ok: bool = False, lock_timeout: float | None = 30.0) -> None:
-        """Delete a stream and its ledgers, once nobody writes it: waits for that as `open_writer` does.
+        """Delete a stream and its ledgers, waiting up to `lock_timeout` seconds for its writer to leave.
 
-        Raises `StreamNotFoundError` (unless `missing_ok`), `NotOwnerError`, `LockError`.
+        Offloaded files are kept. Raises `StreamNotFoundError` (unless `missing_ok`), `NotOwnerError`; `LockError` if a
+        subscriber or a waiting writer uses the stream.
         """
         try:
             lock = await self._locked(name, lock_timeout)
@@ -199,10 +200,11 @@ class Namespace:
         await self._settings.remove(self._logs.paths(name).name)
 
     async def rename(self, old: str, new: str, *, lock_timeout: float | None = 30.0) -> None:
-        """Give a stream another name, once nobody writes it.
+        """Rename a stream, waiting up to `lock_timeout` seconds for its writer to leave.
 
-        Raises `StreamNotFoundError`, `StreamExistsError`, `NotOwnerError`, `LockError`, `Unsupported` for one of which
-        segments were offloaded.
+        A long stream is moved in steps and is unavailable meanwhile. If that is interrupted, repeat the call. Raises
+        `StreamNotFoundError`, `StreamExistsError`, `NotOwnerError`, `LockError`; `Unsupported` if it has offloaded
+        segments.
         """
         source, target = self._changeable().paths(old), self._logs.paths(new)
         await self._existing(old)  # not loaded: an interrupted rename makes that fail
@@ -210,13 +212,13 @@ class Namespace:
         await lock.acquire(lock_timeout)
         try:
             if await self.offloads(old).load():
-                raise Unsupported(f"stream {old} has segments in Parquet files, which would be lost to readers")
+                raise Unsupported(f"stream {old} cannot be renamed: it has segments offloaded to Parquet files")
             await self._logs.rename(old, new, lock.member, await self._settings.move(source.name, target.name))
         finally:
             await lock.release()
 
     async def info(self, name: str) -> StreamInfo:
-        """What the metadata says of a stream. Raises `StreamNotFoundError`."""
+        """Return a stream's metadata. Raises `StreamNotFoundError`."""
         logs = await self._home(name)
         state = await NamedSegments(self._tree, logs, name, self._ledgers).load()
         owner = await self._lock_in(logs.paths(name).lock).owner()
@@ -226,18 +228,17 @@ class Namespace:
     # --- what is in a stream ---
 
     async def first(self, name: str) -> Record:
-        """Its first record that is left. Raises `StreamEmptyError`, `StreamNotFoundError`."""
+        """Return the oldest retained record. Raises `StreamEmptyError`, `StreamNotFoundError`."""
         return await first_record(await self._existing(name), await self._catalog(name))
 
     async def last(self, name: str) -> Record:
-        """Its last record that readers can see. Raises `StreamEmptyError`, `StreamNotFoundError`."""
+        """Return the newest visible record. Raises `StreamEmptyError`, `StreamNotFoundError`."""
         return await last_record(await self._existing(name), await self._catalog(name))
 
     async def count(self, name: str, start: DLSN | str = EARLIEST, until: DLSN | str | None = None) -> int:
-        """How many records there are from a position to before another; without `until` to what readers can see now.
+        """Count the retained, visible records from `start` to before `until`.
 
-        What is truncated is not counted. Reads at most one entry for each end, and one for a segment that is written.
-        Raises `StreamNotFoundError`; `SegmentFormatError` for a text that is no position.
+        Reads only the entries at both ends. Raises `StreamNotFoundError`; `SegmentFormatError` for an invalid position.
         """
         end = None if until is None else checked_position(until)
         return await count_records(await self._existing(name), checked_position(start), end, await self._catalog(name))
@@ -254,37 +255,36 @@ class Namespace:
         return await self.count(name, positions[subscriber] or EARLIEST)
 
     async def position_for(self, name: str, *, txid: int | None = None, time: datetime | None = None) -> DLSN:
-        """Where the first record with this transaction id or a higher one is; behind the last record, if there is none.
+        """Return the position of the first record at or after `txid` or `time`, else the end of the stream.
 
-        - `time`: in place of `txid`, where transaction ids are times, as they are if writers are given none. Without
-          a time zone: local time.
-
-        A position may be that of a record which is not there yet. Raises `StreamNotFoundError`.
+        Pass exactly one of the two. A naive time is local time. Raises `StreamNotFoundError`.
         """
         if txid is not None and time is None:
             wanted: StartAt = TxId(txid)
         elif time is not None and txid is None:
             wanted = time
         else:
-            raise IncorrectParameterError("give txid or time, one of them")
+            raise IncorrectParameterError("pass exactly one of txid and time")
         return await StreamReader(
             await self._existing(name), wanted, tail=False, catalog=await self._catalog(name)
         ).locate()
 
     async def verify(self, name: str) -> AsyncGenerator[CheckedSegment, None]:
-        """Read all of a stream and compare it with its metadata; what was seen of each segment, oldest first.
+        """Read a stream's ledgers, compare them with the metadata, and yield a result for each segment.
 
-        Nothing is changed. What is wrong is among the `findings` of a segment, also what cannot be read. Raises
-        `StreamNotFoundError`.
+        Changes nothing. Damage and read errors appear in `findings`. Raises `StreamNotFoundError`.
         """
         async with aclosing(verify_stream(await self._existing(name))) as segments:
             async for checked in segments:
                 yield checked
 
     async def recover(self, name: str, *, lock_timeout: float | None = 30.0, drop_missing: bool = False) -> None:
-        """End what a writer that has died left open, once nobody writes the stream. `open_writer` does it by itself.
+        """Complete the segments that a failed writer left open. `open_writer` does this automatically.
 
-        Raises as `open_writer`.
+        - `lock_timeout`: seconds to wait for the writer to leave.
+        - `drop_missing`: remove open segments whose ledgers do not exist, giving up any records they had.
+
+        Raises as `open_writer`; `StreamStateError` for a missing ledger.
         """
         lock = await self._locked(name, lock_timeout)
         store = self._segments(name, lock)
@@ -294,10 +294,7 @@ class Namespace:
             await store.release()
 
     async def segment_store(self, name: str) -> SegmentStore:
-        """A view of a stream's segments that remembers what it has read: for those who look again and again.
-
-        Nothing can be changed by it. Raises `StreamNotFoundError`; so does `load` once the stream is gone.
-        """
+        """Return a caching view of a stream's segments, for repeated polling. Raises `StreamNotFoundError`."""
         return await self._existing(name)
 
     async def _existing(self, name: str) -> NamedSegments:
@@ -322,34 +319,33 @@ class Namespace:
     def _changeable(self) -> Logs:
         """Where streams are to be changed. Raises `Unsupported`."""
         if self._federation is not None:
-            raise Unsupported(f"namespace {self.path} is federated: its streams can be read here, and nothing else")
+            raise Unsupported(f"namespace {self.path} is federated: its streams are read-only for this client")
         return self._logs
 
     # --- the old end, and the new one ---
 
     async def truncate(self, name: str, before: DLSN | str, *, delete: bool = False) -> Retained:
-        """Let a stream begin at this position: what is before is not read any more. What was done.
+        """Hide the records before a position from all readers, including offloaded records.
 
-        A segment that is still written is not truncated; what it is truncated before may be called again later. Nobody
-        is disturbed, neither the writer nor readers behind the position. If the caller dies in between, the next one
-        who truncates or purges the stream goes on.
+        An open segment is not truncated: roll it first. The writer is not disturbed. An interrupted truncation is
+        finished by the next `truncate` or `purge`.
 
-        - `before`: a position or its text, such as that of the first record to keep.
-        - `delete`: delete what is truncated at once, if it is whole segments. False: `purge` does, if a policy says so.
-          The newest completed segment stays in any case.
+        - `before`: the position of the first record to keep, or its text.
+        - `delete`: also delete the fully truncated segments, except the newest completed one. Otherwise `purge` deletes
+          them according to the retention policy.
 
-        Raises `StreamNotFoundError`; `SegmentFormatError` for a text that is no position.
+        Raises `StreamNotFoundError`; `SegmentFormatError` for an invalid position.
         """
         truncation = self._truncation(name)
         begins = await truncation.truncate(checked_position(before))
         return Retained(begins, await truncation.delete_truncated() if delete else ())
 
     async def purge(self, name: str, policy: RetentionPolicy | None = None) -> Retained:
-        """Delete what a retention policy does not keep; what was done. To be called now and then, by anybody.
+        """Apply a retention policy once and return the result.
 
-        - `policy`: None: what `set_policy` has stored for the stream or the namespace. Nothing is deleted by default.
+        - `policy`: default: the policy stored by `set_policy`. Without any, nothing is deleted.
 
-        The age of a segment is this machine's time less that of its writer's. Raises `StreamNotFoundError`,
+        A segment's age compares this machine's clock with its writer's. Raises `StreamNotFoundError`,
         `StreamMetadataError`.
         """
         if policy is None:
@@ -368,8 +364,9 @@ class Namespace:
                 await self.recover(name, lock_timeout=0)
 
     async def seal(self, name: str, *, lock_timeout: float | None = 30.0) -> None:
-        """End a stream for ever, once nobody writes it: its readers get `EndOfStreamError` behind the last record, and
-        so does who appends. Idempotent. Raises as `open_writer`.
+        """Seal a stream permanently, waiting up to `lock_timeout` seconds for its writer to leave.
+
+        Appends, and tailing readers at its end, then raise `EndOfStreamError`. Idempotent. Raises as `open_writer`.
         """
         if (await self.info(name)).sealed:
             return
@@ -378,16 +375,13 @@ class Namespace:
                 await writer.mark_end()
 
     async def maintain(self) -> Maintained:
-        """Apply the policies of all streams, finish what publishers began, and collect what they left; what was done.
-
-        To be called now and then, by anybody; `run_maintenance` does.
-        """
+        """Apply every stream's retention policy, finish interrupted publishes and delete abandoned staged ledgers."""
         return await maintain(self.list(recursive=True), self.purge, lambda: self.collect_staged(lock_timeout=0))
 
     async def run_maintenance(self, *, interval: float = 60.0) -> None:
-        """Call `maintain` every `interval` seconds, until cancelled, as long as no other client of the namespace does.
+        """Call `maintain` every `interval` seconds until cancelled.
 
-        Any number of processes may run it: one of them works, and another takes over when that one is gone.
+        Several processes may run this: one is elected, and another takes over if it fails.
         """
         leader = f"{self.path}/{LEADER}"
         await self._tree.make(leader)
@@ -399,13 +393,12 @@ class Namespace:
     # --- segments that were written elsewhere ---
 
     async def stage(self, sink: str, epoch: int, *, query: str | None = None, run: str | None = None) -> Staging:
-        """Begin a run: a place for ledgers that are to be published together as an epoch of a sink.
+        """Start a run: a set of ledgers to be published together as one epoch of a sink.
 
         - `query`: as in `PublishKey`.
-        - `run`: a name for the run, letters and digits that nobody else takes; who gives the same one joins it. None:
-          one of its own.
+        - `run`: a unique alphanumeric name; callers that pass the same name join the same run. Default: a random name.
 
-        Raises `StagingLostError` if the run of this name is over.
+        Raises `StagingLostError` if the named run has ended.
         """
         path, now_ms = sink_path(self.path, sink), self._runtime.wall_ms()
         if run is not None:
@@ -414,22 +407,22 @@ class Namespace:
         return await self.join_staging(begun.path)
 
     async def give_up_staging(self, sink: str, path: str) -> None:
-        """End a run, which is not published then unless it was before; delete what nobody wants of it. Idempotent."""
+        """Abandon a run unless it was published, and delete its unpublished ledgers. Idempotent."""
         await self._collector(self._publisher()).end_run(sink, path)
 
     async def last_published(self, sink: str) -> Marker | None:
-        """What a sink has published last, or begun to; None: nothing. Raises `StreamMetadataError`."""
+        """Return the marker of a sink's latest publish, finished or not, or None. Raises `StreamMetadataError`."""
         marker, _ = await self._publisher().load(sink)
         return marker
 
     async def sinks(self) -> AsyncGenerator[str, None]:
-        """Names of all that publish to this namespace, ascending; of some nothing may be published yet."""
+        """Yield the names of the namespace's sinks in ascending order."""
         listing = await self._tree.children(f"{self.path}/{SINKS}", fresh=True)
         for name in sorted(map(unquote, listing.names)) if listing is not None else ():
             yield name
 
     async def join_staging(self, path: str) -> Staging:
-        """A run that was begun elsewhere. Raises `StagingLostError` if it is over."""
+        """Join a run that another process started. Raises `StagingLostError` if it has ended."""
         await open_run(self._tree, path)
         return Staging(self._tree, self._runtime, path, self._ledgers_of)
 
@@ -443,26 +436,25 @@ class Namespace:
         supersede: bool = False,
         lock_timeout: float | None = 30.0,
     ) -> Published:
-        """Make closed ledgers, which were written elsewhere, the next segments of streams: all or none, and once only.
+        """Append closed ledgers to streams as segments, all or none and exactly once.
 
-        - `drafts`: by the names of the streams, in order. With a key there may be none: then only the epoch counts.
-        - `key`: what makes it happen once only. The same key again does nothing, and the result says so. None: without;
-          then a call whose answer was lost can be repeated as long as its segments are in the stream.
-        - `staging`: the run that the ledgers belong to, or its path. Those that are not published are deleted.
-        - `reset`: another query takes the sink over, with epochs of its own.
-        - `supersede`: truncate all that the streams have, at the same moment: readers see what was there or what is
-          published. Its ledgers go as those of other truncated segments do, by `purge` or `truncate`.
-        - `lock_timeout`: seconds to wait for each stream that is written; None: for ever.
+        - `drafts`: the new segments of each stream, in order. May be empty with a `key`, which records only the epoch.
+        - `key`: makes the call idempotent. Without it, a repeated call is recognised only while its segments are in the
+          stream.
+        - `staging`: the run that the ledgers belong to, or its path. Its unpublished ledgers are deleted.
+        - `reset`: let another query take the sink over with its own epochs.
+        - `supersede`: atomically truncate the streams' existing records. `purge` or `truncate` deletes their ledgers.
+        - `lock_timeout`: seconds to wait for each stream's writer to leave; None waits indefinitely.
 
-        Segments without transaction ids get the time, or the highest id that is there, if that is higher. What is more
-        than one transaction of the metadata store bears is published in parts; if the caller dies in between, the next
-        publisher of the sink goes on, or `collect_staged`.
+        Segments without transaction ids get the current time, or the stream's highest id if that is higher. A publish
+        too large for one metadata transaction becomes visible in parts; after a crash, the sink's next publish or
+        `collect_staged` finishes it.
 
-        After `ServiceUnavailable` it is not known what happened: call again with the same key. Raises
-        `EpochConflictError`, `TxidOrderError`, `EndOfStreamError`, `NotOwnerError` (a stream is written),
-        `StagingLostError`, `StreamNotFoundError`, `IncorrectParameterError` (a ledger is not as its draft says),
-        `RecordTooLarge` (too many without a key, or too many to be superseded), `Unsupported` (segments of a version
-        that cannot be truncated); nothing is published then.
+        After `ServiceUnavailable` the outcome is unknown: repeat the call with the same key. Raises without publishing:
+        `EpochConflictError`, `TxidOrderError`, `EndOfStreamError`, `NotOwnerError`, `StagingLostError`,
+        `StreamNotFoundError`, `SegmentLimitError`, `IncorrectParameterError` (a ledger differs from its draft),
+        `RecordTooLarge` (too many segments without a key or with `supersede`), `Unsupported` (old segments that cannot
+        be truncated).
         """
         by_name = {self._logs.paths(name).name: tuple(some) for name, some in drafts.items()}
         run = self._run_of(by_name, key, staging)
@@ -472,7 +464,7 @@ class Namespace:
             try:
                 await self._collector(publisher).collect_sink(key.sink, self._runtime.wall_ms())
             except BookKeeperError as error:
-                log.warning("sink %s: what was not published could not be deleted: %s", key.sink, error)
+                log.warning("sink %s: could not delete unpublished ledgers: %s", key.sink, error)
         return done
 
     def _run_of(
@@ -481,21 +473,20 @@ class Namespace:
         """The path of the run. Raises `IncorrectParameterError` if it is not the one that the drafts and key want."""
         if staging is None:
             if any(draft.staged for some in drafts.values() for draft in some):
-                raise IncorrectParameterError("these drafts belong to a run: give it as staging")
+                raise IncorrectParameterError("these drafts belong to a run: pass it as staging")
             return None
         expected = run_path(sink_path(self.path, key.sink), key.epoch, "") if key is not None else ""
         path = staging if isinstance(staging, str) else staging.path
         if not path.startswith(expected):
-            raise IncorrectParameterError(f"run {path} is not of the sink and epoch that are published")
+            raise IncorrectParameterError(f"run {path} belongs to another sink or epoch")
         return path
 
     async def collect_staged(self, *, lost_after: float = LOST_AFTER, lock_timeout: float | None = 30.0) -> Collected:
-        """Finish what publishers began to publish, and delete ledgers that were staged and will not be published. To
-        be called now and then, by anybody.
+        """Finish interrupted publishes and delete staged ledgers that will not be published.
 
-        - `lost_after`: seconds after which a run that nobody has heard of counts as dead.
+        - `lost_after`: seconds without a heartbeat after which a run is abandoned.
 
-        Raises `NotOwnerError` if a stream that is to be published to is written for longer than `lock_timeout` seconds.
+        Raises `NotOwnerError` if a writer holds a target stream for longer than `lock_timeout` seconds.
         """
         return await self._collector(self._publisher(), lost_after).collect(self._runtime.wall_ms(), lock_timeout)
 
@@ -509,16 +500,15 @@ class Namespace:
     # --- policies ---
 
     async def policy(self, name: str | None = None) -> StreamPolicy:
-        """What a stream says for itself; without a name, what the namespace says for all. Raises
-        `StreamMetadataError`."""
+        """Return a stream's own stored policy, or without a name the namespace's. Raises `StreamMetadataError`."""
         found = await self._settings.get(name and self._logs.paths(name).name)
         return decode_policy(found.value, name or self.path) if found is not None else StreamPolicy()
 
     async def set_policy(self, policy: StreamPolicy, name: str | None = None) -> None:
-        """Replace what a stream, or the namespace, says of itself; what else its record has stays.
+        """Replace the stored policy of a stream, or without a name the namespace's.
 
-        It holds for writers that are opened from now on, and for the next `purge`. Raises `StreamNotFoundError`;
-        `StreamConflictError` if another client sets it, too.
+        It applies to writers opened later and to the next `purge`. Raises `StreamNotFoundError`; `StreamMetadataError`
+        for an invalid policy; `StreamConflictError` on a concurrent change.
         """
         logs = self._changeable()
         if name is not None:
@@ -531,9 +521,9 @@ class Namespace:
         await self._settings.put(encoded, stream=name, expected=expected)
 
     async def codec(self, name: str) -> Codec:
-        """What the payloads of a stream are, by its policy and that of the namespace; `raw` if they do not say.
+        """Return a stream's effective codec, `raw` by default.
 
-        `KeyedRecord` makes and reads those that are `kv1`. The stream need not be there. Raises `StreamMetadataError`.
+        The stream need not exist. Raises `StreamMetadataError`.
         """
         return (await self._effective(name)).codec or Codec.RAW
 
@@ -701,7 +691,7 @@ class Namespace:
             await right.take(self._tree, directory, partial(self._lock_in, directory), timeout)
 
     def subscriptions(self, name: str) -> Subscriptions:
-        """The subscribers of a stream, and how far they have come. Raises `InvalidStreamNameError`."""
+        """Return access to a stream's subscribers and their positions. Raises `InvalidStreamNameError`."""
         return Subscriptions(self._tree, self._changeable().paths(name))
 
     async def release_offloaded(self, name: str, segments: Sequence[SegmentMetadata]) -> Sequence[SegmentMetadata]:
@@ -712,12 +702,13 @@ class Namespace:
         return await self._truncation(name).release(segments)
 
     def offloads(self, name: str) -> OffloadIndex:
-        """Where copies of a stream's segments are outside the cluster. Raises `InvalidStreamNameError`."""
+        """Return the index of a stream's offloaded segments. Raises `InvalidStreamNameError`."""
         return OffloadIndex(self._tree, self._logs.paths(name))
 
     def list(self, prefix: str = "", *, recursive: bool = False) -> AsyncGenerator[str, None]:
-        """Names of streams, ascending: those directly below `prefix`; with `recursive` all below it. A federated
-        namespace gives all that begin with the prefix, by part.
+        """Yield the names of the streams directly below `prefix` in ascending order; with `recursive`, of all below it.
+
+        A federated namespace is always listed recursively, one subnamespace at a time.
         """
         if self._federation is None:
             return self._logs.names(prefix, recursive=recursive)
@@ -730,7 +721,7 @@ class Namespace:
                     yield name
 
     async def watch(self) -> AsyncGenerator[frozenset[str], None]:
-        """The names of the streams directly below the namespace: now, and again whenever one comes or goes."""
+        """Yield the set of top-level stream names, now and after each change."""
         before: frozenset[str] | None = None
         logs = self._changeable()
         async with aclosing(watch_names(self._tree, self.path)) as changes:
@@ -741,16 +732,16 @@ class Namespace:
                     yield names
 
     async def watch_segments(self, name: str) -> AsyncGenerator[Sequence[SegmentMetadata], None]:
-        """The segments of a stream, in order: now, and again whenever they change. Raises `StreamNotFoundError`."""
+        """Yield a stream's segments, now and after each change. Raises `StreamNotFoundError`."""
         async with aclosing((await self._existing(name)).watch()) as lists:
             async for segments in lists:
                 yield segments
 
     async def unbind(self, *, force: bool = False) -> None:
-        """Take the binding away: there is no namespace here any more. Settings stay, streams as well.
+        """Remove the namespace's binding to its cluster. Policies and streams are kept.
 
-        Raises `NamespaceNotEmptyError` if there are streams, unless forced; they are out of reach until it is made
-        again.
+        Raises `NamespaceNotEmptyError` if there are streams, unless `force` is set; they are then inaccessible until
+        the namespace is created again.
         """
         self._changeable()
         await unbind(self._tree, self.path, force=force)

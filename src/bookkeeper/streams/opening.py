@@ -34,19 +34,21 @@ def open_namespace(
     config: ClientConfiguration | None = None,
     runtime: Runtime | None = None,
 ) -> Opening[Namespace]:
-    """A namespace; await it, or enter it with `async with`.
+    """Open a namespace of streams. Await the result or use it in `async with`.
 
-    - `where`: its address, `distributedlog://zk1:2181/orders`; or, with `client`, its path in the client's own metadata
-      store, `/orders`.
-    - `client`: a connected client of the cluster that has the ledgers; it stays open. None: one of its own.
-    - `create`: make it if it is not there. `ledgers` then is the metadata service address of the cluster that gets its
-      ledgers; None: with `client` the client's; for a namespace in SQLite or memory its own store.
-    - `replication`: of the segments that are written here, and the password of all of them. None: what the policies
-      say; where they say nothing, three copies, two of them waited for.
-    - `client_id`: what other clients are told of who owns a stream. None: the name of this host.
-    - `config`: settings of the client that it makes; `metadataTimeoutSec` is also that of the namespace's own store.
+    - `where`: an address such as `distributedlog://zk1:2181/orders`, or with `client` a path in the client's metadata
+      store, such as `/orders`.
+    - `client`: a connected client of the namespace's cluster, which stays open. Default: a new client.
+    - `create`: create the namespace if it does not exist.
+    - `ledgers`: the metadata service URI of the cluster for a new namespace. Default: the client's, or for SQLite and
+      memory the namespace's own store.
+    - `replication`: the quorums of new segments and the password of all segments. Default: the stored policies, else
+      3/3/2.
+    - `client_id`: the owner name that other clients see. Default: the host name.
+    - `config`: settings for the new client and for the connection to the namespace's store.
 
-    Raises `ConfigurationError`, `NamespaceNotBoundError`, `StreamMetadataError`, and what connecting raises.
+    Raises `ConfigurationError`, also for a client of another cluster; `NamespaceNotBoundError`, `StreamMetadataError`,
+    and connection errors.
     """
     return Opening(
         _open(where, client, create, ledgers, replication, client_id, config, runtime or RealRuntime()),
@@ -69,7 +71,9 @@ async def _open(
             tree, path, default = client.context.driver.tree, check_path(where), client.service_uri
         else:
             if where.startswith("/"):
-                raise ConfigurationError(f"namespace {where!r} is a path: give the client in whose store it is, too")
+                raise ConfigurationError(
+                    f"namespace {where!r} is a path: pass a client too, or use a distributedlog:// address"
+                )
             address = parse_namespace(where)
             config = config or ClientConfiguration()
             store = ClientStore(
@@ -102,7 +106,9 @@ async def _binding(tree: RecordTree, path: str, *, create: bool, ledgers: str) -
         if not create:
             raise
     if not ledgers:
-        raise ConfigurationError(f"namespace {path} is to be made: give the address of the cluster for its ledgers")
+        raise ConfigurationError(
+            f"cannot create namespace {path}: pass the cluster for its ledgers as client or ledgers"
+        )
     binding = Binding.to(ledgers)
     await bind(tree, path, encode_binding(binding))
     return path, binding

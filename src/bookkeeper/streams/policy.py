@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -15,47 +16,51 @@ MOST_PENDING_BYTES = 64 << 20
 
 
 class Visibility(StrEnum):
-    """When readers can see what is acknowledged. A reader sees an entry once a later one is stored; where none comes,
-    the writer adds a control record."""
+    """When acknowledged records become visible to readers.
+
+    An entry becomes visible when a later one is stored. If none follows, the writer adds a control record.
+    """
 
     ACK = "ack"
     """Before the append returns."""
     LINGER = "linger"
-    """At most `linger` later."""
+    """A control record is sent at most `linger` after the acknowledgement."""
     MANUAL = "manual"
     """After `flush`, a roll or `close`, or when more is appended."""
 
 
 @dataclass(frozen=True, slots=True)
 class WritePolicy:
-    """How a writer of a stream works. Raises `ConfigurationError` for what makes no sense."""
+    """Batching, visibility and rolling of a stream writer. Raises `ConfigurationError` for invalid values."""
 
     buffer_bytes: int = 16 * 1024
-    """An entry leaves when its records are larger. 0: each record leaves at once, in an entry of its own."""
+    """An entry is sent once its records exceed this size. 0 sends each record in its own entry."""
     linger: float = 0.001
-    """Seconds that a record waits for others to share its entry, at most; none while no entry is on its way."""
+    """Maximum seconds that a record waits for its entry to fill. It waits only while another entry is in flight."""
     visibility: Visibility = Visibility.LINGER
-    """When readers see what is acknowledged."""
+    """When acknowledged records become visible."""
     compression: Compression = Compression.NONE
-    """Of the records of an entry, together."""
+    """The compression of each entry."""
     roll_bytes: int | None = 1 << 30
-    """Bytes of a segment, after which the next begins; None: as many as come. So for the next two."""
+    """Roll a segment at this size; None disables the limit."""
     roll_age: float | None = 7200.0
-    """Seconds."""
+    """Roll a segment this many seconds after its first record, even if the writer is idle; None disables the limit."""
     roll_records: int | None = None
-    """Records."""
+    """Roll a segment after the batch that reaches this record count; None disables the limit."""
     pending_bytes: int = MOST_PENDING_BYTES
-    """Of what `append_nowait` has taken and is not acknowledged; where it is more, the next one is refused."""
+    """The bound on unacknowledged bytes. Beyond it `append_nowait` raises and other appends wait."""
 
     def __post_init__(self) -> None:
         if not 0 <= self.buffer_bytes <= LARGEST_BODY:
-            raise ConfigurationError(f"buffer_bytes {self.buffer_bytes}: give 0 to {LARGEST_BODY}")
+            raise ConfigurationError(f"buffer_bytes {self.buffer_bytes} is invalid: expected 0 to {LARGEST_BODY}")
         if not 0 <= self.linger < 3600:
-            raise ConfigurationError(f"linger {self.linger}: give seconds, less than an hour")
+            raise ConfigurationError(f"linger {self.linger} is invalid: expected 0 to 3600 seconds")
+        if self.roll_age is not None and math.isnan(self.roll_age):
+            raise ConfigurationError("roll_age nan is invalid: expected seconds or None")
         if self.pending_bytes < 1:
-            raise ConfigurationError(f"pending_bytes {self.pending_bytes}: give 1 or more")
+            raise ConfigurationError(f"pending_bytes {self.pending_bytes} is invalid: expected 1 or more")
 
     def is_roll_due(self, *, size: int, records: int, age: float) -> bool:
-        """Whether a segment of so many bytes and records, begun so many seconds ago, is to be followed by another."""
+        """Return whether a segment of this size, record count and age in seconds should be rolled."""
         limits = ((size, self.roll_bytes), (records, self.roll_records), (age, self.roll_age))
         return records > 0 and any(limit is not None and value >= limit for value, limit in limits)

@@ -42,7 +42,7 @@ async def recover_stream(store: SegmentStore, wall_ms: int, *, drop_missing: boo
         elif empty:
             raise StreamStateError(
                 f"segment {empty[0].number} has no records, or its ledger {empty[0].ledger_id} is gone, but segment "
-                f"{segment.number} behind it has some: records are lost"
+                f"{segment.number} after it has records: records are lost"
             )
         else:
             await store.complete(completed)

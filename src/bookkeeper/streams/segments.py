@@ -70,7 +70,7 @@ def next_number(state: StreamState) -> int:
     if not state.segments and state.max_segment:
         return state.max_segment  # the only one was empty and is gone: its number is used again
     if following not in known:
-        raise StreamStateError(f"segment {following} does not follow {state.max_segment}, the highest there was")
+        raise StreamStateError(f"segment {following} does not follow {state.max_segment}, the highest recorded number")
     return following
 
 

@@ -115,7 +115,7 @@ class PostQueue(Blocking, ABC):
         with self._lock:
             if not urgent and (self._crowd or not self._has_room()):
                 raise BackpressureError(
-                    f"{self._in_entries - self._out_entries} entries are on their way: wait for appends to complete, "
+                    f"{self._in_entries - self._out_entries} entries are in flight: wait for appends to complete, "
                     "or use append_soon, which waits"
                 )
             self._accept(post)
@@ -133,7 +133,7 @@ class PostQueue(Blocking, ABC):
             self._crowd.append(post)
             self._admit()  # the loop may have settled something since we looked, and not have seen us
         try:
-            self._wait(place, deadline, "there was no room for it, and it was not appended")
+            self._wait(place, deadline, "the queue stayed full, and it was not appended")
         except TimeoutError:
             if self.withdraw(post):
                 raise
@@ -195,7 +195,7 @@ class PostQueue(Blocking, ABC):
             if not self._awake and not self._posted:
                 return
             self._accept(mark)  # who waits for room is not before us
-        self._wait(mark.future, deadline, "entries appended before are still on their way to the writer")
+        self._wait(mark.future, deadline, "earlier appends are still queued")
 
     def _has_room(self) -> bool:
         return (
@@ -396,7 +396,7 @@ def append_all(queue: AppendQueue, payloads: Iterable[Payload], deadline: Deadli
 
     def collect(post: Post) -> None:
         try:
-            ids.extend(queue._wait(post.future, deadline, "entries are on their way and may become part of the ledger"))
+            ids.extend(queue._wait(post.future, deadline, "entries are in flight and may become part of the ledger"))
         except BKError as error:
             error.acknowledged = [*ids, *error.acknowledged]
             raise

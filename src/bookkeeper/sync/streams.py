@@ -73,10 +73,10 @@ def open_namespace(
     runtime: Runtime | None = None,
     timeout: float | None = None,
 ) -> Namespace:
-    """A namespace of streams. Close it in the end, best by `with`.
+    """Open a namespace of streams. Use it in a `with` block or close it.
 
-    The arguments are those of `bookkeeper.open_namespace`, but for `client`, one of `bookkeeper.sync`; `timeout` is in
-    seconds. Raises what that raises, and `TimeoutError`.
+    Takes the arguments of `bookkeeper.open_namespace`, with a `bookkeeper.sync` client and a `timeout` in seconds.
+    Raises the same errors, and `TimeoutError`.
     """
     thread = LoopThread("bookkeeper-sync") if client is None else client._thread
 
@@ -101,10 +101,10 @@ def open_namespace(
 
 
 class Namespace(ClosedAtExit, Blocking):
-    """The streams of one namespace. Make one with `open_namespace`.
+    """A set of named streams, returned by `open_namespace`.
 
-    Every call takes a `timeout` in seconds (None: no limit) and then raises `TimeoutError`. The rest is as in
-    `bookkeeper.Namespace`: arguments, results, errors.
+    Every call takes a `timeout` in seconds (for iterators, per item) and raises `TimeoutError` when it expires. See
+    `bookkeeper.Namespace` for arguments, results and errors.
     """
 
     def __init__(self, namespace: aio.Namespace, thread: LoopThread, *, owns_thread: bool) -> None:
@@ -112,13 +112,13 @@ class Namespace(ClosedAtExit, Blocking):
         self._namespace = namespace
         self._owns_thread = owns_thread
         self.path = namespace.path
-        """The record of the namespace in its metadata store."""
+        """The namespace's path in its metadata store."""
 
     def __repr__(self) -> str:
         return repr(self._namespace)
 
     def close(self, *, timeout: float | None = None) -> None:
-        """End the session and the client, unless that was handed in. Writers are not closed. Idempotent."""
+        """Close the session, and the client unless it was passed in. Close writers first. Idempotent."""
         self._may_wait()
         if not self._thread.ended:
             with contextlib.suppress(ClientClosedError):  # another thread was faster
@@ -127,11 +127,11 @@ class Namespace(ClosedAtExit, Blocking):
             self._thread.stop()
 
     def create(self, name: str, *, exist_ok: bool = False, timeout: float | None = None) -> None:
-        """Make a stream."""
+        """Create a stream."""
         self._call(self._namespace.create(name, exist_ok=exist_ok), timeout)
 
     def exists(self, name: str, *, timeout: float | None = None) -> bool:
-        """Whether there is a stream of this name."""
+        """Return whether the stream exists."""
         return self._call(self._namespace.exists(name), timeout)
 
     def delete(
@@ -142,19 +142,19 @@ class Namespace(ClosedAtExit, Blocking):
         lock_timeout: float | None = 30.0,
         timeout: float | None = None,
     ) -> None:
-        """Delete a stream and its ledgers, once nobody writes it."""
+        """Delete a stream and its ledgers, waiting up to `lock_timeout` seconds for its writer to leave."""
         self._call(self._namespace.delete(name, missing_ok=missing_ok, lock_timeout=lock_timeout), timeout)
 
     def rename(self, old: str, new: str, *, lock_timeout: float | None = 30.0, timeout: float | None = None) -> None:
-        """Give a stream another name, once nobody writes it."""
+        """Rename a stream, waiting up to `lock_timeout` seconds for its writer to leave."""
         self._call(self._namespace.rename(old, new, lock_timeout=lock_timeout), timeout)
 
     def first(self, name: str, *, timeout: float | None = None) -> Record:
-        """Its first record that is left."""
+        """Return the oldest retained record."""
         return self._call(self._namespace.first(name), timeout)
 
     def last(self, name: str, *, timeout: float | None = None) -> Record:
-        """Its last record that readers can see."""
+        """Return the newest visible record."""
         return self._call(self._namespace.last(name), timeout)
 
     def count(
@@ -165,7 +165,7 @@ class Namespace(ClosedAtExit, Blocking):
         *,
         timeout: float | None = None,
     ) -> int:
-        """How many records there are from a position to before another."""
+        """Count the retained, visible records from `start` to before `until`."""
         return self._call(self._namespace.count(name, start, until), timeout)
 
     def lag(self, name: str, subscriber: str, *, timeout: float | None = None) -> int:
@@ -175,39 +175,39 @@ class Namespace(ClosedAtExit, Blocking):
     def position_for(
         self, name: str, *, txid: int | None = None, time: datetime | None = None, timeout: float | None = None
     ) -> DLSN:
-        """Where the first record with this transaction id, or of this time, or a higher one is."""
+        """Return the position of the first record at or after `txid` or `time`, else the end of the stream."""
         return self._call(self._namespace.position_for(name, txid=txid, time=time), timeout)
 
     def verify(self, name: str, *, timeout: float | None = None) -> BlockingIterator[CheckedSegment]:
-        """Read all of a stream and compare it with its metadata, segment by segment. `timeout` is for each of them."""
+        """Read a stream's ledgers, compare them with the metadata, and yield a result for each segment."""
         return BlockingIterator(self._thread, lambda: self._namespace.verify(name), timeout)
 
     def recover(
         self, name: str, *, lock_timeout: float | None = 30.0, drop_missing: bool = False, timeout: float | None = None
     ) -> None:
-        """End what a writer that has died left open."""
+        """Complete the segments that a failed writer left open. `open_writer` does this automatically."""
         self._call(self._namespace.recover(name, lock_timeout=lock_timeout, drop_missing=drop_missing), timeout)
 
     def maintain(self, *, timeout: float | None = None) -> Maintained:
-        """Apply the policies of all streams, finish what publishers began, and collect what they left."""
+        """Apply every stream's retention policy, finish interrupted publishes and delete abandoned staged ledgers."""
         return self._call(self._namespace.maintain(), timeout)
 
     def run_maintenance(self, *, interval: float = 60.0, timeout: float | None = None) -> None:
-        """Call `maintain` every `interval` seconds, for ever, as long as no other client of the namespace does."""
+        """Call `maintain` every `interval` seconds until cancelled."""
         self._call(self._namespace.run_maintenance(interval=interval), timeout)
 
     def truncate(
         self, name: str, before: DLSN | str, *, delete: bool = False, timeout: float | None = None
     ) -> Retained:
-        """Let a stream begin at this position; with `delete` free what whole segments before it take."""
+        """Hide the records before a position from all readers, including offloaded records."""
         return self._call(self._namespace.truncate(name, before, delete=delete), timeout)
 
     def purge(self, name: str, policy: RetentionPolicy | None = None, *, timeout: float | None = None) -> Retained:
-        """Delete what a retention policy does not keep; nothing by default."""
+        """Apply a retention policy once and return the result."""
         return self._call(self._namespace.purge(name, policy), timeout)
 
     def seal(self, name: str, *, lock_timeout: float | None = 30.0, timeout: float | None = None) -> None:
-        """End a stream for ever, once nobody writes it."""
+        """Seal a stream permanently, waiting up to `lock_timeout` seconds for its writer to leave."""
         self._call(self._namespace.seal(name, lock_timeout=lock_timeout), timeout)
 
     def stage(
@@ -219,23 +219,23 @@ class Namespace(ClosedAtExit, Blocking):
         run: str | None = None,
         timeout: float | None = None,
     ) -> Staging:
-        """Begin a run: a place for ledgers that are to be published together as an epoch of a sink."""
+        """Start a run: a set of ledgers to be published together as one epoch of a sink."""
         return Staging(self._call(self._namespace.stage(sink, epoch, query=query, run=run), timeout), self._thread)
 
     def give_up_staging(self, sink: str, path: str, *, timeout: float | None = None) -> None:
-        """End a run, which is not published then unless it was before."""
+        """Abandon a run unless it was published, and delete its unpublished ledgers. Idempotent."""
         self._call(self._namespace.give_up_staging(sink, path), timeout)
 
     def last_published(self, sink: str, *, timeout: float | None = None) -> Marker | None:
-        """What a sink has published last, or begun to; None: nothing."""
+        """Return the marker of a sink's latest publish, finished or not, or None."""
         return self._call(self._namespace.last_published(sink), timeout)
 
     def sinks(self, *, timeout: float | None = None) -> BlockingIterator[str]:
-        """Names of all that publish to this namespace, ascending."""
+        """Yield the names of the namespace's sinks in ascending order."""
         return BlockingIterator(self._thread, self._namespace.sinks, timeout)
 
     def join_staging(self, path: str, *, timeout: float | None = None) -> Staging:
-        """A run that was begun elsewhere."""
+        """Join a run that another process started."""
         return Staging(self._call(self._namespace.join_staging(path), timeout), self._thread)
 
     def publish_segments(
@@ -249,9 +249,9 @@ class Namespace(ClosedAtExit, Blocking):
         lock_timeout: float | None = 30.0,
         timeout: float | None = None,
     ) -> Published:
-        """Make closed ledgers, which were written elsewhere, the next segments of streams: all or none, and once only.
+        """Append closed ledgers to streams as segments, all or none and exactly once.
 
-        After `TimeoutError` it is not known what happened: call again with the same key.
+        After `TimeoutError` the outcome is unknown: repeat the call with the same key.
         """
         run = staging._staging if isinstance(staging, Staging) else staging
         publishing = self._namespace.publish_segments(
@@ -262,39 +262,41 @@ class Namespace(ClosedAtExit, Blocking):
     def collect_staged(
         self, *, lost_after: float = LOST_AFTER, lock_timeout: float | None = 30.0, timeout: float | None = None
     ) -> Collected:
-        """Finish what publishers began, and delete ledgers that were staged and will not be published."""
+        """Finish interrupted publishes and delete staged ledgers that will not be published."""
         return self._call(self._namespace.collect_staged(lost_after=lost_after, lock_timeout=lock_timeout), timeout)
 
     def policy(self, name: str | None = None, *, timeout: float | None = None) -> StreamPolicy:
-        """What a stream, or the namespace, says of retention and replication."""
+        """Return a stream's own stored policy, or without a name the namespace's."""
         return self._call(self._namespace.policy(name), timeout)
 
     def codec(self, name: str, *, timeout: float | None = None) -> Codec:
-        """What the payloads of a stream are, by its policy and that of the namespace."""
+        """Return a stream's effective codec, `raw` by default."""
         return self._call(self._namespace.codec(name), timeout)
 
     def set_policy(self, policy: StreamPolicy, name: str | None = None, *, timeout: float | None = None) -> None:
-        """Replace what a stream, or the namespace, says of retention and replication."""
+        """Replace the stored policy of a stream, or without a name the namespace's."""
         self._call(self._namespace.set_policy(policy, name), timeout)
 
     def info(self, name: str, *, timeout: float | None = None) -> StreamInfo:
-        """What the metadata says of a stream."""
+        """Return a stream's metadata."""
         return self._call(self._namespace.info(name), timeout)
 
     def list(self, prefix: str = "", *, recursive: bool = False, timeout: float | None = None) -> BlockingIterator[str]:
-        """Names of streams, ascending. `timeout` is for each wait."""
+        """Yield the names of the streams directly below `prefix` in ascending order; with `recursive`, of all
+        below it.
+        """
         return BlockingIterator(self._thread, lambda: self._namespace.list(prefix, recursive=recursive), timeout)
 
     def watch(self, *, timeout: float | None = None) -> BlockingIterator[frozenset[str]]:
-        """The names of the streams directly below the namespace, now and after each change."""
+        """Yield the set of top-level stream names, now and after each change."""
         return BlockingIterator(self._thread, self._namespace.watch, timeout)
 
     def watch_segments(self, name: str, *, timeout: float | None = None) -> BlockingIterator[Sequence[SegmentMetadata]]:
-        """The segments of a stream, now and after each change."""
+        """Yield a stream's segments, now and after each change."""
         return BlockingIterator(self._thread, lambda: self._namespace.watch_segments(name), timeout)
 
     def unbind(self, *, force: bool = False, timeout: float | None = None) -> None:
-        """Take the binding away: there is no namespace here any more."""
+        """Remove the namespace's binding to its cluster. Policies and streams are kept."""
         self._call(self._namespace.unbind(force=force), timeout)
 
     def open_writer(
@@ -309,7 +311,7 @@ class Namespace(ClosedAtExit, Blocking):
         reopen_timeout: float | None = 300.0,
         timeout: float | None = None,
     ) -> StreamWriter:
-        """Become the one writer of a stream."""
+        """Become the exclusive writer of a stream."""
         opening = self._namespace.open_writer(
             name,
             policy=policy,
@@ -337,7 +339,7 @@ class Namespace(ClosedAtExit, Blocking):
         default_start: StartAt | str = EARLIEST,
         timeout: float | None = None,
     ) -> StreamReader:
-        """Read a stream."""
+        """Open a reader. The start is resolved before this returns."""
         opening = self._namespace.open_reader(
             name,
             start,
@@ -382,33 +384,33 @@ class Namespace(ClosedAtExit, Blocking):
             raise
 
     def subscriptions(self, name: str) -> Subscriptions:
-        """The subscribers of a stream, and how far they have come."""
+        """Return access to a stream's subscribers and their positions."""
         return Subscriptions(self._namespace.subscriptions(name), self._thread)
 
 
 class Subscriptions(Blocking):
-    """The subscribers of one stream, by name. `bookkeeper.Subscriptions` says more."""
+    """The subscribers of a stream. See `bookkeeper.Subscriptions`."""
 
     def __init__(self, subscriptions: aio_subscriptions.Subscriptions, thread: LoopThread) -> None:
         super().__init__(thread)
         self._subscriptions = subscriptions
 
     def get(self, subscriber: str, *, timeout: float | None = None) -> DLSN | None:
-        """Where it goes on; None: it has not said so yet, or there is no such subscriber."""
+        """Return a subscriber's stored position, or None."""
         return self._call(self._subscriptions.get(subscriber), timeout)
 
     def list(self, *, timeout: float | None = None) -> dict[str, DLSN | None]:
-        """All of them, by name."""
+        """Return the stored position of every subscriber."""
         return self._call(self._subscriptions.list(), timeout)
 
     def commit(
         self, subscriber: str, position: DLSN | str, *, expected: DLSN | str | None = None, timeout: float | None = None
     ) -> None:
-        """Store where it goes on: the position of the next record that it wants."""
+        """Store the position at which a subscriber resumes, creating the subscriber if necessary."""
         self._call(self._subscriptions.commit(subscriber, position, expected=expected), timeout)
 
     def delete(self, subscriber: str, *, timeout: float | None = None) -> None:
-        """Forget a subscriber."""
+        """Delete a subscriber if it exists, so that retention no longer keeps its unread records."""
         self._call(self._subscriptions.delete(subscriber), timeout)
 
 
@@ -642,18 +644,18 @@ class StreamWriter(Blocking):
 
 
 class Staging(Blocking):
-    """A run: the ledgers that are to be published together. `bookkeeper.Staging` says more."""
+    """A run: ledgers to be published together. Returned by `Namespace.stage` and `Namespace.join_staging`."""
 
     def __init__(self, staging: aio_staged.Staging, thread: LoopThread) -> None:
         super().__init__(thread)
         self._staging = staging
         self.path = staging.path
-        """To be sent to those who write."""
+        """The run's path; pass it to `join_staging` in other processes."""
 
     def open_segment(
         self, stream: str, policy: WritePolicy | None = None, *, timeout: float | None = None
     ) -> StagedSegment:
-        """A new draft for a stream, in a ledger of its own."""
+        """Start a draft segment for a stream, in a new ledger with the stream's replication."""
         return StagedSegment(self._call(self._staging.open_segment(stream, policy), timeout), self._thread)
 
     def merge(
@@ -664,16 +666,16 @@ class Staging(Blocking):
         *,
         timeout: float | None = None,
     ) -> SegmentDraft:
-        """One draft with the records of several of this run, in order."""
+        """Copy several drafts of this run into one, in order."""
         return self._call(self._staging.merge(stream, drafts, policy), timeout)
 
     def beat(self, after: float = 0.0, *, timeout: float | None = None) -> None:
-        """Say that the run is alive, unless somebody has within `after` seconds."""
+        """Send a heartbeat for a long run, unless one was sent within `after` seconds."""
         self._call(self._staging.beat(after), timeout)
 
 
 class StagedSegment(Blocking):
-    """The writer of a draft. Leaving its `with` without `finish` gives the ledger up."""
+    """The writer of a draft. Leaving its `with` block without `finish` deletes the ledger."""
 
     def __init__(self, segment: aio_staged.StagedSegment, thread: LoopThread) -> None:
         super().__init__(thread)
@@ -689,12 +691,12 @@ class StagedSegment(Blocking):
 
     @property
     def ledger_id(self) -> int:
-        """Of the ledger."""
+        """The id of the draft's ledger."""
         return self._segment.ledger_id
 
     @property
     def records(self) -> int:
-        """How many were added."""
+        """The number of records added."""
         return self._segment.records
 
     @property
@@ -714,16 +716,16 @@ class StagedSegment(Blocking):
         self._call(self._segment.append_batch(payloads, txids=txids, as_sets=as_sets), timeout)
 
     def finish(self, *, timeout: float | None = None) -> SegmentDraft:
-        """Store all, close the ledger; what to publish."""
+        """Store all records, close the ledger and return the draft."""
         return self._call(self._segment.finish(), timeout)
 
     def abort(self, *, timeout: float | None = None) -> None:
-        """Give the ledger up: it is deleted. Idempotent; after `finish` without effect."""
+        """Delete the ledger, unless `finish` has succeeded. Idempotent."""
         self._call(self._segment.abort(), timeout)
 
 
 class StreamReader(Blocking):
-    """Reads a stream from a position on. Every iteration begins at `position`, and moves it; one at a time."""
+    """A reader of a stream; see `bookkeeper.StreamReader`. Threads may share it: each record goes to one of them."""
 
     def __init__(self, reader: aio_reader.StreamReader, thread: LoopThread) -> None:
         super().__init__(thread)
@@ -738,7 +740,7 @@ class StreamReader(Blocking):
         self.close()
 
     def close(self, *, timeout: float | None = None) -> None:
-        """Let go of what `read` holds, and of the right to read alone; without such a right it may be used again."""
+        """End all waits and iterations, and release the reader's locks. A reader without locks can be used again."""
         if not self._thread.ended:
             with contextlib.suppress(ClientClosedError):
                 self._call(self._reader.close(), timeout)

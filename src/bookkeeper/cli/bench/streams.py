@@ -31,8 +31,8 @@ app = typer.Typer(no_args_is_help=True, help="Measure a stream: appends, reads a
 BATCHES_UNDER_WAY = 4
 """So many batches are not acknowledged at a time."""
 
-SizeOption = Annotated[int, typer.Option("--size", min=0, help="Bytes of a record.")]
-NewStream = Annotated[str, typer.Argument(metavar="STREAM", help="Its name; it is made, and stays.")]
+SizeOption = Annotated[int, typer.Option("--size", min=0, help="Record size in bytes.")]
+NewStream = Annotated[str, typer.Argument(metavar="STREAM", help="Name of a new stream, which is kept afterwards.")]
 
 
 @app.command()
@@ -42,10 +42,10 @@ def write(
     at: NamespaceOptions,
     size: SizeOption = 100,
     batch: Annotated[
-        int, typer.Option("--batch", min=1, help="Records handed in together. With 1: each by itself, pipelined.")
+        int, typer.Option("--batch", min=1, help="Records per append. With 1, single appends are pipelined.")
     ] = 1000,
-    sets: Annotated[bool, typer.Option("--sets", help="In record sets: 4 bytes a record in place of 20.")] = False,
-    window: Annotated[int, typer.Option("--window", min=1, help="Records under way, with --batch 1.")] = 5000,
+    sets: Annotated[bool, typer.Option("--sets", help="Use record sets: 4 bytes per record instead of 20.")] = False,
+    window: Annotated[int, typer.Option("--window", min=1, help="Records in flight, with --batch 1.")] = 5000,
     lz4: Annotated[bool, typer.Option("--lz4", help="Compress entries with LZ4.")] = False,
     text: Annotated[bool, typer.Option("--text", help="Write log-like text instead of zeros.")] = False,
     seconds: SecondsOption = 10.0,
@@ -83,7 +83,7 @@ async def _fresh(namespace: Namespace, name: str, policy: WritePolicy | None = N
     try:
         await namespace.create(name)
     except StreamExistsError:
-        raise StreamExistsError(f"there is a stream {name} already: give another name, or delete it first") from None
+        raise StreamExistsError(f"stream {name} already exists: choose another name, or delete it first") from None
     return await namespace.open_writer(name, policy=policy)
 
 
@@ -143,12 +143,12 @@ def read(
     name: StreamName,
     at: NamespaceOptions,
     records: Annotated[
-        bool, typer.Option("--records/--batches", help="An object for each record, or for each entry.")
+        bool, typer.Option("--records/--batches", help="Create an object per record, or only per entry.")
     ] = True,
     seconds: SecondsOption = 60.0,
     as_json: JsonOption = False,
 ) -> None:
-    """Read a stream from its start to what is there now, for so many seconds at most."""
+    """Read a stream from its beginning to its current end, or until the time is up."""
 
     async def work(namespace: Namespace, runtime: Runtime) -> int:
         result = Result("read", 0)
@@ -185,7 +185,7 @@ async def _read(
 def tail(
     name: NewStream,
     at: NamespaceOptions,
-    rate: Annotated[int, typer.Option("--rate", "-r", min=1, help="Records a second.")] = 1000,
+    rate: Annotated[int, typer.Option("--rate", "-r", min=1, help="Records per second.")] = 1000,
     size: SizeOption = 100,
     seconds: SecondsOption = 10.0,
     as_json: JsonOption = False,

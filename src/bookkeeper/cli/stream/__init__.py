@@ -18,7 +18,7 @@ from . import append, check, manage, policy, read
 
 app = typer.Typer(
     no_args_is_help=True,
-    help="Create, append to, read, follow, inspect, truncate and delete streams: logs without an end.",
+    help="Create, append to, read, follow, inspect, truncate and delete streams (unbounded logs).",
 )
 
 COMMANDS: dict[str, Callable[..., None]] = {

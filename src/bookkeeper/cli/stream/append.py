@@ -40,14 +40,14 @@ class _Appended:
 def append(
     name: StreamName,
     at: NamespaceOptions,
-    files: Annotated[list[Path] | None, typer.Argument(help="Files to append; none: standard input.")] = None,
+    files: Annotated[list[Path] | None, typer.Argument(help="Files to append. Default: standard input.")] = None,
     raw: Annotated[bool, typer.Option("--raw", help="Each file is one record.")] = False,
-    create: Annotated[bool, typer.Option("--create", help="Make the stream if it is not there.")] = False,
-    wait: Annotated[float, typer.Option("--wait", min=0, help="Seconds to wait for another writer to go.")] = 30.0,
+    create: Annotated[bool, typer.Option("--create", help="Create the stream if it does not exist.")] = False,
+    wait: Annotated[float, typer.Option("--wait", min=0, help="Seconds to wait for another writer to leave.")] = 30.0,
     reopen: Annotated[bool, typer.Option("--reopen", help="Retry through outages of up to five minutes.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Append lines, one record each. There is one writer at a time: what a former one left is ended first."""
+    """Append lines, one record each. Waits for the current writer to leave and recovers its segment."""
     for path in files or []:
         if not path.is_file():
             fail(f"{path} is not a file")

@@ -21,12 +21,12 @@ from .common import NamespaceOptions
 @grouped
 def verify(
     at: NamespaceOptions,
-    names: Annotated[list[str] | None, typer.Argument(metavar="[STREAM]...", help="None: all streams.")] = None,
+    names: Annotated[list[str] | None, typer.Argument(metavar="[STREAM]...", help="Default: all streams.")] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Read streams from end to end, and compare what is there with what their metadata says. Changes nothing.
+    """Read streams and compare them with their metadata. Changes nothing.
 
-    Exits with 1 if something is wrong.
+    Exits with 1 if it finds a problem.
     """
 
     async def work(namespace: Namespace, _: Runtime) -> dict[str, list[CheckedSegment]]:
@@ -92,11 +92,13 @@ def maintain(
     at: NamespaceOptions,
     every: Annotated[
         float | None,
-        typer.Option("--every", min=0.1, help="Go on, with so many seconds between rounds; others may do so as well."),
+        typer.Option(
+            "--every", min=0.1, help="Repeat at this interval in seconds. Of several processes, one is elected."
+        ),
     ] = None,
     as_json: JsonOption = False,
 ) -> None:
-    """Apply the retention policies of all streams, and clean up behind publishers that died."""
+    """Apply the retention policies of all streams and clean up after failed publishers."""
     target = at.target()
 
     async def work(namespace: Namespace, _: Runtime) -> Maintained | int:
@@ -132,7 +134,7 @@ def _say(done: Maintained, target: str, as_json: bool) -> None:
         for name, error in done.failed.items():
             complain(f"{name}: {text_of(error)}")
         remark(
-            f"{counted(done.streams, 'stream')} looked at; {counted(sum(map(len, deleted.values())), 'segment')} and "
+            f"{counted(done.streams, 'stream')} examined; {counted(sum(map(len, deleted.values())), 'segment')} and "
             f"{counted(len(ledgers), 'ledger')} of dead publishers deleted from {target}"
         )
     if done.failed or done.collected is None:

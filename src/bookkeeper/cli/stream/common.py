@@ -19,8 +19,8 @@ from ..output import EXIT_USAGE, execute, fail
 from ..session import client_of
 from ..settings import ClusterOptions
 
-StreamName = Annotated[str, typer.Argument(metavar="STREAM", help="Its name: orders, or orders/eu.")]
-ForceOption = Annotated[bool, typer.Option("--force", "-f", help="Do not ask.")]
+StreamName = Annotated[str, typer.Argument(metavar="STREAM", help="Stream name, such as orders or orders/eu.")]
+ForceOption = Annotated[bool, typer.Option("--force", "-f", help="Do not ask for confirmation.")]
 
 
 @dataclass(frozen=True)
@@ -34,7 +34,7 @@ class NamespaceOptions:
             "--namespace",
             "-N",
             envvar="BOOKKEEPER_NAMESPACE",
-            help="Its path in the cluster's metadata store, or an address: distributedlog://zk1:2181/orders",
+            help="Namespace path in the cluster's metadata store, or an address: distributedlog://zk1:2181/orders",
         ),
     ] = "/streams"
 
@@ -66,7 +66,7 @@ class NamespaceOptions:
             try:
                 yield await stack.enter_async_context(opening)
             except NamespaceNotBoundError as error:
-                raise NamespaceNotBoundError(f"{error}; `bookkeeper stream create NAME` makes it") from None
+                raise NamespaceNotBoundError(f"{error}, or run `bookkeeper stream create NAME`") from None
 
 
 def position_text(position: DLSN) -> str:
@@ -80,6 +80,6 @@ def parse_position(text: str) -> DLSN:
         return DLSN.parse(text)
     except SegmentFormatError:
         fail(
-            f"{text!r} is no position of a stream: one is SEGMENT/ENTRY/SLOT, as `stream read --json` prints it",
+            f"{text!r} is not a stream position: expected SEGMENT/ENTRY/SLOT, as `stream read --json` prints it",
             EXIT_USAGE,
         )

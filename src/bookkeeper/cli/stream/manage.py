@@ -22,10 +22,10 @@ from .common import ForceOption, NamespaceOptions, StreamName, parse_position, p
 def create(
     name: StreamName,
     at: NamespaceOptions,
-    exist_ok: Annotated[bool, typer.Option("--exist-ok", help="It may be there already.")] = False,
+    exist_ok: Annotated[bool, typer.Option("--exist-ok", help="Succeed if the stream already exists.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Make a stream, and the namespace if it is not there."""
+    """Create a stream, and the namespace if necessary."""
 
     async def work(namespace: Namespace, _: Runtime) -> str:
         await namespace.create(name, exist_ok=exist_ok)
@@ -41,8 +41,8 @@ def create(
 @grouped
 def list_(
     at: NamespaceOptions,
-    prefix: Annotated[str, typer.Argument(help="Only those below this name.")] = "",
-    recursive: Annotated[bool, typer.Option("--recursive", "-r", help="And below those.")] = False,
+    prefix: Annotated[str, typer.Argument(help="List only streams below this name.")] = "",
+    recursive: Annotated[bool, typer.Option("--recursive", "-r", help="Include nested streams.")] = False,
     as_json: JsonOption = False,
 ) -> None:
     """List the names of streams."""
@@ -60,7 +60,7 @@ def list_(
 
 @grouped
 def info(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) -> None:
-    """Show a stream's segments, its length, and who writes it."""
+    """Show a stream's writer, record count, segments and offloaded files."""
 
     async def work(namespace: Namespace, _: Runtime) -> StreamInfo:
         return await namespace.info(name)
@@ -79,7 +79,7 @@ def info(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) ->
             }
         )
         return
-    written = f"is written by {found.owner}" if found.owner else "is written by nobody now"
+    written = f"is written by {found.owner}" if found.owner else "has no writer"
     state = "is sealed" if found.sealed else written
     console.print(
         f"{found.name} {state}; {counted(found.records, 'record')} in completed segments",
@@ -124,12 +124,12 @@ def _row(segment: SegmentMetadata) -> tuple[object, ...]:
 @grouped
 def truncate(
     name: StreamName,
-    position: Annotated[str, typer.Argument(help="Where it begins from now on: SEGMENT/ENTRY/SLOT, as read prints.")],
+    position: Annotated[str, typer.Argument(help="Position of the first record to keep: SEGMENT/ENTRY/SLOT.")],
     at: NamespaceOptions,
-    delete_now: Annotated[bool, typer.Option("--delete", help="Delete segments that are wholly before it.")] = False,
+    delete_now: Annotated[bool, typer.Option("--delete", help="Also delete the fully truncated segments.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Let a stream begin at a position: what is before it is not read any more."""
+    """Hide the records before a position from all readers."""
     before = parse_position(position)
 
     async def work(namespace: Namespace, _: Runtime) -> Retained:
@@ -140,7 +140,7 @@ def truncate(
 
 @grouped
 def purge(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) -> None:
-    """Delete what the retention policy of a stream does not keep. By default everything is kept."""
+    """Apply a stream's retention policy once. Without a policy, nothing is deleted."""
 
     async def work(namespace: Namespace, _: Runtime) -> Retained:
         return await namespace.purge(name)
@@ -153,7 +153,7 @@ def _say_retained(name: str, target: str, done: Retained, as_json: bool) -> None
         first = position_text(done.truncated) if any(done.truncated) else None
         print_json({"stream": name, "begins": first, "deleted": [_describe(each) for each in done.deleted]})
         return
-    begins = f"begins at {position_text(done.truncated)} or behind" if any(done.truncated) else "was never truncated"
+    begins = f"begins at {position_text(done.truncated)} or later" if any(done.truncated) else "was never truncated"
     remark(f"{name} {begins}; {counted(len(done.deleted), 'segment')} deleted from {target}")
 
 
@@ -179,7 +179,7 @@ def recover(
 
 @grouped
 def seal(name: StreamName, at: NamespaceOptions, force: ForceOption = False) -> None:
-    """End a stream for ever: nothing can be appended any more."""
+    """Seal a stream permanently, so that it accepts no more records."""
     _ask(f"Permanently seal {at.describe(name)}?", force)
 
     async def work(namespace: Namespace, _: Runtime) -> None:
@@ -190,19 +190,19 @@ def seal(name: StreamName, at: NamespaceOptions, force: ForceOption = False) -> 
 
 
 @grouped
-def rename(name: StreamName, new: Annotated[str, typer.Argument(help="Its new name.")], at: NamespaceOptions) -> None:
-    """Give a stream another name, once nobody writes it."""
+def rename(name: StreamName, new: Annotated[str, typer.Argument(help="New name.")], at: NamespaceOptions) -> None:
+    """Rename a stream that has no writer. Repeat the command if it was interrupted."""
 
     async def work(namespace: Namespace, _: Runtime) -> None:
         await namespace.rename(name, new)
 
     at.run(work)
-    remark(f"{name} is called {new} now")
+    remark(f"renamed {name} to {new}")
 
 
 @grouped
 def delete(name: StreamName, at: NamespaceOptions, force: ForceOption = False) -> None:
-    """Delete a stream and its ledgers, once nobody writes it."""
+    """Delete a stream that has no writer, and its ledgers."""
     _ask(f"Delete {at.describe(name)} and all its records?", force)
 
     async def work(namespace: Namespace, _: Runtime) -> None:
@@ -225,7 +225,7 @@ def subscribers(
     lag: Annotated[bool, typer.Option("--lag", help="Also count each subscriber's unacknowledged records.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Who reads a stream under a name, and where each goes on; what they have not read is not deleted."""
+    """List a stream's subscribers and their positions. Retention keeps their unread records."""
     lags: dict[str, int] = {}
 
     async def work(namespace: Namespace, _: Runtime) -> dict[str, DLSN | None]:

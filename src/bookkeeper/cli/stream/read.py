@@ -34,12 +34,10 @@ FromOption = Annotated[
         help="Start at earliest, latest, a position SEGMENT/ENTRY/SLOT, sequence:N, txid:N or time:ISO-TIME.",
     ),
 ]
-CountOption = Annotated[int | None, typer.Option("--count", "-n", min=1, help="Stop after so many records.")]
+CountOption = Annotated[int | None, typer.Option("--count", "-n", min=1, help="Stop after N records.")]
 SubscriberOption = Annotated[
     str | None,
-    typer.Option(
-        "--subscriber", help="Go on where this subscriber stopped, and keep with the stream how far it has come now."
-    ),
+    typer.Option("--subscriber", help="Resume at this subscriber's position and acknowledge the printed records."),
 ]
 RawOption = Annotated[bool, typer.Option("--raw", help="Print the stored bytes, undecoded and without newlines.")]
 LinesOption = Annotated[bool, typer.Option("--json", help="Print one JSON object per record, with all its fields.")]
@@ -59,7 +57,7 @@ def read(
     skip_truncated: SkipOption = False,
     keys: KeysOption = False,
 ) -> None:
-    """Print what is in a stream, a line a record; from its beginning, or where the subscriber stopped."""
+    """Print a stream's records, one per line, from the beginning or from the subscriber's position."""
     _print(
         name,
         at,
@@ -84,7 +82,7 @@ def tail(
     skip_truncated: SkipOption = False,
     keys: KeysOption = False,
 ) -> None:
-    """Print records as they come until Ctrl-C; from now on, from a position, or where the subscriber stopped."""
+    """Print new records until Ctrl-C, from the end or from the subscriber's position."""
     _print(
         name,
         at,
@@ -114,7 +112,7 @@ def _start(text: str) -> StartAt | None:
         try:
             return datetime.fromisoformat(number)
         except ValueError as error:
-            fail(f"{number!r} is no time: give one as 2026-01-31T12:00:00+00:00 ({error})", EXIT_USAGE)
+            fail(f"{number!r} is not a valid time: use the form 2026-01-31T12:00:00+00:00 ({error})", EXIT_USAGE)
     return parse_position(text)
 
 

@@ -58,13 +58,13 @@ def encode_binding(binding: Binding) -> bytes:
 def decode_binding(data: bytes) -> Binding:
     """Raises `StreamMetadataError`."""
     if not data.startswith(HEAD):
-        raise StreamMetadataError(f"{data[:20]!r} does not begin a binding of a namespace")
+        raise StreamMetadataError(f"{data[:20]!r} is not the start of a namespace binding")
     try:
         fields = json.loads(data[len(HEAD) :])
         servers, path = fields["1"]["str"], fields["2"]["str"]
         federated = fields["10"]["tf"] == 1 if "10" in fields else False
     except (ValueError, KeyError, TypeError) as error:
-        raise StreamMetadataError(f"the binding of a namespace makes no sense: {error!r}") from None
+        raise StreamMetadataError(f"the namespace binding is malformed: {error!r}") from None
     if not isinstance(servers, str) or not isinstance(path, str):
-        raise StreamMetadataError("the binding of a namespace has no text for servers and path")
+        raise StreamMetadataError("the namespace binding is malformed: servers and path must be strings")
     return Binding(servers, path, federated=federated)

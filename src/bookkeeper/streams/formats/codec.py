@@ -21,12 +21,12 @@ MOST_RECORD_BYTES = 1 << 20
 
 
 class Compression(IntEnum):
-    """The codecs by number; their names in settings are `none` and `lz4`."""
+    """The compression of entries, named `none` and `lz4` in policies."""
 
     NONE = 0
-    """As they are."""
+    """No compression."""
     LZ4 = 1
-    """A block of LZ4, without a frame."""
+    """LZ4 block format."""
 
 
 def pack(data: bytes | memoryview, compression: Compression) -> bytes | memoryview:
@@ -45,7 +45,7 @@ def unpack(stored: Buffer, flags: int, size: int, at: int) -> Buffer | bytes:
         return stored
     if codec == Compression.LZ4:
         return _decompress(stored, size, at)
-    raise CorruptEntryError(f"there is no codec {codec}", at)
+    raise CorruptEntryError(f"unknown compression codec {codec}", at)
 
 
 def _decompress(block: bytes | memoryview, size: int, at: int) -> bytes:

@@ -37,10 +37,10 @@ def encode_entry(records: bytes | memoryview, compression: Compression = Compres
 def open_entry(entry: Buffer) -> Buffer | bytes:
     """The encoded records of an entry; a view of it, if it is one and is not compressed. Raises `CorruptEntryError`."""
     if len(entry) < HEADER_SIZE:
-        raise CorruptEntryError("the header of an entry is cut", len(entry))
+        raise CorruptEntryError("the header of an entry is cut off", len(entry))
     version, flags, size, stored = HEADER.unpack_from(entry)
     if version != VERSION:
-        raise CorruptEntryError(f"there is no version {version} of entries", 0)
+        raise CorruptEntryError(f"unknown entry version {version}", 0)
     if stored != len(entry) - HEADER_SIZE:
         raise CorruptEntryError(f"{stored} bytes of records are stored as {len(entry) - HEADER_SIZE}", 9)
     return unpack(entry[HEADER_SIZE:], flags, size, 5)

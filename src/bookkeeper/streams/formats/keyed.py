@@ -38,40 +38,40 @@ Headers = Sequence[tuple[str, bytes | None]]
 
 
 class Codec(StrEnum):
-    """What the payloads of a stream are."""
+    """The encoding of a stream's payloads."""
 
     RAW = "raw"
-    """What was appended."""
+    """Opaque bytes."""
     KV1 = "kv1"
-    """Values with keys, headers and times."""
+    """Values with keys, headers and timestamps."""
 
 
 @dataclass(frozen=True, slots=True)
 class KeyedRecord:
-    """A value, and what goes with it. `append(KeyedRecord(...).encode())` writes it, `KeyedRecord.decode` reads it."""
+    """The fields of a kv1 record. Use `encode` to pass keyed records to `append_batch` or `append_many`."""
 
     value: bytes | None
-    """None: the record says that its key has no value any more."""
+    """The value; None for a tombstone."""
     key: bytes | None = None
-    """None: there is none."""
+    """The key, or None."""
     headers: Headers = ()
     """Names and values."""
     event_ms: int | None = None
-    """When it happened, milliseconds since 1970."""
+    """The timestamp in milliseconds since 1970, or None."""
 
     def encode(self) -> bytes:
-        """The payload. Raises `IncorrectParameterError` for a time that is none."""
+        """Return the payload. Raises `IncorrectParameterError` for a timestamp out of range."""
         return encode_keyed(self.value, self.key, self.headers, self.event_ms)
 
     @classmethod
     def decode(cls, payload: bytes) -> KeyedRecord:
-        """From a payload. Raises `CorruptEntryError`."""
+        """Decode a payload. One without kv1 framing is all value. Raises `CorruptEntryError`."""
         if not payload.startswith(MAGIC):
             return cls(payload)
         try:
             return _decode(payload)
         except (ValueError, IndexError) as error:
-            raise CorruptEntryError(f"a record with a key makes no sense: {error}", _HEAD) from None
+            raise CorruptEntryError(f"malformed keyed record: {error}", _HEAD) from None
 
 
 def encode_keyed(
@@ -82,7 +82,7 @@ def encode_keyed(
     parts = [b""]
     if event_ms is not None:
         if not -(1 << 63) <= event_ms < 1 << 63:
-            raise IncorrectParameterError(f"{event_ms} ms is no time")
+            raise IncorrectParameterError(f"{event_ms} ms is out of range for a timestamp")
         flags |= _TIME
         parts.append(_MILLISECONDS.pack(event_ms))
     if key is not None:
@@ -125,7 +125,7 @@ def _decode(payload: bytes) -> KeyedRecord:
             content, at = _taken(payload, at, size - 1) if size else (None, at)
             headers.append((name.decode(), content))
     if flags & _NO_VALUE and at < len(payload):
-        raise ValueError("it has a value, and says that it has none")
+        raise ValueError("a tombstone has a value")
     return KeyedRecord(None if flags & _NO_VALUE else payload[at:], key, tuple(headers), event_ms)
 
 

@@ -95,16 +95,16 @@ def _one_by_one(data: bytes) -> list[bytes]:
             take(data[start:stop])
             at = stop
     except error:
-        raise CorruptEntryError("the last payload of a record set is cut", at) from None
+        raise CorruptEntryError("the last payload of a record set is cut off", at) from None
     return found
 
 
 def _header(payload: bytes) -> tuple[int, int, int, int]:
     if len(payload) < HEADER.size:
-        raise CorruptEntryError("the header of a record set is cut", len(payload))
+        raise CorruptEntryError("the header of a record set is cut off", len(payload))
     flags, count, size, stored = HEADER.unpack_from(payload)
     if flags & _VERSION_BITS != _VERSION_1 or flags & ~(_VERSION_BITS | CODEC_BITS):
-        raise CorruptEntryError(f"{flags:#x} is no kind of record set", 0)
+        raise CorruptEntryError(f"{flags:#x} are invalid record set flags", 0)
     if count < 0:
         raise CorruptEntryError(f"a record set cannot have {count} payloads", 4)
     return flags, count, size, stored

@@ -116,7 +116,7 @@ def _one_by_one(body: bytes) -> StoredRecords:
                 payloads.append(body[start:stop])
             at = stop
     except error:
-        raise CorruptEntryError("the header of a record is cut", at) from None
+        raise CorruptEntryError("the header of a record is cut off", at) from None
     return StoredRecords(range(len(payloads)), flags if any(flags) else None, positions, txids, payloads)
 
 

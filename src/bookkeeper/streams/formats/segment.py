@@ -170,7 +170,7 @@ def encode_segment(segment: SegmentMetadata) -> bytes:
 
 def _check(segment: SegmentMetadata) -> None:
     if segment.version not in _FIELDS:
-        raise UnsupportedVersionError(f"segments have no version {segment.version}")
+        raise UnsupportedVersionError(f"unsupported segment version {segment.version}")
     for name, value, most in (
         ("records", segment.records, MOST_RECORDS if segment.completed else 0),
         ("status", segment.status, 255),
@@ -186,7 +186,7 @@ def decode_segment(data: bytes) -> SegmentMetadata:
     packed = fields[0]
     version, records = packed & 0xFF, packed >> 32
     if version not in _FIELDS:
-        raise UnsupportedVersionError(f"segments have no version {version}")
+        raise UnsupportedVersionError(f"unsupported segment version {version}")
     if len(fields) not in _FIELDS[version]:
         raise SegmentFormatError(f"the record of a segment of version {version} cannot have {len(fields)} fields")
     completed = len(fields) == _FIELDS[version][1]

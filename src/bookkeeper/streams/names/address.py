@@ -49,7 +49,7 @@ def parse_namespace(text: str) -> NamespaceAddress:
     if not separator or first != "distributedlog":
         raise wrong("it does not begin with distributedlog://")
     if backend not in ("", "bk", "sqlite", "memory"):
-        raise wrong(f"{backend!r} is no store of namespaces: there are bk, sqlite and memory")
+        raise wrong(f"{backend!r} is not a known store: use bk, sqlite or memory")
     try:
         if backend == "sqlite":
             return _in_sqlite(text.strip(), rest)

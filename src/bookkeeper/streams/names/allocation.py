@@ -113,7 +113,9 @@ class LedgerAllocator(Generic[L]):
         if self.phase is Phase.READY and self._ready is not None:
             return self._ready
         if self.phase is not Phase.EMPTY:
-            raise StreamStateError(f"{self._path}: there can be no ledger now, it is {self.phase.value}")
+            raise StreamStateError(
+                f"cannot start a segment: {self._path} is in state {self.phase.value}; reopen the writer"
+            )
         self._step(Event.MAKE)
         try:
             ledger = await self._ledgers.create()
@@ -148,7 +150,7 @@ class LedgerAllocator(Generic[L]):
         try:
             await self._ledgers.delete(ledger_id)
         except BookKeeperError as error:
-            log.warning("ledger %d, which no segment has, could not be deleted: %s", ledger_id, error)
+            log.warning("could not delete the unused ledger %d: %s", ledger_id, error)
 
     def offer(self) -> list[Operation]:
         """What the transaction that gives the ledger to a segment must do with the record; tell the outcome by `taken`

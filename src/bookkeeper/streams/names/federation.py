@@ -32,7 +32,7 @@ class Federation:
         nodes = await self._tree.get_many([LogPaths(part, stream_name(name)).segments for part in parts])
         having = [part for part, node in zip(parts, nodes, strict=True) if node is not None]
         if len(having) > 1:
-            raise StreamMetadataError(f"stream {name} is in {' and in '.join(having)}: which one is meant?")
+            raise StreamMetadataError(f"stream {name} is ambiguous: it exists in {' and in '.join(having)}")
         return Logs(self._tree, having[0]) if having else None
 
     async def names(self) -> AsyncGenerator[str, None]:

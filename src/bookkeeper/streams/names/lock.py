@@ -147,14 +147,14 @@ class LogLock:
         try:
             await member.leave()
         except MetadataError as error:
-            log.warning("a place in %s goes with the session: %s", self._directory, error)
+            log.warning("could not leave lock %s; it is released when the session ends: %s", self._directory, error)
 
     async def _until_first(self, member: Member, *, wait: bool) -> None:
         own = member.path.rpartition("/")[2]
         while True:
             members = await self._members()
             if own not in members:
-                raise LockError(f"the place in {self._directory} is gone: the session has ended")
+                raise LockError(f"cannot acquire lock {self._directory}: the metadata session has ended")
             ahead = members[: members.index(own)]
             if not ahead:
                 return
@@ -177,7 +177,7 @@ class LogLock:
             for task in waiting:
                 task.cancel()
         if member.lost.is_set():
-            raise LockError(f"the place in {self._directory} is gone: the session has ended")
+            raise LockError(f"cannot acquire lock {self._directory}: the metadata session has ended")
 
     async def _gone(self, path: str) -> None:
         async with aclosing(self._tree.watch(path)) as nodes:
@@ -203,7 +203,7 @@ class LogLock:
         return None if node is None else Identity(node.data.decode(errors="replace"), node.session)
 
     def _taken_by(self, owner: Identity | None) -> NotOwnerError:
-        name = owner.client if owner is not None else "another client, which has left just now"
+        name = owner.client if owner is not None else "another client, which has just left"
         return NotOwnerError(f"{self._directory} is held by {name}", "" if owner is None else owner.client)
 
     # --- keeping it ---
@@ -225,5 +225,5 @@ class LogLock:
                 self.lost.set()
                 return
             except (LockError, MetadataError) as error:
-                log.warning("%s could not be taken again: %s; it is tried again", self._directory, error)
+                log.warning("could not reacquire lock %s: %s; retrying", self._directory, error)
                 await asyncio.sleep(pauses.next())

@@ -89,7 +89,7 @@ class Logs:
             nodes = await self._tree.get_many(list(records))
             missing = [path for path, node in zip(records, nodes, strict=True) if node is None]
             if not missing and not (made or exist_ok):
-                raise StreamExistsError(f"there is a stream {paths.name} already")
+                raise StreamExistsError(f"stream {paths.name} already exists")
             if not missing:
                 return await self.load(name)
             try:
@@ -195,7 +195,7 @@ class Logs:
             if resumed or not await self._start_rename(source, target, lock, intent, also):
                 await self._finish_rename(source, target, lock, also)
         except RecordExists:
-            raise StreamExistsError(f"there is a stream {target.name} already") from None
+            raise StreamExistsError(f"stream {target.name} already exists") from None
         except RecordRefused as error:
             raise LockError(f"stream {source.name} is in use: {error}; repeat the rename") from None
         if not target.top.startswith(f"{source.top}/"):
@@ -207,7 +207,7 @@ class Logs:
         """Rename in one transaction if it fits and return True; otherwise commit the first step."""
         await self.load(source.name)
         if await self._tree.get(target.root, fresh=True) is not None:
-            raise StreamExistsError(f"there is a stream {target.name} already")
+            raise StreamExistsError(f"stream {target.name} already exists")
         above = [path for path in target.records() if not path.startswith(target.root)]
         missing = [path for path, node in zip(above, await self._tree.get_many(above), strict=True) if node is None]
         records = await self._unused(source, lock)

@@ -52,7 +52,7 @@ async def bind(tree: RecordTree, path: str, binding: bytes, *, replace: bool = F
         if node is None:
             continue  # removed by another client just now
         if node.data and node.data != binding and not replace:
-            raise NamespaceExistsError(f"there is a namespace at {path} already")
+            raise NamespaceExistsError(f"a namespace already exists at {path}")
         try:
             await tree.write(path, binding, node.version)
             return
@@ -68,7 +68,7 @@ async def resolve(tree: RecordTree, path: str) -> Bound:
         if node is not None and node.data:
             return Bound(at, node.data)
         at = parent_of(at)
-    raise NamespaceNotBoundError(f"there is no namespace at {path}, nor above it: bind it first")
+    raise NamespaceNotBoundError(f"there is no namespace at {path} or above it: open it with create=True")
 
 
 async def unbind(tree: RecordTree, path: str, *, force: bool = False) -> None:
@@ -129,7 +129,7 @@ class NamespaceSettings:
                 return await self._tree.write(path, data)
             except (RecordChanged, NoSuchRecord, RecordExists) as error:
                 if expected is not None:
-                    raise StreamConflictError(f"the settings at {path} were changed meanwhile: {error}") from None
+                    raise StreamConflictError(f"the settings at {path} were changed concurrently: {error}") from None
 
     async def move(self, old: str, new: str) -> list[Operation]:
         """Return the operations that move a stream's settings along with a rename."""
@@ -164,7 +164,7 @@ def _parse(data: bytes, path: str) -> dict[str, Any]:
     try:
         found = json.loads(data)
     except ValueError as error:
-        raise StreamMetadataError(f"the settings at {path} are no JSON: {error}") from None
+        raise StreamMetadataError(f"the settings at {path} are not valid JSON: {error}") from None
     if not isinstance(found, dict) or found.pop("v", None) != FORMAT:
-        raise StreamMetadataError(f"the settings at {path} are of no format that is known here")
+        raise StreamMetadataError(f"the settings at {path} have an unknown format")
     return found

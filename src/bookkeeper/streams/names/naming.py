@@ -21,7 +21,7 @@ def stream_name(text: str) -> str:
     """The name, without a leading slash. Raises `InvalidStreamNameError` that says what is wrong."""
 
     def wrong(what: str) -> InvalidStreamNameError:
-        return InvalidStreamNameError(f"a stream cannot be called {text!r}: {what}")
+        return InvalidStreamNameError(f"invalid stream name {text!r}: {what}")
 
     name = text.removeprefix("/")
     if not name:
@@ -30,7 +30,7 @@ def stream_name(text: str) -> str:
         raise wrong(f"names that begin with {name[0]} are reserved")
     for part in name.split("/"):
         if part in ("", ".", ".."):
-            raise wrong(f"{part!r} is no part of a name")
+            raise wrong(f"{part!r} is not a valid name component")
     for character in name:
         code = ord(character)
         if character in _BANNED or any(first <= code <= last for first, last in _BANNED_RANGES):

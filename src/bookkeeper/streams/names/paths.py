@@ -99,7 +99,7 @@ class LogPaths:
     def subscriber(self, name: str) -> str:
         """Raises `IncorrectParameterError` for what is no name of one."""
         if "/" in name or not name:
-            raise IncorrectParameterError(f"{name!r} is no name of a subscriber: give a word without slashes")
+            raise IncorrectParameterError(f"{name!r} is not a valid subscriber name: use a word without slashes")
         return f"{self.subscribers}/{stream_name(name)}"
 
     def subscriber_lock(self, name: str) -> str:
@@ -159,7 +159,7 @@ def names_of_interest_to_a_writer(names: Iterable[str]) -> list[str]:
         elif name.startswith("logrecs"):
             kept.add(name)
         else:
-            log.error("%s is no name of a segment: it is overlooked", name)
+            log.error("ignoring %s, which is not a segment name", name)
     return [name for name in known if name in kept or name == last]
 
 
@@ -196,5 +196,5 @@ def parse_allocation(data: bytes, path: str) -> int | None:
     if not data:
         return None
     if not _NUMBER.fullmatch(data):
-        raise StreamMetadataError(f"{path} holds {data!r}: that is no id of a ledger")
+        raise StreamMetadataError(f"{path} holds {data!r}: expected a ledger id")
     return int(data)

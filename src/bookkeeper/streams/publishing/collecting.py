@@ -27,14 +27,14 @@ DeleteLedger = Callable[[int], Awaitable[object]]
 
 @dataclass(frozen=True, slots=True)
 class Collected:
-    """What was found and done."""
+    """The result of cleaning up after publishers."""
 
     finished: Sequence[str]
-    """Sinks whose publish was decided, and is finished now."""
+    """The sinks whose interrupted publish was finished."""
     given_up: Sequence[str]
-    """Runs that will not be published any more: by their records' paths."""
+    """The paths of the runs that were abandoned."""
     ledgers: Sequence[int]
-    """Ledgers that nobody wanted, and are deleted."""
+    """The unpublished ledgers that were deleted."""
 
 
 class Collector:
@@ -87,7 +87,7 @@ class Collector:
             marker, _ = await self._publisher.load(sink)
             if run.state is not RunState.OPEN or await self._sweep(run):
                 return await self._clean_over(run, marker)
-        raise StreamConflictError(f"the record of run {path} changes all the time")
+        raise StreamConflictError(f"run {path} has too many concurrent changes; try again")
 
     async def _clean_over(self, run: Run, marker: Marker | None) -> None:
         """`marker` was read after the run."""

@@ -30,17 +30,17 @@ class SegmentDraft:
     """A closed ledger with records in the format of streams, of version 5. Raises `IncorrectParameterError`."""
 
     ledger_id: int
-    """It must be closed."""
+    """The id of the closed ledger."""
     records: int
     """User records in it; their positions count from 1."""
     last_entry: int
     """Its last entry."""
     last_slot: int
-    """Of the last record in that."""
+    """The slot of the last record in that entry."""
     first_txid: int | None = None
-    """Of the first record. None: the records have the transaction id 0, and get one when they are published."""
+    """The first transaction id. None: the records get their id when they are published."""
     last_txid: int | None = None
-    """Of the last record; None just as the first one."""
+    """The last transaction id; None exactly if `first_txid` is."""
     staged: bool = False
     """Whether its ledger belongs to a `Staging`."""
     size: int = 0
@@ -49,11 +49,11 @@ class SegmentDraft:
     def __post_init__(self) -> None:
         known = self.first_txid is not None
         if known != (self.last_txid is not None):
-            raise IncorrectParameterError("give both transaction ids of a draft or none")
+            raise IncorrectParameterError("a draft needs both transaction ids or none")
         if known and not 0 <= (self.first_txid or 0) <= (self.last_txid or 0) < END_TXID:
-            raise IncorrectParameterError(f"the transaction ids {self.first_txid} to {self.last_txid} make no sense")
+            raise IncorrectParameterError(f"the transaction ids {self.first_txid} to {self.last_txid} are invalid")
         if not (0 < self.records <= MOST_RECORDS and self.ledger_id >= 0 and self.last_entry >= 0 <= self.last_slot):
-            raise IncorrectParameterError(f"{self} has no records, or makes no sense")
+            raise IncorrectParameterError(f"{self} is empty or has invalid fields")
 
     @property
     def stamped(self) -> bool:
@@ -61,16 +61,16 @@ class SegmentDraft:
         return self.first_txid is not None
 
     def to_json(self) -> dict[str, Any]:
-        """To be sent or stored."""
+        """Return a JSON-compatible dictionary."""
         return asdict(self)
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> Self:
-        """Raises `StreamMetadataError`."""
+        """Restore a draft from `to_json`. Raises `StreamMetadataError`."""
         try:
             return cls(**data)
         except (TypeError, IncorrectParameterError) as error:
-            raise StreamMetadataError(f"{data!r} is no draft of a segment: {error}") from None
+            raise StreamMetadataError(f"{data!r} is not a valid segment draft: {error}") from None
 
 
 def check_drafts(drafts: Drafts) -> None:
@@ -79,7 +79,7 @@ def check_drafts(drafts: Drafts) -> None:
     if not all(drafts.values()):
         raise IncorrectParameterError("there is nothing to publish for one of the streams")
     if len(set(ledgers)) < len(ledgers):
-        raise IncorrectParameterError("a ledger can become one segment only: one is there twice")
+        raise IncorrectParameterError("the drafts name the same ledger twice")
 
 
 def place(

@@ -23,20 +23,20 @@ FORMAT = 1
 
 @dataclass(frozen=True, slots=True)
 class PublishKey:
-    """What is published once only. Raises `IncorrectParameterError`."""
+    """The idempotency key of a publish. Raises `IncorrectParameterError`."""
 
     sink: str
-    """Who publishes: a name of the application's choice, one for each sequence of epochs."""
+    """An application-chosen name for one sequence of epochs."""
     epoch: int
-    """Counts what it publishes, from 0 or anywhere, upwards."""
+    """An increasing, non-negative batch number."""
     fingerprint: str | None = None
-    """Of what the epoch was made from. None: not known, and then the epoch alone counts."""
+    """Identifies the epoch's input, to detect a replay with different data. Optional."""
     query: str | None = None
-    """Whose epochs these are. None: not known."""
+    """Identifies the query that owns the sink. Optional."""
 
     def __post_init__(self) -> None:
         if not self.sink or self.epoch < 0:
-            raise IncorrectParameterError(f"sink {self.sink!r}, epoch {self.epoch}: give a name, and 0 or more")
+            raise IncorrectParameterError(f"sink {self.sink!r}, epoch {self.epoch}: expected a name and an epoch >= 0")
 
 
 class State(StrEnum):
@@ -87,7 +87,7 @@ def decide(marker: Marker | None, key: PublishKey, *, reset: bool = False) -> De
         if reset:
             return Decision.PUBLISH
         raise EpochConflictError(
-            f"sink {key.sink} belongs to query {marker.query}, this is {key.query}: reset it, or take another name"
+            f"sink {key.sink} belongs to query {marker.query}, this is {key.query}: reset it, or use another name"
         )
     if marker.epoch < key.epoch:
         return Decision.PUBLISH
@@ -113,11 +113,11 @@ def decode_marker(data: bytes, path: str) -> Marker:
     try:
         found = json.loads(data)
         if found.pop("v") != FORMAT:
-            raise ValueError("its format is not known here")
+            raise ValueError("unknown format version")
         streams = {str(name): (int(first), int(last)) for name, (first, last) in found.pop("streams").items()}
         marker = Marker(**{**found, "state": State(found["state"]), "streams": streams})
         if not all(isinstance(value, int) for value in (marker.epoch, marker.parts, marker.next, marker.time)):
-            raise ValueError("a number is none")
+            raise ValueError("expected an integer")
     except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise StreamMetadataError(f"{path} does not say what the sink has published: {error}") from None
+        raise StreamMetadataError(f"malformed sink marker at {path}: {error}") from None
     return marker

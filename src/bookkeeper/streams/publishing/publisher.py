@@ -69,13 +69,14 @@ REFUSALS = (RecordRefused, NotOwnerError, LockError, StreamStateError)
 
 @dataclass(frozen=True, slots=True)
 class Published:
-    """What became of a publish."""
+    """The result of a publish."""
 
     already: bool
-    """It was published before: nothing was done."""
+    """Whether it had been published before, so that nothing changed."""
     streams: Mapping[str, tuple[int, int]]
-    """First and last segment of each stream. If others wrote between the parts of an intent, there are segments of
-    theirs in between."""
+    """The first and last new segment of each stream. After a publish in parts, other writers' segments may
+    lie between.
+    """
 
 
 class Streams(Protocol):
@@ -148,7 +149,7 @@ class Publisher:
         """See `Namespace.publish_segments`."""
         check_drafts(drafts)
         if not drafts and key is None:
-            raise IncorrectParameterError("there is nothing to publish, and no epoch that would count without")
+            raise IncorrectParameterError("there is nothing to publish: pass drafts or a key")
         count = sum(map(len, drafts.values()))
         if count > MOST_DRAFTS:
             raise IncorrectParameterError(f"{count} segments at once are too many: {MOST_DRAFTS} at most")
@@ -171,7 +172,7 @@ class Publisher:
                     continue
             if done is not None:
                 return done
-        raise StreamConflictError(f"{', '.join(drafts)}: other clients are faster all the time: {refused}")
+        raise StreamConflictError(f"{', '.join(drafts)}: too many concurrent changes: {refused}")
 
     async def load(self, sink: str) -> tuple[Marker | None, Version | None]:
         """A sink's marker and its version. Raises `StreamMetadataError`."""
@@ -201,7 +202,7 @@ class Publisher:
             except NoSuchLedgerOnMetadataError:
                 if not draft.staged:
                     raise
-                raise StagingLostError(f"ledger {draft.ledger_id} was deleted, for its run was given up") from None
+                raise StagingLostError(f"ledger {draft.ledger_id} was deleted because its run was given up") from None
             if not found.closed or found.last_entry_id != draft.last_entry:
                 end = f"closed with entry {found.last_entry_id}" if found.closed else "not closed"
                 raise IncorrectParameterError(f"ledger {draft.ledger_id} is {end}, its draft says {draft.last_entry}")
@@ -219,7 +220,7 @@ class Publisher:
         if operations is None and order.key is None:
             return Published(True, streams)
         if operations is None:
-            raise IncorrectParameterError("these ledgers are segments already, of another epoch")
+            raise IncorrectParameterError("these ledgers are segments already, from another epoch")
         if order.supersede:
             for name, (first, _) in sorted(streams.items()):
                 operations += await self._streams.supersede(name, first)
@@ -234,11 +235,11 @@ class Publisher:
             return Published(False, streams)
         if order.supersede:
             raise RecordTooLarge(
-                f"{', '.join(streams)}: what is there cannot be truncated in the transaction that publishes: with "
+                f"{', '.join(streams)}: the old segments cannot be truncated in the publishing transaction: with "
                 f"{len(operations)} changes it is too large. Truncate and purge first, then append"
             )
         if order.key is None or marker is None:
-            raise RecordTooLarge("more segments than one transaction bears: give a sink and an epoch")
+            raise RecordTooLarge("too many segments for one transaction: pass a key with a sink and an epoch")
         await self._intend(order, marker, run)
         await self.finish(order.key.sink, None, locks)
         done, _ = await self.load(order.key.sink)
@@ -345,7 +346,7 @@ class Publisher:
                     if locks is not None:
                         raise
                     refusals += 1
-        raise StreamConflictError(f"sink {sink}: other clients are faster all the time, or its intent has lost a part")
+        raise StreamConflictError(f"sink {sink}: too many concurrent changes, or a part of its publish is missing")
 
     async def _part(self, run: str, number: int) -> dict[str, list[SegmentDraft]] | None:
         """None: it is gone, for somebody else has finished it."""

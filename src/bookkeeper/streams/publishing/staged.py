@@ -17,6 +17,7 @@ from ...client.writer import LedgerAdvWriter
 from ...errors import BKError, IncorrectParameterError, NoSuchRecord
 from ...metadata.tree import RecordTree
 from ...runtime.api import Runtime
+from ..arguments import checked_batch
 from ..errors import CorruptEntryError, StagingLostError, StreamClosedError, TransmitError, TxidOrderError
 from ..formats.entry import decode_entry
 from ..formats.records import END_TXID
@@ -28,25 +29,22 @@ from .staging import add_token, beat, open_run, token_path
 
 
 class Staging:
-    """A run: the ledgers that are to be published together.
-
-    `Namespace.stage` begins one, `Namespace.join_staging` finds it again by its path, in another process.
-    """
+    """A run: ledgers to be published together. Returned by `Namespace.stage` and `Namespace.join_staging`."""
 
     def __init__(
         self, tree: RecordTree, runtime: Runtime, path: str, ledgers: Callable[[str], Awaitable[StreamLedgers]]
     ) -> None:
         self.path = path
-        """To be sent to those who write."""
+        """The run's path; pass it to `join_staging` in other processes."""
         self._tree = tree
         self._runtime = runtime
         self._ledgers = ledgers
 
     async def open_segment(self, stream: str, policy: WritePolicy | None = None) -> StagedSegment:
-        """A new draft for a stream, in a ledger of its own, replicated as the stream's are. Of `policy` the size of
-        entries and compression hold.
+        """Start a draft segment for a stream, in a new ledger with the stream's replication.
 
-        Raises `StagingLostError` if the run is over, and what creating a ledger raises.
+        Only the entry size and compression of `policy` apply. Raises `StagingLostError` if the run has ended, and the
+        errors of `create_ledger`.
         """
         ledgers = await self._ledgers(stream)
         ledger_id = await ledgers.reserve_id()
@@ -70,11 +68,10 @@ class Staging:
     async def merge(
         self, stream: str, drafts: Sequence[SegmentDraft], policy: WritePolicy | None = None
     ) -> SegmentDraft:
-        """One draft with the records of several of this run, in order. Those stay: what is not published goes with the
-        run.
+        """Copy several drafts of this run into one, in order.
 
-        Raises as `open_segment` and the calls of `StagedSegment`, `CorruptEntryError`, and what reading raises; then
-        nothing was made.
+        Unpublished originals are deleted with the run. Raises as `open_segment` and `StagedSegment`,
+        `CorruptEntryError`, and read errors.
         """
         ledgers = await self._ledgers(stream)
         async with await self.open_segment(stream, policy) as merged:
@@ -91,17 +88,14 @@ class Staging:
             return await merged.finish()
 
     async def beat(self, after: float = 0.0) -> None:
-        """Say that the run is alive; needed now and then of one that takes long. Raises `StagingLostError`.
-
-        - `after`: nothing is done if somebody has said so within so many seconds. So many may say it.
-        """
+        """Send a heartbeat for a long run, unless one was sent within `after` seconds. Raises `StagingLostError`."""
         await beat(self._tree, self.path, self._runtime.wall_ms(), after * 1000)
 
 
 class StagedSegment:
-    """The writer of a draft. An async context manager; leaving it without `finish` gives the ledger up.
+    """The writer of a draft. Leaving its `async with` block without `finish` deletes the ledger.
 
-    One call at a time. What fails is final: begin another draft.
+    Make one call at a time. After a failure, start a new draft.
     """
 
     def __init__(self, ledger: LedgerAdvWriter, policy: WritePolicy, give_up: Callable[[], Awaitable[object]]) -> None:
@@ -115,12 +109,12 @@ class StagedSegment:
 
     @property
     def ledger_id(self) -> int:
-        """Of the ledger."""
+        """The id of the draft's ledger."""
         return self._ledger.id
 
     @property
     def records(self) -> int:
-        """How many were added."""
+        """The number of records added."""
         return self._packer.records
 
     @property
@@ -133,13 +127,14 @@ class StagedSegment:
     ) -> None:
         """Add records; `finish` waits until they are stored.
 
-        - `txids`: their transaction ids, which never fall. None, then for all of the draft: it gets them when it is
-          published.
-        - `as_sets`: in record sets, which cost 4 bytes a record in place of 20; without `txids` only.
+        - `txids`: non-decreasing transaction ids, for all records of the draft or for none. Without them, publishing
+          assigns one.
+        - `as_sets`: use record sets, which take 4 bytes per record instead of 20; only without `txids`.
 
-        Raises `RecordTooLargeError`, `TxidOrderError`: nothing was added. `TransmitError`.
+        Raises `WrongTypeError`, `RecordTooLargeError`, `TxidOrderError`: nothing was added; `TransmitError`.
         """
         self._check()
+        payloads, _ = checked_batch(payloads, None, None, as_sets)
         if not payloads:
             return
         if self._packer.records and (txids is None) != (self._first_txid is None):
@@ -155,8 +150,10 @@ class StagedSegment:
         await self._send(entries)
 
     async def append_bodies(self, bodies: Iterable[tuple[bytes | memoryview, int]]) -> None:
-        """Add entries whose records are encoded: for each all of them, and how many there are. Their positions go on
-        from `records`, and they have no transaction ids. Raises `TransmitError`."""
+        """Add already encoded entries as (body, record count) pairs.
+
+        Their positions continue from `records`, and they have no transaction ids. Raises `TransmitError`.
+        """
         self._check()
         if self._first_txid is not None:
             raise IncorrectParameterError("either all records of a draft have transaction ids or none")
@@ -165,10 +162,10 @@ class StagedSegment:
 
     def _check_txids(self, count: int, txids: Sequence[int], as_sets: bool) -> None:
         if len(txids) != count or as_sets:
-            raise IncorrectParameterError("give a transaction id for each record, and no record sets")
+            raise IncorrectParameterError("txids needs one id per record and excludes as_sets")
         lowest = 0 if self._first_txid is None else self._packer.last_txid
         if txids[0] < lowest or txids[-1] >= END_TXID or any(after < before for before, after in pairwise(txids)):
-            raise TxidOrderError("the transaction ids of a draft must not fall")
+            raise TxidOrderError("the transaction ids of a draft must not decrease")
 
     async def _send(self, entries: Sequence[Entry]) -> None:
         for entry in entries:
@@ -180,8 +177,10 @@ class StagedSegment:
             self._last.add_done_callback(_retrieve)
 
     async def finish(self) -> SegmentDraft:
-        """Store all, close the ledger; what to publish. Raises `TransmitError`, and `StreamClosedError` if the draft
-        has no records."""
+        """Store all records, close the ledger and return the draft.
+
+        Raises `TransmitError`; `StreamClosedError` if it has no records.
+        """
         self._check()
         last = self._packer.last
         if last is None:
@@ -207,7 +206,7 @@ class StagedSegment:
         )
 
     async def abort(self) -> None:
-        """Give the ledger up: it is deleted. Idempotent; after `finish` without effect."""
+        """Delete the ledger, unless `finish` has succeeded. Idempotent."""
         if not self._over:
             self._over = True
             with contextlib.suppress(BKError):  # it is deleted, in whatever state

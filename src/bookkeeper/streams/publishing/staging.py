@@ -101,12 +101,12 @@ async def load_run(tree: RecordTree, path: str) -> Run:
     try:
         found = json.loads(node.data)
         if found["v"] != FORMAT:
-            raise ValueError("its format is not known here")
+            raise ValueError("unknown format version")
         run = Run(path, RunState(found["state"]), int(found["time"]), found["query"], node.version)
         if run.epoch < 0:
             raise ValueError("it has no epoch")
     except (ValueError, KeyError, TypeError) as error:
-        raise StreamMetadataError(f"{path} is no record of a run: {error}") from None
+        raise StreamMetadataError(f"malformed run record at {path}: {error}") from None
     return run
 
 
@@ -117,7 +117,7 @@ async def begin_run(tree: RecordTree, sink: str, epoch: int, name: str, query: s
     try:
         return replace(run, version=await tree.create(run.path, encode_run(run)))
     except RecordExists:
-        raise StreamConflictError(f"there is a run {run.path} already") from None
+        raise StreamConflictError(f"run {run.path} already exists") from None
 
 
 async def join_run(tree: RecordTree, sink: str, epoch: int, name: str, query: str | None, now_ms: int) -> Run:
@@ -132,7 +132,7 @@ async def open_run(tree: RecordTree, path: str) -> Run:
     """Raises `StagingLostError` if it is not open any more."""
     run = await load_run(tree, path)
     if run.state is not RunState.OPEN:
-        raise StagingLostError(f"run {path} is {run.state}: nothing can be added to it, nor published of it")
+        raise StagingLostError(f"run {path} is {run.state}: it can no longer be extended or published")
     return run
 
 
@@ -145,7 +145,7 @@ async def add_token(tree: RecordTree, path: str, ledger_id: int) -> None:
             return
         except (RecordChanged, NoSuchRecord):
             continue
-    raise StreamConflictError(f"the record of run {path} changes all the time")
+    raise StreamConflictError(f"run {path} has too many concurrent changes; try again")
 
 
 async def beat(tree: RecordTree, path: str, now_ms: int, after_ms: float = 0.0) -> None:
@@ -159,4 +159,4 @@ async def beat(tree: RecordTree, path: str, now_ms: int, after_ms: float = 0.0) 
             return
         except (RecordChanged, NoSuchRecord):
             continue
-    raise StreamConflictError(f"the record of run {path} changes all the time")
+    raise StreamConflictError(f"run {path} has too many concurrent changes; try again")

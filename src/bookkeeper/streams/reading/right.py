@@ -41,7 +41,7 @@ class ReadRight:
     async def commit(self, position: DLSN, *, forward_only: bool = False) -> None:
         """Store where the subscriber goes on."""
         if self._subscriber is None:
-            raise IncorrectParameterError("the reader has no subscriber: give one to open_reader")
+            raise IncorrectParameterError("the reader has no subscriber: pass one to open_reader")
         async with self._committing:
             await self._subscriptions._store(
                 self._subscriber, position, forward_only=forward_only, lock=self._locks[-1]

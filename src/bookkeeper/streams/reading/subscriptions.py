@@ -34,22 +34,21 @@ class Subscriptions:
         self._paths = paths
 
     async def get(self, subscriber: str) -> DLSN | None:
-        """Where it goes on; None: it has not said so yet, or there is no such subscriber."""
+        """Return a subscriber's stored position, or None."""
         return _position(await self._tree.get(self._paths.subscriber(subscriber), fresh=True))
 
     async def list(self) -> dict[str, DLSN | None]:
-        """All of them, by name."""
+        """Return the stored position of every subscriber."""
         listing = await self._tree.children(self._paths.subscribers, fresh=True)
         names = () if listing is None else listing.names
         nodes = await self._tree.get_many([f"{self._paths.subscribers}/{name}" for name in names])
         return {name: _position(node) for name, node in zip(names, nodes, strict=True) if node is not None}
 
     async def commit(self, subscriber: str, position: DLSN | str, *, expected: DLSN | str | None = None) -> None:
-        """Store where it goes on: the position of the next record that it wants. Made, if it is not there.
+        """Store the position at which a subscriber resumes, creating the subscriber if necessary.
 
-        - `expected`: only if this is stored now. None: whatever is.
-
-        Raises `StreamConflictError` if something else is stored, or another client stores something just now.
+        Unlike `StreamReader.ack`, this does not need the subscriber's lock. Raises `StreamConflictError` if `expected`
+        is given and differs from the stored position.
         """
         await self._store(
             subscriber, checked_position(position), expected=None if expected is None else checked_position(expected)
@@ -72,7 +71,9 @@ class Subscriptions:
             if forward_only and (stored := _position(node)) is not None and stored >= position:
                 return
             if expected is not None and _position(node) != expected:
-                raise StreamConflictError(f"subscriber {subscriber} of stream {self._paths.name} is somewhere else")
+                raise StreamConflictError(
+                    f"subscriber {subscriber} of stream {self._paths.name} is not at the expected position"
+                )
             try:
                 if node is None:
                     await self._tree.make(self._paths.subscribers)
@@ -84,9 +85,9 @@ class Subscriptions:
                 continue  # look again
 
     async def delete(self, subscriber: str) -> None:
-        """Forget a subscriber; what it has not read is not protected any more. One that is not there is fine.
+        """Delete a subscriber if it exists, so that retention no longer keeps its unread records.
 
-        Raises `NotOwnerError` while somebody reads for it.
+        Raises `NotOwnerError` while it has a reader.
         """
         path = self._paths.subscriber(subscriber)
         try:
@@ -94,13 +95,13 @@ class Subscriptions:
         except NoSuchRecord:
             pass
         except RecordNotEmpty:
-            raise NotOwnerError(f"somebody reads stream {self._paths.name} for subscriber {subscriber}") from None
+            raise NotOwnerError(f"subscriber {subscriber} of {self._paths.name} has an open reader") from None
         try:
             await self._tree.delete(path)
         except NoSuchRecord:
             return
         except RecordNotEmpty:
-            raise NotOwnerError(f"somebody begins to read {self._paths.name} for subscriber {subscriber}") from None
+            raise NotOwnerError(f"subscriber {subscriber} of {self._paths.name} has an open reader") from None
 
 
 def _position(node: Node | None) -> DLSN | None:

@@ -27,18 +27,18 @@ MOST_FINDINGS = 100
 
 @dataclass(slots=True)
 class CheckedSegment:
-    """What was seen of a segment."""
+    """The result of verifying a segment."""
 
     segment: SegmentMetadata
-    """As the list of segments has it."""
+    """The segment's metadata."""
     records: int = 0
     """User records that were read."""
     bytes: int = 0
-    """Of their payloads."""
+    """The total size of their payloads."""
     findings: list[str] = field(default_factory=list)
-    """What is wrong, a line each; empty: it is whole."""
+    """One line per problem; empty if the segment is intact."""
     is_gone: bool = False
-    """Its ledger was deleted; right for a segment that is truncated."""
+    """Whether its ledger was deleted, which is normal for a truncated segment."""
 
     def find(self, what: str) -> None:
         if len(self.findings) < MOST_FINDINGS:

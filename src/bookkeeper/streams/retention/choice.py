@@ -20,41 +20,43 @@ MIN_KEPT = 1
 
 
 class RetentionMode(StrEnum):
-    """Who decides what leaves a stream."""
+    """Which segments retention deletes."""
 
     NONE = "none"
-    """Nobody: nothing is ever deleted."""
+    """Nothing is deleted."""
     EXPLICIT = "explicit"
-    """The application: what it truncated is deleted."""
+    """Only segments that the application truncated."""
     AUTO = "auto"
-    """Its age, its size, and the application."""
+    """Segments beyond `max_age` or `max_bytes`."""
 
 
 @dataclass(frozen=True, slots=True)
 class RetentionPolicy:
-    """What is deleted of a stream. Raises `ConfigurationError` for what makes no sense."""
+    """Which segments `purge` deletes. Raises `ConfigurationError` for invalid values."""
 
     mode: RetentionMode = RetentionMode.NONE
-    """Who decides."""
+    """Whether segments expire automatically, only after truncation, or never."""
     max_age: float | None = None
-    """Seconds since a segment was completed: older ones may go. None: no such rule."""
+    """Seconds after its completion at which a segment expires; None disables the limit."""
     max_bytes: int | None = None
-    """Of all completed segments together, as their ledgers have them: where it is more, the oldest may go. None: no
-    such rule. With both rules, one of them is enough; with none of them, all that was truncated may go."""
+    """The total size of completed segments beyond which the oldest expire; None disables the limit.
+
+    Exceeding either limit suffices. Without limits, every truncated segment is deleted.
+    """
     min_segments: int = 0
     """Completed segments to keep regardless of age and size. With 0, only `max_age` removes the newest one."""
     protect_subscriptions: bool = True
-    """What a subscriber has not read stays, however old it is."""
+    """Keep the records that a subscriber has not acknowledged, regardless of the limits."""
 
     def __post_init__(self) -> None:
         if self.max_age is not None and self.max_age < 0:
-            raise ConfigurationError(f"max_age {self.max_age}: give seconds, 0 or more")
+            raise ConfigurationError(f"max_age {self.max_age} is invalid: expected 0 or more seconds")
         if self.max_bytes is not None and self.max_bytes < 0:
-            raise ConfigurationError(f"max_bytes {self.max_bytes}: give 0 or more")
+            raise ConfigurationError(f"max_bytes {self.max_bytes} is invalid: expected 0 or more")
         if self.mode is RetentionMode.AUTO and self.max_age is None and self.max_bytes is None:
-            raise ConfigurationError("retention that cuts by itself needs max_age or max_bytes")
+            raise ConfigurationError("automatic retention needs max_age or max_bytes")
         if self.min_segments < 0:
-            raise ConfigurationError(f"min_segments {self.min_segments}: give 0 or more")
+            raise ConfigurationError(f"min_segments {self.min_segments} is invalid: expected 0 or more")
 
     @property
     def age_limit(self) -> float | None:

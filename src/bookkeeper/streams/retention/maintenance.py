@@ -23,16 +23,16 @@ log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class Maintained:
-    """What one round has done."""
+    """The result of one round of maintenance."""
 
     streams: int
-    """Streams looked at."""
+    """The number of streams examined."""
     retained: Mapping[str, Retained] = field(default_factory=dict)
-    """Of those from which something was deleted."""
+    """The results for the streams that had segments deleted."""
     failed: Mapping[str, BookKeeperError] = field(default_factory=dict)
     """Streams whose policy could not be applied, and why. The next round tries again."""
     collected: Collected | None = None
-    """Of publishers; None: it could not be done."""
+    """The result of cleaning up after publishers; None if that failed."""
 
 
 async def maintain(
@@ -58,7 +58,7 @@ async def maintain(
     try:
         collected = await collect()
     except BookKeeperError as error:
-        log.warning("what publishers left could not be collected: %s", error)
+        log.warning("could not clean up after publishers: %s", error)
     return Maintained(looked_at, retained, failed, collected)
 
 

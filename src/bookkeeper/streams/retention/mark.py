@@ -113,8 +113,8 @@ def _mark(path: str, node: Node) -> Mark:
     try:
         found = json.loads(node.data)
         if found["v"] != FORMAT:
-            raise ValueError("its format is not known here")
+            raise ValueError("unknown format version")
         optional = (DLSN.parse(found[name]) if name in found else NOWHERE for name in ("discarded", "deleted"))
         return Mark(path, DLSN.parse(found["before"]), node.version, int(found.get("superseded", 0)), *optional)
     except (ValueError, KeyError, TypeError, AttributeError, SegmentFormatError) as error:
-        raise StreamMetadataError(f"{path} does not say how far the stream is truncated: {error}") from None
+        raise StreamMetadataError(f"malformed truncation mark at {path}: {error}") from None

@@ -143,7 +143,7 @@ def _parse(data: bytes, path: str) -> Offloaded:
     try:
         found = json.loads(data)
         if found["v"] != FORMAT:
-            raise ValueError("its format is not known here")
+            raise ValueError("unknown format version")
         return Offloaded(
             decode_segment(found["segment"].encode()),
             sequence_id=int(found["sequence_id"]),
@@ -155,4 +155,4 @@ def _parse(data: bytes, path: str) -> Offloaded:
             sums=str(found["sums"]),
         )
     except (ValueError, KeyError, TypeError, AttributeError, SegmentFormatError) as error:
-        raise StreamMetadataError(f"{path} does not say where a copy of a segment is: {error}") from None
+        raise StreamMetadataError(f"malformed offload record at {path}: {error}") from None

@@ -41,16 +41,16 @@ GROUPS = (RETENTION, REPLICATION, INTEGRITY, SEGMENT, WRITE, CODEC)
 
 @dataclass(frozen=True, slots=True)
 class StreamPolicy:
-    """What holds for the streams of a namespace, or for one. None: nothing is said, and what is above holds."""
+    """The stored policy of a stream or a namespace. A field that is None is inherited."""
 
     retention: RetentionPolicy | None = None
-    """What is deleted of a stream. Said nowhere: nothing ever."""
+    """Which segments are deleted. Default: none."""
     replication: Replication | None = None
-    """Bookies and copies of new segments; its digest, too. The password is not stored: give it to `open_namespace`."""
+    """Quorums and digest of new segments. The password is not stored: pass it to `open_namespace`."""
     write: WritePolicy | None = None
-    """When entries leave, when readers see them, when a segment is rolled; `pending_bytes` is not stored."""
+    """Batching, visibility and rolling. `pending_bytes` is not stored."""
     codec: Codec | None = None
-    """What the payloads are, for those who look into them, as Spark does. Writers and readers do not."""
+    """The payload encoding; kv1 enables keys, headers and timestamps."""
 
     def for_writer(self, explicit: WritePolicy | None) -> WritePolicy:
         """Return a writer's policy. Only completed segments expire, so `max_age` caps `roll_age`."""
@@ -110,7 +110,7 @@ def decode_policy(settings: Mapping[str, Any], where: str) -> StreamPolicy:
             _retention(settings.get(RETENTION)), _replication(settings), _write(settings), _codec(settings.get(CODEC))
         )
     except (ConfigurationError, KeyError, ValueError, TypeError, AttributeError) as error:
-        raise StreamMetadataError(f"the policy of {where} makes no sense: {error}") from None
+        raise StreamMetadataError(f"invalid policy of {where}: {error}") from None
 
 
 def _codec(name: str | None) -> Codec | None:
@@ -148,7 +148,9 @@ def _replication(settings: Mapping[str, Any]) -> Replication | None:
         digest=DigestType((settings.get(INTEGRITY) or {}).get("digest", default.digest.value).upper()),
     )
     if not found.ensemble_size >= found.write_quorum >= found.ack_quorum >= 1:
-        raise ValueError(f"{found.ensemble_size}, {found.write_quorum}, {found.ack_quorum} do not descend to 1 or more")
+        raise ValueError(
+            f"{found.ensemble_size}, {found.write_quorum}, {found.ack_quorum} violate ensemble >= write >= ack >= 1"
+        )
     return found
 
 

@@ -59,12 +59,12 @@ class Ledgers(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Retained:
-    """What was done."""
+    """The result of a truncation or purge."""
 
     truncated: DLSN
-    """The stream begins here now, or behind; (0, 0, 0): nothing of it was ever truncated."""
+    """Records before this position are truncated; (0, 0, 0) if none ever was."""
     deleted: Sequence[SegmentMetadata] = field(default_factory=tuple)
-    """Segments that are gone, and their ledgers."""
+    """The segments that were deleted."""
 
 
 class Truncation:
@@ -181,7 +181,7 @@ class Truncation:
             await self._tree.commit(batch)
 
     def _too_busy(self) -> StreamConflictError:
-        return StreamConflictError(f"stream {self._paths.name} is truncated by other clients all the time")
+        return StreamConflictError(f"stream {self._paths.name} has too many concurrent truncations; try again")
 
     async def delete_truncated(self, only: Sequence[SegmentMetadata] | None = None) -> list[SegmentMetadata]:
         """Delete the segments that are truncated as a whole, but for the newest completed one; which they were.
