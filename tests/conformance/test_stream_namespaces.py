@@ -33,6 +33,7 @@ from bookkeeper.streams.retention.policies import StreamPolicy
 from bookkeeper.types import DigestType
 from tests.support.dying_tree import DyingTree, Killed, Life, lives
 from tests.support.fake_bookie import fake_cluster
+from tests.support.long_streams import add_segments
 from tests.support.metadata_stores import StoreUnderTest
 
 SMALL = WritePolicy(roll_records=4, buffer_bytes=50)
@@ -409,3 +410,14 @@ async def test_one_of_many_maintains_the_namespace(stage: Stage) -> None:
     await asyncio.wait(running)
     done = await namespaces[0].maintain()
     assert (done.streams, done.retained, done.failed) == (2, {}, {})
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+async def test_a_stream_of_20000_segments_opens_and_renames(stage: Stage) -> None:
+    namespace = await stage.open()
+    await namespace.create("old")
+    await add_segments(namespace, "old", 20_000)
+    await namespace.rename("old", "a")
+    (position,) = await write(namespace, 7, 1)
+    assert (position.segment, await namespace.count("a"), await read(namespace, position)) == (20_001, 20_001, [7])

@@ -117,7 +117,7 @@ async def test_what_is_there_is_superseded_at_the_same_moment(stage: Stage) -> N
     few = stage.over(one, tree)
     staging = await one.stage("s", 7)
     drafts = {"a": [await draft(staging, bytes([n])) for n in range(3)]}
-    with pytest.raises(RecordTooLarge, match="cannot be truncated in the transaction"):
+    with pytest.raises(RecordTooLarge, match="cannot be truncated in the publishing transaction"):
         await few.publish_segments(drafts, PublishKey("s", 7), staging=staging.path, supersede=True)
     assert [record.payload for record in await records(one)] == [b"3", b"4"]
 

@@ -35,4 +35,6 @@ def test_the_page(tmp_path: Path) -> None:
     assert "10004 b'9999'" in printed
     assert re.search(r"(?m)^501$", printed), printed
     assert "open\ncolour is blue\nsize is 10\nsize = 11\n" in printed
+    assert re.search(r"(?m)^order-\d\tpaid$", printed), printed
+    assert '"value": "paid", "headers": [{"name": "source", "value": "web"}]' in printed
     assert not (tmp_path / "streams").exists()

@@ -31,6 +31,7 @@ from tests.interop.support.streams import (
     Streams,
     Writer,
 )
+from tests.support.long_streams import add_segments
 from tests.support.waiting import until
 
 AREA = "Streams"
@@ -471,3 +472,31 @@ async def test_subscribers(java: JavaStreams, ours: OurStreams) -> None:
             pass
         await reader.ack()
     assert (await java.subscribed(name, "of-ours", read=1))[0] == seen[3]
+
+
+@pytest.mark.timeout(900)
+async def test_java_lists_a_renamed_stream_of_20000_segments(java: JavaStreams, ours: OurStreams) -> None:
+    old = await new_log(ours)
+    await add_segments(ours.namespace, old, 20_000)
+    await ours.namespace.rename(old, new := f"{old}-renamed")
+    async with ours.namespace.open_writer(new) as writer:
+        position = await writer.append(b"next")
+    assert position.segment == 20_001
+    assert list(await java.segments(new)) == list(await ours.segments(new))
+
+
+async def test_java_continues_a_stream_whose_records_have_all_expired(java: JavaStreams, ours: OurStreams) -> None:
+    log = await new_log(ours)
+    writer = await ours.writer(log)
+    await writer.write(some(3))
+    await writer.close()
+
+    async def expired() -> bool:
+        await ours.namespace.purge(log, bookkeeper.RetentionPolicy(bookkeeper.RetentionMode.AUTO, max_age=0))
+        return not await ours.namespace.count(log)
+
+    await until(expired)
+    writer = await java.writer(log)
+    seen = expect(await writer.write(some(3, 4)), some(3, 4), 3)
+    await writer.close()
+    await both_read(java, ours, log, seen)

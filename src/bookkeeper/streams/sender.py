@@ -337,7 +337,7 @@ class Sender:
         """Recover the writer's own segments. Raises the last error if it is permanent or the time is up."""
         if self._outage_deadline is None:
             self._outage_deadline = self._runtime.now() + self._reopen_timeout
-        while _is_transient(cause) and self._runtime.now() < self._outage_deadline:
+        while self.failure is None and _is_transient(cause) and self._runtime.now() < self._outage_deadline:
             log.warning("reopening the stream writer: %s", cause)
             await self._abandon_segments()
             await asyncio.sleep(self._pauses.next())

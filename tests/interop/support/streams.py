@@ -370,6 +370,7 @@ class OurStreams(Streams):
         async with self.namespace.open_reader(log, where, tail=False) as reader:
             try:
                 await _collect(reader, found)
+                await reader.read()  # unlike iteration, it reports the seal
             except EndOfStreamError:
                 return Contents(found, sealed=True)
         return Contents(found, sealed=False)

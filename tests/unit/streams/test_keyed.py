@@ -63,10 +63,10 @@ def test_the_bytes() -> None:
 
 @pytest.mark.parametrize("tail", ["", "10", "01", "0105", "04 00", "0801", "0201 01 ff 00"])
 def test_what_makes_no_sense_is_an_error(tail: str) -> None:
-    with pytest.raises(CorruptEntryError, match="makes no sense"):
+    with pytest.raises(CorruptEntryError, match="malformed"):
         KeyedRecord.decode(MAGIC + bytes.fromhex(tail))
 
 
 def test_a_time_that_is_none_is_refused() -> None:
-    with pytest.raises(IncorrectParameterError, match="no time"):
+    with pytest.raises(IncorrectParameterError, match="out of range"):
         KeyedRecord(b"", event_ms=1 << 63).encode()

@@ -62,7 +62,7 @@ async def test_a_subscriber_goes_on_where_it_stopped(namespace: Namespace) -> No
     async with namespace.open_reader("a", tail=False, subscriber="billing") as reader:
         assert [record.payload async for record in reader] == [b"1", b"2", b"3", b"4", b"5"]
         await reader.ack()
-        with pytest.raises(NotOwnerError, match="somebody reads"):
+        with pytest.raises(NotOwnerError, match="open reader"):
             await subscriptions.delete("billing")
     async with namespace.open_reader("a", positions[3], tail=False, subscriber="billing") as reader:
         assert [record.payload async for record in reader] == [b"3", b"4", b"5"]
@@ -222,7 +222,7 @@ async def test_a_federated_namespace_is_read_and_not_changed(bk: bookkeeper.Book
                 await change()
         async with bookkeeper.open_namespace(parts[2], client=bk) as part:
             await part.create("a1")
-        with pytest.raises(StreamMetadataError, match="which one"):
+        with pytest.raises(StreamMetadataError, match="ambiguous"):
             await many.exists("a1")
 
 
@@ -235,7 +235,7 @@ def test_a_binding_says_whether_it_is_federated() -> None:
 
 def test_a_binding_of_no_sense_is_refused() -> None:
     for field in (b"1", b'{"i32":1}', b"[]", b"null"):
-        with pytest.raises(StreamMetadataError, match="makes no sense"):
+        with pytest.raises(StreamMetadataError, match="malformed"):
             decode_binding(HEAD + b'{"1":{"str":"zk"},"2":{"str":"/l"},"10":' + field + b"}")
 
 

@@ -18,8 +18,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from enum import Enum
+from functools import partial
 
 from ...errors import LockError, MetadataError, NotOwnerError
 from ...metadata.tree import Check, Member, Operation, RecordTree
@@ -56,6 +57,7 @@ class LogLock:
         self._directory = directory
         self._client = client
         self._runtime = runtime
+        self._undoing: asyncio.Task[None] | None = None
         self._releasing: asyncio.Task[None] | None = None
         self._tasks = TaskScope(runtime, "stream-lock")
         self._member: Member | None = None
@@ -129,9 +131,7 @@ class LogLock:
     async def _take(self, timeout: float | None) -> Member:
         if timeout == 0 and (owner := await self._owner()) is not None and owner not in self._former:
             raise self._taken_by(owner)
-        member = await self._tree.enter(
-            self._directory, lambda session: member_prefix(self._client, session), self._client.encode()
-        )
+        member = await self._enter()
         deadline = asyncio.timeout(timeout or None)
         try:
             async with deadline:
@@ -141,6 +141,21 @@ class LogLock:
             await self._leave(member)
             if isinstance(error, TimeoutError) and deadline.expired():
                 raise self._taken_by(await self._owner()) from None
+            raise
+
+    async def _enter(self) -> Member:
+        """A cancelled caller's request completes and is undone. The store's own clean-up can take seconds."""
+        request = self._tree.enter(self._directory, partial(member_prefix, self._client), self._client.encode())
+        entering = self._runtime.spawn(request, name="stream-lock:enter")
+
+        async def undo() -> None:
+            with suppress(MetadataError):
+                await self._leave(await entering)
+
+        try:
+            return await asyncio.shield(entering)
+        except asyncio.CancelledError:
+            self._undoing = self._runtime.spawn(undo(), name="stream-lock:undo")
             raise
 
     async def _leave(self, member: Member) -> None:
