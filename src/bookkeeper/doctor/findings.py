@@ -75,6 +75,17 @@ def restored(picture: Picture) -> Finding | None:
     return Finding("metadata-restored", severity, "; ".join([what, *status.risks()]), advice)
 
 
+def refilling(picture: Picture) -> Finding | None:
+    if not picture.refilling:
+        return None
+    return Finding(
+        "bookie-refilling",
+        Severity.WARNING,
+        f"lost entries have not all been copied back to {_listed(picture.refilling)} yet",
+        "keep all bookies running and replace no other disk until this clears; if it persists, see the bookie's log",
+    )
+
+
 def unreadable(picture: Picture) -> Finding | None:
     return _ledgers(
         picture.ledgers.unreadable,
@@ -313,6 +324,7 @@ CHECKS: tuple[Callable[[Picture], Finding | None], ...] = (
     corrupt,
     silent,
     too_few,
+    refilling,
     last_copy,
     short,
     gone,

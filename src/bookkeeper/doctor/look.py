@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import aclosing, suppress
 
+from ..bookie.integrity.status import refilling_bookies
 from ..client.client import BookKeeper
 from ..errors import CorruptMetadata, NotInitialized
 from ..metadata.api import MetadataDriver, Mode
@@ -37,6 +38,7 @@ async def look(
     with suppress(NotInitialized):  # no auditor has run yet
         picture.delay = await driver.underreplication.get_lost_bookie_recovery_delay()
     picture.health_check = await driver.flags.health_check_enabled()
+    picture.refilling = frozenset(await refilling_bookies(driver))
     picture.restore = await RestoreRecords(driver, await driver.admin.instance_id()).status()
     async with aclosing(driver.underreplication.list()) as marks:
         async for mark in marks:

@@ -95,6 +95,8 @@ class Picture:
     """Ledgers that are marked for repair."""
     oldest_mark_ms: int | None = None
     health_check: bool = True
+    refilling: frozenset[BookieId] = frozenset()
+    """Bookies that lost data and have not copied all of it back yet."""
     restore: HoldStatus | None = None
     """Set while garbage collection is suspended after a restore of the metadata store."""
     ledgers: Ledgers = field(default_factory=Ledgers)

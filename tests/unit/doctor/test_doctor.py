@@ -115,6 +115,7 @@ CASES: dict[str, tuple[Picture, Severity]] = {
     "under-replicated": (replace(SOUND, ledgers=Ledgers(short=kind(4))), Severity.WARNING),
     "lost-bookies": (replace(SOUND, cookies=frozenset(BOOKIES)), Severity.WARNING),
     "no-cookie": (replace(SOUND, cookies=frozenset((A, B))), Severity.WARNING),
+    "bookie-refilling": (replace(SOUND, refilling=frozenset((A,))), Severity.WARNING),
     "slow-bookies": (replace(SOUND, bookies=SLOW), Severity.WARNING),
     "read-only": (
         replace(

@@ -1,0 +1,30 @@
+"""The doctor warns for as long as a bookie that returned empty lacks entries."""
+
+import asyncio
+
+from bookkeeper.doctor.findings import Severity, examine
+from bookkeeper.doctor.look import look
+
+from .scenario import play
+
+
+def test_the_doctor_warns_until_the_refill_is_complete():
+    async def scenario(s):
+        bk = await s.connect("w")
+
+        async def severity():
+            picture = await s.on("w", look(bk.context.runtime, s.cluster.driver("w"), bk, lambda _: None))
+            return {finding.name: finding.severity for finding in examine(picture)}.get("bookie-refilling")
+
+        await s.append(await s.create(bk, 2, 2, 2))
+        assert await severity() is None
+        s.cut("b1", "b2")
+        s.cluster.format_bookie("b1")
+        assert await s.cluster.start_bookie("b1")
+        assert await severity() is Severity.WARNING
+        s.cut("b1", "b2", False)
+        while await severity() is not None:
+            await asyncio.sleep(1)
+        assert not s.cluster.bookies["b1"].storage.is_limbo(0)
+
+    play(scenario, bookies=2)
