@@ -14,7 +14,10 @@ def _returning(value):
 
 
 REVERTS = {
-    "fresh-reads": {"metadata.zookeeper.session.client.ZooKeeper._catch_up": _returning(None)},
+    "fresh-reads": {
+        "metadata.zookeeper.session.client.ZooKeeper._catch_up": _returning(None),
+        "streams.recovery.refuse_missing_ledger": lambda segment: None,
+    },
     "empty-bookie": {"bookie.bookie.protect": _returning(0)},
     "cluster-identity": {
         "metadata.identity.ClusterPin.check": lambda self, found: None,

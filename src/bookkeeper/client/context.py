@@ -142,7 +142,7 @@ class Placement(Protocol):
 
 
 class Store(Protocol):
-    """The parts of a metadata driver that a client uses; a driver is one, and `store.ClientStore`."""
+    """The parts of a metadata driver that a client uses; see `store.ClientStore`."""
 
     @property
     def ledgers(self) -> LedgerStore: ...
@@ -154,6 +154,8 @@ class Store(Protocol):
     def tree(self) -> RecordTree: ...
     @property
     def underreplication(self) -> Marks: ...
+
+    async def instance_id(self) -> str | None: ...
 
 
 class RestingWriter(Protocol):
