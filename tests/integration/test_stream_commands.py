@@ -54,7 +54,7 @@ def shell(shared_uri: str, request: pytest.FixtureRequest, monkeypatch: pytest.M
 
 async def test_a_stream_from_its_beginning_to_its_end(shell: Shell) -> None:
     code, _, err = await shell.run("list")
-    assert (code, "`bookkeeper stream create NAME` makes it" in err) == (1, True)
+    assert (code, "`bookkeeper stream create NAME`" in err) == (1, True)
     await shell.good("create", "orders")
     code, _, err = await shell.run("create", "orders")
     assert (code, "orders" in err) == (1, True)
@@ -132,8 +132,8 @@ async def test_a_tail_hears_what_a_pipe_says(shell: Shell) -> None:
 WRONG: list[tuple[tuple[str, ...], str]] = [
     (("read", "none"), "there is no stream none"),
     (("append", "none"), "none"),
-    (("read", "good", "--from", "nowhere"), "'nowhere' is no position"),
-    (("truncate", "good", "1/x/2"), "is no position"),
+    (("read", "good", "--from", "nowhere"), "'nowhere' is not a stream position"),
+    (("truncate", "good", "1/x/2"), "is not a stream position"),
     (("create", "a//b"), "a//b"),
     (("append", "good", "/no/such/file"), "/no/such/file is not a file"),
     (("list", "-N", "no-address"), "no-address"),
@@ -159,7 +159,7 @@ async def test_streams_are_verified_and_maintained(shell: Shell) -> None:
         ("a/b", 2, 1, []),
     ]
     code, _, err = await shell.run("read", "a/b", "--from", "time:yesterday")
-    assert (code, "is no time" in err) == (2, True)
+    assert (code, "is not a valid time" in err) == (2, True)
     assert (await shell.good("read", "a/b", "--from", "time:2001-01-01")).split() == ["1", "2", "3", "4"]
     done = json.loads(await shell.good("maintain", "--json"))
     assert done == {"streams": 1, "deleted": {}, "failed": {}, "collected_ledgers": []}
@@ -182,6 +182,26 @@ async def test_streams_are_measured(shell: Shell) -> None:
         code, out, err = await shell.bench("read", name, "--json")
         assert (code, json.loads(out)["entries"]) == (0, written), err
     code, out, err = await shell.bench("write", "each", "--seconds", "0.3")
-    assert (code, "there is a stream each already" in err) == (1, True)
+    assert (code, "stream each already exists" in err) == (1, True)
     code, out, err = await shell.bench("tail", "t", "--seconds", "0.5", "--json")
     assert (code, json.loads(out)["entries"] > 0) == (0, True), err
+
+
+async def test_policies_lag_and_truncated_starts(shell: Shell) -> None:
+    await shell.good("append", "a", "--create", "--reopen", text=b"0\n1\n2\n")
+    await shell.good("policy", "--default", "--max-age", "2h", "--roll-bytes", "1MiB")
+    shown = json.loads(await shell.good("policy", "a", "--max-bytes", "1GB", "--compression", "lz4", "--json"))
+    assert [shown["retention"][key] for key in ("mode", "max_age", "max_bytes")] == ["auto", 7200, 10**9]
+    assert (shown["segment"]["roll_bytes"], shown["write"]["compression"]) == (1 << 20, "lz4")
+    for wrong in (("a", "--max-age", "soon"), ("a", "--ack-quorum", "4"), ("--max-age", "1"), ("b", "--max-age", "1")):
+        code, _, err = await shell.run("policy", *wrong)
+        assert (code in (1, 2), "Traceback" in err) == (True, False), err
+    assert json.loads(await shell.good("policy", "a", "--json")) == shown
+    await shell.good("read", "a", "--subscriber", "s", "-n", "1")
+    assert json.loads(await shell.good("subscribers", "a", "--lag", "--json")) == {"s": {"position": "1/0/1", "lag": 2}}
+    assert shell.uri in (await shell.run("truncate", "a", "1/0/2"))[2]
+    await shell.good("recover", "a")
+    await shell.good("seal", "a", "--force")
+    code, _, err = await shell.run("read", "a", "--subscriber", "s")
+    assert (code, "--skip-truncated" in err) == (1, True)
+    assert await shell.good("read", "a", "--subscriber", "s", "--skip-truncated") == "2\n"
