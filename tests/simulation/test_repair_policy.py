@@ -267,6 +267,11 @@ def test_decommission_names_blockers_and_ends_when_they_are_resolved():
         assert all("no spare bookie" in reason for reason in reasons.values())
         with pytest.raises(IllegalOpError, match="14 ledgers still store entries"):
             await op.do(manual.remove_cookie(op.driver, bookie))
+        s.cut("h", "b4")
+        await s.start("b4")
+        await s.until(lambda: "log of the replication worker" in reasons[closed[0].id])
+        await op.lose("b4")
+        s.cut("h", "b4", False)
         await s.start("b4")
         await s.until(waiting.done, 15)
         waiting.result()

@@ -40,6 +40,13 @@ class Blockers:
         available = await self._repair.standing.available()
         return next(self._obstacles(record, available), "") or await self._unreadable(record)
 
+    async def unexplained(self, ledger_id: int) -> str:
+        """Where to look when a ledger stays although `reason` finds nothing. Raises `MetadataError`."""
+        owner = await self._driver.underreplication.lock_owner(ledger_id)
+        if owner is None:
+            return ""
+        return f"its copy is slow or a target bookie rejects it; see the log of the replication worker on {owner}"
+
     def _damages(self, record: LedgerMetadata) -> Iterator[Damage]:
         for fragment in fragments_of(record, -1):
             if self._bookie in fragment.ensemble:

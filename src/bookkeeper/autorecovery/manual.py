@@ -48,6 +48,8 @@ CHECKED_PER_SECOND = 500
 """Ledgers left that add one second to the wait."""
 STALLED_SECONDS = 5.0
 """Time without progress after which the remaining ledgers are diagnosed."""
+UNEXPLAINED_SECONDS = 30.0
+"""Time without progress after which a ledger is reported even if no cause was found."""
 DIAGNOSED_AT_ONCE = 20
 
 
@@ -209,7 +211,10 @@ async def decommission(
                 for ledger_id in left[:DIAGNOSED_AT_ONCE]:
                     if await driver.underreplication.info(ledger_id) is None:  # the audit missed it
                         await driver.underreplication.mark(ledger_id, [bookie])
-                    if (reason := await blockers.reason(ledger_id)) and reason != reasons.get(ledger_id):
+                    reason = await blockers.reason(ledger_id)
+                    if not reason and stalled >= UNEXPLAINED_SECONDS:
+                        reason = await blockers.unexplained(ledger_id)
+                    if reason and reason != reasons.get(ledger_id):
                         reasons[ledger_id] = reason
                         blocked(ledger_id, reason)
                 left = left[DIAGNOSED_AT_ONCE:] + left[:DIAGNOSED_AT_ONCE]

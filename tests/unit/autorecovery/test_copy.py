@@ -104,7 +104,9 @@ async def test_an_entry_that_nobody_gives_ends_the_copy(cluster: FakeCluster) ->
 
 
 @pytest.mark.parametrize("answer", [Status.EIO, Status.EREADONLY, CLOSE])
-async def test_a_target_that_does_not_take_an_entry_ends_the_copy(cluster: FakeCluster, answer: Any) -> None:
+async def test_a_target_that_does_not_take_an_entry_ends_the_copy(
+    cluster: FakeCluster, answer: Any, caplog: Any
+) -> None:
     world = await world_of(cluster, 30, stretch=5)
 
     def refuse(request: object) -> Any:
@@ -115,6 +117,7 @@ async def test_a_target_that_does_not_take_an_entry_ends_the_copy(cluster: FakeC
         await world.copy({0: cluster.bookies[4], 1: cluster.bookies[5]})
     assert 12 not in world.entries(cluster.bookies[4])
     assert world.stats.NUM_ENTRIES_WRITTEN < 60
+    assert not [record for record in caplog.records if record.exc_info]
 
 
 async def test_a_copy_is_done_when_the_last_target_has_acknowledged(cluster: FakeCluster) -> None:

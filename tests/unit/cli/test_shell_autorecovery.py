@@ -144,7 +144,10 @@ def test_recover_asks_first_and_knows_what_a_bookie_is(cluster: str) -> None:
     code, _, err = shell("recover", "no bookie at all/", "-f", "-u", cluster)
     assert code == 2
     assert "no bookie at all/" in err
-    assert shell("recover", BOOKIE, "-f", "-u", cluster) == (0, "", "")
+    code, out, err = shell("recover", BOOKIE, "-f", "-u", cluster)
+    assert (code, out) == (0, "")
+    assert BOOKIE in err
+    assert cluster in err
     code, out, _ = shell("recover", BOOKIE, "-q", "--json", "-u", cluster)
     assert json.loads(out) == {"ledgers": [], "of": {BOOKIE: 0}}
 

@@ -23,6 +23,7 @@ from ...client.context import ClientContext
 from ...client.reads.replicas import Replicas
 from ...client.wire.add_channel import AddChannel
 from ...errors import BKError, ReadError, from_code
+from ...runtime import TaskScope
 from ...types import BookieId, WriteFlag
 from ..fragments import Fragment
 from ..moves import copies
@@ -96,18 +97,17 @@ class Copier:
         that does not take its copy.
         """
         targets = _Targets(self._context, fragment.ledger_id, self._master_key)
+        tasks = TaskScope(self._context.runtime, "copier", lambda *_: None)  # the caller reports the failure
         writing: asyncio.Task[None] | None = None
         try:
             async for stretch in self._stretches(fragment, chosen, avoided, only):
                 if writing is not None:
                     await writing
-                writing = self._context.tasks.spawn(self._write(targets, stretch), name="copies")
+                writing = tasks.spawn(self._write(targets, stretch), name="copies")
             if writing is not None:
                 await writing
         finally:
-            if writing is not None:
-                writing.cancel()
-                await asyncio.wait([writing])
+            await tasks.close()
             targets.close()
 
     async def probe(self, fragment: Fragment, entry_ids: Sequence[int], avoided: Sequence[BookieId]) -> None:

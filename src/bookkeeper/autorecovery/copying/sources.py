@@ -33,13 +33,13 @@ class Sources:
         self._replicas = replicas
         self._fragment = fragment
         self._digest = digest_of(replicas.metadata)
-        self._avoided = set(avoided)
+        self.avoided = set(avoided)
         self._batched = replicas.in_batches and fragment.quorums.write_quorum == len(fragment.ensemble)
 
     def _order(self, entry_id: int) -> list[BookieId]:
         ensemble = self._fragment.ensemble
         write_set = (ensemble[index] for index in self._replicas.distribution.write_set(entry_id))
-        return sorted(write_set, key=self._avoided.__contains__)
+        return sorted(write_set, key=self.avoided.__contains__)
 
     async def read_batch(self, first: int, count: int, max_bytes: int) -> dict[int, bytes]:
         """Up to `count` consecutive entries; empty if no batch read returns any."""
@@ -49,7 +49,7 @@ class Sources:
         max_bytes = min(max_bytes, context.config.nettyMaxFrameSizeBytes // 2)
         # One source for the whole ledger keeps its disk reads sequential; different ledgers use different sources.
         for bookie in self._order(ledger_id):
-            if bookie in self._avoided or context.batch_support.doubts(bookie, context.runtime.now()):
+            if bookie in self.avoided or context.batch_support.doubts(bookie, context.runtime.now()):
                 continue
             entries = _split(await self._request(bookie, BatchReadRequest(ledger_id, first, 0, count, max_bytes)))
             del entries[count:]
@@ -78,7 +78,7 @@ class Sources:
         if Reply(code).hung_up:
             support.lost(bookie, self._context.runtime.now())
         else:
-            self._avoided.add(bookie)
+            self.avoided.add(bookie)
         return b""
 
     async def read(self, entry_ids: Sequence[int]) -> dict[int, bytes]:
@@ -102,7 +102,7 @@ class Sources:
         )
 
     async def _read_from(self, bookie: BookieId, entry_ids: Sequence[int], found: dict[int, bytes]) -> None:
-        if bookie in self._avoided and (await self._replicas.one(bookie, entry_ids[0])).transient:
+        if bookie in self.avoided and (await self._replicas.one(bookie, entry_ids[0])).transient:
             return  # known to be down: not worth the retry that `each` would wait for
         replies = [reply async for _, reply in self._replicas.each(bookie, entry_ids)]
         codes, entries = zip(*replies, strict=True)
@@ -113,7 +113,7 @@ class Sources:
             if isinstance(self._replicas.examine(entry_id, reply), Copy):
                 found[entry_id] = reply.body
             elif reply.transient:
-                self._avoided.add(bookie)
+                self.avoided.add(bookie)
 
 
 def _split(body: bytes) -> list[bytes]:

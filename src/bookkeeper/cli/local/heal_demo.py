@@ -43,6 +43,7 @@ from .cluster import BookieProcess, LocalCluster
 from .demo import DemoFailure, default_input, lines
 
 LEDGERS = 24
+BATCH_ENTRIES = 4096
 LOOK_SECONDS = 0.2
 PATIENCE_SECONDS = 180.0
 """After which something that should happen by itself counts as not happening."""
@@ -134,7 +135,16 @@ class _Stage:
 
 
 async def _compare(replicas: Replicas, bookie: BookieId, entries: Sequence[int], expected: Sequence[bytes]) -> int:
-    async for entry_id, reply in replicas.each(bookie, entries):
+    """Compare consecutive entries on one bookie. Single reads explain whatever a batch read does not confirm."""
+    digest, done = digest_of(replicas.metadata), 0
+    while done < len(entries):
+        first = entries[done]
+        batch = await replicas.batch(bookie, first, min(BATCH_ENTRIES, len(entries) - done))
+        payloads = [entry[3] for entry in digest.verify_run(replicas.metadata.ledger_id, first, batch.body)[0]]
+        if not payloads or payloads != expected[first : first + len(payloads)]:
+            break
+        done += len(payloads)
+    async for entry_id, reply in replicas.each(bookie, entries[done:]):
         found = replicas.examine(entry_id, reply)
         if not isinstance(found, Copy):
             raise DemoFailure(f"entry {entry_id} of ledger {replicas.metadata.ledger_id} on {bookie}: {found.detail}")
@@ -202,9 +212,9 @@ async def _lose_one(stage: _Stage, live: _Writer) -> tuple[BookieProcess, float]
         names, marks = await stage.naming(victim.id), await stage.marked()
         if not names and not marks:
             return ""
-        return f"{names} ledgers still use it, {marks} are under-replicated"
+        return f"{names} ledgers still use it, {marks} are marked"
 
-    await _watch(stage.runtime, left, lambda: f"; {live.written:,} concurrent appends")
+    await _watch(stage.runtime, left, lambda: f"; {live.written:,} appends")
     return victim, stage.runtime.now() - began
 
 

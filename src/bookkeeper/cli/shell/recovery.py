@@ -51,21 +51,21 @@ def _bookies(text: str) -> list[BookieId]:
         fail(str(error), EXIT_USAGE)
 
 
-@grouped
-def recover(
-    bookies: Annotated[str, typer.Argument(metavar="BOOKIE[,BOOKIE...]", help="Bookies whose data is re-replicated.")],
-    cluster: ClusterOptions,
-    query: Annotated[bool, typer.Option("--query", "-query", "-q", help="Only list the affected ledgers.")] = False,
+@dataclass(frozen=True)
+class RecoverOptions:
+    """The options of `recover`."""
+
+    query: Annotated[bool, typer.Option("--query", "-query", "-q", help="Only list the affected ledgers.")] = False
     dry_run: Annotated[
         bool, typer.Option("--dryrun", "-dryrun", "-dr", help="Print the planned moves; change nothing.")
-    ] = False,
-    force: Annotated[bool, typer.Option("--force", "-force", "-f", help="Do not ask for confirmation.")] = False,
+    ] = False
+    force: Annotated[bool, typer.Option("--force", "-force", "-f", help="Do not ask for confirmation.")] = False
     ledger_id: Annotated[
         int | None, typer.Option("--ledger", "-ledger", "-l", min=0, help="Recover only this ledger.")
-    ] = None,
+    ] = None
     skip_open: Annotated[
         bool, typer.Option("--skipOpenLedgers", "-skipOpenLedgers", "-sk", help="Skip open ledgers.")
-    ] = False,
+    ] = False
     delete_cookie: Annotated[
         bool,
         typer.Option(
@@ -74,7 +74,7 @@ def recover(
             "-d",
             help="Delete the bookies' cookies if no ledger needs them any more.",
         ),
-    ] = False,
+    ] = False
     skip_unrecoverable: Annotated[
         bool,
         typer.Option(
@@ -83,14 +83,14 @@ def recover(
             "-sku",
             help="Skip unrecoverable ledgers and exit with 0.",
         ),
-    ] = False,
+    ] = False
     rate: Annotated[
         int | None,
         typer.Option(
             "--replicationRate", "-replicationRate", "-rate", help="Maximum bytes per second; -1 for no limit."
         ),
-    ] = None,
-    as_json: JsonOption = False,
+    ] = None
+    as_json: JsonOption = False
     close: Annotated[
         bool,
         typer.Option(
@@ -98,7 +98,14 @@ def recover(
             help="With --ledger: if too few bookies are left to recover it, close it at its last surviving entry. "
             "Entries that only the named bookies held are lost.",
         ),
-    ] = False,
+    ] = False
+
+
+@grouped
+def recover(
+    bookies: Annotated[str, typer.Argument(metavar="BOOKIE[,BOOKIE...]", help="Bookies whose data is re-replicated.")],
+    cluster: ClusterOptions,
+    options: RecoverOptions,
 ) -> None:
     """Re-replicate the ledgers of these bookies to others, and remove the bookies from the ledger metadata.
 
@@ -106,39 +113,26 @@ def recover(
     --skipOpenLedgers is given.
     """
     sources = _bookies(bookies)
-    if close and (ledger_id is None or skip_open or query):
+    ledger_id, dry_run, as_json = options.ledger_id, options.dry_run, options.as_json
+    if options.close and (ledger_id is None or options.skip_open or options.query):
         fail("--closeUnrecoverable needs --ledger, and excludes --skipOpenLedgers and --query", EXIT_USAGE)
-    target = None
-    if not (query or dry_run):
-        target = announce(cluster, f"the ledgers of {', '.join(sources)}")
-        if close:
-            remark(f"ledger {ledger_id} will lose the entries that only these bookies held")
-        if not force and not sure(f"Are you sure to recover {', '.join(sources)}?"):
-            fail("nothing was changed", EXIT_ERROR)
-
-    if close:
-        assert ledger_id is not None
-        closed = _connected(
-            cluster,
-            lambda driver, client, _: close_unrecoverable(driver, client.context, ledger_id, sources, dry_run=dry_run),
-            target,
-        )
-        if closed is not None:
-            remark(f"{'Would close' if dry_run else 'Closed'} ledger {ledger_id} at entry {closed.last_entry_id}")
-            if dry_run:
-                if as_json:
-                    print_json([_as_json(LedgerOutcome(ledger_id, fenced=True))])
-                return
-    if query:
+    if options.query:
         _print_query(_connected(cluster, partial(_concerned, sources, ledger_id)), sources, as_json)
         return
+    target = None
+    if not dry_run:
+        target = announce(cluster, f"the ledgers of {', '.join(sources)}")
+        if options.close:
+            remark(f"ledger {ledger_id} will lose the entries that only these bookies held")
+        if not options.force and not sure(f"Are you sure to recover {', '.join(sources)}?"):
+            fail("nothing was changed", EXIT_ERROR)
     said = (lambda _: None) if as_json else partial(_print_outcome, sources=sources, dry_run=dry_run)
-    job = _Job(sources, ledger_id, skip_open, dry_run, delete_cookie, said)
-    outcomes = _connected(cluster, job.run, target, replicationRateByBytes=rate)
+    job = _Job(sources, ledger_id, options.skip_open, dry_run, options.delete_cookie, options.close, said)
+    outcomes = _connected(cluster, job.run, target, replicationRateByBytes=options.rate)
     if as_json:
         print_json([_as_json(outcome) for outcome in outcomes])
     failed = [outcome for outcome in outcomes if outcome.error]
-    if failed and not skip_unrecoverable and not dry_run:
+    if failed and not options.skip_unrecoverable and not dry_run:
         fail(f"{len(failed)} of {len(outcomes)} ledgers could not be recovered")
 
 
@@ -158,10 +152,20 @@ class _Job:
     skip_open: bool
     dry_run: bool
     delete_cookies: bool
+    close: bool
     said: Callable[[LedgerOutcome], None]
     """Told of every ledger when it is done."""
 
     async def run(self, driver: MetadataDriver, client: BookKeeper, repair: Repair) -> list[LedgerOutcome]:
+        if self.close and self.ledger_id is not None:
+            closed = await close_unrecoverable(
+                driver, client.context, self.ledger_id, self.sources, dry_run=self.dry_run
+            )
+            if closed is not None:
+                verb = "Would close" if self.dry_run else "Closed"
+                remark(f"{verb} ledger {self.ledger_id} at entry {closed.last_entry_id}")
+                if self.dry_run:
+                    return [LedgerOutcome(self.ledger_id, fenced=True)]
         recovery = Recovery(client, repair, self.sources, skip_open=self.skip_open, dry_run=self.dry_run)
         outcomes = []
         async for record in ledgers_of(driver, self.sources):
