@@ -1,4 +1,4 @@
-# The documentation site. `make docs` builds it into build/site; tests/support/site.py says how pages get their places.
+# The documentation site. `make docs` builds it into build/site; tests/support/site.py adds the top-level and API pages.
 site_name: BookKeeper in Python
 site_description: A replicated, durable, append-only ledger store, with Apache BookKeeper's protocol and formats
 site_dir: build/site
@@ -50,54 +50,38 @@ validation: # each of these is an error, for `strict`
 
 nav:
   - README.md
-  - To use it:
-      - docs/client.md
+  - docs/tutorial.md
+  - Programming:
       - docs/streams.md
+      - docs/client.md
+      - docs/spark.md
+      - docs/spark-jobs.md
+  - Running a cluster:
+      - docs/operations.md
+      - docs/troubleshooting.md
+      - docs/backup.md
+      - docs/placement.md
+      - docs/upgrading.md
+      - CHANGELOG.md
+  - Reference:
       - API:
           - The client: api/client.md
           - Ledgers: api/ledgers.md
           - Streams: api/streams.md
-          - Without an event loop: api/sync.md
+          - Blocking API: api/sync.md
           - Apache Spark: api/spark.md
           - Types and configuration: api/types.md
           - Errors: api/errors.md
       - docs/commands.md
       - docs/settings.md
-      - docs/not-there-yet.md
-      - docs/limits.md
-      - docs/placement.md
-      - docs/operations.md
       - docs/http.md
-      - docs/spark.md
+      - docs/limits.md
       - docs/compatibility.md
       - docs/performance.md
-      - docs/debugging.md
-      - CHANGELOG.md
-  - To work on it:
+  - Development:
       - CONTRIBUTING.md
       - docs/architecture.md
-      - docs/glossary.md
       - docs/testing.md
-  - Decisions:
-      - docs/decisions/README.md
-      - docs/decisions/0001-python.md
-      - docs/decisions/0002-pure-core.md
-      - docs/decisions/0003-one-loop-no-locks.md
-      - docs/decisions/0004-one-seam.md
-      - docs/decisions/0005-v2-and-two-connections.md
-      - docs/decisions/0006-v3-by-hand.md
-      - docs/decisions/0007-rocksdb.md
-      - docs/decisions/0008-journal-seals.md
-      - docs/decisions/0009-group-wait.md
-      - docs/decisions/0010-failed-sync-ends-the-bookie.md
-      - docs/decisions/0011-open-does-not-recover.md
-      - docs/decisions/0012-a-reader-follows.md
-      - docs/decisions/0013-sqlite.md
-      - docs/decisions/0014-write-backs-carry-the-fenced-lac.md
-      - docs/decisions/0015-settings-that-promise.md
-      - docs/decisions/0016-timeouts-count-awake-time.md
-      - docs/decisions/0017-javas-names-and-formats.md
-      - docs/decisions/0018-short-slices.md
   - Specification:
       - docs/spec/README.md
       - docs/spec/wire-protocol.md
@@ -108,4 +92,3 @@ nav:
       - docs/spec/autorecovery-admin.md
       - docs/spec/streams.md
       - docs/spec/safety.md
-      - docs/spec/codes.md

@@ -35,7 +35,7 @@ def start_autorecovery(cluster: Cluster, kind: str = JAVA) -> subprocess.Popen[b
         )
 
 
-@verifies(AREA, "Java's auditor and replication worker copy what a lost bookie held to another bookie of ours")
+@verifies(AREA, "Java's autorecovery re-replicates between our bookies")
 async def test_java_autorecovery(new_cluster: MakeCluster, connect: Connect) -> None:
     cluster = new_cluster(OURS, OURS, OURS, OURS, openLedgerRereplicationGracePeriod=1000, lostBookieRecoveryDelay=0)
     await asyncio.to_thread(cluster.init_by_us)
@@ -79,7 +79,7 @@ async def until_moved(connection: Any, ledgers: list[int], lost: str, daemon: su
                 await asyncio.sleep(0.1)
 
 
-@verifies(AREA, "our auditor and replication worker copy what a lost bookie held; Java's client reads the copies")
+@verifies(AREA, "Java's client reads the replicas made by our autorecovery")
 async def test_our_autorecovery(new_cluster: MakeCluster, connect: Connect) -> None:
     cluster = new_cluster(JAVA, OURS, JAVA, OURS, openLedgerRereplicationGracePeriod=1000, lostBookieRecoveryDelay=0)
     await asyncio.to_thread(cluster.init_by_us)
@@ -111,12 +111,12 @@ async def test_our_autorecovery(new_cluster: MakeCluster, connect: Connect) -> N
             assert await reader.read() == expected([10 + n * 3 for n in range(200)])
 
 
-@verifies(AREA, "Java's auditor marks what a lost bookie held, and our replication worker makes it whole")
+@verifies(AREA, "our worker repairs ledgers marked by Java's auditor")
 async def test_java_auditor_and_our_worker(new_cluster: MakeCluster, connect: Connect) -> None:
     await marked_by_one_and_repaired_by_the_other(new_cluster, connect, JAVA, OURS)
 
 
-@verifies(AREA, "our auditor marks what a lost bookie held, and Java's replication worker makes it whole")
+@verifies(AREA, "Java's worker repairs ledgers marked by our auditor")
 async def test_our_auditor_and_java_worker(new_cluster: MakeCluster, connect: Connect) -> None:
     await marked_by_one_and_repaired_by_the_other(new_cluster, connect, OURS, JAVA)
 

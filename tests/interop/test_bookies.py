@@ -22,7 +22,7 @@ NO_LEDGER = -7
 NAMES = ("java-v3", "ours-auto")
 
 
-@verifies(AREA, "read-only bookies of either kind: seen as such by both clients, read from, not written to")
+@verifies(AREA, "both clients read from read-only bookies and do not write to them")
 async def test_read_only(new_cluster: MakeCluster, connect: Connect) -> None:
     cluster = new_cluster(JAVA, OURS, JAVA, OURS, OURS)
     await asyncio.to_thread(cluster.init_by_us)
@@ -75,7 +75,7 @@ async def test_named_bookies(new_cluster: MakeCluster, connect: Connect) -> None
             assert await (await (await connect(cluster, other)).open(writer.ledger)).read() == expected([100] * 20)
 
 
-@verifies(AREA, "ledgers deleted by the Java client are garbage for our bookie: it forgets them, and keeps the others")
+@verifies(AREA, "our bookie garbage-collects only the ledgers that Java's client deleted")
 async def test_garbage(new_cluster: MakeCluster, connect: Connect) -> None:
     cluster = new_cluster(OURS, gcWaitTime=500, flushInterval=500, zkTimeout=3000)  # deletes after two of the latter
     await asyncio.to_thread(cluster.init_by_us)

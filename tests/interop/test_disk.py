@@ -74,7 +74,7 @@ def prepare(new_cluster: MakeCluster, kind: str, **settings: object) -> Cluster:
 
 
 @both_ways
-@verifies(AREA, "killed (SIGKILL) with everything in the journal only: the other kind replays it")
+@verifies(AREA, "the other implementation replays the journal after SIGKILL")
 async def test_unreplayed_journal(new_cluster: MakeCluster, connect: Connect, cluster: str) -> None:
     """RT-28."""
     running = await asyncio.to_thread(prepare, new_cluster, cluster, **NO_CHECKPOINT)
@@ -88,7 +88,7 @@ async def test_unreplayed_journal(new_cluster: MakeCluster, connect: Connect, cl
 
 
 @both_ways
-@verifies(AREA, "stopped in an orderly way: the other kind serves entry logs and RocksDB indexes; and back again")
+@verifies(AREA, "the other implementation serves entry logs and indexes after a clean stop")
 async def test_flushed_and_back(new_cluster: MakeCluster, connect: Connect, cluster: str) -> None:
     """FX-47, FX-65: from 4.17.3."""
     running = await asyncio.to_thread(prepare, new_cluster, cluster)
@@ -115,7 +115,7 @@ async def write_some_more(client: Client) -> list[tuple[int, list[int]]]:
 
 
 @both_ways
-@verifies(AREA, "half flushed, half in the journal, killed; small entry logs and journals that roll")
+@verifies(AREA, "switch after SIGKILL with partly flushed data and rolled files")
 async def test_half_flushed(new_cluster: MakeCluster, connect: Connect, cluster: str) -> None:
     """RT-28."""
     settings = {"logSizeLimit": 1 << 20, "journalMaxSizeMB": 1, "flushInterval": 500}
@@ -138,7 +138,7 @@ async def test_half_flushed(new_cluster: MakeCluster, connect: Connect, cluster:
 
 
 @both_ways
-@verifies(AREA, "two journal, three ledger and three index directories: half flushed, killed, under the other kind")
+@verifies(AREA, "switch after SIGKILL with several journal, ledger and index directories")
 async def test_many_directories(new_cluster: MakeCluster, connect: Connect, tmp_path: Path, cluster: str) -> None:
     """RT-28, FX-30."""
 
@@ -172,7 +172,7 @@ async def test_many_directories(new_cluster: MakeCluster, connect: Connect, tmp_
 
 
 @both_ways
-@verifies(AREA, "a fence and the master key survive the change of kind")
+@verifies(AREA, "fences and master keys survive a switch")
 async def test_fence_survives(new_cluster: MakeCluster, connect: Connect, cluster: str) -> None:
     """RT-28, BI-2."""
     running = await asyncio.to_thread(prepare, new_cluster, cluster, **NO_CHECKPOINT)
@@ -292,7 +292,7 @@ def listing(directory: Path) -> list[str]:
 
 
 @both_ways
-@verifies(AREA, "cookies (VERSION) written by one kind are accepted by the other, byte for byte the same")
+@verifies(AREA, "cookies are byte-identical and accepted by both")
 async def test_cookies(new_cluster: MakeCluster, cluster: str) -> None:
     running = await asyncio.to_thread(prepare, new_cluster, cluster)
     running.stop()

@@ -292,7 +292,7 @@ AREA = "Random history"
 
 
 @pytest.mark.timeout(0)
-@verifies(AREA, "every client in turn, bookies killed and changing their kind: nothing is lost or changed")
+@verifies(AREA, "random operations, kills and switches of implementation lose nothing")
 async def test_random_history(
     new_cluster: Callable[..., Cluster],
     connect: Connect,

@@ -46,7 +46,7 @@ def node_of(zk: KazooClient, root: str, ledger: int) -> str:
     return f"{root}/{digits[:3]}/{digits[3:7]}/{digits[7:11]}/{digits[11:15]}/L{digits[15:]}"
 
 
-@verifies(AREA, "a new cluster is initialized alike: nodes, LAYOUT and all other values, but for the instance id")
+@verifies(AREA, "new clusters are identical except for the instance id")
 async def test_new_cluster(new_cluster: MakeCluster, tools: Tools) -> None:
     by_java, by_us = new_cluster(), new_cluster()
     await asyncio.to_thread(by_java.init_by_java, tools)
@@ -81,7 +81,7 @@ async def test_java_formats_our_cluster(new_cluster: MakeCluster, tools: Tools) 
     await asyncio.to_thread(cluster.init_by_us)
 
 
-@verifies(AREA, "registration with service info: our bookie's and a Java bookie's, but for the port")
+@verifies(AREA, "bookie registrations are identical except for the port")
 async def test_registration(new_cluster: MakeCluster) -> None:
     cluster = new_cluster(JAVA, OURS)
     await asyncio.to_thread(cluster.init_by_us)
@@ -101,7 +101,7 @@ async def test_registration(new_cluster: MakeCluster) -> None:
 
 
 @pytest.mark.parametrize("version", [1, 2, 3])
-@verifies(AREA, "ledger metadata v1, v2, v3, open, changed and closed: written by Java as we would write it")
+@verifies(AREA, "ledger metadata v1 to v3 is encoded identically")
 async def test_ledger_metadata_by_java(long_lived: Callable[[str], Cluster], connect: Connect, version: int) -> None:
     cluster = long_lived("mixed")
     client = await connect(cluster, "java-v3", ledgerMetadataVersion=version)
@@ -128,7 +128,7 @@ def check_bytes(zk: KazooClient, node: str, ledger: int, version: int) -> None:
 
 
 @pytest.mark.parametrize("version", [1, 2, 3])
-@verifies(AREA, "ledger metadata v1, v2, v3 written by us: opened, recovered and closed by Java, and then read by us")
+@verifies(AREA, "Java opens, recovers and closes our ledgers with metadata v1 to v3")
 async def test_ledger_metadata_by_us(long_lived: Callable[[str], Cluster], connect: Connect, version: int) -> None:
     cluster = long_lived("mixed")
     ours = await connect(cluster, "ours-auto", ledgerMetadataVersion=version)
@@ -144,7 +144,7 @@ async def test_ledger_metadata_by_us(long_lived: Callable[[str], Cluster], conne
     assert await (await ours.open(writer.ledger, digest=digest)).state() == await reader.state()
 
 
-@verifies(AREA, "ids handed out to both clients at the same time are different")
+@verifies(AREA, "concurrent Java and Python clients get distinct ledger ids")
 async def test_ids(long_lived: Callable[[str], Cluster], connect: Connect) -> None:
     cluster = long_lived("mixed")
     clients = [await connect(cluster, name) for name in ("java-v3", "ours-auto")]
@@ -157,7 +157,7 @@ async def test_ids(long_lived: Callable[[str], Cluster], connect: Connect) -> No
     assert await clients[0].list() == await clients[1].list()
 
 
-@verifies(AREA, "Java's tools tell our bookies' state: listbookies, endpointinfo, cookie_get, listledgers")
+@verifies(AREA, "Java's listbookies, endpointinfo, cookie_get and listledgers work on our bookies")
 async def test_tools(long_lived: Callable[[str], Cluster], tools: Tools) -> None:
     cluster = long_lived("ours")
     bookie = cluster.bookies[0]

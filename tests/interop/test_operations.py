@@ -143,7 +143,7 @@ async def test_batch_reads(client: Client) -> None:
 
 
 @each_v3_pair
-@verifies(AREA, "long poll: answered when the confirmed end moves, and with the entry")
+@verifies(AREA, "long polls return the entry when the LAC advances (v3)")
 async def test_long_poll(client: Client) -> None:
     writer = await client.create()
     await writer.append(10)
@@ -158,7 +158,7 @@ async def test_long_poll(client: Client) -> None:
 
 
 @each_v3_pair
-@verifies(AREA, "deferred sync: not confirmed until forced")
+@verifies(AREA, "deferred sync: not confirmed until forced (v3)")
 async def test_deferred_sync(client: Client) -> None:
     writer = await client.create(deferred=True)
     await writer.fill(10)
@@ -169,7 +169,7 @@ async def test_deferred_sync(client: Client) -> None:
 
 
 @each_v3_pair
-@verifies(AREA, "explicit last add confirmed")
+@verifies(AREA, "explicit last add confirmed (v3)")
 async def test_explicit_lac(client: Client, cluster: Cluster, connect: Connect) -> None:
     setting = "explicitLacInterval"
     writing = await connect(cluster, client.name, **{setting: 50})
@@ -191,7 +191,7 @@ async def test_explicit_lac(client: Client, cluster: Cluster, connect: Connect) 
 
 
 @each_pair
-@verifies(AREA, "advanced ledgers: ids of one's own, in any order; a ledger id of one's own above 2^31")
+@verifies(AREA, "caller-chosen entry ids in any order; a chosen ledger id above 2^31")
 async def test_advanced(client: Client) -> None:
     writer = await client.create(adv=True)
     assert await writer.write([2, 1, 0], 50) == 2
@@ -211,7 +211,7 @@ async def test_advanced(client: Client) -> None:
 
 
 @each_pair
-@verifies(AREA, "opening with recovery fences a living writer and loses nothing acknowledged")
+@verifies(AREA, "recovery fences an active writer and loses nothing acknowledged")
 async def test_recovery_fences(client: Client, cluster: Cluster, connect: Connect) -> None:
     writer = await client.create(password="p")
     await writer.start_load(window=50, size=64)
@@ -243,7 +243,7 @@ async def test_list_and_delete(client: Client) -> None:
 
 
 @pytest.mark.parametrize((CLIENT, CLUSTER), [pair for pair in V3 if pair[1] != "java"], indirect=True)
-@verifies(AREA, "which entries a bookie holds (not answered by a Java bookie with DbLedgerStorage)")
+@verifies(AREA, "listing a bookie's entries (v3; Java's DbLedgerStorage lacks this)")
 async def test_entries_held(client: Client, cluster: Cluster) -> None:
     writer = await client.create(e=3, qw=2, qa=2)
     await writer.fill(9)
@@ -256,7 +256,7 @@ async def test_entries_held(client: Client, cluster: Cluster) -> None:
 
 
 @each_v3_pair
-@verifies(AREA, "the cluster's bookies, their published addresses and disk space")
+@verifies(AREA, "bookie discovery, addresses and disk space (v3)")
 async def test_bookies(client: Client, cluster: Cluster) -> None:
     ids = {bookie.id for bookie in cluster.bookies}
     assert await client.bookies() == {name: f"bookie-rpc {name}" for name in ids}

@@ -27,7 +27,7 @@ PAIRS = pytest.mark.parametrize(
 
 @CLUSTERS
 @PAIRS
-@verifies(AREA, "begun by one client under load, fenced and recovered by the other; closed metadata agree")
+@verifies(AREA, "one client recovers the other's ledger under load; the metadata agrees")
 async def test_recovery_of_a_living_writer(cluster: Cluster, connect: Connect, begins: str, recovers: str) -> None:
     """RT-27."""
     writing, recovering = await connect(cluster, begins), await connect(cluster, recovers)
@@ -67,7 +67,7 @@ async def test_java_writer_killed(cluster: Cluster, connect: Connect, tmp_path: 
 
 @pytest.mark.parametrize("cluster", ["mixed"], indirect=True)
 @PAIRS
-@verifies(AREA, "begun by one, a bookie dies, recovered by the other with an ensemble change; ids above 2^31")
+@verifies(AREA, "recovery by the other client with a dead bookie; ids above 2^31")
 async def test_recovery_with_a_lost_bookie(cluster: Cluster, connect: Connect, begins: str, recovers: str) -> None:
     """RT-27."""
     writing, recovering = await connect(cluster, begins), await connect(cluster, recovers)

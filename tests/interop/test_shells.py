@@ -83,7 +83,7 @@ async def shown(new_cluster: MakeCluster, connect: Connect) -> tuple[Cluster, st
     return cluster, bookie, closed.ledger
 
 
-@verifies(AREA, "Java's shell and ours say the same of a cluster, its bookies, ledgers, marks and cookies")
+@verifies(AREA, "both shells report the same bookies, ledgers, marks and cookies")
 async def test_the_shells_agree(shown: tuple[Cluster, str, int], tools: peer.Tools) -> None:
     cluster, bookie, ledger = shown
     differing = {}
@@ -101,7 +101,7 @@ async def test_the_shells_agree(shown: tuple[Cluster, str, int], tools: peer.Too
     )
 
 
-@verifies(AREA, "what one shell saves of a ledger's metadata the other restores")
+@verifies(AREA, "each shell restores the other's ledger metadata dumps")
 async def test_metadata_is_saved_and_restored(
     shown: tuple[Cluster, str, int], tools: peer.Tools, connect: Connect
 ) -> None:

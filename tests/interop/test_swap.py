@@ -20,7 +20,7 @@ MakeCluster = Callable[..., Cluster]
 
 
 @pytest.mark.parametrize("client", ["java-v3", "ours-auto"])
-@verifies(AREA, "4 live Java bookies become ours one by one under load, and Java's again: no append fails, all is read")
+@verifies(AREA, "four bookies switch from Java to Python and back under load; no append fails")
 async def test_rolling_swap(new_cluster: MakeCluster, connect: Connect, tools: Tools, client: str) -> None:
     """RT-29."""
     cluster = new_cluster(JAVA, JAVA, JAVA, JAVA)

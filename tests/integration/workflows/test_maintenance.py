@@ -63,6 +63,12 @@ async def test_w11_a_failed_disk_is_replaced(operating: Operating) -> None:
         await op.is_sound()
 
         await op.command("shell autorecovery -disable")
+        assert await op.naming(refilled.id)
+        await op.lose(refilled)
+        await op.run("bookkeeper shell bookieformat --conf $CONF -n -f -d", CONF=refilled.configuration)
+        await op.cluster.restart(refilled)
+        await until(op.has_all_copies, "the formatted bookie is refilled", pause=PAUSE_SECONDS)
+
         await op.lose(refilled)
         lose_disks(refilled)
         integrity = {"dataIntegrityChecking": "true", "dataIntegrityStampMissingCookies": "true"}
