@@ -106,7 +106,7 @@ def test_gaps_are_filled_in_place(ensemble, closed, lists, monkeypatch):
 def test_rolling_restart_without_a_spare_does_not_fence_the_writer(idle):
     async def story(s):
         op = await Operator.of(s)
-        writer = await s.create(await s.connect("w", delayEnsembleChange=True))
+        writer = await s.create(await s.connect("w"))
         await s.append(writer, 3)
         await healers(s, "h", **DEFAULTS)
         for name in BOOKIES:

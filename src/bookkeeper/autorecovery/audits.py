@@ -148,7 +148,8 @@ async def check_all_ledgers(
         report.shapes[len(metadata.ensembles), len(bookies_of(metadata))] += 1
         silent = {bookie for damage in damages for bookie in damage.silent}
         report.silent |= silent
-        bad = sorted({bookie for damage in damages for bookie in damage.bookies}.difference(filter(in_grace, silent)))
+        spared = {bookie for bookie in silent if in_grace(bookie)}
+        bad = sorted({bookie for damage in damages for bookie in damage.bookies} - spared)
         if bad:
             await driver.underreplication.mark(ledger_id, bad)
             report.marked += 1
