@@ -37,12 +37,12 @@ class Topic(NamedTuple):
 API = {
     "api/client.md": Topic(
         "The client",
-        "For asyncio. [The Python client](../docs/client.md) tells what is not in one call.",
+        "The asyncio API. See the [client guide](../docs/client.md) for usage.",
         ("bookkeeper.connect", "bookkeeper.BookKeeper", "bookkeeper.BookieInfo", "bookkeeper.Opening"),
     ),
     "api/ledgers.md": Topic(
         "Ledgers",
-        "What `create_ledger` and `open_ledger` give. A writer reads, too: it has all calls of a reader.",
+        "Handles returned by `create_ledger` and `open_ledger`. A writer also has every reader method.",
         (
             "bookkeeper.LedgerWriter",
             "bookkeeper.LedgerAdvWriter",
@@ -63,6 +63,7 @@ API = {
             "bookkeeper.Record",
             "bookkeeper.Position",
             "bookkeeper.TxId",
+            "bookkeeper.SequenceId",
             "bookkeeper.EARLIEST",
             "bookkeeper.LATEST",
             "bookkeeper.StreamInfo",
@@ -87,8 +88,8 @@ API = {
         ),
     ),
     "api/sync.md": Topic(
-        "Without an event loop",
-        "The names, arguments and errors of the client for asyncio, as plain calls. [The client](client.md), "
+        "Blocking API",
+        "The names, arguments and errors of the asyncio API, as blocking calls. [The client](client.md), "
         "[ledgers](ledgers.md) and [streams](streams.md) say more about each.",
         (
             "bookkeeper.sync",
@@ -108,7 +109,7 @@ API = {
     ),
     "api/spark.md": Topic(
         "Apache Spark",
-        "[Ledgers in Apache Spark](../docs/spark.md) has the options, the guarantees and the limits.",
+        "[The connector guide](../docs/spark.md) has the options, the guarantees and the limits.",
         (
             "bookkeeper.spark.read_ledgers",
             "bookkeeper.spark.lag",
@@ -178,10 +179,10 @@ def _errors_page() -> str:
         [
             "# Errors",
             "",
-            "All are names of the package `bookkeeper`. The code is BookKeeper's number for what a client reports.",
-            "[The Python client](../docs/client.md#errors) says which of them to catch.",
+            "Import these from `bookkeeper`. Codes are Apache BookKeeper's client result codes.",
+            "[The Python client](../docs/client.md#errors-and-timeouts) says which of them to catch.",
             "",
-            "| error | code | kind of | meaning |",
+            "| error | code | base classes | meaning |",
             "|---|---|---|---|",
             *rows,
             "",
