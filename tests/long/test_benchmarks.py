@@ -26,7 +26,7 @@ STANDALONE = {
     "many_ledgers": "--ledgers 10",
     "memory": "1",
     "metadata": "--count 20 --rounds 1",
-    "open_ledgers": "--ledgers 200",
+    "open_ledgers": "--ledgers 400",
     "protocol": "--count 100 --rounds 1",
     "stalls": "--seconds 1",
     "storage": "--entries 5000",

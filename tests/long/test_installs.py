@@ -6,6 +6,7 @@ import subprocess
 import sys
 import tomllib
 from pathlib import Path
+from urllib.parse import quote
 
 import pytest
 
@@ -88,7 +89,7 @@ def test_install_from_a_wheel(wheel, tmp_path):
 def test_install_from_a_git_url(tmp_path):
     """This installs the last commit, not the working tree."""
     environment = Environment(tmp_path)
-    environment.install(f"bookkeeper-ledger[zookeeper] @ git+{ROOT.as_uri()}")
+    environment.install(f"bookkeeper-ledger[zookeeper] @ git+file://localhost{quote(str(ROOT))}")
     run(environment.python, "-c", "import bookkeeper.metadata.zookeeper", cwd=tmp_path)
     environment.check_commands()
 
