@@ -6,6 +6,7 @@ import os
 import shutil
 
 from kazoo.client import KazooClient
+from kazoo.exceptions import NotEmptyError
 
 from bookkeeper.metadata.zookeeper.local_server import find_jars, find_java
 from bookkeeper.runtime.ports import free_port
@@ -113,7 +114,13 @@ class Ensemble:
         client.start(PATIENCE)
         try:
             for path in paths:
-                client.delete(path, recursive=True)
+                for _ in range(10):  # running processes recreate their nodes until the instance id is gone
+                    for child in client.get_children(path):
+                        with contextlib.suppress(NotEmptyError):
+                            client.delete(f"{path}/{child}", recursive=True)
+                    if not client.get_children(path):
+                        break
+                client.delete(path)
         finally:
             client.stop()
             client.close()
