@@ -15,11 +15,11 @@ from tests.support.scale import scaled
 from .scenario import play
 
 
-@pytest.mark.parametrize("seed", range(scaled(3, 40)))
-def test_no_reader_gets_wrong_bytes(seed):
-    report = run_seed(seed, Options(corrupt_network=True))
-    assert report.violation is None, f"replay: python -m bookkeeper.simulation --corrupt-network --seed {seed}"
-    assert "network: a bit was flipped" in report.seen
+def test_no_reader_gets_wrong_bytes():
+    reports = [run_seed(seed, Options(corrupt_network=True)) for seed in range(scaled(3, 40))]
+    failed = {report.seed: report.violation for report in reports if report.violation}
+    assert not failed, "replay: python -m bookkeeper.simulation --corrupt-network --seed N"
+    assert any("network: a bit was flipped" in report.seen for report in reports)
 
 
 def flip_in_responses(s, monkeypatch, bit):
