@@ -10,6 +10,9 @@ import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+from .autorecovery.copying.copy import BATCH_ENTRIES
+from .autorecovery.copying.sources import Sources
+from .autorecovery.fragments import fragments_of
 from .bookie.integrity.peers import Peers
 from .client.client import BookKeeper, connect
 from .client.reads.replicas import Copy, Replicas
@@ -24,6 +27,8 @@ from .runtime import Runtime
 from .types import BookieId, DigestType
 
 log = logging.getLogger(__name__)
+
+BATCH_BYTES = 1 << 18
 
 AVOID_SECONDS = 60.0
 """How long a bookie that failed is asked last."""
@@ -47,6 +52,14 @@ class ClientPeers(Peers):
             )
         key = master_key(password)
         return (await recover_ledger(self._context, metadata, _digest(metadata.value), key)).value
+
+    async def fetch_batch(self, metadata: LedgerMetadata, first: int, last: int) -> dict[int, bytes]:
+        fragment = next(each for each in reversed(fragments_of(metadata, last)) if each.first <= first)
+        avoided = {self._own, *filter(self._is_avoided, fragment.ensemble)}
+        sources = Sources(self._context, Replicas(self._context, metadata, _digest(metadata)), fragment, avoided)
+        found = await sources.read_batch(first, min(BATCH_ENTRIES, min(last, fragment.last) + 1 - first), BATCH_BYTES)
+        self._avoided |= dict.fromkeys(sources.avoided - avoided, self._runtime.now() + AVOID_SECONDS)
+        return found
 
     async def fetch(self, metadata: LedgerMetadata, entry_id: int) -> bytes:
         replicas = Replicas(self._context, metadata, _digest(metadata))

@@ -89,6 +89,10 @@ class OtherBookies:
         closed = metadata.value.close(9, 0)
         return (await self._driver.ledgers.write(ledger_id, closed, metadata.version)).value
 
+    async def fetch_batch(self, metadata: LedgerMetadata, first: int, last: int) -> dict[int, bytes]:
+        wanted = [(metadata.ledger_id, entry_id) for entry_id in range(first, min(first + 3, last + 1))]
+        return {key[1]: entry(*key) for key in wanted} if self.without.isdisjoint(wanted) else {}
+
     async def fetch(self, metadata: LedgerMetadata, entry_id: int) -> bytes:
         if (metadata.ledger_id, entry_id) in self.without:
             raise ReadError

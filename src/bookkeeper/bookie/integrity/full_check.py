@@ -7,13 +7,15 @@ too: garbage collection takes it.
 Order. A ledger leaves limbo after its copies are durable here, never before: a copy is in no journal. The flag of the
 storage goes after that is durable in its turn.
 
-Bounds. `LEDGERS_AT_ONCE` ledgers at a time, each with `COPIES` entries under way; `dataIntegrityRateByBytes` in all.
+Bounds. `LEDGERS_AT_ONCE` ledgers at a time, each with one batch read or `COPIES` single reads in flight;
+`dataIntegrityRateByBytes` in all.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 
 from ...config import ServerConfiguration
@@ -138,7 +140,7 @@ class FullCheck:
         for first in range(0, duties.end(metadata), WINDOW):
             await asyncio.sleep(0)
             missing = duties.missing(metadata, self._bookie_id, held, first, first + WINDOW)
-            for entry_ids in _groups(missing, COPIES):
+            for entry_ids in _groups(await self._copy_batches(metadata, missing), COPIES):
                 copies = await asyncio.gather(
                     *(self._copy(metadata, entry_id) for entry_id in entry_ids), return_exceptions=True
                 )
@@ -151,10 +153,20 @@ class FullCheck:
         if failure is not None:  # a single unreadable entry did not hold up those after it
             raise failure
 
+    async def _copy_batches(self, metadata: LedgerMetadata, missing: Sequence[int]) -> Sequence[int]:
+        """Restore entries for as long as batch reads return them; return the remaining ids."""
+        while missing and (batch := await self._peers.fetch_batch(metadata, missing[0], missing[-1])):
+            count = bisect_right(missing, max(batch))
+            for entry_id in missing[:count]:
+                await self._restore(metadata.ledger_id, entry_id, batch[entry_id])
+            missing = missing[count:]
+        return missing
+
     async def _copy(self, metadata: LedgerMetadata, entry_id: int) -> None:
-        entry = await self._peers.fetch(metadata, entry_id)
+        await self._restore(metadata.ledger_id, entry_id, await self._peers.fetch(metadata, entry_id))
+
+    async def _restore(self, ledger_id: int, entry_id: int, entry: bytes) -> None:
         await self._rate.take(len(entry))
-        ledger_id = metadata.ledger_id
         if not await self._storage.wait_for_room(ledger_id, len(entry), 1, ROOM_SECONDS):
             raise RejectedError(
                 f"timed out waiting for write cache space to restore entry {entry_id} of ledger {ledger_id}"

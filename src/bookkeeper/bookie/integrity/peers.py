@@ -25,6 +25,9 @@ class Peers(Protocol):
         Raises `BKError` if that cannot be done now.
         """
 
+    async def fetch_batch(self, metadata: LedgerMetadata, first: int, last: int) -> dict[int, bytes]:
+        """Consecutive entries from `first` on, verified as by `fetch`. Empty if no batch read returns any."""
+
     async def fetch(self, metadata: LedgerMetadata, entry_id: int) -> bytes:
         """An entry as another bookie stores it: packaged, its digest verified. Raises `BKError` if none gives it."""
 
