@@ -166,7 +166,7 @@ async def large(writer: Writer) -> list[Seen]:
 
 @EACH
 @pytest.mark.parametrize("content", [plain, together, same_txids, sets, compressed_sets, large])
-@verifies(AREA, "plain records, several in an entry, record sets plain and LZ4, the largest: what it writes, both read")
+@verifies(AREA, "both read plain, packed and maximum-size records, and record sets")
 async def test_records(client: str, writes: Streams, other: Streams, log: str, content: Content) -> None:
     writer = await writes.writer(log)
     seen = await content(writer)
@@ -185,7 +185,7 @@ async def test_compressed(client: str, writes: Streams, other: Streams, log: str
 
 
 @EACH
-@verifies(AREA, "control records between records; all is seen while the segment is still written")
+@verifies(AREA, "control records make the records of an open segment visible")
 async def test_seen_while_it_is_written(client: str, writes: Streams, other: Streams, log: str) -> None:
     writer = await writes.writer(log, seen_at_once=True)
     seen = expect(await writer.write(some(5)), some(5))
@@ -211,7 +211,7 @@ async def test_rolled(client: str, writes: Streams, other: Streams, log: str) ->
 
 
 @EACH
-@verifies(AREA, "truncated by either, as a whole and in part; both begin at the same record")
+@verifies(AREA, "both start at the same record after full or partial truncation")
 async def test_truncated(client: str, writes: Streams, other: Streams, log: str) -> None:
     writer = await writes.writer(log, small_segments=True)
     seen = expect(await writer.write(some(20)), some(20))
@@ -222,7 +222,7 @@ async def test_truncated(client: str, writes: Streams, other: Streams, log: str)
 
 
 @EACH
-@verifies(AREA, "what is truncated is deleted by ours; the other one reads and writes on")
+@verifies(AREA, "reads and writes continue after we delete truncated segments")
 async def test_deleted_segments(client: str, writes: Streams, other: Streams, ours: OurStreams, log: str) -> None:
     writer = await writes.writer(log, small_segments=True)
     seen = expect(await writer.write(some(20)), some(20))
@@ -236,7 +236,7 @@ async def test_deleted_segments(client: str, writes: Streams, other: Streams, ou
 
 
 @EACH
-@verifies(AREA, "sealed: both find the end behind the last record; the other one cannot append")
+@verifies(AREA, "both find the end of a sealed stream, and appends are refused")
 async def test_sealed(client: str, writes: Streams, other: Streams, log: str) -> None:
     writer = await writes.writer(log)
     seen = expect(await writer.write(some(3)), some(3))
@@ -247,7 +247,7 @@ async def test_sealed(client: str, writes: Streams, other: Streams, log: str) ->
 
 
 @EACH
-@verifies(AREA, "the other one follows while it writes and rolls")
+@verifies(AREA, "each tails the other's writer across segment rolls")
 async def test_followed(client: str, writes: Streams, other: Streams) -> None:
     """On another log where Java's reader forgot who asked, three in all: it did so once in a hundred times and less."""
     for _ in range(2):
@@ -283,7 +283,7 @@ async def followed(writes: Streams, other: Streams) -> None:
 
 @EACH
 @pytest.mark.parametrize("seen_at_once", [False, True])
-@verifies(AREA, "a segment that it left unfinished is recovered by the other, which writes on; and back")
+@verifies(AREA, "each recovers the other's open segment and continues")
 async def test_recovered(client: str, writes: Streams, other: Streams, log: str, seen_at_once: bool) -> None:
     """Without control records the last entry is found by recovery alone; with them a control record is the last."""
     seen: list[Seen] = []
@@ -298,7 +298,7 @@ async def test_recovered(client: str, writes: Streams, other: Streams, log: str,
 
 
 @EACH
-@verifies(AREA, "a segment without records that our writer left is taken back, and its number used again")
+@verifies(AREA, "an abandoned empty segment is removed and its number reused")
 async def test_an_empty_segment_is_taken_back(client: str, other: Streams, ours: OurStreams, log: str) -> None:
     """The writer of the parameter is the one that comes next."""
     next_owner = other if client == OUR_STREAMS else ours
@@ -315,7 +315,7 @@ async def test_an_empty_segment_is_taken_back(client: str, other: Streams, ours:
 
 
 @EACH
-@verifies(AREA, "writers take turns, each closing the stream behind it")
+@verifies(AREA, "Java and Python writers alternate on one stream")
 async def test_turns(client: str, writes: Streams, other: Streams, log: str) -> None:
     seen: list[Seen] = []
     for owner in (writes, other, writes, other):
@@ -328,7 +328,7 @@ async def test_turns(client: str, writes: Streams, other: Streams, log: str) -> 
 
 
 @EACH
-@verifies(AREA, "its lock keeps the other one out, which is told the owner's name, and gets it when it is free")
+@verifies(AREA, "the stream lock excludes the other writer and names its owner")
 async def test_lock(client: str, writes: Streams, other: Streams, ours: OurStreams, log: str, zk: KazooClient) -> None:
     writer = await writes.writer(log)
     await writer.write(some(1))
@@ -356,7 +356,7 @@ async def waited_for(streams: Streams, log: str) -> Writer:
 
 
 @EACH
-@verifies(AREA, "its lock is lost without its knowing: the other one takes over, and it can append no more")
+@verifies(AREA, "a writer that loses its lock is fenced by the new owner")
 async def test_taken_over(
     client: str, writes: Streams, other: Streams, log: str, zk: KazooClient, address: str
 ) -> None:
@@ -373,7 +373,7 @@ async def test_taken_over(
     await both_read(writes, other, log, seen)
 
 
-@verifies(AREA, "the process of Java's writer is killed: ours takes over what it had written")
+@verifies(AREA, "our writer takes over from a killed Java writer")
 async def test_java_writer_killed(
     tmp_path: Path, address: str, java: JavaStreams, ours: OurStreams, zk: KazooClient
 ) -> None:
@@ -394,7 +394,7 @@ async def test_java_writer_killed(
 # --- names -----------------------------------------------------------------------------------------
 
 
-@verifies(AREA, "a namespace that ours bound: Java lists, writes, reads and deletes in it; binding is written alike")
+@verifies(AREA, "Java lists, writes, reads and deletes in a namespace that we bound")
 async def test_namespace_of_ours(on_cluster: Cluster, java_session: JavaSession, zk: KazooClient, address: str) -> None:
     uri = f"distributedlog://{on_cluster.address}{on_cluster.root}-ours"
     config = ClientConfiguration(**PATIENCE)
@@ -417,7 +417,7 @@ async def test_namespace_of_ours(on_cluster: Cluster, java_session: JavaSession,
         await java.close()
 
 
-@verifies(AREA, "a federated namespace of Java's: ours lists and reads the streams of all its parts, and changes none")
+@verifies(AREA, "we list and read Java's federated namespaces without changing them")
 async def test_federated(on_cluster: Cluster, java_session: JavaSession, zk: KazooClient) -> None:
     uri = f"distributedlog://{on_cluster.address}{on_cluster.root}-federated"
     java_session.call("bind", uri=uri, servers=on_cluster.address, ledgers=on_cluster.root, federated=True)
@@ -456,7 +456,7 @@ async def _writer_once_known(java: JavaStreams, name: str) -> Writer:
     return cast(Writer, await until(opened, f"Java knows {name}", pause=0.05))
 
 
-@verifies(AREA, "subscribers: where one of Java's stopped, a reader of ours goes on, and the reverse")
+@verifies(AREA, "each resumes from the other's subscriber position")
 async def test_subscribers(java: JavaStreams, ours: OurStreams) -> None:
     name = f"log-{next(_names)}"
     writer = await ours.writer(name)
