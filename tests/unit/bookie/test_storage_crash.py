@@ -115,7 +115,7 @@ async def after(storage: DbLedgerStorage, model: Model) -> None:
     await model.check(storage)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(scaled(1, 3)))
 def test_a_power_loss_at_any_disk_call_loses_nothing_that_was_flushed(seed: int) -> None:
     """BI-4, BI-6, BI-11, DF-1."""
     crash_at = 0

@@ -354,7 +354,7 @@ def test_every_acknowledged_entry_is_recovered_or_recovery_fails(data: st.DataOb
 
 @pytest.mark.parametrize("quorum", [(2, 2, 1), (2, 2, 2), (3, 3, 2), (3, 3, 3), (3, 3, 1)])
 def test_every_vector_of_answers_to_one_recovery_read(quorum: tuple[int, int, int]) -> None:
-    """Exhaustive: entry, end, or failure, exactly by the rules of §10.3."""
+    """Exhaustive: entry, end, or failure, exactly by the rules of client §10.3."""
     size, write_quorum, ack_quorum = quorum
     ensemble = tuple(BookieId(f"b{i}") for i in range(size))
     for answers in product([OK, NE, NL, TO, LIMBO], repeat=write_quorum):

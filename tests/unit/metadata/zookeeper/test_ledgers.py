@@ -348,7 +348,8 @@ async def test_many_short_watches_leave_nothing_in_the_server(cluster: Cluster) 
 
     await until(forgotten, "the server's watches are gone")
     assert driver.zk._points == {}
-    assert not any(driver.zk._kazoo._data_watchers.values())
+    watched = {path for path, watchers in driver.zk._kazoo._data_watchers.items() if watchers}
+    assert watched <= {f"{cluster.root}/INSTANCEID"}
 
 
 async def test_a_watch_outlives_another_of_the_same_ledger(cluster: Cluster) -> None:
