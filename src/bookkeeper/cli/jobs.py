@@ -37,6 +37,15 @@ OpenOption = Annotated[
         help="Ledgers still being written: lac (read what is confirmed), skip, or recover (fence and close).",
     ),
 ]
+NamespaceOption = Annotated[
+    str,
+    typer.Option(
+        "--namespace",
+        "-N",
+        envvar="BOOKKEEPER_NAMESPACE",
+        help="Namespace URI, such as distributedlog://zk1:2181/orders.",
+    ),
+]
 DryRunOption = Annotated[bool, typer.Option("--dry-run", "-n", help="Show the plan without changing anything.")]
 MasterOption = Annotated[
     str | None,

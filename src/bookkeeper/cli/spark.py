@@ -17,6 +17,7 @@ from .jobs import (
     DryRunOption,
     JobOptions,
     MasterOption,
+    NamespaceOption,
     RowsOption,
     SparkOptions,
     check_namespace,
@@ -123,15 +124,7 @@ def ingest(
     spark_options: SparkOptions,
     store: SparkClusterOptions,
     once: OnceOptions,
-    namespace: Annotated[
-        str,
-        typer.Option(
-            "--namespace",
-            "-N",
-            envvar="BOOKKEEPER_NAMESPACE",
-            help="Namespace URI, such as distributedlog://zk1:2181/orders.",
-        ),
-    ],
+    namespace: NamespaceOption,
     format: Annotated[
         str, typer.Option("--format", "-f", help="text (one record per line), json, csv, parquet, orc or jdbc.")
     ] = "text",

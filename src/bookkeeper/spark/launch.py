@@ -98,19 +98,9 @@ def spark_session(
     with tempfile.TemporaryDirectory(prefix="bookkeeper-spark-") as directory:
         logging = Path(directory, "log4j2.properties")
         logging.write_text(_LOGGING)
-        defaults = {
-            "spark.ui.enabled": "false",
-            "spark.ui.showConsoleProgress": "false",
-            "spark.driver.extraJavaOptions": f"-Dlog4j2.configurationFile={logging.as_uri()}",
-            "spark.sql.redaction.options.regex": "(?i)url|zkauth",
-            "spark.sql.shuffle.partitions": "8",
-        }
         master = master or os.environ.get("MASTER")
-        if master is None or master.startswith(("local", "spark://127.0.0.1:")):
-            defaults["spark.driver.host"] = "127.0.0.1"
-            defaults["spark.driver.bindAddress"] = "127.0.0.1"
         builder = SparkSession.builder.appName(name).master(master or "local[*]")
-        for key, value in {**defaults, **(settings or {})}.items():
+        for key, value in {**_defaults(master, logging), **(settings or {})}.items():
             builder = builder.config(key, value)
         log = Path(directory, "spark.log")
         try:
@@ -122,6 +112,20 @@ def spark_session(
             yield spark
         finally:
             spark.stop()
+
+
+def _defaults(master: str | None, logging: Path) -> dict[str, str]:
+    defaults = {
+        "spark.ui.enabled": "false",
+        "spark.ui.showConsoleProgress": "false",
+        "spark.driver.extraJavaOptions": f"-Dlog4j2.configurationFile={logging.as_uri()}",
+        "spark.sql.redaction.options.regex": "(?i)url|zkauth",
+        "spark.sql.shuffle.partitions": "8",
+    }
+    if master is None or master.startswith(("local", "spark://127.0.0.1:")):
+        defaults["spark.driver.host"] = "127.0.0.1"
+        defaults["spark.driver.bindAddress"] = "127.0.0.1"
+    return defaults
 
 
 @contextmanager

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from ..jobs import OptionOption, SparkOptions, check_namespace, cli_errors, with_settings
+from ..jobs import NamespaceOption, OptionOption, SparkOptions, check_namespace, cli_errors, with_settings
 from ..options import grouped
 from ..output import EXIT_USAGE, console, counted, fail, human_bytes, print_json, print_table, remark
 from ..settings import SparkClusterOptions
@@ -50,15 +50,7 @@ def offload(
     spark_options: SparkOptions,
     store: SparkClusterOptions,
     segments: Segments,
-    namespace: Annotated[
-        str,
-        typer.Option(
-            "--namespace",
-            "-N",
-            envvar="BOOKKEEPER_NAMESPACE",
-            help="Namespace URI, such as distributedlog://zk1:2181/orders.",
-        ),
-    ],
+    namespace: NamespaceOption,
     stream: Annotated[str | None, typer.Argument(help="Stream to offload. Omit it when using --pattern.")] = None,
     pattern: Annotated[
         str | None,

@@ -16,6 +16,14 @@ from .rereplicate import ApplyOption
 if TYPE_CHECKING:
     from ...spark.jobs.rebuild import RebuildReport
 
+EndAtGapsOption = Annotated[
+    bool,
+    typer.Option(
+        "--end-at-gaps",
+        help="Close a ledger before its first missing entry, unless that entry is known to be confirmed.",
+    ),
+]
+
 
 @grouped
 def rebuild(
@@ -37,13 +45,7 @@ def rebuild(
         int | None,
         typer.Option("--write-quorum", min=1, help="The value that all these ledgers share. Default: inferred."),
     ] = None,
-    end_at_gaps: Annotated[
-        bool,
-        typer.Option(
-            "--end-at-gaps",
-            help="Close a ledger before its first missing entry, unless that entry is known to be confirmed.",
-        ),
-    ] = False,
+    end_at_gaps: EndAtGapsOption = False,
     apply: ApplyOption = False,
     output: RowsOption = None,
     option: OptionOption = None,
