@@ -70,3 +70,13 @@ def test_failed_writes_leak_nothing(path, buffers, code):
     assert descriptors(path) == 0
     del file
     assert not buffers
+
+
+def test_a_failed_buffer_allocation_leaks_no_descriptor(path):
+    with (
+        RealFiles().open(str(path), "w+") as file,
+        mock.patch("mmap.mmap", side_effect=OSError(errno.ENOMEM, "no memory")),
+        pytest.raises(OSError, match="no memory"),
+    ):
+        file.write_through([DATA], 0)
+    assert descriptors(path) == 0

@@ -58,8 +58,8 @@ class DirectWriter:
         """Raises `OSError`, with one of `REFUSALS` where the file system cannot."""
         if not _O_DIRECT:
             raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP), path)
-        self._fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC | _O_DIRECT)
         self._buffer = memoryview(mmap.mmap(-1, BUFFER))
+        self._fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC | _O_DIRECT)
 
     def write(self, pieces: Sequence[Buffer], offset: int) -> int:
         """Write pieces one after the other, which are whole pages; returns how many bytes: all, or those before what
