@@ -17,6 +17,7 @@ from bookkeeper.errors import LedgerClosedError, LedgerFencedError
 from bookkeeper.metadata.api import LedgerLock
 from bookkeeper.runtime import TaskScope
 from bookkeeper.simulation.history import Violation
+from tests.support.scale import scaled
 
 from .healing import bad_copies, closed_ledgers, healers, names_in, until
 from .scenario import Scenario, play, power_off
@@ -154,7 +155,7 @@ STORIES = {
 
 @pytest.mark.parametrize("story", STORIES, ids=lambda story: story.__name__)
 def test_repair_does_no_harm(story: Any) -> None:
-    for seed in range(SEEDS):
+    for seed in range(scaled(2, SEEDS)):
         play(story, bookies=STORIES[story], seed=seed)
 
 

@@ -27,7 +27,11 @@ FREQUENT_GC = {"gcWaitTime": 1000}
 
 
 def test_random_runs_with_replaced_bookies_and_stale_reads():
-    reports = [run_seed(seed, Options(replacing=True, stale_reads=True)) for seed in range(scaled(2, 30))]
+    reports = []
+    for seed in range(30):
+        reports.append(run_seed(seed, Options(replacing=True, stale_reads=True)))
+        if len(reports) >= scaled(2, 30) and any(FORMAT in report.injected for report in reports):
+            break
     failed = {report.seed: report.violation for report in reports if report.violation}
     assert not failed, "replay: python -m bookkeeper.simulation --replacing --stale-reads --seed N"
     assert any(FORMAT in report.injected for report in reports)

@@ -58,7 +58,7 @@ COMMANDS = {
     "doctor": CommandPlace("doctor.command", "doctor", "Diagnose a cluster and suggest remedies. Read-only."),
     "ledger": CommandPlace("ledger", "app", "Create, append to, read, follow, inspect, list and delete ledgers."),
     "stream": CommandPlace(
-        "stream", "app", "Create, append to, read, follow, inspect, truncate and delete streams: logs without an end."
+        "stream", "app", "Create, append to, read, follow, inspect, truncate and delete streams (unbounded logs)."
     ),
     "metadata": CommandPlace("metadata", "app", "Back up and restore the metadata store."),
     "bookies": CommandPlace("bookies", "app", "List the bookies of a cluster."),

@@ -106,7 +106,7 @@ async def test_trickling_headers_do_not_extend_the_deadline():
 async def test_invalid_parameters_are_client_errors_and_change_nothing(api, caplog):
     """SEC-43."""
     ledger = await api.write()
-    for value in ("1e9", "-1", "0x10", "9" * 20, str(2**63), "[1]", "", f"0_{ledger}", "%D9%A0"):
+    for value in ("1e9", "-1", "0x10", "9" * 20, str(2**63), "[1]", "", f"0_{ledger}", "%d9%a0"):
         for method, path in (("GET", "metadata"), ("GET", "read"), ("DELETE", "delete")):
             assert await status(api, f"{method} {API}/ledger/{path}?ledger_id={value}") == 400, (path, value)
     for query in ("list?print_metadata=true&page=-2", f"read?ledger_id={ledger}&start_entry_id=-1"):

@@ -1,6 +1,5 @@
 """Argument names of the first release still work, with a warning."""
 
-
 import pytest
 
 from bookkeeper.errors import IncorrectParameterError

@@ -1,6 +1,5 @@
 """Connections that are silent, lead to an old address, or receive an oversized frame."""
 
-
 import pytest
 
 from bookkeeper.errors import BookieUnavailableError, RequestTimeoutError
