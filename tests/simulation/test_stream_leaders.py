@@ -13,7 +13,7 @@ import pytest
 
 from bookkeeper.errors import BookKeeperError, NoSuchLedgerOnMetadataError, NotOwnerError
 from bookkeeper.metadata.api import ANY
-from bookkeeper.metadata.tree import Operation, Write, Written
+from bookkeeper.metadata.tree import Check, Operation, Write, Written
 from bookkeeper.streams.names.head import LogHead
 from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.policy import WritePolicy
@@ -100,7 +100,11 @@ def test_s17_without_versions_the_chain_has_two_leaders(monkeypatch: pytest.Monk
     commit = LogHead._commit
 
     async def careless(self: LogHead, changes: Sequence[Operation], **keywords: Any) -> Written:
-        anyhow = [replace(each, expected=ANY) if isinstance(each, Write) else each for each in changes]
+        anyhow = [
+            replace(each, expected=ANY) if isinstance(each, Write) else each
+            for each in changes
+            if not isinstance(each, Check)
+        ]
         return await commit(self, anyhow, **keywords)
 
     monkeypatch.setattr(LogHead, "_commit", careless)

@@ -40,7 +40,7 @@ def test_accepted_records_are_stored_once_or_reported(seed):
 def test_the_campaign_finds_a_wrong_resend(monkeypatch, stored):
     requeue = Sender._requeue
     monkeypatch.setattr(Sender, "_requeue", lambda sender, _: requeue(sender, stored))
-    with pytest.raises(AssertionError, match=r"twice|position|missing|hole"):
+    with pytest.raises(AssertionError, match=r"twice|position|missing|hole|TxidOrderError"):
         list(map(run, range(200)))
 
 

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import Enum
+from itertools import repeat
 from operator import gt
 from typing import Any
 
@@ -40,8 +41,8 @@ class Positions:
 
     def __iter__(self) -> Iterator[DLSN]:
         for (segment, entry, slot), count in self.runs:
-            for n in range(count):
-                yield DLSN(segment, entry, slot + n)
+            fields = zip(repeat(segment), repeat(entry), range(slot, slot + count))
+            yield from map(tuple.__new__, repeat(DLSN), fields)  # much faster than calling the class
 
     @property
     def first(self) -> DLSN:
@@ -145,10 +146,7 @@ class Accumulator:
         self._loop = asyncio.get_running_loop()
 
     def has_capacity(self, size: int) -> bool:
-        return not self._waiting and self._fits(size)
-
-    def _fits(self, size: int) -> bool:
-        return self._bytes + size <= self._max_bytes or not self._bytes
+        return not self._waiting and (self._bytes + size <= self._max_bytes or not self._bytes)
 
     def add_record(self, payload: bytes, txid: int | None, *, bounded: bool = True) -> asyncio.Future[DLSN]:
         """Accept one record now, or raise."""
@@ -215,7 +213,7 @@ class Accumulator:
             if isinstance(item, Command):
                 self._push(item)
             elif not accepted.cancelled():
-                if not self._fits(item.size):
+                if self._bytes and self._bytes + item.size > self._max_bytes:
                     return
                 try:
                     self.accept(item)

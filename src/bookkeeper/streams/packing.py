@@ -86,10 +86,11 @@ class EntryPacker:
 
         Raises `RecordTooLargeError`; then nothing was added.
         """
-        check_size(payloads, LARGEST_PAYLOAD)
         entries: list[Entry] = []
         runs: list[Run] = []
-        ends = list(accumulate(map(HEADER_SIZE.__add__, map(len, payloads))))
+        ends = list(accumulate([len(payload) + HEADER_SIZE for payload in payloads]))
+        if ends[-1] > LARGEST_PAYLOAD:
+            check_size(payloads, LARGEST_PAYLOAD)
         start, before = 0, 0
         while start < len(ends):
             stop = self._cut(ends, start, before)

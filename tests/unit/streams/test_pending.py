@@ -88,6 +88,7 @@ async def test_an_aborted_writer_tells_all_of_them(store: StoreUnderTest) -> Non
 async def test_another_owner_ends_all_of_them(store: StoreUnderTest) -> None:
     writer = await writer_of(store)
     await writer.append(b"a")
+    await writer.flush()  # or its control record may meet the fence first
     await (await writer_of(store.another())).close()
     future = writer.append_nowait(b"b")
     with pytest.raises(NotOwnerError):

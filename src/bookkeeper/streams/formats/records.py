@@ -43,6 +43,9 @@ LARGEST_PAYLOAD = 1_040_384 - HEADER_SIZE
 FEW = 4
 """Records for which taking them apart all at once is not worth a try."""
 
+CACHED_RECORDS = 1024
+"""Layouts of larger entries are not cached: they take about 128 bytes per record."""
+
 _STEP = 1 << 16
 _FLAGS = _STEP - 1
 _POSITIONS = (1 << 31) - 1
@@ -82,7 +85,8 @@ def _alike(body: bytes) -> StoredRecords | None:
     position = first >> 16
     if rest or count < FEW or first & _FLAGS or not 0 <= position <= _POSITIONS - count:
         return None
-    metadata, txids, lengths, payloads = zip(*_whole_record(length).iter_unpack(body), strict=True)
+    fields = (_cached_layout if count <= CACHED_RECORDS else _layout)(length, count).unpack(body)
+    metadata, txids, lengths, payloads = fields[::4], fields[1::4], fields[2::4], fields[3::4]
     if lengths.count(length) != count or metadata != tuple(range(first, first + count * _STEP, _STEP)):
         return None
     return StoredRecords(range(count), None, range(position, position + count), txids, payloads)
@@ -120,10 +124,12 @@ def _one_by_one(body: bytes) -> StoredRecords:
     return StoredRecords(range(len(payloads)), flags if any(flags) else None, positions, txids, payloads)
 
 
-@lru_cache(maxsize=256)
-def _whole_record(length: int) -> Struct:
-    """The layout of a record whose payload has so many bytes."""
-    return Struct(f"{HEADER.format}{length}s")
+def _layout(length: int, count: int) -> Struct:
+    """The layout of `count` records with payloads of `length` bytes. One flat result avoids a tuple per record."""
+    return Struct(">" + f"{HEADER.format[1:]}{length}s" * count)
+
+
+_cached_layout = lru_cache(maxsize=64)(_layout)
 
 
 def _decode_set_at(payload: bytes, at: int) -> list[bytes]:

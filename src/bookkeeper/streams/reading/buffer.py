@@ -18,15 +18,15 @@ from ..dlsn import DLSN
 from .records import Record, RecordBatch
 from .starts import StartAt
 
-PREFETCH_BATCHES = 16
+PREFETCH_BATCHES = 32
 
 
 class Cursor:
     """The one position under `read`, `batches` and iteration."""
 
     def __init__(self, start: StartAt) -> None:
-        self.at: StartAt | Record = start
-        """A record means the position after it."""
+        self.at: StartAt | Record | RecordBatch = start
+        """A record or a batch means the position after it."""
         self.min_txid = -1
         self.epoch = 0
         """Grows whenever the buffer is dropped. Results of an earlier epoch are ignored."""
@@ -39,10 +39,14 @@ class Cursor:
     @property
     def position(self) -> StartAt:
         at = self.at
+        if isinstance(at, RecordBatch):
+            return at.next_position
         return at.position.next() if isinstance(at, Record) else at
 
     @property
     def has_records(self) -> bool:
+        if self._batches:
+            return True
         with self._lock:
             return bool(self._batches or length_hint(self._records))
 
@@ -97,7 +101,7 @@ class Cursor:
                 batch = self._batches.popleft()
             else:
                 return None
-            self.at = batch.next_position
+            self.at = batch
             return batch
 
 

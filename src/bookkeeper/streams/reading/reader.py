@@ -119,7 +119,7 @@ class StreamReader:
         """Yield the records in order. Ends and raises as `batches`."""
         cursor, closes = self._cursor, self._closes
         try:
-            while await self._continues(closes):
+            while self._ready(closes) or await self._continues(closes):
                 for record in cursor.records():
                     cursor.at = record
                     yield record
@@ -136,7 +136,7 @@ class StreamReader:
         """
         closes = self._closes
         try:
-            while await self._continues(closes):
+            while self._ready(closes) or await self._continues(closes):
                 if (batch := self._cursor.take_batch()) is not None:
                     yield batch
         finally:
@@ -173,7 +173,7 @@ class StreamReader:
 
     async def _continues(self, closes: int) -> bool:
         try:
-            return self._ready(closes) or await self._wait(closes, None)
+            return await self._wait(closes, None)
         except EndOfStreamError:
             if self._options.tail:
                 raise
