@@ -12,6 +12,9 @@ from .workload import NAMESPACE
 UNREADABLE_SECONDS = 90
 """Data that a healthy cluster cannot return for this long counts as lost."""
 
+KEPT_LEDGERS, KEPT_IDLE_STREAMS = 40, 2
+"""Deleting the rest makes bookies compact, and keeps the time of a repair independent of the campaign's length."""
+
 
 async def _patiently(what, read):
     deadline = time.monotonic() + UNREADABLE_SECONDS
@@ -32,20 +35,30 @@ class Checker:
         self.deleted = set()
 
     async def check(self, rng, *, everything=False):
-        """Check what is new and a sample of the rest. Delete some verified ledgers, so that bookies compact."""
+        """Check what is new and a sample of the rest. Delete a random surplus, directly after checking it again."""
         self._history.update()
         ended = {each.id for each in self._history.ledgers.values() if each.ended} - self.deleted
-        new, old = sorted(ended - self._verified), sorted(ended & self._verified)
+        surplus = rng.sample(sorted(ended), max(0, len(ended) - KEPT_LEDGERS))
+        sample = ended if everything else rng.sample(sorted(ended), min(10, len(ended)))
         async with bookkeeper.connect(self._uri) as client:
-            for ledger_id in new + (old if everything else rng.sample(old, min(10, len(old)))):
+            for ledger_id in sorted((ended - self._verified).union(surplus, sample)):
                 await self.check_ledger(client, ledger_id)
-            self._verified.update(new)
-            async with bookkeeper.open_namespace(NAMESPACE, client=client) as namespace:
-                for name, acknowledged in list(self._history.streams.items()):
-                    if everything or self._stream_sizes.get(name) != len(acknowledged):
-                        await self._check_stream(namespace, name, dict(acknowledged))
-            for ledger_id in rng.sample(new, len(new) // 2):
+            self._verified = ended
+            for ledger_id in surplus:
                 await self.delete(client, ledger_id)
+            async with bookkeeper.open_namespace(NAMESPACE, client=client) as namespace:
+                await self._check_streams(namespace, rng, everything)
+
+    async def _check_streams(self, namespace, rng, everything):
+        streams = self._history.streams
+        idle = [name for name in list(streams)[:-3] if self._stream_sizes.get(name) == len(streams[name])]
+        surplus = rng.sample(idle, max(0, len(idle) - KEPT_IDLE_STREAMS))
+        for name, acknowledged in list(streams.items()):
+            if everything or name in surplus or self._stream_sizes.get(name) != len(acknowledged):
+                await self._check_stream(namespace, name, dict(acknowledged))
+        for name in surplus:
+            await namespace.delete(name)
+            del streams[name]
 
     async def delete(self, client, ledger_id):
         self.deleted.add(ledger_id)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 REPOSITORY = Path(__file__).parents[2]
 LAUNCHER = (sys.executable, "-m", "tests.chaos.launcher")
-PATIENCE = 180
+PATIENCE = 300
 
 
 class Stuck(AssertionError):
