@@ -91,7 +91,7 @@ async def test_a_restore_suspends_garbage_collection_until_the_operator_resumes_
     async with running_bookie(tmp_path, metadataServiceUri=uri) as bookie:
         assert await collect(bookie) == [lost, new]
         report = await command("doctor", "-u", uri, code=1)
-        assert f"without metadata: {lost}" in report
+        assert f"without metadata: ids {lost}" in report
         assert "resume-gc --force" in report
         await command("metadata", "resume-gc", "-u", uri, code=1)
         assert await collect(bookie) == [lost, new]

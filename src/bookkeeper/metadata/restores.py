@@ -66,7 +66,7 @@ class HoldStatus:
             ):
                 if count:
                     more = f" and {count - len(ids):,} more (see its log)" if count > len(ids) else ""
-                    found.append(f"{bookie} holds ledgers {what}: {', '.join(map(str, ids))}{more}")
+                    found.append(f"{bookie} holds ledgers {what}: ids {', '.join(map(str, ids))}{more}")
         return found
 
 

@@ -160,8 +160,8 @@ class SqliteFile:
         if not create and not os.path.exists(self.path):
             raise NotInitialized(
                 f"there is no metadata file {self.path}: check the address; "
-                "`bookkeeper shell initnewcluster` makes "
-                "a new cluster there"
+                "if the file was lost, run `bookkeeper metadata restore FILE`; "
+                "for a new cluster, run `bookkeeper shell initnewcluster`"
             )
         try:
             db = sqlite3.connect(

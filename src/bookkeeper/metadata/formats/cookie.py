@@ -155,7 +155,7 @@ def verify(master: Cookie, other: Cookie, *, superset: bool = False) -> None:
     else:
         _same_directories("ledger directories", master.ledger_dirs, other.ledger_dirs)
         _same_directories("index directories", *_index_directories(master, other))
-    _same("cluster instance id", master.instance_id, other.instance_id)
+    _same_cluster(master.instance_id, other.instance_id)
 
 
 def verify_places(master: Cookie, other: Cookie) -> None:
@@ -184,6 +184,14 @@ def _index_directories(master: Cookie, other: Cookie) -> tuple[str, str]:
 def _same(what: str, configured: str | None, stored: str | None) -> None:
     if configured != stored:
         raise InvalidCookieError(f"{what}: {configured!r} is configured, the cookie says {stored!r}")
+
+
+def _same_cluster(in_store: str | None, in_cookie: str | None) -> None:
+    if in_store != in_cookie:
+        raise InvalidCookieError(
+            f"the cluster instance id is {in_store!r} in the metadata store but {in_cookie!r} in the cookie: check "
+            "metadataServiceUri; if the store was re-initialised by mistake, run `bookkeeper metadata restore FILE`"
+        )
 
 
 def _same_directories(what: str, configured: str, stored: str) -> None:
@@ -279,12 +287,16 @@ def decide_start(
     names = ", ".join(directory.path for directory in missing)
     if not allow_expansion:
         raise InvalidCookieError(
-            f"no cookie in {names}: is a disk missing? (To add directories, set allowStorageExpansion)"
+            f"no cookie in {names}: is a disk missing? Mount it, or follow 'Replace a disk' in docs/operations.md. "
+            "A newly added journal directory needs allowStorageExpansion"
         )
     known = [name for cookie in _all_cookies(stored, directories) for name in _data_dirs(cookie)]
     lost = [directory.path for directory in missing if directory.path in known]
     if lost:
-        raise InvalidCookieError(f"{', '.join(lost)} had a cookie and has lost it: the data that was there is missing")
+        raise InvalidCookieError(
+            f"{', '.join(lost)} had a cookie and has lost it: the data that was there is missing. "
+            "Mount the disk, or follow 'Replace a disk' in docs/operations.md"
+        )
     _all_empty(missing, "storage can only be expanded by empty directories")
     return StartDecision(StartAction.EXPAND, master, version)
 
@@ -305,7 +317,7 @@ def decide_data_integrity_start(
         raise InvalidCookieError("dataIntegrityChecking needs a cluster with an instance id")
     for cookie in _all_cookies(found, directories):
         _same("bookie id", master.bookie_id, cookie.bookie_id)
-        _same("cluster instance id", master.instance_id, cookie.instance_id)
+        _same_cluster(master.instance_id, cookie.instance_id)
     stored = found[-1] if found else None
     if stored is None:
         if any(directory.cookie is not None for directory in directories):
