@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
+from enum import Enum
 from operator import index
+from typing import Final
 
 from ..client.arguments import Payload, check_integer, check_payloads, payload_bytes, wrong_type
 from ..errors import IncorrectParameterError, WrongTypeError
-from .formats.keyed import encode_keyed
+from .formats.keyed import KeyedRecord, encode_keyed
 from .formats.record_set import LARGEST_SET, LENGTH_SIZE
 from .formats.records import LARGEST_PAYLOAD
 from .packing import check_size
@@ -18,15 +20,33 @@ HeadersArgument = Mapping[str, bytes | None] | Iterable[tuple[str, bytes | None]
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
+class Omitted(Enum):
+    """The default of an argument for which None is a value."""
+
+    OMITTED = "OMITTED"
+
+    def __repr__(self) -> str:
+        return self.name
+
+
+OMITTED: Final = Omitted.OMITTED
+
+
 def epoch_ms(time: datetime) -> int:
     """Return milliseconds since 1970. A naive time is local time."""
     return (time.astimezone(UTC) - _EPOCH) // timedelta(milliseconds=1)
 
 
+def _copied(data: Payload | KeyedRecord) -> bytes:
+    if isinstance(data, KeyedRecord):
+        raise WrongTypeError("a record must be bytes, not KeyedRecord: pass KeyedRecord(...).encode()")
+    return payload_bytes(data)
+
+
 def checked_payload(data: Payload) -> bytes:
     """Return an immutable payload. Raises `WrongTypeError`, `RecordTooLargeError`."""
     if type(data) is not bytes:
-        data = payload_bytes(data)
+        data = _copied(data)
     if len(data) > LARGEST_PAYLOAD:
         check_size((data,), LARGEST_PAYLOAD)
     return data
@@ -34,16 +54,22 @@ def checked_payload(data: Payload) -> bytes:
 
 def checked_record(
     value: Payload | None,
-    key: Payload | None,
-    headers: HeadersArgument | None,
-    timestamp: datetime | int | None,
+    key: Payload | Omitted | None,
+    headers: HeadersArgument | Omitted | None,
+    timestamp: datetime | int | Omitted | None,
     keyed: bool,
 ) -> bytes:
-    """Return the payload to store: `value` itself unless a key, headers or a timestamp is given."""
+    """Return the payload to store: `value` itself unless a key, headers or a timestamp is given, even as None."""
+    if key is OMITTED and headers is OMITTED and timestamp is OMITTED and value is not None:
+        return checked_payload(value)
+    key = None if key is OMITTED else key
+    headers = None if headers is OMITTED else headers
+    timestamp = None if timestamp is OMITTED else timestamp
     if key is None and headers is None and timestamp is None:
         if value is None:
             wrong_type("a record without a key", "bytes, bytearray or memoryview", value)
-        return checked_payload(value)
+        data = checked_payload(value)
+        return checked_payload(encode_keyed(data)) if keyed else data
     if not keyed:
         raise IncorrectParameterError(
             "key, headers and timestamp need a keyed stream: pass keyed=True to open_writer, or set the codec kv1 in "
@@ -84,8 +110,13 @@ def checked_batch(
     payloads: Iterable[Payload], txid: int | None, txids: Iterable[int] | None, as_sets: bool
 ) -> tuple[list[bytes], int | list[int] | None]:
     """Return copies of the payloads and of the requested transaction ids."""
+    if isinstance(payloads, bytes | bytearray | memoryview | str | KeyedRecord):
+        raise WrongTypeError(
+            f"append_batch takes a sequence of records, not a single {type(payloads).__name__}: use append, or put it "
+            "into a list"
+        )
     check_payloads(payloads)
-    copied = [data if type(data) is bytes else payload_bytes(data) for data in payloads]
+    copied = [data if type(data) is bytes else _copied(data) for data in payloads]
     check_size(copied, LARGEST_SET - LENGTH_SIZE if as_sets else LARGEST_PAYLOAD)
     if txids is None:
         return copied, checked_txid(txid)

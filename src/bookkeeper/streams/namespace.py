@@ -309,7 +309,22 @@ class Namespace:
         async def keyed() -> bool:
             return bool((await self._settings.effective(paths.name)).get(CODEC) == Codec.KV1)
 
-        return Catalog(self._runtime, OffloadIndex(self._tree, paths), partial(read_mark, self._tree, paths), keyed)
+        async def identity() -> int:
+            node = await self._tree.get(paths.root, fresh=True)
+            if node is None:
+                raise StreamNotFoundError(f"there is no stream {name} in {self.path}")
+            return node.stamp
+
+        opened = await identity()
+
+        async def check_identity() -> None:
+            if await identity() != opened:
+                raise StreamNotFoundError(
+                    f"stream {name} was deleted and created again; discard its saved positions and open a new reader"
+                )
+
+        mark = partial(read_mark, self._tree, paths)
+        return Catalog(self._runtime, OffloadIndex(self._tree, paths), mark, keyed, check_identity)
 
     async def _home(self, name: str) -> Logs:
         """Where a stream is to be read."""
@@ -330,7 +345,8 @@ class Namespace:
         An open segment is not truncated: roll it first. The writer is not disturbed. An interrupted truncation is
         finished by the next `truncate` or `purge`.
 
-        - `before`: the position of the first record to keep, or its text.
+        - `before`: the position of the first record to keep, or its text. A position beyond the end truncates every
+          completed segment; later records are not affected.
         - `delete`: also delete the fully truncated segments, except the newest completed one. Otherwise `purge` deletes
           them according to the retention policy.
 
@@ -630,7 +646,8 @@ class Namespace:
         """Open a reader. Await the result or use it in `async with`. The start is resolved before it returns.
 
         - `start`: `EARLIEST`, `LATEST`, a position or its text, a `SequenceId`, a `TxId` or a datetime. None: the
-          subscriber's stored position, else `default_start`.
+          subscriber's stored position, else `default_start`. A position beyond the end omits all records before it,
+          including those appended later.
         - `until`: stop before this position.
         - `tail`: wait for new records at the end of the stream.
         - `idle_timeout`: raise `IdleReaderError` after this many seconds without a record.
@@ -664,7 +681,7 @@ class Namespace:
             try:
                 if right is not None:
                     await self._take_read_locks(right, name, subscriber, exclusive, lock_timeout)
-                await self._resolve_start(reader, name, subscriber if start is None else None)
+                await self._resolve_start(reader, name, subscriber, resume=start is None)
             except BaseException:
                 await reader.close()
                 raise
@@ -672,13 +689,17 @@ class Namespace:
 
         return Opening(opened(), "Namespace.open_reader")
 
-    async def _resolve_start(self, reader: StreamReader, name: str, resuming: str | None) -> None:
-        stored = None if resuming is None else await self.subscriptions(name).get(resuming)
-        if stored is not None:
-            reader.position = stored
-        await reader._resolve()
-        if resuming is not None and stored is None and reader.position != EARLIEST:
-            await reader.ack()  # a restart before the first ack must not skip to a later end
+    async def _resolve_start(self, reader: StreamReader, name: str, subscriber: str | None, *, resume: bool) -> None:
+        if subscriber is None or not (resume or reader.position == EARLIEST):
+            await reader._resolve()
+            return
+        subscriptions = self.subscriptions(name)
+        stored, min_txid = await subscriptions.get(subscriber), -1
+        if resume and stored is not None:
+            reader.position, min_txid = stored, await subscriptions._min_txid(subscriber, stored)
+        await reader._resolve(min_txid)
+        if stored in (None, EARLIEST):
+            await reader.ack()  # both ends of the stream may move before the first ack
 
     async def _take_read_locks(
         self, right: ReadRight, name: str, subscriber: str | None, exclusive: bool, timeout: float | None

@@ -15,7 +15,16 @@ from typing import Self
 from ..client.arguments import Payload, check_payloads
 from ..runtime.api import Runtime
 from .accumulator import BATCH_BYTES, BATCH_RECORDS, Accumulator, Action, Batch, Positions, TxidSequence
-from .arguments import HeadersArgument, checked_batch, checked_payload, checked_record, checked_txid, chunks
+from .arguments import (
+    OMITTED,
+    HeadersArgument,
+    Omitted,
+    checked_batch,
+    checked_payload,
+    checked_record,
+    checked_txid,
+    chunks,
+)
 from .dlsn import DLSN
 from .formats.segment import NO_TXID
 from .policy import WritePolicy
@@ -30,9 +39,13 @@ class StreamWriter:
         async with namespace.open_writer("orders", create=True) as writer:
             position = await writer.append(b"first")
 
-    Tasks may share a writer; records are stored in the order of the calls. Cancelling a call or a future ends only
-    that wait: an accepted record is still written. If a record fails, the writer and all later records fail, and the
-    lock is released. Leaving the `async with` block closes the writer, or aborts it if the task was cancelled.
+    Tasks may share a writer; records are stored in the order of the calls. If a record fails, the writer and all
+    later records fail, and the lock is released. Leaving the `async with` block closes the writer, or aborts it if the
+    task was cancelled.
+
+    A call that is cancelled or times out appends nothing if it was still waiting for capacity (`pending_bytes`);
+    otherwise its records are still written. For an unambiguous outcome use `append_nowait`, which either accepts the
+    record or raises, and wait for its future through `asyncio.shield`.
     """
 
     def __init__(
@@ -61,15 +74,16 @@ class StreamWriter:
         payload: Payload | None,
         *,
         txid: int | None = None,
-        key: Payload | None = None,
-        headers: HeadersArgument | None = None,
-        timestamp: datetime | int | None = None,
+        key: Payload | Omitted | None = OMITTED,
+        headers: HeadersArgument | Omitted | None = OMITTED,
+        timestamp: datetime | int | Omitted | None = OMITTED,
     ) -> DLSN:
         """Append a record, wait for its acknowledgement, and return its position.
 
         - `payload`: the record, or its value on a keyed stream, where None with a key is a tombstone. It is copied.
         - `txid`: the transaction id, not lower than the previous one. Default: the time in milliseconds.
-        - `key`, `headers`, `timestamp`: for keyed streams. An integer timestamp is milliseconds since 1970.
+        - `key`, `headers`, `timestamp`: for keyed streams. An integer timestamp is milliseconds since 1970. With any
+          of them, even `key=None`, the value is encoded; with none, `payload` is stored unchanged.
 
         Raises `WrongTypeError`, `TxidOrderError`, `RecordTooLargeError`, `EndOfStreamError`: nothing was appended.
         After `NotOwnerError`, `TransmitError`, `StreamClosedError` or an error of the client the writer is unusable,
@@ -101,9 +115,9 @@ class StreamWriter:
         payload: Payload | None,
         *,
         txid: int | None = None,
-        key: Payload | None = None,
-        headers: HeadersArgument | None = None,
-        timestamp: datetime | int | None = None,
+        key: Payload | Omitted | None = OMITTED,
+        headers: HeadersArgument | Omitted | None = OMITTED,
+        timestamp: datetime | int | Omitted | None = OMITTED,
     ) -> asyncio.Future[DLSN]:
         """Append a record without waiting, and return a future of its position. Arguments are as for `append`.
 
@@ -121,9 +135,9 @@ class StreamWriter:
         payload: Payload | None,
         *,
         txid: int | None = None,
-        key: Payload | None = None,
-        headers: HeadersArgument | None = None,
-        timestamp: datetime | int | None = None,
+        key: Payload | Omitted | None = OMITTED,
+        headers: HeadersArgument | Omitted | None = OMITTED,
+        timestamp: datetime | int | Omitted | None = OMITTED,
     ) -> asyncio.Future[DLSN]:
         """Like `append_nowait`, but wait for capacity instead of raising `BackpressureError`."""
         self._check()

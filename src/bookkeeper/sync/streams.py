@@ -30,7 +30,15 @@ from ..runtime.loop_thread import LoopEnded, LoopThread
 from ..streams import namespace as aio
 from ..streams import writer as aio_writer
 from ..streams.accumulator import Batch, Positions, TxidRequest
-from ..streams.arguments import HeadersArgument, checked_batch, checked_payload, checked_record, checked_txid
+from ..streams.arguments import (
+    OMITTED,
+    HeadersArgument,
+    Omitted,
+    checked_batch,
+    checked_payload,
+    checked_record,
+    checked_txid,
+)
 from ..streams.dlsn import DLSN
 from ..streams.errors import StreamClosedError
 from ..streams.formats.keyed import Codec
@@ -483,8 +491,10 @@ class _RecordQueue(PostQueue):
 class StreamWriter(Blocking):
     """The exclusive writer of a stream. Leaving its `with` block closes it, or aborts it on Ctrl-C.
 
-    See `bookkeeper.StreamWriter` for arguments and errors. Threads may share a writer. A `timeout` (seconds) ends only
-    the wait: accepted records are still written.
+    See `bookkeeper.StreamWriter` for arguments and errors. Threads may share a writer.
+
+    After a `timeout` (seconds), records that were still waiting for capacity are not appended, and accepted records are
+    still written. For an unambiguous outcome use `append_soon`: it returns a future, or raises and appends nothing.
     """
 
     def __init__(self, writer: aio_writer.StreamWriter, thread: LoopThread) -> None:
@@ -513,9 +523,9 @@ class StreamWriter(Blocking):
         payload: Payload | None,
         *,
         txid: int | None = None,
-        key: Payload | None = None,
-        headers: HeadersArgument | None = None,
-        timestamp: datetime | int | None = None,
+        key: Payload | Omitted | None = OMITTED,
+        headers: HeadersArgument | Omitted | None = OMITTED,
+        timestamp: datetime | int | Omitted | None = OMITTED,
         timeout: float | None = None,
     ) -> DLSN:
         """Append a record, wait for its acknowledgement, and return its position."""
@@ -542,9 +552,9 @@ class StreamWriter(Blocking):
         payload: Payload | None,
         *,
         txid: int | None = None,
-        key: Payload | None = None,
-        headers: HeadersArgument | None = None,
-        timestamp: datetime | int | None = None,
+        key: Payload | Omitted | None = OMITTED,
+        headers: HeadersArgument | Omitted | None = OMITTED,
+        timestamp: datetime | int | Omitted | None = OMITTED,
     ) -> concurrent.futures.Future[DLSN]:
         """Append a record without waiting, and return a future of its position. The future cannot be cancelled.
 
@@ -559,9 +569,9 @@ class StreamWriter(Blocking):
         payload: Payload | None,
         *,
         txid: int | None = None,
-        key: Payload | None = None,
-        headers: HeadersArgument | None = None,
-        timestamp: datetime | int | None = None,
+        key: Payload | Omitted | None = OMITTED,
+        headers: HeadersArgument | Omitted | None = OMITTED,
+        timestamp: datetime | int | Omitted | None = OMITTED,
         timeout: float | None = None,
     ) -> concurrent.futures.Future[DLSN]:
         """Like `append_nowait`, but wait up to `timeout` seconds for capacity."""

@@ -54,7 +54,7 @@ async def test_a_subscriber_goes_on_where_it_stopped(namespace: Namespace) -> No
     positions = await write(namespace, 6)
     subscriptions = namespace.subscriptions("a")
     async with namespace.open_reader("a", tail=False, subscriber="billing") as reader:
-        assert await subscriptions.list() == {"billing": None}
+        assert await subscriptions.list() == {"billing": positions[0]}
         assert [record.payload for record in await reader.read(1)] == [b"0"]
         await reader.ack()
         assert [record.payload for record in await reader.read(1)] == [b"1"]
@@ -103,7 +103,7 @@ async def test_who_reads_alone_keeps_others_who_want_that_out(namespace: Namespa
             await alone.ack()
     async with namespace.open_reader("a", exclusive=True, subscriber="x", lock_timeout=0) as reader:
         await reader.ack()
-    assert await namespace.subscriptions("a").get("x") == bookkeeper.EARLIEST
+    assert await namespace.subscriptions("a").get("x") == bookkeeper.Position(1, 0, 0)
 
 
 async def test_an_overtaken_reader_is_told(namespace: Namespace, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -116,7 +116,7 @@ async def test_an_overtaken_reader_is_told(namespace: Namespace, monkeypatch: py
             await reader.read(1)
         with pytest.raises(NotOwnerError, match="taken over"):
             await reader.ack()
-    assert await namespace.subscriptions("a").get("billing") is None
+    assert await namespace.subscriptions("a").get("billing") == bookkeeper.Position(1, 0, 0)
 
 
 async def test_positions_are_stored_by_compare_and_set(namespace: Namespace) -> None:

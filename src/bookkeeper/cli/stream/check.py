@@ -41,7 +41,7 @@ def verify(
             None,
             ["stream", "segment", "ledger", "records", "payload bytes", ""],
             [
-                (name, each.segment.number, each.segment.ledger_id, each.records, each.bytes, _state(each))
+                (name, str(each.segment.number), str(each.segment.ledger_id), each.records, each.bytes, _state(each))
                 for name, segments in found.items()
                 for each in segments
             ],

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from typing import Annotated
 
 import typer
@@ -10,6 +11,7 @@ from ...runtime import Runtime
 from ...streams.dlsn import DLSN
 from ...streams.formats.segment import SegmentMetadata
 from ...streams.namespace import Namespace, StreamInfo
+from ...streams.reading.cursor import after
 from ...streams.retention.truncation import Retained
 from ..ledger import date_text
 from ..options import JsonOption, grouped
@@ -112,8 +114,8 @@ def _row(segment: SegmentMetadata) -> tuple[object, ...]:
     state = "completed" if segment.completed else "being written"
     cut = segment.truncation.name.lower()
     return (
-        segment.number,
-        segment.ledger_id,
+        str(segment.number),
+        str(segment.ledger_id),
         state if cut == "active" else f"{state}, {cut}",
         segment.records if segment.completed else "",
         f"{segment.first_txid} to {segment.last_txid}" if segment.completed else f"from {segment.first_txid}",
@@ -128,9 +130,21 @@ def truncate(
     at: NamespaceOptions,
     delete_now: Annotated[bool, typer.Option("--delete", help="Also delete the fully truncated segments.")] = False,
     as_json: JsonOption = False,
+    force: ForceOption = False,
 ) -> None:
-    """Hide the records before a position from all readers."""
-    before = parse_position(position)
+    """Hide the records before a position from all readers.
+
+    A position beyond the last segment hides every completed segment. On a terminal, that needs confirmation.
+    """
+    before, stream = parse_position(position), at.describe(name)
+    end = after(at.run(lambda namespace, _: namespace.info(name)).segments)
+    if before > end:
+        remark(
+            f"warning: {position_text(before)} is beyond the end of the stream ({position_text(end)}): "
+            "this truncates every completed segment"
+        )
+        if sys.stdin is not None and sys.stdin.isatty():
+            _ask(f"Truncate all of {stream}?", force)
 
     async def work(namespace: Namespace, _: Runtime) -> Retained:
         return await namespace.truncate(name, before, delete=delete_now)

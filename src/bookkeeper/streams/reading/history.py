@@ -35,6 +35,8 @@ class Catalog:
     offloads: OffloadIndex
     mark: Callable[[], Awaitable[Mark | None]]
     keyed: Callable[[], Awaitable[bool]]
+    check_identity: Callable[[], Awaitable[None]]
+    """Raises `StreamNotFoundError` unless the name still refers to the stream that was opened."""
 
 
 class StillOpen(Exception):
@@ -58,9 +60,12 @@ class History:
         return await self.with_offloaded((await self.store.load()).segments)
 
     async def with_offloaded(self, live: Sequence[SegmentMetadata]) -> Sequence[SegmentMetadata]:
-        if self._catalog is None or not live or (live[0].number <= 1 and live[0].truncation is Truncation.ACTIVE):
+        if self._catalog is None:
             return live
-        return with_copies(live, await self._catalog.offloads.load())
+        if live and (live[0].number > 1 or live[0].truncation is not Truncation.ACTIVE):
+            live = with_copies(live, await self._catalog.offloads.load())
+        await self._catalog.check_identity()  # last, so that it covers everything read before
+        return live
 
     async def _copy(self, segment: SegmentMetadata, error: BKError) -> tuple[Runtime, Offloaded]:
         """Return the copy of a segment whose ledger failed with `error`. Without one, raise that error."""
@@ -189,7 +194,7 @@ def truncated(segments: Sequence[SegmentMetadata], position: DLSN) -> TruncatedE
     start = find_start(segments, position)
     first = after(segments) if start is None else start.position
     return TruncatedError(
-        f"the stream was truncated at position {'/'.join(map(str, position))} and continues at "
+        f"cannot read from {'/'.join(map(str, position))}: the stream was truncated and continues at "
         f"{'/'.join(map(str, first))}; start there, or pass skip_truncated=True (--skip-truncated)",
         str(first),
     )

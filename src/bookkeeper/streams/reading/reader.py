@@ -19,7 +19,7 @@ from ..errors import EndOfStreamError, IdleReaderError
 from ..segments import SegmentStore
 from .buffer import Cursor, Prefetcher
 from .history import Catalog, History
-from .records import Record, RecordBatch
+from .records import Origin, Record, RecordBatch
 from .right import ReadRight
 from .scan import Scan, ScanOptions
 from .starts import EARLIEST, LATEST, Latest, SequenceId, StartAt, TxId, checked_position, checked_start, resolve
@@ -56,6 +56,7 @@ class StreamReader:
         self._options = ScanOptions(until, tail, ignore_truncation, skip_truncated)
         self._cursor = Cursor(checked_start(start))
         self._right = right
+        self._origin = Origin()
         self._idle_timeout = idle_timeout
         self._idle_deadline: float | None = None
         self._prefetcher: Prefetcher | None = None
@@ -84,20 +85,29 @@ class StreamReader:
         """Store where the subscriber resumes. Everything before that position counts as processed.
 
         - `position`: the first position not yet processed, such as `record.position.next()`, or the last processed
-          record itself. It never moves the subscriber back. Default: the reader's `position`.
+          record itself, as this reader returned it. With this argument the subscriber never moves back.
+
+        Without it, the reader's `position` is stored, which rewinds the subscriber after an earlier start or a seek.
 
         Raises `NotOwnerError` if another reader has taken the subscriber over; `IncorrectParameterError` without a
-        subscriber, or for a position that the reader has not reached.
+        subscriber, for another reader's record, or for a position that the reader has not reached.
         """
         if self._right is None:
             raise IncorrectParameterError("the reader has no subscriber: pass one to open_reader")
         self._right.check()
+        if isinstance(position, Record) and not self._origin.owns(position):
+            raise IncorrectParameterError(
+                "cannot acknowledge a record that this reader did not return: use the reader it came from, or pass "
+                "record.position.next() if it is a copy of a record of this stream"
+            )
         wanted = reached = await self.locate()
         if position is not None:
             wanted = position.position.next() if isinstance(position, Record) else checked_position(position)
         if wanted > reached:
             raise IncorrectParameterError(f"cannot acknowledge {wanted!r}: the reader is only at {reached!r}")
-        await self._right.commit(wanted, forward_only=position is not None)
+        nothing_read = isinstance(self._cursor.at, DLSN) and wanted == reached
+        min_txid = self._cursor.min_txid if nothing_read else -1
+        await self._right.commit(wanted, forward_only=position is not None, min_txid=min_txid)
 
     @property
     def position(self) -> StartAt:
@@ -132,7 +142,9 @@ class StreamReader:
         Ends at `until`, on `close`, and with `tail=False` at the end of the stream.
 
         Raises `EndOfStreamError` when a tailing reader reaches the end of a sealed stream; `TruncatedError` if unread
-        records were truncated; `IdleReaderError`, `CorruptEntryError`, `ArchiveError`, and the client's read errors.
+        records were truncated; `StreamNotFoundError` if the stream was deleted, even if its name is in use again;
+        `IdleReaderError`, `CorruptEntryError`, `ArchiveError`. In an outage even a tailing reader raises the client's
+        errors, such as `BookieUnavailableError`: iterate again to retry at `position`.
         """
         closes = self._closes
         try:
@@ -156,9 +168,10 @@ class StreamReader:
 
     # --- shared with the sync reader ---
 
-    async def _resolve(self) -> None:
+    async def _resolve(self, min_txid: int = -1) -> None:
         start = self._cursor.position
-        self._cursor.resolved(start, *await resolve(self._history, start, self._options))
+        position, start_txid = await resolve(self._history, start, self._options)
+        self._cursor.resolved(start, position, max(min_txid, start_txid))
 
     def _ready(self, closes: int) -> bool:
         """Whether records can be taken without waiting. Raises if the reader has lost its lock."""
@@ -220,7 +233,7 @@ class StreamReader:
         scan = Scan(self._history, self._options, await self.locate(), cursor.min_txid)
         async with aclosing(scan.batches()) as batches:
             async for batch in batches:
-                yield batch
+                yield batch if batch is None or self._right is None else self._origin.tag(batch)
         if until is not None and scan.reached_until:
             yield None  # resumed once the buffer is empty
             if isinstance(at := cursor.position, DLSN) and cursor.epoch == epoch:

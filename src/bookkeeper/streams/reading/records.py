@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import repeat
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ..dlsn import DLSN
+from ..errors import CorruptEntryError
 from ..formats.keyed import Headers, KeyedRecord
 from ..formats.segment import SegmentMetadata
 from ..formats.stored import StoredRecords
@@ -63,7 +64,15 @@ class DecodedRecord(Record):
     __slots__ = ()
 
     def _decoded(self) -> KeyedRecord:
-        return KeyedRecord.decode(self.payload)
+        try:
+            return KeyedRecord.decode(self.payload)
+        except CorruptEntryError as error:
+            entry = f"{self.segment}/{self.entry}"
+            error.args = (
+                f"record {entry}/{self.slot}: {error}; read its stored bytes with record.payload (--raw), or continue "
+                f"at {entry}/{self.slot + 1} (--from). Append values without a key with key=None",
+            )
+            raise
 
 
 class RecordBatch(NamedTuple):
@@ -90,11 +99,14 @@ class RecordBatch(NamedTuple):
     def payloads(self) -> list[bytes]:
         return list(self.stored.payloads)
 
+    def _record_type(self) -> type[Record]:
+        return Record
+
     def records(self) -> Iterator[Record]:
         stored, before = self.stored, self.segment.sequence_id - 1
         return map(
             tuple.__new__,  # much faster than a call of the class
-            repeat(DecodedRecord if isinstance(self, KeyedBatch) else Record),
+            repeat(self._record_type()),
             zip(
                 stored.payloads,
                 stored.txids,
@@ -111,3 +123,33 @@ class KeyedBatch(RecordBatch):
     """A batch of a keyed stream."""
 
     __slots__ = ()
+
+    def _record_type(self) -> type[Record]:
+        return DecodedRecord
+
+
+class Origin:
+    """Recognises the records of one reader.
+
+    A record is a tuple with fixed fields, and two streams can hold equal ones. The tag is therefore a private subclass,
+    which costs nothing per record. Copies and pickles are untagged.
+    """
+
+    def __init__(self) -> None:
+        self._batch_types: dict[type[RecordBatch], type[RecordBatch]] = {}
+        self._record_types: set[type[Record]] = set()
+
+    def tag(self, batch: RecordBatch) -> RecordBatch:
+        kind = type(batch)
+        if kind not in self._batch_types:
+            record_type = _subclass(batch._record_type())
+            self._record_types.add(record_type)
+            self._batch_types[kind] = _subclass(kind, _record_type=lambda _: record_type)
+        return self._batch_types[kind](*batch)
+
+    def owns(self, record: Record) -> bool:
+        return type(record) in self._record_types
+
+
+def _subclass(base: type, **methods: object) -> type[Any]:
+    return type(base.__name__, (base,), {"__slots__": (), "__reduce__": lambda self: (base, tuple(self)), **methods})

@@ -38,13 +38,13 @@ class ReadRight:
         for lock in self._locks:
             lock.check()
 
-    async def commit(self, position: DLSN, *, forward_only: bool = False) -> None:
+    async def commit(self, position: DLSN, *, forward_only: bool = False, min_txid: int = -1) -> None:
         """Store where the subscriber goes on."""
         if self._subscriber is None:
             raise IncorrectParameterError("the reader has no subscriber: pass one to open_reader")
         async with self._committing:
             await self._subscriptions._store(
-                self._subscriber, position, forward_only=forward_only, lock=self._locks[-1]
+                self._subscriber, position, forward_only=forward_only, lock=self._locks[-1], min_txid=min_txid
             )
 
     async def release(self) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
@@ -15,9 +16,11 @@ from ..dlsn import DLSN
 from ..errors import EndOfStreamError, TruncatedError
 from ..formats.records import END_TXID
 from ..formats.segment import SegmentMetadata, Truncation
-from .cursor import after, find_txid, numbered
+from .cursor import after, find_start, find_txid, numbered
 from .history import History, visible_end
 from .scan import Scan, ScanOptions
+
+log = logging.getLogger(__name__)
 
 EARLIEST = DLSN(0, 0, 0)
 """Start at the oldest retained record."""
@@ -78,7 +81,16 @@ def checked_start(given: object) -> StartAt:
 async def resolve(history: History, start: StartAt, options: ScanOptions) -> tuple[DLSN, int]:
     """Return the position, and the lowest transaction id to read from there on. Raises `TruncatedError`."""
     segments = await history.segments()
+    if start == EARLIEST and not options.ignore_truncation:  # a fixed position reveals a later truncation
+        first = find_start(segments, EARLIEST)
+        return after(segments) if first is None else first.position, -1
     if isinstance(start, DLSN):
+        if start > after(segments):
+            log.warning(
+                "position %d/%d/%d is beyond the end of the stream: records appended before it will not be read; "
+                "check that the position belongs to this stream",
+                *start,
+            )
         if start.segment and not options.skip_truncated and (options.until is None or start < options.until):
             await history.check_retained(segments, start, ignore_truncation=options.ignore_truncation)
         return start, -1

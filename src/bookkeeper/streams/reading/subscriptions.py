@@ -1,7 +1,10 @@
 """Positions that readers keep with the stream (spec streams §11).
 
     <stream>/subscribers/<id>             the position to go on from, as text; empty: none yet
-    <stream>/subscribers/<id>/readLock    who reads for this subscriber now
+    <stream>/subscribers/<id>/readLock    who reads for this subscriber now; its data: empty, or "POSITION TXID"
+
+"POSITION TXID" keeps a start at a transaction id until a record is acknowledged: a reader that resumes at exactly this
+position omits lower ids. Java ignores it.
 
 A subscriber has a name of its own choice. What it has not read stays in the stream, if the stream's retention protects
 subscribers, and they do from their first reader on. Java stores the position of the last record that was read, and
@@ -54,6 +57,12 @@ class Subscriptions:
             subscriber, checked_position(position), expected=None if expected is None else checked_position(expected)
         )
 
+    async def _min_txid(self, subscriber: str, position: DLSN) -> int:
+        """Return the lowest transaction id to read when resuming at `position`, or -1."""
+        node = await self._tree.get(self._paths.subscriber_lock(subscriber), fresh=True)
+        at, _, txid = (b"" if node is None else node.data).partition(b" ")
+        return int(txid) if at == str(position).encode() and txid.isdigit() else -1
+
     async def _store(
         self,
         subscriber: str,
@@ -62,9 +71,12 @@ class Subscriptions:
         expected: DLSN | None = None,
         forward_only: bool = False,
         lock: LogLock | None = None,
+        min_txid: int = -1,
     ) -> None:
         """With `lock`, store only while it is held."""
         path, data = self._paths.subscriber(subscriber), str(position).encode()
+        start_path = self._paths.subscriber_lock(subscriber)
+        start = b"%b %d" % (data, min_txid) if min_txid > 0 else b""
         while True:
             guard = [] if lock is None else await lock.guard()
             node = await self._tree.get(path, fresh=True)
@@ -79,7 +91,10 @@ class Subscriptions:
                     await self._tree.make(self._paths.subscribers)
                     await self._tree.create(path, data)
                 else:
-                    await self._tree.commit([*guard, Write(path, data, node.version)])
+                    writes = [Write(path, data, node.version)]
+                    if (old := await self._tree.get(start_path)) is not None and old.data != start:
+                        writes.append(Write(start_path, start, old.version))
+                    await self._tree.commit([*guard, *writes])
                 return
             except (RecordChanged, RecordExists, NoSuchRecord):
                 continue  # look again
