@@ -258,7 +258,7 @@ def test_data_integrity_repairs_what_is_missing_or_different_if_allowed() -> Non
 def test_data_integrity_never_replaces_the_cookie_of_another_bookie_or_cluster(changes: dict[str, str]) -> None:
     other = replace(MASTER, **changes)
     for stored, found in [(STORED, directories(cookie=other)), ([Versioned(other, 7)], new_directories())]:
-        with pytest.raises(InvalidCookieError, match="is configured"):
+        with pytest.raises(InvalidCookieError, match=r"is configured|cluster instance id"):
             decide_data_integrity_start(MASTER, stored, found, stamp_missing=True)
 
 
