@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import concurrent.futures
 import contextlib
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine, Iterator
+from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -87,6 +89,16 @@ class Blocking:
             return self._wait(future, Deadline(timeout), "it was cancelled")
         except BaseException:
             future.cancel()
+            raise
+
+    def _call_started(self, work: Coroutine[Any, Any, T], timeout: float | None) -> T:
+        """Like `_call`, but never cancel the coroutine before its first step, so that a `close` always begins."""
+        future = self._submit(work)
+        try:
+            return self._wait(future, Deadline(timeout), "it was cancelled")
+        except BaseException:
+            with suppress(LoopEnded):  # one loop iteration creates the task, and the next runs its first step
+                self._thread.call_soon(lambda: asyncio.get_running_loop().call_soon(future.cancel))
             raise
 
     def _wait(self, future: concurrent.futures.Future[T], deadline: Deadline, what: str) -> T:

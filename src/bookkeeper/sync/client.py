@@ -71,7 +71,7 @@ class BookKeeper(ClosedAtExit, Blocking):
         self._may_wait()
         if not self._thread.ended:
             with contextlib.suppress(ClientClosedError):  # another thread was faster
-                self._call(self._client.close(), timeout)
+                self._call_started(self._client.close(), timeout)
         self._thread.stop()
 
     def create_ledger(

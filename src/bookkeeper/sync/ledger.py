@@ -176,7 +176,7 @@ class LedgerReader(ClosedAtExit, Readable):
     def close(self, *, timeout: float | None = None) -> None:
         """Stop watching the metadata. Does not close the ledger. Idempotent."""
         with contextlib.suppress(ClientClosedError):  # the client's end was the reader's too
-            self._call(self._ledger.close(), timeout)
+            self._call_started(self._ledger.close(), timeout)
 
 
 class Writer(Readable):
@@ -217,7 +217,7 @@ class Writer(Readable):
         deadline = Deadline(timeout)
         if drain:
             self._queue.pass_mark(deadline)
-        self._call(self._ledger.close(drain=drain), deadline.left())
+        self._call_started(self._ledger.close(drain=drain), deadline.left())
 
 
 class LedgerWriter(Writer):

@@ -130,7 +130,7 @@ class Namespace(ClosedAtExit, Blocking):
         self._may_wait()
         if not self._thread.ended:
             with contextlib.suppress(ClientClosedError):  # another thread was faster
-                self._call(self._namespace.close(), timeout)
+                self._call_started(self._namespace.close(), timeout)
         if self._owns_thread:
             self._thread.stop()
 
@@ -646,7 +646,7 @@ class StreamWriter(Blocking):
         deadline = Deadline(timeout)
         self._queue.pass_mark(deadline)
         try:
-            return self._call(call(), deadline.left())
+            return self._call_started(call(), deadline.left())
         except BookKeeperError:
             if self._writer._sender.failure is not None:
                 self._queue.unreported.clear()
@@ -753,7 +753,7 @@ class StreamReader(Blocking):
         """End all waits and iterations, and release the reader's locks. A reader without locks can be used again."""
         if not self._thread.ended:
             with contextlib.suppress(ClientClosedError):
-                self._call(self._reader.close(), timeout)
+                self._call_started(self._reader.close(), timeout)
 
     def read(self, most: int = 500, *, timeout: float | None = None) -> list[Record]:
         """Wait for the next record and return it with the others of its entry; empty on timeout and at the end."""
