@@ -246,13 +246,13 @@ async def test_a_transaction_with_one_refusal_does_nothing(store: StoreUnderTest
 async def test_a_transaction_larger_than_the_store_takes_is_refused(store: StoreUnderTest) -> None:
     tree = await tree_of(store)
     limits = tree.limits
-    changes = [Create(at(store, f"{n:05d}")) for n in range(10_001)]
+    changes = [Create(at(store, f"{n:05d}")) for n in range(20_001)]
     if limits == TransactionLimits():
         assert len(await tree.commit(changes)) == len(changes)
         return
     with pytest.raises(RecordTooLarge):
         await tree.commit(changes)
-    holds = max(n for n in range(0, len(changes), 100) if limits.hold(changes[:n]))
+    holds = max(n for n in range(0, len(changes), 500) if limits.hold(changes[:n]))
     assert holds >= 1_500
     assert len(await tree.commit(changes[:holds])) == holds
 

@@ -8,7 +8,6 @@ import contextlib
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Coroutine, Iterator
-from contextlib import suppress
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
@@ -97,7 +96,7 @@ class Blocking:
         try:
             return self._wait(future, Deadline(timeout), "it was cancelled")
         except BaseException:
-            with suppress(LoopEnded):  # one loop iteration creates the task, and the next runs its first step
+            with contextlib.suppress(LoopEnded):  # one loop iteration creates the task, the next starts it
                 self._thread.call_soon(lambda: asyncio.get_running_loop().call_soon(future.cancel))
             raise
 
