@@ -15,6 +15,7 @@ from bookkeeper.errors import BookKeeperError, NoSuchLedgerOnMetadataError, NotO
 from bookkeeper.metadata.api import ANY
 from bookkeeper.metadata.tree import Check, Operation, Write, Written
 from bookkeeper.streams.names.head import LogHead
+from bookkeeper.streams.names.lock import LogLock
 from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.policy import WritePolicy
 from tests.simulation.scenario import Scenario, play
@@ -107,6 +108,10 @@ def test_s17_without_versions_the_chain_has_two_leaders(monkeypatch: pytest.Monk
         ]
         return await commit(self, anyhow, **keywords)
 
+    async def unguarded(self: LogLock) -> list[Check]:
+        return []
+
     monkeypatch.setattr(LogHead, "_commit", careless)
+    monkeypatch.setattr(LogLock, "guard", unguarded)
     with pytest.raises((AssertionError, BookKeeperError, pytest.fail.Exception)):
         play(story, bookies=4)

@@ -119,6 +119,8 @@ def test_a_store_that_is_gone_for_a_minute_costs_the_writer_and_no_record() -> N
                     await writer.append(b"%d" % n)
                     acknowledged.append(b"%d" % n)
                     if n == 2:
+                        while not found:  # the reader needs the store to open the segment
+                            await asyncio.sleep(0.01)
                         for machine in ("w", "r"):
                             s.cut(machine, "store")
 

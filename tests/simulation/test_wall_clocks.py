@@ -40,6 +40,8 @@ READERS = {
     "spark/jobs/offloading.py": "how old a segment is; one that is offloaded too early is there twice",
     "streams/publishing/publisher.py": "as `streams/writer.py`",
     "streams/publishing/staged.py": "when a run was heard of last; clocks may differ by hours",
+    "streams/reading/history.py": "whether a reader's start time lies in the past",
+    "streams/sender.py": "when a segment was completed",
     "streams/writer.py": "when a segment was completed, for people; a txid where none is given, never a lower one",
 }
 """Modules that ask for the time of day, and what for."""

@@ -57,7 +57,7 @@ def test_compaction_leaves_the_choice_to_who_has_set_it() -> None:
 
 
 class SlowLogs(RealRuntime):
-    """By its clock the sync of an entry log takes a second."""
+    """By its clock the sync of an entry log takes a minute, longer than any real pause between flushes."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -72,7 +72,7 @@ class SlowLogs(RealRuntime):
 
             def fdatasync(self) -> None:
                 super().fdatasync()
-                runtime.synced += 1.0
+                runtime.synced += 60.0
 
         class Files(RealFiles):
             def open(self, path: str, mode: str = "r") -> File:

@@ -175,6 +175,6 @@ async def test_a_stopped_thread_refuses_at_once() -> None:
 
 
 def test_many_entries_are_cut_into_bounded_chunks() -> None:
-    assert [len(chunk) for chunk in chunks([b""] * 2500, bytes)] == [1024, 1024, 452]
-    assert [len(chunk) for chunk in chunks([bytes(400_000)] * 7, bytes)] == [3, 3, 1]
-    assert list(chunks([], bytes)) == []
+    assert [len(chunk) for chunk in chunks([b""] * 2500, bytes, 1024, 1 << 20)] == [1024, 1024, 452]
+    assert [len(chunk) for chunk in chunks([bytes(400_000)] * 7, bytes, 1024, 1 << 20)] == [3, 3, 1]
+    assert list(chunks([], bytes, 1024, 1 << 20)) == []

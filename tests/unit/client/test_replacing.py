@@ -21,11 +21,11 @@ async def test_a_bookie_that_comes_while_one_is_replaced_takes_its_place(monkeyp
         assert len(bookies.writable) == 3
         read = ledgers.read
 
-        async def read_late(ledger_id: int) -> Versioned[LedgerMetadata]:
+        async def read_late(ledger_id: int, *, fresh: bool = False) -> Versioned[LedgerMetadata]:
             await cluster.register(cluster.bookies[3], Mode.WRITABLE)
             while len(bookies.writable) < 4:
                 await bookies.changed(bookies.writable)
-            return await read(ledger_id)
+            return await read(ledger_id, fresh=fresh)
 
         async with await client.create_ledger(ensemble_size=3, write_quorum=3, ack_quorum=2, password=b"p") as writer:
             await writer.append(b"0")

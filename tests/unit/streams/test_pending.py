@@ -90,9 +90,8 @@ async def test_another_owner_ends_all_of_them(store: StoreUnderTest) -> None:
     await writer.append(b"a")
     await writer.flush()  # or its control record may meet the fence first
     await (await writer_of(store.another())).close()
-    future = writer.append_nowait(b"b")
-    with pytest.raises(NotOwnerError):
-        await future
+    with pytest.raises(NotOwnerError):  # at the call, if the slowest bookie has already reported the fence
+        await writer.append_nowait(b"b")
     with pytest.raises(NotOwnerError):
         await writer.append(b"c")
     await writer.abort()
