@@ -119,8 +119,15 @@ async def reinitialise_metadata(cluster, rng):
     """The root is deleted under running bookies, and a set-up job creates a new cluster in its place."""
     async with _rolled_back(cluster, rng):
         await asyncio.to_thread(cluster.zookeeper.delete_all, "/ledgers")
-        await cluster.run("shell", "initnewcluster")
+        code, _ = await cluster.attempt("shell", "initnewcluster")
+        if code != 0:  # a bookie has recreated part of the root; this time the job gets there first
+            with contextlib.ExitStack() as stack:
+                for bookie in cluster.bookies:
+                    stack.enter_context(bookie.paused())
+                await asyncio.to_thread(cluster.zookeeper.delete_all, "/ledgers")
+                await cluster.run("shell", "initnewcluster")
         await asyncio.sleep(COLLECTION_SECONDS)
+        assert any(each.running for each in cluster.bookies), "no bookie stayed up to collect garbage"
 
 
 async def restore_old_snapshot(cluster, rng):

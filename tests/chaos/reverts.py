@@ -21,6 +21,7 @@ REVERTS = {
     "empty-bookie": {"bookie.bookie.protect": _returning(0)},
     "cluster-identity": {
         "metadata.identity.ClusterPin.check": lambda self, found: None,
+        "metadata.zookeeper.registration.ZooKeeperRegistry._follow_instance": _returning(None),
         "bookie.storage.collection.store_guard.StoreGuard.allows_deletion": _returning(True),
     },
 }
