@@ -226,7 +226,7 @@ def directories_may_change_places(monkeypatch: pytest.MonkeyPatch) -> None:
 def lost_mounts_are_made_anew(monkeypatch: pytest.MonkeyPatch) -> None:
     """DF-11."""
 
-    def measure(files: Any, roots: Any) -> dict[str, DiskUsage | OSError]:
+    def measure(files: Any, roots: Any, stamped: bool = True) -> dict[str, DiskUsage | OSError]:
         for root in roots:
             files.makedirs(bookie_disks.current(root))
         return {root: DiskUsage(1 << 40, 1 << 39, 1) for root in roots}
