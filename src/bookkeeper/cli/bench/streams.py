@@ -60,11 +60,10 @@ def write(
             async with await _fresh(
                 namespace, name, WritePolicy(compression=Compression.LZ4) if lz4 else None
             ) as writer:
-                deadline = runtime.now() + seconds
                 if batch == 1:
-                    feeding = _feed(runtime, writer, payloads[0], window, deadline, result, stop)
+                    feeding = _feed(runtime, writer, payloads[0], window, seconds, result, stop)
                 else:
-                    feeding = _feed_batches(runtime, writer, payloads, sets, deadline, result, stop)
+                    feeding = _feed_batches(runtime, writer, payloads, sets, seconds, result, stop)
                 await all_done(runtime, [feeding], seconds, result)
         return report(result, as_json, stop, stream=name)
 
@@ -92,12 +91,13 @@ async def _feed(
     writer: StreamWriter,
     payload: bytes,
     window: int,
-    deadline: float,
+    seconds: float,
     result: Result,
     stop: Stop,
 ) -> None:
     """Keep `window` records under way, each given by itself."""
     under_way: deque[tuple[asyncio.Future[DLSN], float]] = deque()
+    deadline = runtime.now() + seconds
     while runtime.now() < deadline and stop.signal is None:
         while len(under_way) < window:
             under_way.append((writer.append_nowait(payload), runtime.now()))
@@ -122,11 +122,12 @@ async def _feed_batches(
     writer: StreamWriter,
     payloads: list[bytes],
     sets: bool,
-    deadline: float,
+    seconds: float,
     result: Result,
     stop: Stop,
 ) -> None:
     async def worker() -> None:
+        deadline = runtime.now() + seconds
         while (began := runtime.now()) < deadline and stop.signal is None:
             await writer.append_batch(payloads, as_sets=sets)
             result.latency.record(runtime.now() - began, len(payloads))
@@ -221,7 +222,7 @@ async def _follow(
     async def feed() -> None:
         count = 0
         while (elapsed := runtime.now() - started) < seconds and stop.signal is None:
-            while count < int(elapsed * rate):
+            while count <= int(elapsed * rate):
                 sent.append(runtime.now())
                 writer.append_nowait(bytes(result.size))
                 count += 1
