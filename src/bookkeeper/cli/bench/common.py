@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
 from typing import Annotated, Any
 
+import rich.progress  # noqa: F401  (loaded now, so that the import is not part of the measured time)
 import typer
 
 from ...runtime import Runtime
