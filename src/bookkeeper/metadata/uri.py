@@ -8,6 +8,8 @@
 | etcd | etcd servers | scope |
 | sqlite | none | absolute path of the database file; `?root=` names one of several clusters in it |
 | memory | a name | ignored |
+
+Pulsar's `metadata-store:zk:<servers>[/<chroot>]` means `zk+hierarchical://<servers>[/<chroot>]/ledgers`.
 """  # noqa: E501
 
 from __future__ import annotations
@@ -23,6 +25,10 @@ MANAGERS = ("flat", "hierarchical", "longhierarchical", "ms")
 """Ledger managers a `zk` address may name; `null` and nothing mean: as the cluster's LAYOUT says."""
 
 EXAMPLE = "zk+hierarchical://zk1:2181;zk2:2181/ledgers"
+
+PULSAR_PREFIX = "metadata-store:"
+PULSAR_ROOT = "/ledgers"
+_OTHER_PULSAR_STORES = ("etcd:", "oxia:", "rocksdb:", "memory:")
 
 _MANAGER_OF_CLASS = {
     "org.apache.bookkeeper.meta.HierarchicalLedgerManagerFactory": "hierarchical",
@@ -51,6 +57,11 @@ class ServiceUri:
         """Hosts as ZooKeeper clients take them."""
         return ",".join(self.hosts)
 
+    @property
+    def pulsar_chroot(self) -> str | None:
+        """The chroot of a `metadata-store:` address, possibly empty; None for any other address."""
+        return self.path.removesuffix(PULSAR_ROOT) if self.text.lower().startswith(PULSAR_PREFIX) else None
+
     def __str__(self) -> str:
         return self.text
 
@@ -61,7 +72,10 @@ def parse_service_uri(text: str) -> ServiceUri:
     def wrong(what: str) -> ConfigurationError:
         return ConfigurationError(f"metadata service address {text!r}: {what}; an example is {EXAMPLE}")
 
-    full_scheme, separator, rest = text.strip().partition("://")
+    address = text.strip()
+    if address.lower().startswith(PULSAR_PREFIX):
+        address = _from_pulsar(address[len(PULSAR_PREFIX) :], wrong)
+    full_scheme, separator, rest = address.partition("://")
     if not separator:
         raise wrong("there is no ://")
     scheme, *managers = full_scheme.lower().split("+")
@@ -88,6 +102,16 @@ def parse_service_uri(text: str) -> ServiceUri:
 
 class _Wrong(Protocol):
     def __call__(self, what: str, /) -> ConfigurationError: ...
+
+
+def _from_pulsar(store: str, wrong: _Wrong) -> str:
+    """Pulsar takes the path as a chroot, ignores `zkLedgersRootPath`, and always uses the hierarchical layout."""
+    if store.lower().startswith(_OTHER_PULSAR_STORES):
+        raise wrong(f"Pulsar's {store.partition(':')[0]} layout is not supported, only metadata-store:zk:HOST:PORT")
+    servers = store.removeprefix("zk:")  # ZooKeeper is also Pulsar's default
+    if not servers or servers.startswith("/") or "?" in servers or "://" in servers:
+        raise wrong("expected metadata-store:zk:HOST:PORT[;HOST:PORT][/CHROOT]")
+    return f"zk+hierarchical://{servers.rstrip('/')}{PULSAR_ROOT}"
 
 
 def _check_host(host: str, wrong: _Wrong) -> None:

@@ -127,3 +127,24 @@ def test_a_missing_library_is_named_with_the_command_that_installs_it(monkeypatc
     monkeypatch.setitem(sys.modules, "kazoo", None)
     with pytest.raises(ConfigurationError, match=r"pip install 'bookkeeper-ledger\[zookeeper\]'"):
         open_driver("zk://h/l", RealRuntime())
+
+
+@pytest.mark.parametrize(
+    ("store", "hosts", "chroot"),
+    [
+        ("zk:a:2181", ("a:2181",), ""),
+        ("a:2181,b:2181/", ("a:2181", "b:2181"), ""),
+        ("zk:a:2181;b:2181/pulsar/east", ("a:2181", "b:2181"), "/pulsar/east"),
+        ("zk:a:2181/ledgers", ("a:2181",), "/ledgers"),
+    ],
+)
+def test_a_pulsar_address_has_its_ledgers_below_the_chroot(store, hosts, chroot):
+    uri = parse_service_uri(f"metadata-store:{store}")
+    assert (uri.scheme, uri.manager, uri.hosts, uri.path) == ("zk", "hierarchical", hosts, f"{chroot}/ledgers")
+    assert uri.pulsar_chroot == chroot
+
+
+@pytest.mark.parametrize("store", ["", "zk:", "zk://a:2181", "oxia://a:6648/bk", "etcd:http://a:2379", "rocksdb:/d"])
+def test_other_pulsar_addresses_are_refused(store):
+    with pytest.raises(ConfigurationError, match="metadata-store:zk:HOST:PORT"):
+        parse_service_uri(f"metadata-store:{store}")
