@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 
 from ..client.client import BookKeeper, connect
 from ..config import ServerConfiguration
-from ..errors import BKError, MetadataError
+from ..errors import BKError, BookKeeperError, ConfigurationError, LayoutMismatch, MetadataError
 from ..metadata import configured_service_uri, open_driver
 from ..metadata.api import MetadataDriver
 from ..runtime import Runtime, TaskScope
@@ -25,6 +25,9 @@ from .repair import Repair
 from .worker import ReplicationWorker
 
 log = logging.getLogger(__name__)
+
+START_ATTEMPTS = 3
+"""Unexpected errors after which autorecovery that has never started gives up."""
 
 
 def repair_with(
@@ -62,14 +65,21 @@ class AutoRecovery:
         self.worker = ReplicationWorker(runtime, config, driver, client, self.repair)
         self.auditor: Auditor | None = None
         """While it is elected."""
+        self.running = False
+
+    @property
+    def driver(self) -> MetadataDriver:
+        return self._driver
 
     async def run(self) -> None:
         """Take part, until cancelled."""
         tasks = TaskScope(self._runtime, "autorecovery")
+        self.running = True
         try:
             tasks.spawn(self._stand_for_election(), name="election")
             await self.worker.run()
         finally:
+            self.running = False
             await tasks.close()
 
     async def _stand_for_election(self) -> None:
@@ -88,13 +98,21 @@ class AutoRecovery:
         self.auditor = Auditor(self._runtime, self._config, self._driver, self._client, self.repair)
         tasks = TaskScope(self._runtime, "term")
         try:
-            tasks.spawn(self.auditor.run(), name="auditor")
+            tasks.spawn(_keep_auditing(self.auditor), name="auditor")
             await leadership.lost.wait()
             log.warning("%s is no longer the auditor", self._own)
         finally:
             self.auditor = None
             await tasks.close()
             await leadership.resign()
+
+
+async def _keep_auditing(auditor: Auditor) -> None:
+    """Restart an auditor that fails, because no other can be elected while this process holds the office."""
+    while True:
+        with guarded("auditor"):
+            await auditor.run()
+        await asyncio.sleep(RETRY_SECONDS)
 
 
 @asynccontextmanager
@@ -117,14 +135,31 @@ async def run_autorecovery(
     own: BookieId,
     begins: Callable[[AutoRecovery], None] = lambda _: None,
 ) -> None:
-    """Take part until cancelled. While the store cannot be reached it tries again; `begins` hears of each beginning."""
+    """Run until cancelled, retrying while the store is unreachable. Calls `begins` at each start.
+
+    Raises `ConfigurationError` or `BookKeeperError` if it can never start. After one start, every error is retried.
+    """
+    started, failures = False, 0
+    fatal: BookKeeperError | None = None
     while True:
         with guarded("autorecovery"):
             try:
                 async with connected(runtime, config) as (driver, client):
                     autorecovery = AutoRecovery(runtime, config, own, driver, client)
                     begins(autorecovery)
+                    started = True
                     await autorecovery.run()
-            except (MetadataError, BKError) as error:
-                log.warning("cannot start autorecovery: %s; retrying", error)
+            except (MetadataError, BKError, ConfigurationError) as error:
+                permanent = (ConfigurationError, LayoutMismatch)
+                if not started and (isinstance(error, permanent) or isinstance(error.__cause__, permanent)):
+                    fatal = ConfigurationError(f"cannot start autorecovery: {error}")
+                else:
+                    log.warning("cannot start autorecovery: %s; retrying", error)
+            except Exception as error:
+                failures += 1
+                if not started and failures == START_ATTEMPTS:
+                    fatal = BookKeeperError(f"cannot start autorecovery after {failures} attempts: {error!r}")
+                raise
+        if fatal is not None:
+            raise fatal
         await asyncio.sleep(RETRY_SECONDS)
