@@ -30,7 +30,8 @@ LAYERS: dict[str, int] = {
     "peers": 5,
     "sync": 5,
     "spark": 5,
-    "cli": 6,
+    "console": 6,
+    "cli": 7,
 }
 """A package imports only from lower layers. The packages of layer 0 may also import each other."""
 

@@ -30,6 +30,7 @@ from .promises import REFUSED, REFUSED_BY_CLIENTS, as_written, refusal
 log = logging.getLogger(__name__)
 
 SECURITY_KEYS = frozenset({"zkAuth", "zkEnableSecurity", *REFUSED, *REFUSED_BY_CLIENTS})
+SECURITY_KEYS |= {"httpServerTlsEnable", "httpServerAdminTokenPath", "httpServerReadOnlyTokenPath"}
 """An empty variable resets other settings to their defaults, but leaves these as the file has them."""
 
 
@@ -185,8 +186,7 @@ _JAVA_ONLY = """
     entryFormatterClass ledgerManagerFactoryDisableClassCheck enableHealthCheck enableStatistics
     codahaleStatsPrefix codahaleStatsOutputFrequencySeconds codahaleStatsGraphiteEndpoint
     codahaleStatsCSVEndpoint codahaleStatsSlf4jEndpoint codahaleStatsJmxEndpoint limitStatsLogging
-    httpServerClass httpServerKeyStorePath httpServerKeyStorePassword httpServerTrustStorePath
-    httpServerTrustStorePassword entryLogPerLedgerEnabled fileInfoFormatVersionToWrite fileInfoMaxIdleTime
+    httpServerClass entryLogPerLedgerEnabled fileInfoFormatVersionToWrite fileInfoMaxIdleTime
     openFileLimit pageLimit pageSize skipListSizeLimit
     reppEnableValidation reppDisallowBookiePlacementInRegionFeatureName
     reppDisableDurabilityFeatureName allocatorPoolingConcurrency allocatorOutOfMemoryPolicy
@@ -561,7 +561,7 @@ class ServerConfiguration(StoreSettings):
     exposeDefaultJVMMetrics: bool = True
     """Publish process metrics, such as CPU time and memory."""
     httpServerEnabled: bool = False
-    """Serve the HTTP admin API and `/metrics`. The API has no authentication."""
+    """Serve the HTTP admin API and `/metrics`."""
     httpServerPort: int = Field(8080, ge=0, le=65535)
     """Port of the HTTP server."""
     httpServerHost: str = "0.0.0.0"
@@ -570,7 +570,28 @@ class ServerConfiguration(StoreSettings):
     """Comma-separated host names that browsers may use to reach the HTTP API, besides IP addresses, localhost and the
     names of this host; `*` allows all. Not a Java key."""
     httpServerTlsEnable: bool = False
-    """Serve HTTPS."""
+    """Serve HTTPS instead of HTTP."""
+    httpServerKeyStorePath: str | None = None
+    """Private key and certificate chain for HTTPS, as JKS, PKCS12 or PEM."""
+    httpServerKeyStorePassword: str | None = Field(None, repr=False)
+    """Password of that key store."""
+    httpServerKeyStorePasswordPath: str | None = None
+    """File that contains that password. Not a Java key."""
+    httpServerCertificatePath: str | None = None
+    """PEM certificate chain, if the key store contains only the key. Not a Java key."""
+    httpServerTrustStorePath: str | None = None
+    """Authorities trusted to sign the certificates of HTTPS peers, as JKS, PKCS12 or PEM."""
+    httpServerTrustStorePassword: str | None = Field(None, repr=False)
+    """Password of that trust store."""
+    httpServerTrustStorePasswordPath: str | None = None
+    """File that contains that password. Not a Java key."""
+    httpServerTlsClientAuthentication: bool = True
+    """With HTTPS, require a client certificate for everything except probes. Not a Java key."""
+    httpServerAdminTokenPath: str | None = None
+    """File of bearer tokens, one per line, that may use the whole HTTP API. Not a Java key."""
+    httpServerReadOnlyTokenPath: str | None = None
+    """File of bearer tokens, one per line, that may use metrics, the console and requests that change nothing. Not a
+    Java key."""
 
     # autorecovery
     autoRecoveryDaemonEnabled: bool = False

@@ -224,6 +224,10 @@ class EnsemblePlacement:
         if self.adherence(ensemble, quorums) is Adherence.FAIL:
             self._stats.ENSEMBLE_NOT_ADHERING_TO_PLACEMENT_POLICY_TOTAL += 1
 
+    def location(self, bookie: BookieId) -> str:
+        """The last known network location of a bookie, else the policy's default."""
+        return self._locations.of(bookie)
+
     def adherence(self, ensemble: Sequence[BookieId], quorums: Quorums) -> Adherence:
         """How well an ensemble stands, by the policy."""
         self._follow()
