@@ -1,0 +1,40 @@
+"""Secrets from files. Errors name the file, never its content."""
+
+from __future__ import annotations
+
+from ..errors import ConfigurationError
+
+MAX_FILE_BYTES = 4 << 20
+
+
+def read_bytes(path: str, what: str) -> bytes:
+    """The content of a small file that errors call `what`. Raises `ConfigurationError`."""
+    try:
+        with open(path, "rb") as file:
+            data = file.read(MAX_FILE_BYTES + 1)
+    except (OSError, ValueError) as error:
+        raise ConfigurationError(f"cannot read the {what} {path}: {getattr(error, 'strerror', error)}") from None
+    if len(data) > MAX_FILE_BYTES:
+        raise ConfigurationError(f"the {what} {path} is larger than {MAX_FILE_BYTES >> 20} MiB: check the path")
+    return data
+
+
+def read_text(path: str, what: str) -> str:
+    """Like `read_bytes`, for UTF-8 text."""
+    try:
+        text = read_bytes(path, what).decode("utf-8-sig")
+    except UnicodeDecodeError:
+        text = "\0"
+    if "\0" in text:
+        raise ConfigurationError(f"the {what} {path} is not UTF-8 text: save it as UTF-8")
+    return text
+
+
+def read_secret(path: str) -> str:
+    """The text of a file without surrounding white space, as Java reads passwords. It may be empty."""
+    return read_text(path, "secret file").strip(" \t\r\n")
+
+
+def secret(value: str | None, path: str | None) -> str | None:
+    """A secret that is given directly or in a file. The file wins."""
+    return read_secret(path) if path else value
