@@ -229,6 +229,32 @@ class StoreSettings(Settings):
     """Largest request that the ZooKeeper servers accept (their `jute.maxbuffer`), in bytes. Not a Java key."""
     zkAuth: str | None = Field(None, repr=False)
     """ZooKeeper credentials as `scheme:credentials`, such as `digest:user:password`. Not a Java key."""
+    zkAuthPath: str | None = None
+    """File that holds the value of `zkAuth`. Not a Java key."""
+    zkAclId: str | None = Field(None, repr=False)
+    """DistributedLog's shared identity. Nodes of streams are then writable only with it, and readable by all."""
+    zkAclIdPath: str | None = None
+    """File that holds the value of `zkAclId`. Not a Java key."""
+    zkSasl: bool | None = None
+    """Authenticate to ZooKeeper with SASL. Default: if the JAAS file has `zkSaslSection`. Not a Java key."""
+    zkSaslSection: str | None = None
+    """JAAS section for ZooKeeper. Default: `Client`. Not a Java key."""
+    zkSaslServiceName: str | None = None
+    """Service name in the Kerberos principals of the ZooKeeper servers. Default: `zookeeper`. Not a Java key."""
+    zkTls: bool | None = None
+    """Connect to ZooKeeper with TLS. Default: if `zkTlsTrustStore` or `zkTlsKeyStore` is set. Not a Java key."""
+    zkTlsTrustStore: str | None = None
+    """Authorities of ZooKeeper's certificates, as PEM, PKCS12 or JKS. Default: the system's. Not a Java key."""
+    zkTlsTrustStorePasswordPath: str | None = None
+    """File that holds the password of `zkTlsTrustStore`. Not a Java key."""
+    zkTlsKeyStore: str | None = None
+    """Client key and certificate for ZooKeeper, as PEM, PKCS12 or JKS. Not a Java key."""
+    zkTlsKeyStorePasswordPath: str | None = None
+    """File that holds the password of `zkTlsKeyStore`. Not a Java key."""
+    zkTlsCertificatePath: str | None = None
+    """PEM certificate chain, if `zkTlsKeyStore` holds only the key. Not a Java key."""
+    zkTlsHostnameVerification: bool | None = None
+    """Check that a ZooKeeper server's certificate names its host. Default: true. Not a Java key."""
     ledgerManagerType: str | None = None
     """Deprecated. Node layout if the URI names none: `flat`, `hierarchical` or `longhierarchical`."""
     allowShadedLedgerManagerFactoryClass: bool = False
