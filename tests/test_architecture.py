@@ -16,6 +16,7 @@ LAYERS: dict[str, int] = {
     "errors": 0,
     "config": 0,
     "promises": 0,
+    "properties": 0,
     "runtime": 0,
     "version": 0,
     "protocol": 1,

@@ -10,10 +10,14 @@ from __future__ import annotations
 
 import difflib
 import logging
+import re
 from collections.abc import Iterable, Mapping
-from typing import Annotated, Any, Literal, Self
+from itertools import product
+from pathlib import Path
+from typing import Annotated, Any, Literal, Self, get_args
 
 from pydantic import (
+    AfterValidator,
     BaseModel,
     BeforeValidator,
     ConfigDict,
@@ -26,8 +30,11 @@ from pydantic import (
 
 from .errors import ConfigurationError
 from .promises import REFUSED, REFUSED_BY_CLIENTS, as_written, refusal
+from .properties import Definition, Properties
 
 log = logging.getLogger(__name__)
+
+ENVIRONMENT_PREFIXES = ("PULSAR_PREFIX_", "BK_")
 
 SECURITY_KEYS = frozenset({"zkAuth", "zkEnableSecurity", *REFUSED, *REFUSED_BY_CLIENTS})
 SECURITY_KEYS |= {"httpServerTlsEnable", "httpServerAdminTokenPath", "httpServerReadOnlyTokenPath"}
@@ -61,32 +68,29 @@ AutoBool = Annotated[bool | Literal["auto"], WrapValidator(_true_false_or_auto)]
 
 
 def parse_properties(text: str) -> dict[str, str]:
-    """Read a Java properties file. The first definition of a key counts.
+    """Parse the text of a settings file, without following includes. Raises `ConfigurationError`."""
+    return Properties().parse(text).values()
 
-    Raises `ConfigurationError` for a line without a key.
-    """
-    settings: dict[str, str] = {}
-    pending = ""
-    for number, raw in enumerate(text.splitlines(), 1):
-        line = pending + raw.strip()
-        pending = ""
-        if not line or line[0] in "#!":
-            continue
-        if line.endswith("\\"):
-            pending = line[:-1]
-            continue
-        key, separator, value = line.partition("=")
-        if not separator:
-            key, separator, value = line.partition(":")
-        if not separator or not key.strip():
-            raise ConfigurationError(f"line {number} is not `key=value`: {raw.strip()!r}")
-        settings.setdefault(key.strip(), value.strip())
-    return settings
+
+def _java_number(value: object, annotation: object) -> object:
+    """Convert the number forms that Java accepts and pydantic does not: `0xFA0`, `0b11` and `0.97f`."""
+    kinds = (annotation, *get_args(annotation))
+    if not isinstance(value, str) or not (int in kinds or float in kinds):
+        return value
+    if re.fullmatch("0x[0-9a-fA-F]+|0b[01]+", value):
+        return int(value, 0)
+    return value[:-1] if float in kinds and re.search(r"[0-9.][fFdD]$", value) else value
 
 
 def _nearest(key: str, known: Iterable[str]) -> str | None:
     near = difflib.get_close_matches(key, known, 1, cutoff=0.8)
     return near[0] if near else None
+
+
+def is_secret(key: str) -> bool:
+    """Whether the value of a setting must never be shown."""
+    field = ServerConfiguration.model_fields.get(key) or ClientConfiguration.model_fields.get(key)
+    return field is not None and not field.repr
 
 
 class Settings(BaseModel):
@@ -98,7 +102,12 @@ class Settings(BaseModel):
     def from_mapping(cls, values: Mapping[str, Any], *, source: str = "configuration") -> Self:
         """Build from keys and values. Raises `ConfigurationError` naming each bad key."""
         cls._report_unknown(values, source)
-        given = {key: value for key, value in values.items() if value != ""}
+        fields = cls.model_fields
+        given = {
+            key: _java_number(value, fields[key].annotation) if key in fields else value
+            for key, value in values.items()
+            if value != ""
+        }
         try:
             settings = cls(**given)
         except ValidationError as error:
@@ -117,28 +126,51 @@ class Settings(BaseModel):
     @classmethod
     def from_file(cls, path: str, *, text: str, environ: Mapping[str, str] | None = None, **overrides: Any) -> Self:
         """Build from the text of a properties file, `BK_*` variables and overrides; later sources win."""
-        try:
-            values: dict[str, Any] = dict(parse_properties(text))
-        except ConfigurationError as error:
-            raise ConfigurationError(f"{path}: {error}") from None
-        values.update(cls.environment_values(environ or {}))
-        values.update({key: value for key, value in overrides.items() if value is not None})
-        return cls.from_mapping(values, source=path)
+        properties = Properties(environ).parse(text, Path(path))
+        return cls.from_properties(properties.overridden(cls.environment_definitions(environ or {})), overrides, path)
 
     @classmethod
-    def environment_values(cls, environ: Mapping[str, str]) -> dict[str, str]:
-        """The settings among the `BK_*` variables. Others, such as BK_HOME, have nothing to do with settings."""
+    def from_properties(
+        cls, properties: Properties, overrides: Mapping[str, Any], source: str, *, quiet: bool = False
+    ) -> Self:
+        """Build from parsed definitions and the `overrides` that are not None. `quiet` suppresses warnings."""
+        given = {key: value for key, value in overrides.items() if value is not None}
+        properties = properties.overridden({key: Definition(as_written(given[key]), "command line") for key in given})
+        known = {*cls.known_keys(), "journalDirectory"}
+        values = {
+            key: properties.value(key, strict=key in known and not is_secret(key))
+            for key in properties.definitions
+            if key not in given
+        }
+        for key in [key for key in values if key not in known]:
+            value = values.pop(key)
+            if not quiet and key not in properties.referenced:
+                cls._report_unknown({key: value}, properties.origin(key))
+        try:
+            return cls.from_mapping(values | given, source=source)
+        except ConfigurationError as error:
+            origins = [properties.origin(key) for key in values if re.search(rf"\b{key}[:= ]", str(error))]
+            raise ConfigurationError(f"{error} [{'; '.join(origins)}]" if origins else str(error)) from None
+
+    @classmethod
+    def environment_definitions(cls, environ: Mapping[str, str]) -> dict[str, Definition]:
+        """The settings among the `PULSAR_PREFIX_*` and `BK_*` variables; the latter win."""
         known = {*cls.known_keys(), *IGNORED_KEYS}
         found = {}
-        for name, value in environ.items():
-            key = name.removeprefix("BK_")
+        for prefix, (name, value) in product(ENVIRONMENT_PREFIXES, environ.items()):
+            key = name.removeprefix(prefix)
             if key == name or (not value and key in SECURITY_KEYS):
                 continue
             if key in known or key == "journalDirectory":  # the old name of journalDirectories
-                found[key] = value
+                found[key] = Definition(value, name)
             elif near := _nearest(key, known):
-                log.warning("the environment variable %s is not a setting; did you mean BK_%s?", name, near)
+                log.warning("the environment variable %s is not a setting; did you mean %s%s?", name, prefix, near)
         return found
+
+    @classmethod
+    def environment_values(cls, environ: Mapping[str, str]) -> dict[str, str]:
+        """The values of `environment_definitions`."""
+        return {key: definition.text for key, definition in cls.environment_definitions(environ).items()}
 
     def changed_settings(self) -> dict[str, str]:
         """The settings that are not the defaults, written as in a file. Secrets are not shown."""
@@ -311,8 +343,8 @@ class ServerConfiguration(StoreSettings):
     # limits
     maxPendingReadRequestsPerThread: int = 10000
     """Times the thread count: the limit of queued reads per connection; 0 is unlimited."""
-    numReadWorkerThreads: int = Field(8, gt=0)
-    """Threads that read from ledger storage."""
+    numReadWorkerThreads: Annotated[int, AfterValidator(lambda count: count or 8)] = Field(8, ge=0)
+    """Threads that read from ledger storage. 0 selects the default, because disk reads never run on the event loop."""
     numHighPriorityWorkerThreads: int = 8
     """Concurrency reserved for fencing and recovery reads."""
     maxAddsInProgressLimit: int = 0
@@ -825,7 +857,7 @@ class ClientConfiguration(StoreSettings):
     ensemblePlacementPolicy: str = "org.apache.bookkeeper.client.RackawareEnsemblePlacementPolicy"
     """Placement policy: a Java class name, with or without its package, or your own `module:Class`."""
     reppDnsResolverClass: str = "org.apache.bookkeeper.net.ScriptBasedMapping"
-    """Resolver of bookie locations: a Java class name or your own `module:Class`."""
+    """Resolver of bookie locations: `ScriptBasedMapping`, Pulsar's `BookieRackAffinityMapping`, or `module:Class`."""
     networkTopologyScriptFileName: str | None = None
     """Script that prints a location, such as `/rack1`, for each IP address argument."""
     networkTopologyScriptNumberArgs: int = Field(100, gt=0)

@@ -44,7 +44,7 @@ async def test_rolling_swap(new_cluster: MakeCluster, connect: Connect, tools: T
             swaps += 1
             assert await (await other.open(old.ledger, password="s")).read() == expected([100] * 300)
     acked, running = await writer.acked()
-    assert running
+    assert running, await writer.stop_load()
     await writer.load_reaches(acked + 200)
     stopped = await writer.stop_load()
     assert (stopped.failure, swaps) == (0, 8)

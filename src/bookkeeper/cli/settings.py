@@ -1,7 +1,7 @@
 """The settings loader of all commands.
 
-Settings come from a file (`--conf`, else BOOKIE_CONF), then from variables BK_<key>, then from options. The later
-source wins, key by key, so `--uri` never discards the credentials in the file.
+Settings come from a file (`--conf`, else BOOKIE_CONF), then from variables PULSAR_PREFIX_<key> and BK_<key>, then from
+options. The later source wins, key by key, so `--uri` never discards the credentials in the file.
 
 BOOKKEEPER_URI is the default for `--uri`. It yields to the address in the settings when `--conf` is typed, and always
 for commands that act as one bookie. Typer does not read either variable, because it would pass them on as if typed.
@@ -17,9 +17,10 @@ from typing import Annotated, Any
 
 import typer
 
-from ..config import ClientConfiguration, ServerConfiguration, StoreSettings, parse_properties
+from ..config import ClientConfiguration, ServerConfiguration, StoreSettings
 from ..errors import ConfigurationError
 from ..metadata.uri import configured_service_uri, parse_service_uri
+from ..properties import Properties, read_text
 from .output import EXIT_USAGE, fail, remark
 
 ADDRESS_KEYS = ("metadataServiceUri", "zkServers", "zkLedgersRootPath")
@@ -49,15 +50,22 @@ class Sources:
 
     def __init__(self, conf: Path | None, exit_code: int = EXIT_USAGE) -> None:
         self._exit_code = exit_code
-        self._path = conf or os.environ.get("BOOKIE_CONF") or None
-        self.file = self._read(Path(self._path)) if self._path else {}
-        self.values = self.file | ServerConfiguration.environment_values(os.environ)
+        name = conf or os.environ.get("BOOKIE_CONF")
+        self.path = Path(name) if name else None
+        try:
+            self.text = read_text(self.path) if self.path else ""
+            file = Properties(os.environ).parse(self.text, self.path)
+            self.file = file.values()
+            self.properties = file.overridden(ServerConfiguration.environment_definitions(os.environ))
+            self.values = self.properties.values()
+        except ConfigurationError as error:
+            fail(str(error), exit_code)
         self._checked = False
 
     @property
     def empty(self) -> bool:
         """Whether there is neither a file nor a variable that is a setting."""
-        return self._path is None and not self.values
+        return self.path is None and not self.values
 
     def relocated(self) -> list[str]:
         """The `BOOKIE_KEYS` whose value in the file a variable replaces."""
@@ -65,27 +73,15 @@ class Sources:
         named = [key for key in BOOKIE_KEYS if key in self.file or aliases.get(key) in self.file]
         return [key for key in named if self.values.get(key) != self.file.get(key)]
 
-    def _read(self, path: Path) -> dict[str, str]:
-        try:
-            return parse_properties(path.read_text(encoding="utf-8-sig"))
-        except OSError as error:
-            fail(f"cannot read {path}: {error.strerror}", self._exit_code)
-        except UnicodeDecodeError:
-            fail(f"cannot read {path}: it is not UTF-8 text", self._exit_code)
-        except ConfigurationError as error:
-            fail(f"{path}: {error}", self._exit_code)
-
     def load(self, **overrides: Any) -> ServerConfiguration:
         """The settings, with the `overrides` that are not None on top."""
         values = self.values | {key: value for key, value in overrides.items() if value is not None}
         if not values.get("metadataServiceUri") and not values.get("zkServers"):
-            values["metadataServiceUri"] = os.environ.get("BOOKKEEPER_URI", "")
-        if self._checked:  # warn about unknown keys only once
-            known = {*ServerConfiguration.known_keys(), "journalDirectory"}
-            values = {key: value for key, value in values.items() if key in known}
-        self._checked = True
+            overrides["metadataServiceUri"] = os.environ.get("BOOKKEEPER_URI", "")
+        quiet, self._checked = self._checked, True  # warn about unknown keys only once
+        source = str(self.path or "environment")
         try:
-            return ServerConfiguration.from_mapping(values, source=str(self._path or "environment"))
+            return ServerConfiguration.from_properties(self.properties, overrides, source, quiet=quiet)
         except ConfigurationError as error:
             fail(str(error), self._exit_code)
 

@@ -163,6 +163,7 @@ class BookKeeper:
             stats=stats,
             quarantined=self._quarantine,
             pending=self._bookies.pending,
+            tree=driver.tree,
         )
         self.context = ClientContext(
             runtime=runtime,

@@ -161,6 +161,8 @@ class RecordTree(ABC):
     """See the module. All calls raise `ServiceUnavailable`, and `ConfigurationError` for a bad path."""
 
     limits: TransactionLimits
+    cluster_parent = ""
+    """The record that contains the ledgers root; empty at the top, or if ledgers are not part of the tree."""
 
     @abstractmethod
     async def get(self, path: str, *, fresh: bool = False) -> Node | None:

@@ -28,10 +28,11 @@ from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...config import ServerConfiguration, parse_properties
+from ...config import ENVIRONMENT_PREFIXES, ServerConfiguration, parse_properties
 from ...errors import BookKeeperError, ConfigurationError
 from ...metadata import open_driver
 from ...metadata.api import MetadataDriver, Mode
+from ...properties import escape
 from ...runtime import Runtime
 from ...runtime.ports import HOST, free_port, is_free
 from ...types import BookieId
@@ -154,7 +155,8 @@ class LocalCluster:
 
     def _environment(self) -> dict[str, str]:
         """Variables BK_<key> tune the bookies, but may not point them at another store, address or directory."""
-        own = {f"BK_{key}" for key in (*BOOKIE_KEYS, *LOOPBACK, "allowLoopback", *self.settings)}
+        keys = (*BOOKIE_KEYS, *LOOPBACK, "allowLoopback", *self.settings)
+        own = {prefix + key for prefix in ENVIRONMENT_PREFIXES for key in keys}
         return {name: value for name, value in os.environ.items() if name not in own}
 
     def _driver(self) -> MetadataDriver:
@@ -236,7 +238,7 @@ class LocalCluster:
             "diskUsageWarnThreshold": 0.98,
             **self.settings,
         }
-        bookie.configuration.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
+        bookie.configuration.write_text("".join(f"{key}={escape(str(value))}\n" for key, value in settings.items()))
 
     def _spawn(self, bookie: BookieProcess) -> None:
         with bookie.log.open("ab") as log:
@@ -351,7 +353,7 @@ def _known_port(conf: Path) -> int | None:
 
 def _with_setting(text: str, key: str, value: str) -> str:
     """A properties file with one setting changed, or added."""
-    line = f"{key}={value}"
+    line = f"{key}={escape(value)}"
     changed, count = re.subn(rf"(?m)^\s*{re.escape(key)}\s*[=:].*$", lambda _: line, text)
     return changed if count else f"{text.rstrip()}\n{line}\n"
 

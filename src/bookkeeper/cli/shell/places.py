@@ -29,8 +29,8 @@ def configured_for_removal(conf: Path | None) -> ServerConfiguration:
     sources = required(Sources(conf))
     if conf is not None and (keys := sources.relocated()):
         fail(
-            f"the variables {', '.join(f'BK_{key}' for key in keys)} contradict {conf}: unset them, or name the file "
-            "in BOOKIE_CONF if they should apply; nothing was changed",
+            f"the variables {', '.join(map(sources.properties.origin, keys))} contradict {conf}: unset them, or name "
+            "the file in BOOKIE_CONF if they should apply; nothing was changed",
             EXIT_USAGE,
         )
     return sources.load()

@@ -3,6 +3,7 @@
 topology       where bookies stand: `/rack`, or `/region/rack`
 resolver       who knows where: a script, the operator's own class
 locations      the location of each bookie of the cluster, looked up when it appears
+pulsar         the same from Pulsar's rack mapping
 draw           chance: each bookie equally likely, or by free space
 policy         what every policy can answer
 adhering       moving an ensemble that does not stand as it should

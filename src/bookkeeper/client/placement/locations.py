@@ -22,6 +22,29 @@ from .resolver import DNSToSwitchMapping
 log = logging.getLogger(__name__)
 
 
+async def started(
+    resolver: DNSToSwitchMapping | None, config: ClientConfiguration, default: str
+) -> DNSToSwitchMapping | None:
+    """Start a resolver; None if it fails. Raises `ConfigurationError` if racks are enforced and there is none."""
+    if resolver is None:
+        if config.enforceMinNumRacksPerWriteQuorum:
+            raise ConfigurationError(
+                "enforceMinNumRacksPerWriteQuorum needs rack locations: set networkTopologyScriptFileName or "
+                "reppDnsResolverClass"
+            )
+        return None
+    try:
+        await resolver.start()
+    except Exception as error:
+        if config.enforceMinNumRacksPerWriteQuorum:
+            if isinstance(error, ConfigurationError):
+                raise
+            raise ConfigurationError(f"the location resolver failed to start: {error!r}") from error
+        log.warning("%s: assuming that all bookies are in %s", error, default)
+        return None
+    return resolver
+
+
 class Locations:
     """Keeps what the resolver says. Without a resolver, every bookie is at the default location."""
 
@@ -53,22 +76,8 @@ class Locations:
         it; elsewhere it is done without.
         """
         config = self._config
-        if self._resolver is not None:
-            try:
-                await self._resolver.start()
-            except Exception as error:
-                if config.enforceMinNumRacksPerWriteQuorum:
-                    if isinstance(error, ConfigurationError):
-                        raise
-                    raise ConfigurationError(f"the location resolver failed to start: {error!r}") from error
-                log.warning("%s: assuming that all bookies are in %s", error, self._default)
-                self._resolver = None
+        self._resolver = await started(self._resolver, config, self._default)
         if self._resolver is None:
-            if config.enforceMinNumRacksPerWriteQuorum:
-                raise ConfigurationError(
-                    "enforceMinNumRacksPerWriteQuorum needs rack locations: set networkTopologyScriptFileName or "
-                    "reppDnsResolverClass"
-                )
             return
         self._tasks = tasks
         with guarded("resolver of locations"):

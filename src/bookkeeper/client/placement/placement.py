@@ -17,14 +17,16 @@ from typing import TypeVar
 from ...config import ClientConfiguration
 from ...errors import ConfigurationError, NotEnoughBookiesError
 from ...metadata.api import BookieDirectory
+from ...metadata.tree import RecordTree
 from ...runtime import Runtime, TaskScope
 from ...types import BookieId, Quorums
 from ..stats import ClientStats
 from .bookie_watcher import BookieWatcher
 from .default import DefaultEnsemblePlacementPolicy
 from .draw import Draw
-from .locations import Locations
+from .locations import Locations, started
 from .policy import Adherence, EnsemblePlacementPolicy
+from .pulsar import PulsarLocations, uses_pulsar_racks
 from .rackaware import RackawareEnsemblePlacementPolicy
 from .read_order import ReadOrder, ReplicaClass
 from .regionaware import RegionAwareEnsemblePlacementPolicy
@@ -56,6 +58,14 @@ def policy_class(config: ClientConfiguration) -> type[EnsemblePlacementPolicy]:
             f"ensemblePlacementPolicy={name}: give one of {', '.join(POLICIES)}, or module:Class for a custom class"
         )
     return found
+
+
+async def check_placement(runtime: Runtime, config: ClientConfiguration) -> None:
+    """Raise `ConfigurationError` for placement settings that no client can start with. Needs no metadata store."""
+    draw = Draw(runtime.random("placement"), config.bookieMaxMultipleForWeightBasedPlacement)
+    _Placed(policy_class(config), draw, config)
+    if not uses_pulsar_racks(config):
+        await started(make_resolver(runtime, config), config, "the default location")
 
 
 class _Placed:
@@ -94,6 +104,7 @@ class EnsemblePlacement:
         stats: ClientStats,
         quarantined: Container[BookieId] = (),
         pending: Callable[[BookieId], int] = lambda _bookie: 0,
+        tree: RecordTree | None = None,
     ) -> None:
         """`pending` tells how many requests a bookie has yet to answer. Raises `ConfigurationError`."""
         self._runtime = runtime
@@ -101,8 +112,13 @@ class EnsemblePlacement:
         self._quarantined = quarantined
         self._pending = pending
         policy = policy_class(config)
-        resolver = make_resolver(runtime, config)
-        self._locations = Locations(runtime, config, discovery, resolver, policy.default_location)
+        self._locations: Locations | PulsarLocations
+        if uses_pulsar_racks(config):
+            assert tree is not None
+            self._locations = PulsarLocations(runtime, config, discovery, tree, policy.default_location)
+        else:
+            resolver = make_resolver(runtime, config)
+            self._locations = Locations(runtime, config, discovery, resolver, policy.default_location)
         self.bookies = BookieWatcher(runtime, config, discovery, self._locations.locate)
         self.draw = Draw(runtime.random("placement"), config.bookieMaxMultipleForWeightBasedPlacement)
         self._now = _Placed(policy, self.draw, config)

@@ -90,7 +90,9 @@ def make_resolver(runtime: Runtime, config: ClientConfiguration) -> DNSToSwitchM
         found = load_class("reppDnsResolverClass", name, DNSToSwitchMapping)  # type: ignore[type-abstract]
         return found()
     if name.rpartition(".")[2] != SCRIPT:
-        raise ConfigurationError(f"reppDnsResolverClass={name}: give {SCRIPT}, or module:Class for a custom class")
+        raise ConfigurationError(
+            f"reppDnsResolverClass={name}: give {SCRIPT}, BookieRackAffinityMapping, or module:Class for a custom class"
+        )
     if config.networkTopologyScriptFileName:
         return ScriptBasedMapping(runtime, config)
     return None

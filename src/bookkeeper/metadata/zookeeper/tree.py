@@ -71,6 +71,7 @@ class ZooKeeperTree(RecordTree):
 
     def __init__(self, zk: ZooKeeper, max_packet: int, tasks: TaskScope, pacer: Pacer) -> None:
         self.limits = TransactionLimits(bytes=max_packet - REQUEST_OVERHEAD, overhead=zk.operation_overhead)
+        self.cluster_parent = zk.root.rpartition("/")[0]
         self._zk = zk
         self._tasks = tasks
         self._pacer = pacer
