@@ -357,6 +357,11 @@ class RocksStore(KeyValueStore):
             cursor.status()
         return None
 
+    def estimate_count(self) -> int | None:
+        with self._change:
+            db = None if self._opening else self._db
+            return None if db is None else db.property_int_value("rocksdb.estimate-num-keys")
+
     def compact(self) -> None:
         with _Use(self) as db:
             db.compact_range(None, None)

@@ -67,6 +67,8 @@ class JournalStats:
     full_batches: int = 0
     sync: OpStats = field(default_factory=OpStats)
     """Of a batch, from when it went to be written; one call of the system may serve several."""
+    add: OpStats = field(default_factory=OpStats)
+    """From the append of a record to the completion of its batch, averaged within each batch."""
     files: int = 0
 
 
@@ -202,6 +204,7 @@ class Journal:
         batch.pieces += pieces
         batch.size += size
         batch.count += count
+        batch.appended += self._runtime.now() * count
         (batch.early if early else batch.late).append(done)
         batch.full = self._gathering.is_full(batch) or self._runtime.buggify("journal batch is full")
         self.room.fill(size, count)
@@ -286,6 +289,8 @@ class Journal:
         stats.full_batches += batch.full
         stats.records += batch.count
         stats.bytes += batch.size
+        if not batch.sync:
+            self._count_adds(batch)
         self.growth.written(batch.size)
         self.room.empty(batch.size, batch.count)
 
@@ -293,7 +298,16 @@ class Journal:
         assert self._file is not None
         self._lanes.unsynced -= 1
         self.stats.sync.ok(self._runtime.now() - batch.left)
+        self._count_adds(batch)
         self._mark = LogMark(self._file.journal_id, end)
+
+    def _count_adds(self, batch: Batch) -> None:
+        if batch.count:
+            self.stats.add.ok(max(0.0, self._runtime.now() - batch.appended / batch.count), batch.count)
+
+    @property
+    def unsynced_batches(self) -> int:
+        return self._lanes.unsynced
 
     def _rolled(self, file: JournalFile | None, error: BaseException | None) -> None:
         if self._failed(error):
