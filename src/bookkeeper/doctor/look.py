@@ -8,7 +8,7 @@ from contextlib import aclosing, suppress
 
 from ..bookie.integrity.status import refilling_bookies
 from ..client.client import BookKeeper
-from ..errors import CorruptMetadata, NotInitialized
+from ..errors import CorruptMetadata, NoSuchBookie, NotInitialized
 from ..metadata.api import MetadataDriver, Mode
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.restores import RestoreRecords
@@ -26,6 +26,15 @@ async def look(
     runtime: Runtime, driver: MetadataDriver, client: BookKeeper, progress: Callable[[int], None]
 ) -> Picture:
     """See all there is to see. `progress` is told how many ledgers were looked at. Raises what the store raises."""
+    picture = await look_at_cluster(runtime, driver, client)
+    if picture.initialised:
+        await look_at_marks(driver, picture)
+        await _look_at_ledgers(driver, picture, progress)
+    return picture
+
+
+async def look_at_cluster(runtime: Runtime, driver: MetadataDriver, client: BookKeeper) -> Picture:
+    """The part of `look` whose cost does not depend on the number of ledgers."""
     picture = Picture(initialised=await driver.admin.exists(), now_ms=runtime.wall_ms())
     if not picture.initialised:
         return picture
@@ -40,13 +49,18 @@ async def look(
     picture.health_check = await driver.flags.health_check_enabled()
     picture.refilling = frozenset(await refilling_bookies(driver))
     picture.restore = await RestoreRecords(driver, await driver.admin.instance_id()).status()
+    for bookie in picture.bookies:
+        with suppress(NoSuchBookie, CorruptMetadata):
+            picture.services[bookie] = await driver.discovery.info(bookie)
+    return picture
+
+
+async def look_at_marks(driver: MetadataDriver, picture: Picture) -> None:
     async with aclosing(driver.underreplication.list()) as marks:
         async for mark in marks:
             picture.marked.add(mark.ledger_id)
             if mark.ctime > 0:
                 picture.oldest_mark_ms = min(mark.ctime, picture.oldest_mark_ms or mark.ctime)
-    await _look_at_ledgers(driver, picture, progress)
-    return picture
 
 
 async def _ask_bookies(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from ..metadata.api import BookieServiceInfo
 from ..metadata.restores import HoldStatus
 from ..types import BookieId
 
@@ -87,6 +88,8 @@ class Picture:
     worth: Worth = Worth()
     bookies: dict[BookieId, BookieSeen] = field(default_factory=dict)
     """The registered ones."""
+    services: dict[BookieId, BookieServiceInfo] = field(default_factory=dict)
+    """What they published in their registrations."""
     auditor: BookieId | None = None
     repair_enabled: bool = True
     delay: int = 0
