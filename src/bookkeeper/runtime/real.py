@@ -8,6 +8,7 @@ import contextlib
 import gc
 import logging
 import os
+import pwd
 import random
 import resource
 import socket
@@ -17,7 +18,7 @@ import uuid
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NoReturn, TypeVar
 
-from . import heap
+from . import cgroup, heap
 from .api import (
     BackgroundSync,
     KeyValueStore,
@@ -32,6 +33,9 @@ from .threads import Threads
 T = TypeVar("T")
 
 _OF_THREAD: int | None = getattr(resource, "RUSAGE_THREAD", None)  # Linux has it
+
+MACOS_OPEN_MAX = 10_240
+"""macOS reports an unlimited hard limit for open files, but may refuse a soft limit above this."""
 
 SWITCH_INTERVAL_SECONDS = 0.00005
 """How long one thread may hold the interpreter while another wants it. With Python's default of 5 ms an index flush
@@ -137,22 +141,27 @@ class RealRuntime(Runtime):
     def hostname(self) -> str:
         return socket.gethostname()
 
+    def user_name(self) -> str:
+        try:
+            return pwd.getpwuid(os.geteuid()).pw_name
+        except KeyError:  # containers often run under an id without a name
+            return str(os.geteuid())
+
     def environ(self) -> Mapping[str, str]:
         return os.environ
 
     def physical_memory(self) -> int:
         total = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-        for limit in ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"):
-            with contextlib.suppress(OSError, ValueError), open(limit) as file:
-                total = min(total, int(file.read()))
-        return total
+        return min(total, cgroup.memory_limit() or total)
 
     def open_files_limit(self) -> int:
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        if soft != hard:
-            with contextlib.suppress(OSError, ValueError):
-                resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-                soft = hard
+        for wanted in (hard, MACOS_OPEN_MAX):
+            if wanted == hard or soft < wanted:
+                with contextlib.suppress(OSError, ValueError):
+                    resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+                    soft = wanted
+                    break
         return soft if soft != resource.RLIM_INFINITY else super().open_files_limit()
 
 

@@ -28,10 +28,11 @@ from __future__ import annotations
 import errno
 import logging
 import os
+import stat
 import tempfile
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -100,19 +101,48 @@ TABLE_FORMAT_VERSION = 5
 _BINDINGS_FILE = "rocksdict-config.json"
 
 
-def _base_options() -> Options:
+def _scratch_folder(database: str, prefix: str, fill: Callable[[Path], None]) -> tempfile.TemporaryDirectory[str]:
+    """A filled temporary folder. It is next to `database` if the system's is read-only or full."""
+
+    def create(parent: Path | None) -> tempfile.TemporaryDirectory[str]:
+        folder = tempfile.TemporaryDirectory(prefix=prefix, dir=parent)
+        try:
+            fill(Path(folder.name))
+        except BaseException:
+            folder.cleanup()
+            raise
+        return folder
+
+    try:
+        return create(None)
+    except OSError:
+        return create(Path(database).absolute().parent)
+
+
+def _deny_others(database: str) -> None:
+    """RocksDB creates world-readable files. The folder's mode also covers those that it creates later."""
+    with suppress(OSError):
+        for path in (Path(database), *Path(database).iterdir()):
+            with suppress(OSError):  # deleted meanwhile, or owned by another user
+                path.chmod(stat.S_IMODE(path.stat().st_mode) & ~stat.S_IRWXO)
+
+
+def _base_options(database: str) -> Options:
     """From a folder that looks like a database's to the binding, which reads the options of its last opening.
 
     It lasts only for that: a process that is killed leaves none behind, and nobody can clean up one that is needed.
     """
-    with tempfile.TemporaryDirectory(prefix="bookkeeper-options-") as folder:
-        (Path(folder) / "OPTIONS-000001").write_text(_OPTIONS_FILE)
-        (Path(folder) / _BINDINGS_FILE).write_text('{"raw_mode":true,"prefix_extractors":{}}')
+
+    def fill(folder: Path) -> None:
+        (folder / "OPTIONS-000001").write_text(_OPTIONS_FILE)
+        (folder / _BINDINGS_FILE).write_text('{"raw_mode":true,"prefix_extractors":{}}')
+
+    with _scratch_folder(database, "bookkeeper-options-", fill) as folder:
         options, _ = Options.load_latest(folder)
     return options
 
 
-def rocks_options(choices: Mapping[str, Any]) -> Options:
+def rocks_options(database: str, choices: Mapping[str, Any]) -> Options:
     """RocksDB options for the choices of `Runtime.open_key_value`."""
     table = BlockBasedOptions()
     table.set_format_version(TABLE_FORMAT_VERSION)
@@ -124,7 +154,7 @@ def rocks_options(choices: Mapping[str, Any]) -> Options:
     if "block_cache" in choices:
         table.set_block_cache(Cache(choices["block_cache"]))
         table.set_cache_index_and_filter_blocks(True)
-    options = _base_options()
+    options = _base_options(database)
     options.create_if_missing(not choices.get("read_only", False))
     options.set_block_based_table_factory(table)
     options.set_compression_type(_COMPRESSION[choices.get("compression", "snappy")])
@@ -193,7 +223,7 @@ class RocksStore(KeyValueStore):
             raise
 
     def _open(self) -> None:
-        options = rocks_options(self._choices)
+        options = rocks_options(self._path, self._choices)
         if not self._read_only:
             options.set_wal_recovery_mode(self._recovery_mode())
         access = AccessType.read_only() if self._read_only else AccessType.read_write()
@@ -203,16 +233,20 @@ class RocksStore(KeyValueStore):
             folder = self._links() if self._read_only else self._path
             self._db = Rdict(folder, options=options, column_families=columns, access_type=access)
             if not self._read_only:
+                _deny_others(self._path)
                 self._unflushed, self._unsynced, self._no_space = 0, True, False
                 self._sync(self._db)  # what was recovered is in tables: so the note is about the new log
 
     def _links(self) -> str:
         """A folder of links to the database's files, for a reader: the binding writes a file of its own wherever it
         opens one, also read only."""
-        self._folder = tempfile.TemporaryDirectory(prefix="bookkeeper-look-")
-        for name in os.listdir(self._path):
-            if name != _BINDINGS_FILE:
-                os.symlink(os.path.abspath(f"{self._path}/{name}"), f"{self._folder.name}/{name}")
+        names = [name for name in os.listdir(self._path) if name != _BINDINGS_FILE]
+
+        def fill(folder: Path) -> None:
+            for name in names:
+                os.symlink(os.path.abspath(f"{self._path}/{name}"), folder / name)
+
+        self._folder = _scratch_folder(self._path, "bookkeeper-look-", fill)
         return self._folder.name
 
     def _remove_links(self) -> None:
@@ -380,6 +414,8 @@ class RocksStore(KeyValueStore):
             finally:
                 db.close()
                 self._remove_links()
+                if not self._read_only:
+                    _deny_others(self._path)
 
 
 class _Use:

@@ -17,7 +17,11 @@ from collections.abc import Callable
 from .api import Runtime, TimerHandle
 
 INTERVAL_SECONDS = 0.01
-"""Short enough to meet stalls of a few milliseconds, long enough to cost an idle process next to nothing."""
+"""Short enough to meet stalls of a few milliseconds."""
+
+IDLE_INTERVAL_SECONDS = 0.5
+BUSY_SHARE = 0.03
+"""A loop that uses less of a core than this is idle. Sampling at the full rate takes about a third of it."""
 
 STALL_SECONDS = 0.005
 """A tick that is so late counts as a stall."""
@@ -55,3 +59,22 @@ class StallMeter:
         late = max(0.0, self._runtime.now() - self._due)  # some loops count in whole milliseconds, and may be early
         self._next()
         self._heard(late)
+
+
+class AdaptiveStallMeter(StallMeter):
+    """Samples at `IDLE_INTERVAL_SECONDS` while the loop is idle, when the timer would be its main cost."""
+
+    __slots__ = ("_cpu_seconds", "_since")
+
+    def __init__(self, runtime: Runtime, heard: Callable[[float], object]) -> None:
+        super().__init__(runtime, heard)
+        self._since, self._cpu_seconds = runtime.now(), runtime.worked_seconds()
+
+    def _next(self) -> None:
+        now = self._runtime.now()
+        if now - self._since >= IDLE_INTERVAL_SECONDS - INTERVAL_SECONDS:
+            cpu_seconds = self._runtime.worked_seconds()
+            busy = cpu_seconds - self._cpu_seconds >= BUSY_SHARE * (now - self._since)
+            self._interval = INTERVAL_SECONDS if busy else IDLE_INTERVAL_SECONDS
+            self._since, self._cpu_seconds = now, cpu_seconds
+        super()._next()

@@ -133,7 +133,9 @@ class BookieState:
     def to_read_only(self, reason: str, *, manual: bool = False) -> None:
         """Take no normal writes from now on."""
         if self.shutting_down or self.read_only:
-            self.manual = self.manual or (manual and self.read_only)
+            if manual and not self.manual and not self.shutting_down:
+                self.manual = True
+                self._follow()
             return
         if not self._config.readOnlyModeEnabled:
             self._fail(

@@ -11,6 +11,8 @@ from itertools import permutations
 from pathlib import PurePosixPath
 from posixpath import normpath
 
+import google_crc32c
+
 from ... import promises
 from ...config import ServerConfiguration
 from ...errors import ConfigurationError
@@ -27,6 +29,15 @@ def validate(config: ServerConfiguration) -> None:
         problem = check(config)
         if problem is not None:
             raise ConfigurationError(problem)
+
+
+def check_user(config: ServerConfiguration, user: str) -> None:
+    """Raises `ConfigurationError` if `user` may not create this bookie's files."""
+    permitted = config.permittedStartupUsers
+    if permitted and user not in permitted:
+        raise ConfigurationError(
+            f"user {user} is not in permittedStartupUsers={','.join(permitted)}: run this as a listed user"
+        )
 
 
 def _network(config: ServerConfiguration) -> str | None:
@@ -135,6 +146,8 @@ def _not_there_yet(config: ServerConfiguration) -> str | None:
 
 def warn(config: ServerConfiguration) -> None:
     """Say which settings do nothing yet, and which are dangerous."""
+    if google_crc32c.implementation != "c":
+        log.warning("google-crc32c has no C extension here, so checksums are very slow: use a glibc-based image")
     idle = promises.without_effect(config)
     if idle:
         log.warning("settings that have no effect yet (docs/compatibility.md): %s", ", ".join(idle))

@@ -3,7 +3,7 @@
 COMMAND is one of `bookkeeper`, or `--exec` and a program.
 
 The kernel sends this process SIGTERM when the parent ends, however it ends, SIGKILL included: a bookie stops in order.
-Linux only, as the rest.
+On systems without Linux's `prctl`, a watchdog process sends the signal.
 """
 
 from __future__ import annotations
@@ -12,13 +12,33 @@ import ctypes
 import os
 import signal
 import sys
+import time
 
 PR_SET_PDEATHSIG = 1
+POLL_SECONDS = 0.5
+
+
+def _start_watchdog(parent: int) -> None:
+    """A process, because a thread would not survive `--exec`."""
+    command = os.getpid()
+    if os.fork():
+        return
+    try:
+        os.closerange(0, 3)  # readers of the command's output must see its end
+        while os.getppid() == command:
+            os.kill(parent, 0)
+            time.sleep(POLL_SECONDS)
+    except OSError:
+        os.kill(command, signal.SIGTERM)
+    finally:
+        os._exit(0)
 
 
 def main() -> None:
     parent = int(sys.argv.pop(1))
-    ctypes.CDLL(None, use_errno=True).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
+    prctl = getattr(ctypes.CDLL(None, use_errno=True), "prctl", None)
+    if prctl is None or prctl(PR_SET_PDEATHSIG, signal.SIGTERM) != 0:
+        _start_watchdog(parent)
     if os.getppid() != parent:  # it ended before we asked
         sys.exit(128 + signal.SIGTERM)
     if sys.argv[1:2] == ["--exec"]:

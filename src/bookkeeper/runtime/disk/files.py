@@ -14,7 +14,11 @@ from ..api import (
     File,
     Files,
 )
+from . import portable
 from .direct_io import REFUSALS, DirectWriter, cut, whole_pages
+
+FILE_MODE, DIRECTORY_MODE = 0o640, 0o770
+"""For new files and directories, before the umask: other users have no access."""
 
 _IOV_MAX = 1024
 _OPEN_FLAGS = {
@@ -38,7 +42,7 @@ class RealFile(File):
 
     def __init__(self, path: str, mode: str) -> None:
         self.path = path
-        self._fd = os.open(path, _OPEN_FLAGS[mode] | os.O_CLOEXEC, 0o644)
+        self._fd = os.open(path, _OPEN_FLAGS[mode] | os.O_CLOEXEC, FILE_MODE)
 
     def pread(self, size: int, offset: int) -> bytes:
         data = os.pread(self._fd, size, offset)
@@ -114,14 +118,14 @@ class RealFile(File):
 
     def fdatasync(self) -> None:
         try:
-            os.fdatasync(self._fd)
+            portable.fdatasync(self._fd)
         except OSError as error:
             self._name(error)
             raise
 
     def fsync(self) -> None:
         try:
-            os.fsync(self._fd)
+            portable.fsync(self._fd)
         except OSError as error:
             self._name(error)
             raise
@@ -137,14 +141,15 @@ class RealFile(File):
 
     def allocate(self, offset: int, size: int) -> None:
         try:
-            os.posix_fallocate(self._fd, offset, size)
+            portable.allocate(self._fd, offset, size)
         except OSError as error:
             self._name(error)
             raise
 
     def drop_cache(self, offset: int, size: int) -> None:
-        with contextlib.suppress(OSError):
-            os.posix_fadvise(self._fd, offset, size, os.POSIX_FADV_DONTNEED)
+        if hasattr(os, "posix_fadvise"):
+            with contextlib.suppress(OSError):
+                os.posix_fadvise(self._fd, offset, size, os.POSIX_FADV_DONTNEED)
 
     def close(self) -> None:
         self._past_cache = False  # it would be opened anew
@@ -181,7 +186,7 @@ class RealFiles(Files):
         return os.stat(path).st_size
 
     def makedirs(self, path: str) -> None:
-        os.makedirs(path, exist_ok=True)
+        os.makedirs(path, DIRECTORY_MODE, exist_ok=True)
 
     def rename(self, old: str, new: str) -> None:
         os.replace(old, new)
@@ -198,7 +203,7 @@ class RealFiles(Files):
     def fsync_dir(self, path: str) -> None:
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(fd)
+            portable.fsync(fd)
         finally:
             os.close(fd)
 
