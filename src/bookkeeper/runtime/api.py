@@ -286,6 +286,10 @@ class KeyValueStore(ABC):
     def last_in(self, start: bytes, end: bytes) -> tuple[bytes, bytes] | None:
         """The pair with the greatest key of those with start <= key < end."""
 
+    def estimate_count(self) -> int | None:
+        """The approximate number of keys, without disk I/O; None if it is unknown."""
+        return None
+
     @abstractmethod
     def compact(self) -> None: ...
 

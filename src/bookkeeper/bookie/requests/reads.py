@@ -119,6 +119,7 @@ class ReadPath:
         lac = None
         if run.version != V2 and (lac := self._lac_in_memory(run.ledger_id)) is None:
             return 0
+        started = self._runtime.now()
         cached = self._storage.cached_entry
         ledger_id = run.ledger_id
         entries: list[bytes] = []
@@ -133,7 +134,7 @@ class ReadPath:
                 break
         if entries:
             self._stats.READ_BYTES += size
-            self._stats.READ_ENTRY.ok(0.0, len(entries))
+            self._stats.READ_ENTRY.ok(self._runtime.now() - started, len(entries))
             caller.send(_encode(run, entries, lac))
         return len(entries)
 
@@ -295,6 +296,7 @@ class ReadPath:
         entry_id = request.entry_id
         if entry_id < 0 or caller.output_full:
             return False
+        started = self._runtime.now()
         entry = self._storage.cached_entry(ledger_id, entry_id)
         if entry is None:
             return False
@@ -302,7 +304,7 @@ class ReadPath:
         if reply.protocol != V2 and (lac := self._lac_in_memory(ledger_id)) is None:
             return False
         self._stats.READ_BYTES += len(entry)
-        self._stats.READ_ENTRY.ok(0.0)
+        self._stats.READ_ENTRY.ok(self._runtime.now() - started)
         caller.send(self._entry(reply, request, entry, lac))
         return True
 
