@@ -482,6 +482,10 @@ class Runtime(ABC):
     def physical_memory(self) -> int:
         """Bytes of memory this process may use."""
 
+    def user_name(self) -> str:
+        """The effective OS user, or its numeric id if it has no name; empty where there are no users."""
+        return ""
+
     def keep_freed_memory(self) -> None:  # noqa: B027  # a world without a heap of its own has nothing to do
         """Let this process keep memory that it freed, for what comes next (`runtime.heap`). Idempotent."""
 

@@ -207,6 +207,8 @@ class RealNetwork(Network):
         return name
 
     def interface_address(self, name: str) -> str:
+        if name in ("lo", "lo0"):  # the loopback interface of Linux and of macOS, where the ioctl differs
+            return "127.0.0.1"
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
             answer = fcntl.ioctl(probe.fileno(), _SIOCGIFADDR, struct.pack("256s", name.encode()[:15]))
         return socket.inet_ntoa(answer[20:24])
