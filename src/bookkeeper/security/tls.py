@@ -55,6 +55,8 @@ class TlsOptions:
     """Java's or OpenSSL's names."""
     verify_hostname: bool = True
     require_client_certificate: bool = False
+    request_client_certificate: bool = False
+    """Verify a client's certificate if it has one, but also accept clients without."""
     refresh_seconds: float = 0
     """Minimum interval between checks for changed files; 0 disables reloading."""
 
@@ -126,9 +128,10 @@ def _build(options: TlsOptions, server: bool) -> ssl.SSLContext:
     if server:
         if identity is None:
             raise ConfigurationError("a TLS server needs a key store")
-        if options.require_client_certificate and trusted is None:
-            raise ConfigurationError("verifying client certificates needs a trust store")
-        context.verify_mode = ssl.CERT_REQUIRED if options.require_client_certificate else ssl.CERT_NONE
+        if options.require_client_certificate or options.request_client_certificate:
+            if trusted is None:
+                raise ConfigurationError("verifying client certificates needs a trust store")
+            context.verify_mode = ssl.CERT_REQUIRED if options.require_client_certificate else ssl.CERT_OPTIONAL
         context.num_tickets = 0
     else:
         context.check_hostname = options.verify_hostname
