@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from bookkeeper.bookie.file_names import log_name
 from bookkeeper.bookie.storage import directory_jobs as jobs
+from bookkeeper.bookie.storage.db_storage import db_layout
 from bookkeeper.bookie.storage.directory_jobs import DirectoryOptions
 from bookkeeper.bookie.storage.entry_log import format as fmt
 from bookkeeper.bookie.storage.entry_log.reader import Records, read_records
@@ -418,7 +419,9 @@ def test_a_flush_of_many_ledgers_lets_others_run_as_seldom_as_one_of_a_single_le
         ledgers={},
         reserved_space=0,
     )
-    opened = jobs.open_directory(runtime, options, str(tmp_path / "logs"), str(tmp_path / "index"))
+    opened = jobs.open_directory(
+        runtime, options, db_layout(runtime, options, str(tmp_path / "logs"), str(tmp_path / "index"))
+    )
     ledgers = range(5, 3005)
     buffers = [(ledger_id, LedgerBuffer(0, entry(ledger_id, 0))) for ledger_id in ledgers]
     for ledger_id, buffer in buffers:
@@ -430,7 +433,6 @@ def test_a_flush_of_many_ledgers_lets_others_run_as_seldom_as_one_of_a_single_le
         opened.locations,
         opened.reserve,
         lambda: offers.append(None),
-        opened.ledgers,
         buffers,
         [],
         {},
@@ -450,4 +452,4 @@ def test_a_flush_of_many_ledgers_lets_others_run_as_seldom_as_one_of_a_single_le
     jobs.release(buffers, lambda: offers.append(None))
     assert not buffers
     assert len(offers) == 12_000 // CHUNK
-    jobs.close_directory(opened.writer, opened.locations, opened.ledgers, healthy=True)
+    jobs.close_directory(opened.writer, opened.locations, healthy=True)

@@ -353,7 +353,7 @@ def test_an_index_without_space_behind_a_synced_log_ends_nothing() -> None:
         for entry_id in range(10):
             model.add(storage, 1, entry_id)
         await model.flush(storage)
-        stores: list[Any] = [storage.directories[0]._locations._store, storage.directories[0]._ledger_store]
+        stores: list[Any] = [storage.directories[0]._locations._store, storage.directories[0]._locations._ledger_store]
         for fenced, store in enumerate(stores, 10):
             sync = store._sync
 

@@ -15,6 +15,7 @@ from bookkeeper.bookie.file_names import journal_name
 from bookkeeper.bookie.journal.format import explicit_lac_record, ledger_key_record
 from bookkeeper.bookie.offline import ledgers as anew
 from bookkeeper.bookie.offline.consistency import options_of
+from bookkeeper.bookie.storage.db_storage import db_layout
 from bookkeeper.bookie.storage.directory_jobs import close_directory, open_directory
 from bookkeeper.bookie.storage.entry_log.writer import EntryLogWriter
 from bookkeeper.bookie.storage.index import ledgers
@@ -215,8 +216,8 @@ def test_a_database_that_was_complete_takes_its_place_at_the_next_start(tmp_path
     (tmp_path / "ledgers").rename(tmp_path / "ledgers.ready")
     if left == "ready":
         (tmp_path / "ledgers").mkdir()
-    opened = open_directory(runtime, options, path, path)
-    close_directory(opened.writer, opened.locations, opened.ledgers, True)
+    opened = open_directory(runtime, options, db_layout(runtime, options, path, path))
+    close_directory(opened.writer, opened.locations, True)
     assert opened.loaded == {7: LedgerData(fenced=True)}
     assert not (tmp_path / "ledgers.ready").exists()
     assert (tmp_path / "ledgers.damaged").exists() is (left == "ready")

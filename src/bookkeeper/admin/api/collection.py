@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from ...bookie.bookie import Bookie
-from ...bookie.storage.db_storage import DbLedgerStorage
 from ...bookie.storage.garbage import GarbageCollector
 from ..http.messages import Handler, Reply, Request, as_json, text, truth
 
@@ -39,7 +38,6 @@ class CollectionEndpoints:
     @property
     def _collector(self) -> GarbageCollector:
         storage = self._bookie.storage
-        assert isinstance(storage, DbLedgerStorage)
         assert storage.garbage_collector is not None
         return storage.garbage_collector
 

@@ -15,9 +15,11 @@ from ..file_names import LEDGERS, LOCATIONS, current
 from ..node.directories import Directories
 from ..storage.db_storage import directory_options, memory_budget
 from ..storage.directory_jobs import DirectoryOptions
+from ..storage.entry_log.directories import LogDirectories
 from ..storage.examine import Damage, Judge, examine
 from ..storage.index import ledger_data
-from ..storage.index.locations import LocationIndex
+from ..storage.index.api import StorageIndex
+from ..storage.index.db import DbIndex
 
 PART = 1024
 """Entries that are looked at together, at most."""
@@ -83,7 +85,7 @@ def check_entries(
     try:
         keys = (key for key, _ in store.iterate(b"", _FIRST_NEGATIVE_KEY))
         ledgers = sorted({ledger_data.ledger_of_key(key) for key in keys})
-        index = LocationIndex(opened(runtime, index_path, LOCATIONS, options.locations))
+        index = DbIndex(opened(runtime, index_path, LOCATIONS, options.locations), store)
         try:
             for ledger_id in ledgers:
                 yield from _ledger(runtime, index, ledger_path, ledger_id, judge_of(ledger_id))
@@ -93,10 +95,12 @@ def check_entries(
         store.close()
 
 
-def _ledger(runtime: Runtime, index: LocationIndex, path: str, ledger_id: int, judge: Judge) -> Iterator[Looked]:
+def _ledger(runtime: Runtime, index: StorageIndex, path: str, ledger_id: int, judge: Judge) -> Iterator[Looked]:
     after: int | None = 0
     while after is not None:
-        found = examine(index, runtime.files, path, runtime.give_way, ledger_id, after, PART, judge)
+        found = examine(
+            index, runtime.files, LogDirectories(runtime.files, [path]), runtime.give_way, ledger_id, after, PART, judge
+        )
         yield Looked(ledger_id, found.entries, [*found.damage])
         after = found.after
 

@@ -1,9 +1,11 @@
-"""The contract between the bookie and its storage engines.
+"""The ledger storage, as the rest of the bookie sees it.
+
+All engines share this code. An engine supplies its index (`index.api.StorageIndex`) and its directory layout.
 
 Theory of operation
 
 All methods are called on the event loop. Those that only touch memory are plain methods; those that may touch the disk
-are coroutines that do their blocking work on worker threads. An engine has no locks: its state belongs to the loop.
+are coroutines that do their blocking work on worker threads. Apart from the index, all state belongs to the loop.
 
 An add is put in a write cache in memory and is readable at once. It becomes durable twice: in the journal, which the
 bookie waits for before it answers, and later through `flush`, after which the copy in the journal is not needed any
@@ -18,191 +20,291 @@ thing is not there. Whatever cannot be read or does not match is `CorruptStorage
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
+import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
+from ...config import ServerConfiguration
+from ...errors import NoLedgerError
 from ...metadata.api import MetadataDriver
 from ...protocol.messages import AddRun
+from ...runtime import Runtime
 from ...types import BookieId
+from .collection.ledgers import LedgerCollector
+from .db_directory import DbDirectory
+from .directory_jobs import DirectoryOptions, Layout
 from .examine import Examined, Judge
+from .garbage import GarbageCollector
+from .index.ledger_data import NEEDS_INTEGRITY_CHECK
 
 RUN_READS = 64
 """Reads of the logs that one batch read may make. One of entries that lie scattered ends there."""
 
+RESERVE_PART = 8
+"""One part in so many of the cache that takes entries is kept for peers that want little."""
 
-class LedgerStorage(ABC):
-    """Entries and ledger attributes of one bookie."""
+
+class LedgerStorage:
+    """Entries and ledger attributes of one bookie. Ledger `L` belongs to `layouts[L % len(layouts)]`."""
+
+    name: str
+    """The engine's class name in Java, without the package."""
+
+    def __init__(
+        self, runtime: Runtime, configuration: ServerConfiguration, options: DirectoryOptions, layouts: Sequence[Layout]
+    ) -> None:
+        self.reserve = options.write_cache // 2 // RESERVE_PART
+        """Bytes of room that a peer which wants much leaves for the entries of others."""
+        self._readers = runtime.workers("db-storage-read", configuration.numReadWorkerThreads)
+        self._directories = [
+            DbDirectory(runtime, options, layout, self._readers, str(number), self._has_failed)
+            for number, layout in enumerate(layouts)
+        ]
+        self._count = len(self._directories)
+        self._runtime = runtime
+        self._configuration = configuration
+        self._ledger_collector: LedgerCollector | None = None
+        self._collector: GarbageCollector | None = None
+        self._closed = False
+        self._deletion_listener: Callable[[int], None] | None = None
+        self._failure_listener: Callable[[BaseException], None] | None = None
+        self._damage_listener: Callable[[int, int], None] | None = None
+        if self._count == 1:  # the usual case, without a step between on the hot call
+            self.cached_entry = self._directories[0].caches.get  # type: ignore[method-assign]
+
+    def _of(self, ledger_id: int) -> DbDirectory:
+        return self._directories[ledger_id % self._count]
 
     # --- life ---
 
-    @abstractmethod
     async def open(self) -> None:
         """Open files and indexes; loads the ledgers. Called once, before anything else."""
+        try:
+            for directory in self._directories:
+                await directory.open()
+                directory.reads.on_damage = self._is_damaged
+        except (Exception, asyncio.CancelledError):
+            await self.close()
+            raise
 
-    def use_metadata(  # noqa: B027 - not every engine
+    def use_metadata(
         self, metadata: MetadataDriver, bookie_id: BookieId, may_delete: Callable[[], Awaitable[bool]] | None = None
     ) -> None:
         """Before `start`: the store that says which ledgers still exist. Without it no ledger is ever collected."""
+        self._ledger_collector = LedgerCollector(
+            self._runtime,
+            self._configuration,
+            metadata.ledgers,
+            metadata.underreplication,
+            bookie_id,
+            self.ledgers,
+            self.delete_ledger,
+            may_delete,
+            drop_entries=self.drop_entries,
+            has_entries=self.has_entries,
+            is_registered=metadata.registration.is_registered,
+        )
 
-    @abstractmethod
     def start(self) -> None:
         """Start background work (garbage collection). Called after replay and the flush that follows it."""
+        for directory in self._directories:
+            directory.index.complete = True
+        self._collector = GarbageCollector(
+            self._runtime, self._configuration, self._directories, self._ledger_collector
+        )
+        self._collector.start()
 
-    def suspend_compaction(self, *, minor: bool, major: bool) -> None:  # noqa: B027 - not every engine
+    @property
+    def directories(self) -> Sequence[DbDirectory]:
+        """The parts, in the order of the configuration."""
+        return self._directories
+
+    @property
+    def garbage_collector(self) -> GarbageCollector | None:
+        """To force a pass or suspend compaction; None before `start`."""
+        return self._collector
+
+    def suspend_compaction(self, *, minor: bool, major: bool) -> None:
         """Switch the two compactions off (or on again), as when a disk is nearly full. After `start`."""
+        assert self._collector is not None, "not started"
+        self._collector.suspend(minor=minor, major=major)
 
-    @abstractmethod
     async def close(self) -> None:
         """Stop background work, flush, close everything. Idempotent."""
+        if self._closed:
+            return
+        self._closed = True
+        if self._collector is not None:
+            await self._collector.close()
+        results = await asyncio.gather(*(directory.close() for directory in self._directories), return_exceptions=True)
+        await self._readers.close()
+        _raise_first(results)
 
-    # --- ledgers and their attributes: in memory ---
-
-    @abstractmethod
-    def ledger_exists(self, ledger_id: int) -> bool: ...
-
-    @abstractmethod
-    def ledgers(self) -> list[int]:
-        """All ledger ids held, ascending."""
-
-    @abstractmethod
-    def master_key(self, ledger_id: int) -> bytes | None:
-        """The stored key; None for an unknown ledger; b"" for one whose key is not known yet."""
-
-    @abstractmethod
-    def set_master_key(self, ledger_id: int, key: bytes) -> None:
-        """Create the ledger with this key, or adopt the key if the stored one is empty or all zero.
-
-        Raises `UnauthorizedAccessError` when another key is stored.
-        """
-
-    @abstractmethod
-    def is_fenced(self, ledger_id: int) -> bool: ...
-
-    @abstractmethod
-    def set_fenced(self, ledger_id: int) -> bool:
-        """Fence; True if the ledger was not fenced before. Raises `NoLedgerError`."""
-
-    @abstractmethod
-    def explicit_lac(self, ledger_id: int) -> bytes | None:
-        """The body of the last WRITE_LAC, as it was written."""
-
-    @abstractmethod
-    def set_explicit_lac(self, ledger_id: int, body: bytes) -> None:
-        """Keep the body of a WRITE_LAC. Raises `NoLedgerError`."""
-
-    @abstractmethod
-    def is_limbo(self, ledger_id: int) -> bool:
-        """Whether entries of the ledger may have been lost: then absence is never said (spec bookie-server §2.18)."""
-
-    @abstractmethod
-    def set_limbo(self, ledger_id: int, limbo: bool) -> None:
-        """Say whether entries may have been lost. Raises `NoLedgerError`."""
-
-    @abstractmethod
-    def delete_ledger(self, ledger_id: int) -> None:
-        """Forget a ledger. Its space comes back through garbage collection.
-
-        Tells the deletion listener first, also of a deletion that it asked for.
-        """
-
-    _deletion_listener: Callable[[int], None] | None = None
+    # --- listeners ---
 
     def set_deletion_listener(self, listener: Callable[[int], None]) -> None:
         """`listener(ledger_id)` is called right before a ledger is forgotten, while it can still be looked at."""
         self._deletion_listener = listener
-
-    def _about_to_delete(self, ledger_id: int) -> None:
-        """For engines: call it at the start of `delete_ledger`."""
-        if self._deletion_listener is not None:
-            self._deletion_listener(ledger_id)
-
-    _failure_listener: Callable[[BaseException], None] | None = None
 
     def set_failure_listener(self, listener: Callable[[BaseException], None]) -> None:
         """`listener(error)` is called when nothing can be written any more, in whatever work that showed."""
         self._failure_listener = listener
 
     def _has_failed(self, error: BaseException) -> None:
-        """For engines."""
         if self._failure_listener is not None:
             self._failure_listener(error)
 
-    # --- the storage as a whole ---
+    def set_damage_listener(self, listener: Callable[[int, int], None]) -> None:
+        """`listener(ledger_id, entry_id)` is called when a read of an entry meets something else in its place."""
+        self._damage_listener = listener
 
-    @abstractmethod
+    def _is_damaged(self, ledger_id: int, entry_id: int) -> None:
+        if self._damage_listener is not None:
+            self._damage_listener(ledger_id, entry_id)
+
+    # --- ledgers and their attributes ---
+
+    def ledger_exists(self, ledger_id: int) -> bool:
+        return ledger_id in self._of(ledger_id).index.ledgers
+
+    def ledgers(self) -> list[int]:
+        """All ledger ids held, ascending."""
+        return sorted(ledger_id for directory in self._directories for ledger_id in directory.index.ledgers)
+
+    def master_key(self, ledger_id: int) -> bytes | None:
+        """The stored key; None for an unknown ledger; b"" for one whose key is not known yet."""
+        ledger = self._of(ledger_id).index.ledgers.get(ledger_id)
+        return None if ledger is None else ledger.data.master_key
+
+    def set_master_key(self, ledger_id: int, key: bytes) -> None:
+        """Create the ledger with this key, or adopt the key if the stored one is empty or all zero.
+
+        Raises `UnauthorizedAccessError` when another key is stored.
+        """
+        self._of(ledger_id).index.set_master_key(ledger_id, key)
+
+    def is_fenced(self, ledger_id: int) -> bool:
+        ledger = self._of(ledger_id).index.ledgers.get(ledger_id)
+        return ledger is not None and ledger.data.fenced
+
+    def set_fenced(self, ledger_id: int) -> bool:
+        """Fence; True if the ledger was not fenced before. Raises `NoLedgerError`."""
+        return self._of(ledger_id).index.set_fenced(ledger_id)
+
+    def explicit_lac(self, ledger_id: int) -> bytes | None:
+        """The body of the last WRITE_LAC, as it was written."""
+        ledger = self._of(ledger_id).index.ledgers.get(ledger_id)
+        return None if ledger is None else ledger.data.explicit_lac
+
+    def set_explicit_lac(self, ledger_id: int, body: bytes) -> None:
+        """Keep the body of a WRITE_LAC. Raises `NoLedgerError`."""
+        self._of(ledger_id).index.set_explicit_lac(ledger_id, body)
+
+    def is_limbo(self, ledger_id: int) -> bool:
+        """Whether entries of the ledger may have been lost: then absence is never said (spec bookie-server §2.18)."""
+        ledger = self._of(ledger_id).index.ledgers.get(ledger_id)
+        return ledger is not None and bool(ledger.data.limbo)
+
+    def set_limbo(self, ledger_id: int, limbo: bool) -> None:
+        """Say whether entries may have been lost. Raises `NoLedgerError`."""
+        self._of(ledger_id).index.set_limbo(ledger_id, limbo)
+
+    def delete_ledger(self, ledger_id: int) -> None:
+        """Forget a ledger. Its space comes back through garbage collection.
+
+        Tells the deletion listener first, also of a deletion that it asked for.
+        """
+        if self._deletion_listener is not None:
+            self._deletion_listener(ledger_id)
+        self._of(ledger_id).delete_ledger(ledger_id)
+
+    def drop_entries(self, ledger_id: int) -> None:
+        """Free an over-replicated ledger. A fence stays until the ledger is deleted: its writer may still be alive."""
+        if self.is_fenced(ledger_id):
+            self._of(ledger_id).drop_entries(ledger_id)
+        else:
+            self.delete_ledger(ledger_id)
+
+    async def has_entries(self, ledger_id: int) -> bool:
+        """Whether any entry of the ledger is stored here."""
+        try:
+            return await self._of(ledger_id).reads.has_entries(ledger_id)
+        except NoLedgerError:
+            return False
+
+    async def state_flags(self) -> int:
+        """The storage's state flags (`ledger_data.NEEDS_INTEGRITY_CHECK`), kept where ledger 0 belongs."""
+        return await self._of(0).state_flags()
+
+    async def set_state_flags(self, flags: int) -> None:
+        """Set the state flags; durable at return."""
+        await self._of(0).set_state_flags(flags)
+
     async def needs_integrity_check(self) -> bool:
         """Whether not all that was lost has been made up for (spec bookie-storage §11.5). Raises `OSError`."""
+        return bool(await self.state_flags() & NEEDS_INTEGRITY_CHECK)
 
-    @abstractmethod
     async def set_needs_integrity_check(self, needed: bool) -> None:
         """Keep the answer to `needs_integrity_check`; durable at return. Raises `OSError`."""
+        flags = await self.state_flags()
+        await self.set_state_flags(flags | NEEDS_INTEGRITY_CHECK if needed else flags & ~NEEDS_INTEGRITY_CHECK)
 
-    # --- adding: in memory ---
+    # --- adding ---
 
-    reserve: int = 0
-    """Bytes of room that a peer which wants much leaves for the entries of others."""
-
-    @abstractmethod
     def has_room(self, ledger_id: int, size: int, count: int) -> bool:
         """Whether `count` entries of together `size` bytes can be added now. If not, a flush is under way."""
+        return self._of(ledger_id).has_room(size, count)
 
-    @abstractmethod
     def has_room_everywhere(self, size: int, count: int) -> bool:
         """`has_room` for entries of any ledgers."""
+        return all(directory.has_room(size, count) for directory in self._directories)
 
-    @abstractmethod
     async def wait_for_room(self, ledger_id: int, size: int, count: int, timeout: float) -> bool:
         """Wait until `has_room`; False when `timeout` seconds passed first. Raises `FatalBookieError`."""
+        return await self._of(ledger_id).wait_for_room(size, count, timeout)
 
-    @abstractmethod
-    def add_entry(self, ledger_id: int, entry_id: int, entry: bytes) -> None:
-        """Add one packaged entry. The caller has checked `has_room`. A second add of the same id replaces the first.
+    def add_entries(self, ledger_id: int, entry_ids: Sequence[int], entries: Sequence[bytes]) -> None:
+        """Add packaged entries of one ledger, in this order. They are kept, not copied.
 
-        `entry` is kept, not copied.
+        The caller has checked `has_room`. A second add of the same id replaces the first.
         """
+        self._directories[ledger_id % self._count].caches.active.add_run(ledger_id, entry_ids, entries)
+
+    def add_entry(self, ledger_id: int, entry_id: int, entry: bytes) -> None:
+        self.add_entries(ledger_id, (entry_id,), (entry,))
 
     def add_runs(self, runs: Sequence[AddRun]) -> None:
-        """Add the entries of several ledgers that came in together, those of a ledger in this order.
-
-        The data path calls this, not `add_entry`: engines that can do it for less than an entry at a time override it.
-        """
         for run in runs:
             self.add_entries(run.ledger_id, run.entry_ids, run.entries)
 
     def add_mixed(self, ledger_ids: Sequence[int], entry_ids: Sequence[int], entries: Sequence[bytes]) -> None:
-        """Add entries of many ledgers, hardly two of one, in this order."""
-        add = self.add_entry
+        """`add_entry` for each row, at a lower cost for a batch with about one entry per ledger."""
+        if self._count == 1:
+            self._directories[0].caches.add_mixed(ledger_ids, entry_ids, entries)
+            return
         for ledger_id, entry_id, entry in zip(ledger_ids, entry_ids, entries, strict=True):
-            add(ledger_id, entry_id, entry)
-
-    def add_entries(self, ledger_id: int, entry_ids: Sequence[int], entries: Sequence[bytes]) -> None:
-        """Add entries of one ledger, in this order."""
-        add = self.add_entry
-        for entry_id, entry in zip(entry_ids, entries, strict=True):
-            add(ledger_id, entry_id, entry)
+            self._of(ledger_id).caches.add_entry(ledger_id, entry_id, entry)
 
     # --- reading ---
 
-    @abstractmethod
     def cached_entry(self, ledger_id: int, entry_id: int) -> bytes | None:
         """The entry if it is in memory (write caches, read cache); None says nothing about absence."""
+        return self._of(ledger_id).caches.get(ledger_id, entry_id)
 
-    @abstractmethod
     async def read_entry(self, ledger_id: int, entry_id: int) -> bytes:
         """One entry; reads ahead.
 
         Raises `NoLedgerError`, `NoEntryError`, `LimboError`, `CorruptStorageError`, `OSError`.
         """
+        return await self._of(ledger_id).reads.read_entry(ledger_id, entry_id)
 
-    @abstractmethod
     async def read_some(self, ledger_id: int, entry_ids: Sequence[int], max_bytes: int) -> list[bytes | Exception]:
         """The first of some entries of a ledger (one id at least), or why one cannot be read: about `max_bytes`, but
         one at least. Cheaper than `read_entry` for each, wherever they lie.
 
         In place of an entry stands what `read_entry` would raise. Raises `NoLedgerError`.
         """
+        return await self._of(ledger_id).reads.read_some(ledger_id, entry_ids, max_bytes)
 
-    @abstractmethod
     async def read_run(
         self, ledger_id: int, first: int, max_count: int, max_bytes: int, max_reads: int = RUN_READS
     ) -> bytes:
@@ -212,54 +314,48 @@ class LedgerStorage(ABC):
         larger. Ends before the first entry that is not here, or that `max_reads` reads of the logs did not bring.
         Raises as `read_entry` if `first` cannot be read.
         """
+        return await self._of(ledger_id).reads.read_run(ledger_id, first, max_count, max_bytes, max_reads)
 
-    @abstractmethod
     async def last_entry(self, ledger_id: int) -> bytes:
         """The entry with the highest id held. Raises as `read_entry`; `NoEntryError` for a ledger without entries."""
+        return await self._of(ledger_id).reads.last_entry(ledger_id)
 
-    @abstractmethod
     async def list_entries(self, ledger_id: int) -> Sequence[int]:
         """Ids of all entries held, ascending. Raises `NoLedgerError`."""
+        return await self._of(ledger_id).reads.list_entries(ledger_id)
 
-    async def has_entries(self, ledger_id: int) -> bool:
-        """Whether any entry of the ledger is stored here."""
-        return self.ledger_exists(ledger_id) and bool(await self.held_entries(ledger_id))
-
-    @abstractmethod
     async def held_entries(self, ledger_id: int) -> Sequence[int]:
         """As `list_entries`, also in limbo: what is not among them may have been lost. Raises `NoLedgerError`."""
+        return await self._of(ledger_id).reads.held_entries(ledger_id)
 
-    @abstractmethod
-    async def entry_exists(self, ledger_id: int, entry_id: int) -> bool: ...
+    async def entry_exists(self, ledger_id: int, entry_id: int) -> bool:
+        return await self._of(ledger_id).reads.entry_exists(ledger_id, entry_id)
 
     # --- damage ---
 
-    @abstractmethod
     async def examine(self, ledger_id: int, first: int, max_count: int, judge: Judge) -> Examined:
         """Look at entries of a ledger where they lie on the disk, from id `first` on, at most `max_count`.
 
         Entries that no flush has written yet are left out, and a ledger that is not here has none. Raises
         `CorruptStorageError`, `OSError` if the index cannot be read.
         """
-
-    _damage_listener: Callable[[int, int], None] | None = None
-
-    def set_damage_listener(self, listener: Callable[[int, int], None]) -> None:
-        """`listener(ledger_id, entry_id)` is called when a read of an entry meets something else in its place."""
-        self._damage_listener = listener
-
-    def _is_damaged(self, ledger_id: int, entry_id: int) -> None:
-        """For engines."""
-        if self._damage_listener is not None:
-            self._damage_listener(ledger_id, entry_id)
+        return await self._of(ledger_id).reads.examine(ledger_id, first, max_count, judge)
 
     # --- durability ---
 
-    @abstractmethod
     async def flush(self) -> None:
         """Make everything durable that was added or changed before the call.
 
         Nothing that failed to reach the disk is forgotten, and a later flush does not succeed until it has reached the
         disk (BI-12). Raises `OSError` when there is no space, which may pass. Raises `FatalBookieError` for every other
-        failure, from then on for ever: the bookie must stop.
+        failure, from then on for ever: the bookie must stop. All parts are flushed even when one fails (BI-19).
         """
+        _raise_first(
+            await asyncio.gather(*(directory.flush() for directory in self._directories), return_exceptions=True)
+        )
+
+
+def _raise_first(results: Sequence[BaseException | None]) -> None:
+    for result in results:
+        if result is not None:
+            raise result

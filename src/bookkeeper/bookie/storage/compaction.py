@@ -24,7 +24,7 @@ from ...runtime import Files
 from ..file_names import compacted, is_compacting, log_name
 from .entry_log import format as fmt
 from .entry_log.reader import LogRecord, LogScan
-from .index.locations import LocationIndex
+from .index.api import StorageIndex
 from .packing import CHUNK
 
 log = logging.getLogger(__name__)
@@ -71,7 +71,7 @@ def measure_superseded(
     files: Files,
     path: str,
     log_id: int,
-    locations: LocationIndex,
+    locations: StorageIndex,
     spans: Mapping[int, tuple[int, int]],
     give_way: Callable[[], None],
 ) -> dict[int, int]:
@@ -107,7 +107,7 @@ def holds_any(files: Files, path: str, log_id: int, ledgers: frozenset[int], giv
         return scan.torn or not scan.sealed
 
 
-def count_pointers(locations: LocationIndex, log_id: int, give_way: Callable[[], None]) -> int:
+def count_pointers(locations: StorageIndex, log_id: int, give_way: Callable[[], None]) -> int:
     """Index entries that point into a log; walks the whole index."""
     count = 0
     everything = locations.all()
@@ -117,7 +117,7 @@ def count_pointers(locations: LocationIndex, log_id: int, give_way: Callable[[],
     return count
 
 
-def finish_compactions(files: Files, directory: str, locations: LocationIndex, give_way: Callable[[], None]) -> None:
+def finish_compactions(files: Files, directory: str, locations: StorageIndex, give_way: Callable[[], None]) -> None:
     """Bring transactional compactions of a Java bookie to their end (spec bookie-storage §9.6).
 
     `dst.log.compacting` was not finished: it goes. `dst.log.src.compacted` is a finished copy of what lived in `src`:
@@ -135,12 +135,13 @@ def finish_compactions(files: Files, directory: str, locations: LocationIndex, g
                 files.fsync_dir(directory)
             with files.open(final) as file:
                 _adopt(LogScan(file, target), source, locations, give_way)
+            locations.sync()
             files.unlink(path)
             files.fsync_dir(directory)
             log.info("%s: compaction of log %x finished", final, source)
 
 
-def _adopt(scan: LogScan, source: int, locations: LocationIndex, give_way: Callable[[], None]) -> None:
+def _adopt(scan: LogScan, source: int, locations: StorageIndex, give_way: Callable[[], None]) -> None:
     """Move the locations of entries that are in log `source` to their copies in the log of the scan."""
     records = scan.records()
     while part := list(islice(records, CHUNK)):
@@ -162,7 +163,7 @@ class LogMover:
         files: Files,
         path: str,
         log_id: int,
-        locations: LocationIndex,
+        locations: StorageIndex,
         known: frozenset[int],
         give_way: Callable[[], None],
     ) -> None:

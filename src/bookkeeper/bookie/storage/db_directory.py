@@ -1,4 +1,6 @@
-"""One ledger directory of the database storage: flushing, deleting, reclaiming (spec bookie-storage §6).
+"""One independent part of a storage: flushing, deleting, reclaiming (spec bookie-storage §6).
+
+DbLedgerStorage has one for each ledger directory. The other engines have one for all directories together.
 
 Theory of operation
 
@@ -6,11 +8,13 @@ Theory of operation
 (a worker thread of its own) writes the full one in this order, each step durable before the next begins (BI-11):
 
     1. append entries to the entry log, by ledger and entry id; sync
-    2. drop the locations of deleted ledgers, put those of the new entries; sync; seal the logs that became full
-    3. write changed ledger attributes; sync
+    2. drop the locations of deleted ledgers, put those of the new entries; sync
+    3. write changed ledger attributes; sync; seal the logs that became full
 
 after which the flushed cache is let go. Attributes are written also when there was no entry (defect A1), locations
-never before the log is synced (A7). *Read*: `directory_reads`.
+never before the log is synced (A7). An index may defer its syncs until a log is sealed or deleted, or `flush`
+is called.
+*Read*: `directory_reads`.
 
 *Failure*: no space while writing a log takes the log back to where the flush began; the cache stays, is readable, and
 the next flush begins with it (BI-12). No space in an index leaves the log as it is: the next flush writes all of it
@@ -36,14 +40,13 @@ from typing import Any, TypeVar
 from ...errors import FatalBookieError
 from ...runtime import NO_SPACE, Runtime, TaskScope, Workers
 from ...runtime.waiting.wait_queue import OneByOne
-from ..file_names import log_name
 from . import directory_jobs as jobs
 from .caches import Caches, FlushPace
 from .compaction import LiveEntry, LogMover, count_pointers, holds_any, measure, measure_superseded
 from .directory_jobs import DirectoryOptions
 from .directory_reads import DirectoryReads
 from .entry_log.page_cache import PageCacheChoice
-from .index import ledgers as ledger_index
+from .index.api import StorageIndex
 from .index.ledger_data import ALL_ENTRIES
 from .index.ledgers import Changes, LedgerIndex
 from .write_cache import Aging, LedgerBuffer, WriteCache
@@ -63,17 +66,16 @@ class DbDirectory:
         self,
         runtime: Runtime,
         options: DirectoryOptions,
-        ledger_path: str,
-        index_path: str,
+        layout: jobs.Layout,
         readers: Workers,
         name: str,
         on_failure: Callable[[BaseException], None],
     ) -> None:
         """`on_failure` is told once, when nothing can be written here any more."""
-        self.path = ledger_path
+        self.path = layout.log_paths[0]
         self._runtime = runtime
         self._options = options
-        self._index_path = index_path
+        self._layout = layout
         self._readers = readers
         self._lane = runtime.workers(f"db-storage-{name}")
         self._scope = TaskScope(runtime, f"db-storage-{name}")
@@ -91,8 +93,8 @@ class DbDirectory:
 
     async def open(self) -> None:
         """Open indexes and logs. Raises `CorruptStorageError`, `OSError`."""
-        opened = await self._lane.submit(jobs.open_directory, self._runtime, self._options, self.path, self._index_path)
-        self._writer, self._ledger_store, self._locations, self._reserve, loaded = opened
+        opened = await self._lane.submit(jobs.open_directory, self._runtime, self._options, self._layout)
+        self._writer, self._locations, self._reserve, loaded = opened
         self._index = LedgerIndex(loaded)
         self.reads = DirectoryReads(
             self._runtime,
@@ -119,7 +121,7 @@ class DbDirectory:
         if self._opened:
             self._opened = False
             healthy = failure is None and self._failure is None
-            await self._lane.submit(jobs.close_directory, self._writer, self._locations, self._ledger_store, healthy)
+            await self._lane.submit(jobs.close_directory, self._writer, self._locations, healthy)
             self.reads.close()
         await self._lane.close()
         if failure is not None:
@@ -131,6 +133,11 @@ class DbDirectory:
     def index(self) -> LedgerIndex:
         """Attributes of this directory's ledgers."""
         return self._index
+
+    @property
+    def locations(self) -> StorageIndex:
+        """The engine's index, for statistics."""
+        return self._locations
 
     def delete_ledger(self, ledger_id: int) -> None:
         if ledger_id not in self._index.ledgers:
@@ -147,10 +154,10 @@ class DbDirectory:
         self._index.get(ledger_id).rewritten_in = self.completed_flushes + 1
 
     async def state_flags(self) -> int:
-        return await self._lane.submit(ledger_index.read_flags, self._ledger_store)
+        return await self._lane.submit(self._locations.read_flags)
 
     async def set_state_flags(self, flags: int) -> None:
-        await self._lane.submit(ledger_index.write_flags, self._ledger_store, flags)
+        await self._lane.submit(self._locations.write_flags, flags)
 
     # --- room for adding ---
 
@@ -208,6 +215,8 @@ class DbDirectory:
                 self.caches.swap()  # else `has_room` did meanwhile
             if self.caches.flushing is not None:
                 await self._write_out(self.caches.flushing)
+            if self._locations.needs_checkpoint:
+                await self._change(jobs.checkpoint)
 
     async def _flush_swapped(self) -> None:
         async with self._flush_lock:
@@ -231,7 +240,7 @@ class DbDirectory:
             changes = {i: value for i, value in changes.items() if i not in later}
         past_cache_from = self.caches.page_cache.for_flush(self._runtime.now(), cache.used, self.reads.of_logs)
         pace = FlushPace(self._runtime, self.caches, rests=not self.caches.page_cache.busy)
-        what = self._ledger_store, buffers, list(deleted), changes, past_cache_from
+        what = buffers, list(deleted), changes, past_cache_from
         try:
             with self.caches.flushes.timed(self._runtime.now):
                 await self._change(jobs.flush, *what, give_way=pace)
@@ -327,7 +336,7 @@ class DbDirectory:
 
     async def closed_logs(self) -> dict[int, int]:
         """Size of each log that is not written to any more, by ascending id."""
-        return await self._lane.submit(jobs.closed_logs, self._writer, self._runtime.files, self.path)
+        return await self._lane.submit(jobs.closed_logs, self._writer)
 
     async def sealed_logs(self) -> dict[int, dict[int, int]]:
         """Record bytes per ledger in the logs sealed since the last call, as the writer counted them."""
@@ -338,7 +347,7 @@ class DbDirectory:
         return frozenset([*self._index.ledgers, *self._deleted])
 
     def log_path(self, log_id: int) -> str:
-        return f"{self.path}/{log_name(log_id)}"
+        return self._writer.logs.path(log_id)
 
     def log_sizes(self, log_id: int) -> dict[int, int]:
         """Record bytes per ledger in a closed log. For a worker. Raises `CorruptStorageError`, `OSError`."""
@@ -363,7 +372,7 @@ class DbDirectory:
         )
 
     async def rewrite(self, batch: list[LiveEntry]) -> int:
-        """Move entries to the current log, those that are still where they were; durable at return.
+        """Move entries to the current log, those that are still where they were. `remove_log` syncs the index.
 
         Returns how many. Raises `OSError` when there is no space, `FatalBookieError`.
         """
@@ -394,7 +403,6 @@ class DbDirectory:
             self._locations,
             self._reserve,
             self._runtime.files,
-            self.path,
             log_id,
             generation,
         )
@@ -404,7 +412,7 @@ class DbDirectory:
     @property
     def index_path(self) -> str:
         """Where its index is."""
-        return self._index_path
+        return self._layout.index_path
 
     def compact_index(self) -> None:
         """Rewrite the location index without what is obsolete. For a worker."""

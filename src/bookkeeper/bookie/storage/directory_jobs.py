@@ -20,17 +20,16 @@ from typing import Any, NamedTuple
 
 from ...config import AutoBool
 from ...errors import CorruptStorageError, FatalBookieError
-from ...runtime import NO_SPACE, File, Files, KeyValueStore, Runtime
-from ..file_names import LEDGERS, log_name
+from ...runtime import NO_SPACE, File, Files, Runtime
+from ..file_names import log_name
 from .compaction import LiveEntry, finish_compactions
 from .entry_log import format as fmt
 from .entry_log.reader import Records, read_records
-from .entry_log.writer import WRITE_BYTES, EntryLogWriter, check_log_names, list_logs
-from .index import ledgers as ledger_index
+from .entry_log.writer import WRITE_BYTES, EntryLogWriter, check_log_names
+from .index.api import IndexDamagedError, StorageIndex
 from .index.ledger_data import LedgerData
 from .index.ledgers import Changes
-from .index.locations import Located, LocationIndex
-from .index.rebuild import open_locations, put_in_place
+from .index.locations import Located
 from .packing import CHUNK
 from .reserve import Reserve
 from .write_cache import LedgerBuffer
@@ -39,9 +38,6 @@ log = logging.getLogger(__name__)
 
 LIST_CHUNK = 8192
 """Ids that are put together at a time, in less than a millisecond."""
-
-INDEX_BYTES = 64
-"""What an entry or a ledger takes in an index at most, its value aside."""
 
 Piece = tuple[int, Sequence[int], Sequence[bytes]]
 """A ledger, entry ids of it, and the entries."""
@@ -67,6 +63,16 @@ class DirectoryOptions:
     """Bytes kept for writing the index on a full disk."""
 
 
+class Layout(NamedTuple):
+    """What an engine chooses for one independent part of the storage."""
+
+    log_paths: Sequence[str]
+    """Ledger directories that share one sequence of entry log ids."""
+    index_path: str
+    """The index directory in which space is reserved."""
+    open_index: Callable[[], StorageIndex]
+
+
 class Chunk(NamedTuple):
     """Entries that are appended together, of one ledger or of many, by columns."""
 
@@ -79,8 +85,7 @@ class Opened(NamedTuple):
     """The parts of an open directory."""
 
     writer: EntryLogWriter
-    ledgers: KeyValueStore
-    locations: LocationIndex
+    locations: StorageIndex
     reserve: Reserve
     loaded: dict[int, LedgerData]
 
@@ -107,50 +112,34 @@ class ColdRead(NamedTuple):
     log: OpenLog
 
 
-def open_directory(runtime: Runtime, options: DirectoryOptions, path: str, index_path: str) -> Opened:
+def open_directory(runtime: Runtime, options: DirectoryOptions, layout: Layout) -> Opened:
     files = runtime.files
-    files.makedirs(path)
-    files.makedirs(index_path)
-    check_log_names(files, path)
-    reserve = Reserve(files, index_path, options.reserved_space)
+    for path in layout.log_paths:
+        files.makedirs(path)
+        check_log_names(files, path)
+    files.makedirs(layout.index_path)
+    reserve = Reserve(files, layout.index_path, options.reserved_space)
     reserve.release_if_low()
-    ledgers = _open_ledgers(runtime, options, index_path)
+    locations = layout.open_index()
     try:
-        loaded = ledger_index.load(ledgers)
-        locations = open_locations(runtime, index_path, path, options.locations, loaded)
-        try:
+        loaded = locations.load()
+        for path in layout.log_paths:
             finish_compactions(files, path, locations, runtime.give_way)
-            writer = EntryLogWriter(files, path, options.log_size_limit)
-            reserve.restore()
-            return Opened(writer, ledgers, locations, reserve, loaded)
-        except BaseException:
-            locations.close()
-            raise
+        writer = EntryLogWriter(files, layout.log_paths[0], options.log_size_limit, layout.log_paths[1:])
+        reserve.restore()
+        return Opened(writer, locations, reserve, loaded)
     except BaseException:
-        ledgers.close()
+        locations.close()
         raise
 
 
-def _open_ledgers(runtime: Runtime, options: DirectoryOptions, index_path: str) -> KeyValueStore:
-    put_in_place(runtime, index_path, LEDGERS)
-    try:
-        return runtime.open_key_value(f"{index_path}/{LEDGERS}", options.ledgers)
-    except CorruptStorageError as error:
-        raise CorruptStorageError(
-            f"{error}. Fences and master keys are stored only in this index, so the bookie cannot start. "
-            "Rebuild it with all ledgers fenced (`bookkeeper shell rebuild-db-ledgers-index`), or, if other "
-            "bookies have copies, run `bookkeeper shell bookieformat -d` and restart this bookie to restore "
-            "them"
-        ) from error
-
-
-def close_directory(writer: EntryLogWriter, locations: LocationIndex, ledgers: KeyValueStore, healthy: bool) -> None:
+def close_directory(writer: EntryLogWriter, locations: StorageIndex, healthy: bool) -> None:
     """Seal the current log and close all. Without `healthy`, or without space for the seal, the log stays unsealed.
 
     Everything is closed, whatever fails; the first failure other than a lack of space is raised.
     """
     with ExitStack() as parts:
-        for close in (ledgers.close, locations.close, writer.abandon, *([writer.close] if healthy else [])):
+        for close in (locations.close, writer.abandon, *([writer.close] if healthy else [])):
             parts.callback(_unless_no_space, close)
 
 
@@ -171,10 +160,9 @@ def in_order(buffers: list[tuple[int, LedgerBuffer]]) -> list[tuple[int, LedgerB
 
 def flush(
     writer: EntryLogWriter,
-    locations: LocationIndex,
+    locations: StorageIndex,
     reserve: Reserve,
     give_way: Callable[[], None],
-    ledgers: KeyValueStore,
     buffers: list[tuple[int, LedgerBuffer]],
     deleted: list[int],
     changes: Changes,
@@ -184,31 +172,38 @@ def flush(
 
     Raises `OSError` if there was no space: then it is to be done again. Else `FatalBookieError`.
     """
-    reserve.require(_index_bytes(sum(len(buffer) for _, buffer in buffers), deleted, changes))
+    reserve.require(locations.growth(sum(len(buffer) for _, buffer in buffers), deleted, changes))
     if buffers:
         reserve.leave_for_index(lambda: _log_bytes(buffers))
     located = _append(writer, _pieces(buffers), give_way, past_cache_from)
     with _indexing(writer, "flush failed"):
-        if buffers or deleted:
-            locations.write(deleted, located, give_way)
-        writer.settle()
-        if changes:
-            ledger_index.write(ledgers, changes, give_way)
+        locations.apply(deleted, located, changes, give_way)
+        _settle(writer, locations)
+
+
+def _settle(writer: EntryLogWriter, locations: StorageIndex) -> None:
+    """A log is sealed only when the index entries of all its records are durable."""
+    if writer.has_full_logs and locations.needs_checkpoint:
+        locations.sync()
+    writer.settle()
+
+
+def checkpoint(
+    _writer: EntryLogWriter, locations: StorageIndex, reserve: Reserve, _give_way: Callable[[], None]
+) -> None:
+    """Repair the index and make it durable. Raises as `flush`."""
+    reserve.require(0)
+    locations.repair()
+    locations.sync()
 
 
 def _log_bytes(buffers: list[tuple[int, LedgerBuffer]]) -> int:
     return sum(len(entry) + fmt.SIZE_WORD for _, _, entries in _pieces(buffers) for entry in entries)
 
 
-def _index_bytes(entries: int, deleted: Sequence[int], changes: Changes) -> int:
-    """About what an index grows by."""
-    values = sum(len(value) for value in changes.values() if value is not None)
-    return INDEX_BYTES * (entries + len(deleted) + len(changes)) + values
-
-
 def rewrite(
     writer: EntryLogWriter,
-    locations: LocationIndex,
+    locations: StorageIndex,
     reserve: Reserve,
     give_way: Callable[[], None],
     batch: list[LiveEntry],
@@ -218,7 +213,7 @@ def rewrite(
 
     Raises `OSError` if there was no space: then nothing counts as moved. Else `FatalBookieError`.
     """
-    reserve.require(_index_bytes(len(batch), (), {}))
+    reserve.require(locations.growth(len(batch), (), {}))
     reserve.leave_for_index(lambda: sum(len(item.entry) + fmt.SIZE_WORD for item in batch))
     pieces: list[Piece] = []
     for ledger_id, group in groupby(batch, key=attrgetter("ledger_id")):
@@ -229,7 +224,7 @@ def rewrite(
     with _indexing(writer, "moving entries failed"):
         moved = locations.move(moves, give_way)
         if moved == len(moves):
-            writer.settle()
+            _settle(writer, locations)
         else:
             writer.end_log()  # it has copies that the index does not know
     return moved
@@ -323,17 +318,16 @@ def _append(
     raise no_space
 
 
-def closed_logs(writer: EntryLogWriter, files: Files, path: str) -> dict[int, int]:
+def closed_logs(writer: EntryLogWriter) -> dict[int, int]:
     active = writer.active_log
-    return {log_id: size for log_id, size in list_logs(files, path).items() if log_id != active}
+    return {log_id: size for log_id, size in writer.logs.sizes().items() if log_id != active}
 
 
 def remove_log(
     writer: EntryLogWriter,
-    locations: LocationIndex,
+    locations: StorageIndex,
     reserve: Reserve,
     files: Files,
-    path: str,
     log_id: int,
     generation: int | None,
 ) -> None:
@@ -342,6 +336,7 @@ def remove_log(
     The index may have had changes then that were never made durable, or were lost since: then the log stays, which is
     an `OSError`. None: all ledgers in the log are deleted, whatever the index says.
     """
+    path = writer.logs.directory_of(log_id)
     if generation is not None:
         reserve.require(0)
         locations.sync()
@@ -369,7 +364,7 @@ def release(buffers: list[tuple[int, LedgerBuffer]], give_way: Callable[[], None
 
 
 def read_cold(
-    locations: LocationIndex,
+    locations: StorageIndex,
     writer: EntryLogWriter,
     open_logs: Mapping[int, OpenLog],
     files: Files,
@@ -388,7 +383,7 @@ def read_cold(
         found = open_logs.get(log_id)
         try:
             if found is None:
-                found = OpenLog.of(files.open(f"{directory}/{log_name(log_id)}"))
+                found = OpenLog.of(files.open(writer.logs.path(log_id)))
         except FileNotFoundError:
             if location == missing:
                 raise CorruptStorageError(
@@ -407,7 +402,7 @@ def read_cold(
 
 
 def _current(
-    locations: LocationIndex,
+    locations: StorageIndex,
     location: int,
     ledger_id: int,
     first: int,
@@ -436,7 +431,7 @@ def _current(
 
 
 def list_entries(
-    locations: LocationIndex | None, ledger_id: int, held: Sequence[Sequence[int]], give_way: Callable[[], None]
+    locations: StorageIndex | None, ledger_id: int, held: Sequence[Sequence[int]], give_way: Callable[[], None]
 ) -> array[int]:
     """The ids in the index, if one is given, and those held in memory; ascending, each once."""
     parts: list[Sequence[int]] = [sorted(part) if isinstance(part, array) else part for part in held]
@@ -460,20 +455,25 @@ def list_entries(
 
 def find_rewrites(
     _writer: EntryLogWriter,
-    locations: LocationIndex,
+    locations: StorageIndex,
     _reserve: Reserve,
     give_way: Callable[[], None],
     suspects: list[tuple[int, LedgerBuffer]],
-) -> list[tuple[int, int, list[int]]]:
+) -> list[tuple[int, int | None, list[int]]]:
     """Of each ledger: the greatest id in the index, and the ids in the buffer that are in the index already."""
-    found: list[tuple[int, int, list[int]]] = []
+    found: list[tuple[int, int | None, list[int]]] = []
     for ledger_id, buffer in suspects:
-        last = locations.last(ledger_id)
-        greatest = -1 if last is None else last[0]
-        overlap = [entry_id for entry_id in buffer.ids() if entry_id <= greatest] if buffer.least() <= greatest else []
-        places = locations.get_many([(ledger_id, entry_id) for entry_id in overlap])
-        found.append(
-            (ledger_id, greatest, [entry_id for entry_id, place in zip(overlap, places, strict=True) if place])
-        )
+        try:
+            found.append((ledger_id, *_indexed_part(locations, ledger_id, buffer)))
+        except IndexDamagedError:
+            found.append((ledger_id, None, buffer.ids()))  # any of them may be
         give_way()
     return found
+
+
+def _indexed_part(locations: StorageIndex, ledger_id: int, buffer: LedgerBuffer) -> tuple[int, list[int]]:
+    last = locations.last(ledger_id)
+    greatest = -1 if last is None else last[0]
+    overlap = [entry_id for entry_id in buffer.ids() if entry_id <= greatest] if buffer.least() <= greatest else []
+    places = locations.get_many([(ledger_id, entry_id) for entry_id in overlap])
+    return greatest, [entry_id for entry_id, place in zip(overlap, places, strict=True) if place]

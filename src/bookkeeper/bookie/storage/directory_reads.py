@@ -29,8 +29,8 @@ from .entry_log import format as fmt
 from .entry_log.reader import FIRST_READ, Records
 from .entry_log.writer import EntryLogWriter
 from .examine import Examined, Judge, examine
+from .index.api import StorageIndex
 from .index.ledgers import Ledger, LedgerIndex
-from .index.locations import LocationIndex
 from .scattered_reads import Found, ScatteredReads
 
 SEQUENTIAL_READ = 128 << 10
@@ -69,7 +69,7 @@ class DirectoryReads:
         readers: Workers,
         caches: Caches,
         index: LedgerIndex,
-        locations: LocationIndex,
+        locations: StorageIndex,
         writer: EntryLogWriter,
         deleted: Mapping[int, object],
     ) -> None:
@@ -244,7 +244,7 @@ class DirectoryReads:
             examine,
             self._locations,
             self._runtime.files,
-            self._path,
+            self._writer.logs,
             self._runtime.give_way,
             ledger_id,
             first,

@@ -26,10 +26,10 @@ from typing import NamedTuple
 
 from ...errors import CorruptStorageError
 from ...runtime import File, Files
-from ..file_names import log_name
 from .entry_log import format as fmt
+from .entry_log.directories import LogDirectories
 from .entry_log.reader import read_records
-from .index.locations import LocationIndex
+from .index.api import StorageIndex
 
 READ_BYTES = 256 << 10
 """Of one read of entries that lie together; a single entry may be larger."""
@@ -63,9 +63,9 @@ class Examined(NamedTuple):
 
 
 def examine(
-    locations: LocationIndex,
+    locations: StorageIndex,
     files: Files,
-    directory: str,
+    logs: LogDirectories,
     give_way: Callable[[], None],
     ledger_id: int,
     first: int,
@@ -80,7 +80,7 @@ def examine(
     done = 0
     damage = []
     with ExitStack() as opened:
-        look = _Look(files, directory, opened, ledger_id, judge)
+        look = _Look(files, logs, opened, ledger_id, judge)
         while done < len(places) and look.size < PART_BYTES:
             for (entry_id, location), what in look.at(places, done):
                 done += 1
@@ -94,9 +94,9 @@ def examine(
 class _Look:
     """The reading of one part. Logs stay open until it is over."""
 
-    def __init__(self, files: Files, directory: str, opened: ExitStack, ledger_id: int, judge: Judge) -> None:
+    def __init__(self, files: Files, logs: LogDirectories, opened: ExitStack, ledger_id: int, judge: Judge) -> None:
         self._files = files
-        self._directory = directory
+        self._directories = logs
         self._opened = opened
         self._logs: dict[int, File] = {}
         self._ledger_id = ledger_id
@@ -133,6 +133,6 @@ class _Look:
     def _log(self, log_id: int) -> File:
         file = self._logs.get(log_id)
         if file is None:
-            path = f"{self._directory}/{log_name(log_id)}"
+            path = self._directories.path(log_id)
             file = self._logs[log_id] = self._opened.enter_context(self._files.open(path))
         return file

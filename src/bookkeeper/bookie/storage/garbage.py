@@ -42,6 +42,7 @@ from ..stats import OpStats
 from .collection.ledgers import LedgerCollector
 from .collection.times import IndexCompaction, LogCompaction
 from .db_directory import DbDirectory
+from .index.api import IndexDamagedError
 from .index.ledger_data import ALL_ENTRIES
 
 log = logging.getLogger(__name__)
@@ -337,6 +338,9 @@ class GarbageCollector:
             while batch := await self._worker.submit(mover.next_batch):
                 await self._rate.take(sum(len(item.entry) for item in batch) if self._by_bytes else len(batch))
                 moved += await directory.rewrite(batch)
+        except IndexDamagedError as error:
+            log.warning("%s is not compacted for now: %s", directory.log_path(log_id), error)
+            return
         except CorruptStorageError as error:
             self._keep(number, directory, log_id, str(error))
             return
@@ -349,6 +353,9 @@ class GarbageCollector:
         check = directory.mover(log_id)
         try:
             alive = await self._worker.submit(check.next_batch)
+        except IndexDamagedError as error:
+            log.warning("%s is kept for now: %s", directory.log_path(log_id), error)
+            return
         except (CorruptStorageError, OSError) as error:
             self._keep(number, directory, log_id, str(error))
             return

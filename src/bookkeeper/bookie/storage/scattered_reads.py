@@ -22,13 +22,12 @@ from typing import NamedTuple
 
 from ...errors import CorruptStorageError
 from ...runtime import Files, Workers
-from ..file_names import log_name
 from .caches import Caches
 from .directory_jobs import OpenLog, read_cold
 from .entry_log import format as fmt
 from .entry_log.reader import read_record
 from .entry_log.writer import EntryLogWriter
-from .index.locations import LocationIndex
+from .index.api import StorageIndex
 
 ENTRIES_AT_ONCE = 16
 """Entries that one job reads: the way to the thread and back, shared by so many, is less than the read itself."""
@@ -49,7 +48,7 @@ class ScatteredReads:
         files: Files,
         path: str,
         caches: Caches,
-        locations: LocationIndex,
+        locations: StorageIndex,
         writer: EntryLogWriter,
         open_logs: Mapping[int, OpenLog],
         keep_open: Callable[[int, OpenLog], None],
@@ -155,7 +154,7 @@ def _fail(requests: Sequence[_Request], error: BaseException | None) -> None:
 class _Where(NamedTuple):
     """What a reader thread needs."""
 
-    locations: LocationIndex
+    locations: StorageIndex
     writer: EntryLogWriter
     open_logs: Mapping[int, OpenLog]
     files: Files
@@ -197,7 +196,7 @@ def _read(where: _Where, opened: dict[int, OpenLog], key: Key, location: int) ->
     log = where.open_logs.get(log_id) or opened.get(log_id)
     try:
         if log is None:
-            log = opened[log_id] = OpenLog.of(where.files.open(f"{where.directory}/{log_name(log_id)}"))
+            log = opened[log_id] = OpenLog.of(where.files.open(where.writer.logs.path(log_id)))
     except FileNotFoundError:  # compaction may have moved the entry since it was looked up
         moved = read_cold(*where, *key, 1, 1, 1, None)
         return None if moved is None else moved.records.raw[fmt.SIZE_WORD :]

@@ -29,10 +29,12 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from ....errors import CorruptStorageError, FatalBookieError
-from ....runtime import File, Files
-from ...file_names import LAST_LOG_ID, is_log_stray, log_ids, log_name, parse_log_name
+from ....runtime import NO_SPACE, File, Files
+from ...file_names import LAST_LOG_ID, is_log_stray, log_ids, log_name
 from ..packing import JOIN_BELOW, words
 from . import format as fmt
+from .directories import LogDirectories, emptiest
+from .directories import list_logs as list_logs
 
 log = logging.getLogger(__name__)
 
@@ -67,13 +69,14 @@ class _Full(NamedTuple):
 class EntryLogWriter:
     """Appends to the entry logs of one directory."""
 
-    def __init__(self, files: Files, directory: str, size_limit: int) -> None:
+    def __init__(self, files: Files, directory: str, size_limit: int, others: Sequence[str] = ()) -> None:
+        """`others`: further directories with the same sequence of log ids. A new log goes to the emptiest."""
+        self.logs = LogDirectories(files, (directory, *others))
         self.past_cache_from: int | None = None
         """Writes of entries of so many bytes on average go past the system's page cache, where that can be."""
         self._files = files
-        self._directory = directory
         self._limit = size_limit
-        self._last_id = last_log_id(files, directory)
+        self._last_id = max(last_log_id(files, path) for path in self.logs.paths)
         self._file: File | None = None
         self._log_id: int | None = None
         self._pieces: list[bytes] = []  # appended, not yet written
@@ -95,6 +98,15 @@ class EntryLogWriter:
     def last_id(self) -> int:
         """The greatest log id ever given out in this directory; -1 for none."""
         return self._last_id
+
+    @property
+    def has_full_logs(self) -> bool:
+        """Whether `settle` would seal a log."""
+        return bool(self._full)
+
+    def skip_ids(self, last_id: int) -> None:
+        """Give later logs an id above `last_id`."""
+        self._last_id = max(self._last_id, last_id)
 
     def settled(self, log_id: int) -> int | None:
         """Up to which offset all records of a log were in the index; None for a log that this process did not write.
@@ -159,6 +171,8 @@ class EntryLogWriter:
             self._position, self._sizes = fmt.HEADER_SIZE, {}
         self._written = self._position
         self._file.truncate(self._position)
+        if len(self.logs.paths) > 1:
+            self.end_log()  # another directory may have space
 
     def sync(self) -> None:
         """Write and sync all that was appended."""
@@ -260,11 +274,12 @@ class EntryLogWriter:
 
     def _begin(self) -> None:
         log_id = self._last_id + 1
+        directory = emptiest(self._files, self.logs.paths, log_id)
         if log_id > fmt.MAX_LOG_ID:
-            raise FatalBookieError(f"{self._directory}: all entry log ids are used up")
+            raise FatalBookieError(f"{directory}: all entry log ids are used up")
         self._last_id = log_id
-        self._files.write_atomically(f"{self._directory}/{LAST_LOG_ID}", b"%x\n" % log_id)
-        path = f"{self._directory}/{log_name(log_id)}"
+        self._record_id(directory, log_id)
+        path = f"{directory}/{log_name(log_id)}"
         file = self._files.open(path, "x+")
         try:
             file.pwrite(fmt.new_header(), 0)
@@ -277,9 +292,18 @@ class EntryLogWriter:
         self._written = self._position = fmt.HEADER_SIZE
         self._sync_file()
         try:
-            self._files.fsync_dir(self._directory)
+            self._files.fsync_dir(directory)
         except OSError as error:
-            raise FatalBookieError(f"cannot sync {self._directory}: {error}") from error
+            raise FatalBookieError(f"cannot sync {directory}: {error}") from error
+
+    def _record_id(self, home: str, log_id: int) -> None:
+        """Write `lastId` to every directory, so that losing one does not free its ids. Only `home` must have space."""
+        for directory in self.logs.paths:
+            try:
+                self._files.write_atomically(f"{directory}/{LAST_LOG_ID}", b"%x\n" % log_id)
+            except OSError as error:
+                if directory == home or error.errno not in NO_SPACE:
+                    raise
 
     def _write(self) -> None:
         if not self._pieces or self._file is None:
@@ -330,16 +354,6 @@ def last_log_id(files: Files, directory: str) -> int:
         except ValueError:
             log.warning("%s/%s is not readable (%r): ids continue after the greatest log", directory, LAST_LOG_ID, text)
     return max(ids, default=-1)
-
-
-def list_logs(files: Files, directory: str) -> dict[int, int]:
-    """Size of each entry log in the directory, by ascending id."""
-    found = {}
-    for name in files.listdir(directory):
-        log_id = parse_log_name(name)
-        if log_id is not None:
-            found[log_id] = files.size(f"{directory}/{name}")
-    return dict(sorted(found.items()))
 
 
 def check_log_names(files: Files, directory: str) -> None:

@@ -37,8 +37,12 @@ log = logging.getLogger(__name__)
 
 
 def open_locations(
-    runtime: Runtime, index_path: str, logs_path: str, options: Mapping[str, Any], ledgers: Collection[int]
-) -> LocationIndex:
+    runtime: Runtime,
+    index_path: str,
+    logs_path: str,
+    options: Mapping[str, Any],
+    ledgers: Callable[[], Collection[int]],
+) -> KeyValueStore:
     """The location index; built anew if it is damaged. Blocks.
 
     `ledgers`: those that the `ledgers` database has. Raises `CorruptStorageError` if it cannot be built, `OSError`.
@@ -46,12 +50,12 @@ def open_locations(
     path = f"{index_path}/{LOCATIONS}"
     put_in_place(runtime, index_path, LOCATIONS)
     try:
-        return LocationIndex(runtime.open_key_value(path, options))
+        return runtime.open_key_value(path, options)
     except CorruptStorageError as error:
         log.error("%s. Rebuilding it from the entry logs in %s", error, logs_path)
-    count = rebuild_locations(runtime, index_path, logs_path, options, ledgers)
+    count = rebuild_locations(runtime, index_path, logs_path, options, ledgers())
     log.warning("rebuilt %s with %d entries; the old index is kept as %s.damaged", path, count, path)
-    return LocationIndex(runtime.open_key_value(path, options))
+    return runtime.open_key_value(path, options)
 
 
 def rebuild_locations(

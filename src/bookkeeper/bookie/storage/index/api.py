@@ -1,0 +1,105 @@
+"""The interface that a storage engine implements: an index of entry locations and ledger attributes.
+
+Caches, entry logs, flushing, garbage collection, compaction and scrubbing are shared by all engines and use only this.
+
+All methods block. Changes come from one thread, lookups from any. A change is visible at once, and durable at the
+latest after `sync`. An `OSError` for lack of space means that the call can be repeated. A lookup that cannot prove an
+entry's absence raises `CorruptStorageError` or `OSError`.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from array import array
+from collections.abc import Callable, Iterator, Sequence
+
+from ....errors import CorruptStorageError
+from .ledger_data import LedgerData
+from .ledgers import Changes
+from .locations import Located, Move
+
+RECORD_BYTES = 64
+"""Upper bound on the size of an index record, excluding its value."""
+
+
+class IndexDamagedError(CorruptStorageError):
+    """One ledger's part of the index is damaged. Other ledgers are unaffected, and `StorageIndex.repair` may fix it."""
+
+
+class StorageIndex(ABC):
+    """The index of one set of entry logs. Location 0 means that there is no such entry."""
+
+    @abstractmethod
+    def load(self) -> dict[int, LedgerData]:
+        """The attributes of all ledgers. Called once, before any other method."""
+
+    @abstractmethod
+    def get_many(self, keys: Sequence[tuple[int, int]]) -> list[int]:
+        """The location of each (ledger, entry)."""
+
+    @abstractmethod
+    def last(self, ledger_id: int) -> tuple[int, int] | None:
+        """The id and location of a ledger's highest entry."""
+
+    @abstractmethod
+    def places(self, ledger_id: int, first: int) -> Iterator[tuple[int, int]]:
+        """The ids and locations of a ledger's entries from `first` on, in id order."""
+
+    @abstractmethod
+    def all(self) -> Iterator[tuple[int, int, int]]:
+        """Every (ledger, entry, location)."""
+
+    @abstractmethod
+    def apply(self, deleted: Sequence[int], located: Located, changes: Changes, give_way: Callable[[], None]) -> None:
+        """Write one flush: drop the entries of `deleted`, add `located`, then store the attributes.
+
+        The entries must be durable in the logs. A call that deletes anything is durable at return.
+        """
+
+    @abstractmethod
+    def move(self, moves: Sequence[Move], give_way: Callable[[], None]) -> int:
+        """Update the locations that still have their old value. Returns how many did."""
+
+    @abstractmethod
+    def sync(self) -> None:
+        """Make all changes durable, including those of an earlier process that a lookup has returned."""
+
+    @abstractmethod
+    def read_flags(self) -> int:
+        """The state flags of the storage."""
+
+    @abstractmethod
+    def write_flags(self, flags: int) -> None:
+        """Store the state flags; durable at return."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Release all files, without a sync."""
+
+    def get(self, ledger_id: int, entry_id: int) -> int:
+        return self.get_many([(ledger_id, entry_id)])[0]
+
+    def entries(self, ledger_id: int) -> array[int]:
+        """All entry ids of a ledger, ascending."""
+        return array("q", (entry_id for entry_id, _ in self.places(ledger_id, 0)))
+
+    @property
+    def generation(self) -> int:
+        """Increases when changes that were visible, but not durable, may have been lost."""
+        return 0
+
+    @property
+    def needs_checkpoint(self) -> bool:
+        """Whether `repair` or `sync` has work to do. Does not block."""
+        return False
+
+    def repair(self) -> None:  # noqa: B027 - optional
+        """Rebuild the parts that lookups found damaged. The entry logs must hold no unsynced record."""
+
+    def compact(self) -> None:  # noqa: B027 - optional
+        """Reclaim the space of obsolete records."""
+
+    def growth(self, entries: int, deleted: Sequence[int], changes: Changes) -> int:
+        """An estimate of the disk space that `apply` needs."""
+        values = sum(len(value) for value in changes.values() if value is not None)
+        return RECORD_BYTES * (entries + len(deleted) + len(changes)) + values

@@ -1,0 +1,72 @@
+"""The index of DbLedgerStorage: the `locations` and `ledgers` databases of one directory (spec bookie-storage §6)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
+
+from ....errors import CorruptStorageError
+from ....runtime import KeyValueStore, Runtime
+from ...file_names import LEDGERS
+from . import ledgers
+from .api import StorageIndex
+from .ledger_data import LedgerData
+from .locations import Located, LocationIndex
+from .rebuild import open_locations, put_in_place
+
+
+class DbIndex(LocationIndex, StorageIndex):
+    """Every change is durable at return."""
+
+    def __init__(self, locations: KeyValueStore, ledger_store: KeyValueStore) -> None:
+        super().__init__(locations)
+        self._ledger_store = ledger_store
+
+    def load(self) -> dict[int, LedgerData]:
+        return ledgers.load(self._ledger_store)
+
+    def apply(
+        self, deleted: Sequence[int], located: Located, changes: ledgers.Changes, give_way: Callable[[], None]
+    ) -> None:
+        if located.locations or deleted:
+            self.write(deleted, located, give_way)
+        if changes:
+            ledgers.write(self._ledger_store, changes, give_way)
+
+    def read_flags(self) -> int:
+        return ledgers.read_flags(self._ledger_store)
+
+    def write_flags(self, flags: int) -> None:
+        ledgers.write_flags(self._ledger_store, flags)
+
+    def close(self) -> None:
+        try:
+            super().close()
+        finally:
+            self._ledger_store.close()
+
+
+def open_db_index(
+    runtime: Runtime,
+    index_path: str,
+    logs_path: str,
+    location_options: Mapping[str, Any],
+    ledger_options: Mapping[str, Any],
+) -> DbIndex:
+    """Open or create both databases, and rebuild a damaged `locations`. Raises `CorruptStorageError`, `OSError`."""
+    put_in_place(runtime, index_path, LEDGERS)
+    try:
+        store = runtime.open_key_value(f"{index_path}/{LEDGERS}", ledger_options)
+    except CorruptStorageError as error:
+        raise CorruptStorageError(
+            f"{error}. Fences and master keys are stored only in this index, so the bookie cannot start. "
+            "Rebuild it with all ledgers fenced (`bookkeeper shell rebuild-db-ledgers-index`), or, if other "
+            "bookies have copies, run `bookkeeper shell bookieformat -d` and restart this bookie to restore "
+            "them"
+        ) from error
+    try:
+        locations = open_locations(runtime, index_path, logs_path, location_options, lambda: ledgers.load(store))
+    except BaseException:
+        store.close()
+        raise
+    return DbIndex(locations, store)
