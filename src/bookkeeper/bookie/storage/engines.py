@@ -26,7 +26,7 @@ _BUCKET = re.compile(r"[0-9a-f]{1,2}")
 
 def finds_ledgers_by_place(config: ServerConfiguration) -> bool:
     """Whether the engine finds a ledger's directory by its place in the list: then the lists must never change."""
-    return config.ledgerStorageClass.rpartition(".")[2] == DB
+    return (config.ledgerStorageClass or DB).rpartition(".")[2] == DB
 
 
 def create_storage(runtime: Runtime, config: ServerConfiguration, index_directories: Sequence[str]) -> LedgerStorage:
@@ -34,7 +34,7 @@ def create_storage(runtime: Runtime, config: ServerConfiguration, index_director
 
     Raises `ConfigurationError` for an unknown engine, one that is not available, and data of another one.
     """
-    name = config.ledgerStorageClass.rpartition(".")[2]
+    name = (config.ledgerStorageClass or DB).rpartition(".")[2]
     if name not in _NAMES:
         raise ConfigurationError(
             f"ledgerStorageClass={config.ledgerStorageClass} is unknown: known classes are {', '.join(_NAMES)}"
