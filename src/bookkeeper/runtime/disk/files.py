@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import errno
 import os
 import shutil
 from collections.abc import Sequence
@@ -135,6 +136,12 @@ class RealFile(File):
 
     def size(self) -> int:
         return os.fstat(self._fd).st_size
+
+    def next_data(self, offset: int) -> int:
+        try:
+            return os.lseek(self._fd, offset, os.SEEK_DATA)
+        except OSError as error:
+            return max(offset, self.size()) if error.errno == errno.ENXIO else offset
 
     def truncate(self, size: int) -> None:
         os.ftruncate(self._fd, size)
