@@ -214,6 +214,7 @@ _JAVA_ONLY = """
     dbStorage_rocksDB_checksum_type dbStorage_rocksDB_logPath dbStorage_rocksDB_logLevel defaultRocksdbConf
     entryLocationRocksdbConf ledgerMetadataRocksdbConf maxOperationNumbersInSingleRocksdbWriteBatch
     gcEntryLogMetadataCacheEnabled gcEntryLogMetadataCachePath tlsProvider
+    clientKeyStoreType clientTrustStoreType startTLSTimeoutSecs kerberos.kinit
     registrationManagerClass metastoreImplClass metastoreMaxEntriesPerScan ledgerIdFormatterClass
     entryFormatterClass ledgerManagerFactoryDisableClassCheck enableHealthCheck enableStatistics
     codahaleStatsPrefix codahaleStatsOutputFrequencySeconds codahaleStatsGraphiteEndpoint
@@ -297,6 +298,34 @@ class StoreSettings(Settings):
     """Deprecated. Java class name of the node layout, used with `zkServers`."""
     ledgerMetadataVersion: int = -1
     """Metadata format of new ledgers, 1 to 3; -1 is the latest."""
+
+    # TLS and SASL
+    tlsProviderFactoryClass: str | None = None
+    """`org.apache.bookkeeper.tls.TLSContextFactory` enables TLS. A client with it never uses plaintext."""
+    tlsClientAuthentication: bool = False
+    """Mutual TLS: a bookie requires a certificate on TLS connections, and a client presents one."""
+    tlsKeyStoreType: str = "JKS"
+    """`JKS`, `PKCS12` or `PEM`. Only Java needs it; here the format is detected."""
+    tlsKeyStore: str | None = None
+    """Path of the key store, or of the PEM private key."""
+    tlsKeyStorePasswordPath: str | None = None
+    """File with the key store's password."""
+    tlsTrustStoreType: str = "JKS"
+    """Like `tlsKeyStoreType`, for the trust store."""
+    tlsTrustStore: str | None = None
+    """Path of the trusted CA certificates. A client without it trusts the system's CAs."""
+    tlsTrustStorePasswordPath: str | None = None
+    """File with the trust store's password."""
+    tlsCertificatePath: str | None = None
+    """Path of the certificate chain for a PEM key."""
+    tlsCertFilesRefreshDurationSeconds: int = Field(0, ge=0)
+    """Interval between checks for changed TLS files, which new connections then use; 0 disables reloading."""
+    tlsEnabledCipherSuites: StringList | None = None
+    """Allowed cipher suites, by their Java names. Listing one TLS 1.3 suite enables all three."""
+    tlsEnabledProtocols: StringList | None = None
+    """Allowed TLS versions. Default: `TLSv1.2,TLSv1.3`."""
+    saslJaasConfigFile: str | None = None
+    """Path of the JAAS file. Default: `-Djava.security.auth.login.config` in `BOOKIE_EXTRA_OPTS`. Not a Java key."""
 
 
 class ServerConfiguration(StoreSettings):
@@ -577,33 +606,20 @@ class ServerConfiguration(StoreSettings):
 
     # security
     bookieAuthProviderFactoryClass: str | None = None
-    """Authentication provider for incoming connections."""
+    """Authentication provider for incoming connections: `SASLBookieAuthProviderFactory` or `BookieAuthZFactory`, with
+    or without the Java package, or your own `module:Class`."""
     authorizedRoles: StringList | None = None
-    """Client certificate roles allowed to connect."""
-    tlsProviderFactoryClass: str | None = None
-    """Provider that enables TLS."""
-    tlsClientAuthentication: bool = False
-    """Require client certificates."""
-    tlsKeyStoreType: str = "JKS"
-    """Format of the key store."""
-    tlsKeyStore: str | None = None
-    """Path of the key store."""
-    tlsKeyStorePasswordPath: str | None = None
-    """File with the key store's password."""
-    tlsTrustStoreType: str = "JKS"
-    """Format of the trust store."""
-    tlsTrustStore: str | None = None
-    """Path of the trust store."""
-    tlsTrustStorePasswordPath: str | None = None
-    """File with the trust store's password."""
-    tlsCertificatePath: str | None = None
-    """Path of the certificate."""
-    tlsCertFilesRefreshDurationSeconds: int = Field(0, ge=0)
-    """Interval between certificate reloads."""
-    tlsEnabledCipherSuites: StringList | None = None
-    """Allowed cipher suites."""
-    tlsEnabledProtocols: StringList | None = None
-    """Allowed TLS versions."""
+    """Client certificate roles that `BookieAuthZFactory` accepts."""
+    saslJaasBookieSectionName: str = "Bookie"
+    """JAAS section with the bookie's users or keytab."""
+    saslJaasClientAllowedIds: str = ".*bookkeeper.*"
+    """Regular expression that a SASL user name or Kerberos principal must match in full."""
+    tlsRequired: bool = False
+    """Refuse plaintext clients. Otherwise TLS and its client certificates are optional, as in Java. Not a Java key."""
+    handshakeTimeoutMs: int = Field(10000, gt=0)
+    """Close a connection that has not completed TLS and authentication within this time. Not a Java key."""
+    maxPendingHandshakes: int = Field(512, gt=0)
+    """Maximum incomplete handshakes. Above it, the oldest of the address with the most is closed. Not a Java key."""
 
     # statistics and HTTP
     statsProviderClass: str | None = None
@@ -703,6 +719,10 @@ class ServerConfiguration(StoreSettings):
     def client_settings(self) -> ClientConfiguration:
         """The client settings from the same sources. Raises `ConfigurationError`."""
         return ClientConfiguration.from_mapping(self._of_clients, source="client settings")
+
+    def system_client_settings(self) -> ClientConfiguration:
+        """The same for autorecovery and self-repair, which have their own JAAS section."""
+        return self.client_settings().model_copy(update={"clientRole": "system"})
 
     @classmethod
     def from_mapping(cls, values: Mapping[str, Any], *, source: str = "configuration") -> Self:
@@ -903,7 +923,25 @@ class ClientConfiguration(StoreSettings):
     """Read from equally ranked bookies in random order."""
 
     # security
-    tlsProviderFactoryClass: str | None = None
-    """Provider that enables TLS."""
+    tlsHostnameVerificationEnabled: bool = True
+    """Require a bookie's certificate to name the host or IP address that it advertises. Java's default is false."""
+    clientKeyStore: str | None = None
+    """Overrides `tlsKeyStore` for clients, including those inside a bookie."""
+    clientKeyStorePasswordPath: str | None = None
+    """Overrides `tlsKeyStorePasswordPath` for clients."""
+    clientTrustStore: str | None = None
+    """Overrides `tlsTrustStore` for clients."""
+    clientTrustStorePasswordPath: str | None = None
+    """Overrides `tlsTrustStorePasswordPath` for clients."""
     clientAuthProviderFactoryClass: str | None = None
-    """Authentication provider for connections to bookies."""
+    """Authentication provider for connections to bookies: `SASLClientProviderFactory`, with or without the Java
+    package, or your own `module:Class`."""
+    clientRole: Literal["standard", "system"] = "standard"
+    """`system` logs in with the auditor's JAAS section. Autorecovery and self-repair set it themselves."""
+    saslJaasClientSectionName: str = "BookKeeper"
+    """JAAS section with the client's credentials."""
+    saslJaasAuditorSectionName: str = "Auditor"
+    """JAAS section for `clientRole=system`. If the file lacks it, the client's section is used."""
+    saslServiceName: str | None = None
+    """Kerberos service name of the bookies. Default: `-Dbookkeeper.sasl.servicename` in `BOOKIE_EXTRA_OPTS`, else
+    `bookkeeper`. Not a Java key."""
