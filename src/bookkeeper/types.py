@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from enum import Enum, IntEnum, IntFlag
+from ipaddress import ip_address
 from typing import NamedTuple, NewType
 
 from .errors import ConfigurationError
@@ -83,3 +84,11 @@ class LedgerState(IntEnum):
     """Another client is fencing and closing the ledger."""
     CLOSED = 3
     """The entries are final."""
+
+
+def is_loopback(host: str) -> bool:
+    """Whether a host is `localhost` or a loopback address. Other names are not resolved."""
+    try:
+        return ip_address(host).is_loopback
+    except ValueError:
+        return host.lower() == "localhost"
