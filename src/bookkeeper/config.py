@@ -203,7 +203,7 @@ _JAVA_ONLY = """
     preserveMdcForTaskExecution journalWriteBufferSizeKB bookieDeathWatchInterval extraServerComponents
     ignoreExtraServerComponentsStartupFailures numLongPollWorkerThreads readWorkerThreadsThrottlingEnabled
     requestTimerTickDurationMs requestTimerNumTicks enableTaskExecutionStats journalAdaptiveGroupWrites
-    journalReuseFiles journalChannelProvider numJournalCallbackThreads sortedLedgerStorageEnabled
+    journalReuseFiles journalChannelProvider numJournalCallbackThreads
     entryLogFilePreallocationEnabled flushEntrylogBytes readBufferSizeBytes writeBufferSizeBytes
     numOfMemtableFlushThreads entrylogMapAccessExpiryTimeInSeconds maximumNumberOfActiveEntryLogs
     entryLogPerLedgerCounterLimitsMultFactor skipListArenaChunkSize skipListArenaMaxAllocSize
@@ -219,8 +219,7 @@ _JAVA_ONLY = """
     entryFormatterClass ledgerManagerFactoryDisableClassCheck enableHealthCheck enableStatistics
     codahaleStatsPrefix codahaleStatsOutputFrequencySeconds codahaleStatsGraphiteEndpoint
     codahaleStatsCSVEndpoint codahaleStatsSlf4jEndpoint codahaleStatsJmxEndpoint limitStatsLogging
-    httpServerClass entryLogPerLedgerEnabled fileInfoFormatVersionToWrite fileInfoMaxIdleTime
-    openFileLimit pageLimit pageSize skipListSizeLimit
+    httpServerClass entryLogPerLedgerEnabled fileInfoMaxIdleTime
     reppEnableValidation reppDisallowBookiePlacementInRegionFeatureName
     reppDisableDurabilityFeatureName allocatorPoolingConcurrency allocatorOutOfMemoryPolicy
     allocatorLeakDetectionPolicy allocatorExitOnOutOfMemory storageserver.grpc.port dlog.bkcEnsembleSize
@@ -506,9 +505,21 @@ class ServerConfiguration(StoreSettings):
     """Start despite a damaged journal by skipping the rest of the file. Can lose acknowledged entries."""
 
     # ledger storage
-    ledgerStorageClass: str = "org.apache.bookkeeper.bookie.storage.ldb.DbLedgerStorage"
-    """Storage engine. Only DbLedgerStorage is available. Java defaults to another engine, so set this explicitly if a
-    Java bookie may use the directories."""
+    ledgerStorageClass: str | None = None
+    """Storage engine: DbLedgerStorage, SortedLedgerStorage or InterleavedLedgerStorage, by Java class name. If unset,
+    the engine found on disk; for empty directories, SortedLedgerStorage as in Java, or DbLedgerStorage with SQLite."""
+    sortedLedgerStorageEnabled: bool = True
+    """If false, SortedLedgerStorage means InterleavedLedgerStorage."""
+    skipListSizeLimit: int = Field(64 << 20, gt=0)
+    """Bytes that SortedLedgerStorage buffers before a flush; at most half of `dbStorage_writeCacheMaxSizeMb`."""
+    pageSize: int = Field(8192, gt=0, multiple_of=8)
+    """Bytes per index page of the Sorted and Interleaved engines."""
+    pageLimit: int = -1
+    """Maximum cached index pages. If not positive, a tenth of the memory budget."""
+    openFileLimit: int = 20000
+    """Maximum open index files; lowered to fit the process's descriptor limit. If not positive, only that applies."""
+    fileInfoFormatVersionToWrite: int = Field(1, ge=0, le=1)
+    """Header version of index files. Version 0 has no explicit LAC and needs `journalFormatVersionToWrite` below 6."""
     flushInterval: int = Field(10000, gt=0)
     """Interval between checkpoints of ledger storage, in ms."""
     logSizeLimit: int = Field(1 << 30, ge=0, le=1 << 30)
