@@ -199,7 +199,7 @@ MAX_ROCKS_BYTES = MAX_ROCKS_MB << 20
 _JAVA_ONLY = """
     enableLocalTransport disableServerSocketBind serverTcpLinger byteBufAllocatorSizeInitial
     byteBufAllocatorSizeMin byteBufAllocatorSizeMax serverNumIOThreads serverNumAcceptorThreads enableBusyWait
-    numAddWorkerThreads maxPendingAddRequestsPerThread
+    numAddWorkerThreads
     preserveMdcForTaskExecution journalWriteBufferSizeKB bookieDeathWatchInterval extraServerComponents
     ignoreExtraServerComponentsStartupFailures numLongPollWorkerThreads readWorkerThreadsThrottlingEnabled
     requestTimerTickDurationMs requestTimerNumTicks enableTaskExecutionStats journalAdaptiveGroupWrites
@@ -366,9 +366,11 @@ class ServerConfiguration(StoreSettings):
     serverWriteBufferHighWaterMark: int = Field(524288, gt=0)
     """Unsent bytes on a connection above which backpressure starts."""
     permittedStartupUsers: StringList | None = None
-    """Users allowed to start the bookie."""
+    """OS users allowed to start the bookie. Default: any."""
 
     # limits
+    maxPendingAddRequestsPerThread: int = 10000
+    """Adds of one connection that may wait for capacity; more are rejected. 0 or less is unlimited."""
     maxPendingReadRequestsPerThread: int = 10000
     """Times the thread count: the limit of queued reads per connection; 0 is unlimited."""
     numReadWorkerThreads: Annotated[int, AfterValidator(lambda count: count or 8)] = Field(8, ge=0)
@@ -429,7 +431,7 @@ class ServerConfiguration(StoreSettings):
     indexDirectories: StringList | None = None
     """Directories for indexes, one per ledger directory. Default: the ledger directories."""
     allowStorageExpansion: bool = False
-    """Accept new empty directories at startup. DbLedgerStorage cannot add ledger directories."""
+    """Accept new empty directories at startup. DbLedgerStorage needs `shell expand-storage` instead."""
     allowMultipleDirsUnderSameDiskPartition: bool = True
     """Allow several directories of one kind on the same file system."""
     diskUsageThreshold: float = Field(0.95, gt=0, lt=1)
@@ -475,7 +477,7 @@ class ServerConfiguration(StoreSettings):
     journalMaxSizeMB: int = Field(2048, gt=0)
     """Size at which a journal file is rolled."""
     journalMaxBackups: int = Field(5, ge=0)
-    """Journal files kept after they are checkpointed."""
+    """Journal files kept after they are checkpointed, unless their disk is short of space."""
     journalPreAllocSizeMB: int = Field(16, gt=0)
     """Step in which journal space is preallocated."""
     journalRemoveFromPageCache: bool = True
@@ -531,8 +533,8 @@ class ServerConfiguration(StoreSettings):
     minUsableSizeForHighPriorityWrites: int | None = None
     """Free bytes needed to accept recovery writes on full disks. Default: `minUsableSizeForEntryLogCreation`."""
     minUsableSizeForJournalWrites: int | None = Field(None, ge=0)
-    """Free bytes on a journal disk below which the bookie is read-only. Default: four times `journalPreAllocSizeMB`.
-    Not a Java key."""
+    """Free bytes on a journal disk below which the bookie is read-only. Default: four times `journalPreAllocSizeMB`,
+    at most 1/16 of the disk. Not a Java key."""
     directMemoryBudgetMb: int | None = Field(None, gt=0)
     """Memory budget that sizes the caches, like Java's maximum direct memory. Default: a quarter of the machine's
     memory, at most 2048. Not a Java key."""
@@ -583,7 +585,7 @@ class ServerConfiguration(StoreSettings):
     verifyMetadataOnGC: bool = False
     """Recheck a ledger's metadata before deleting its data."""
     isForceGCAllowWhenNoSpace: bool = False
-    """Keep compacting when disks are full."""
+    """Collect and compact urgently from `diskUsageWarnThreshold` on. On a full disk the bookie always does."""
     forceAllowCompaction: bool = False
     """Allow forced compaction even if its interval is disabled."""
     minorCompactionThreshold: float = 0.2
