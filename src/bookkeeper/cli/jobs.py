@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -59,8 +58,24 @@ OptionOption = Annotated[
     typer.Option("--option", "-o", metavar="KEY=VALUE", help="A read option (see docs/spark.md). Repeatable."),
 ]
 VerboseOption = Annotated[bool, typer.Option("--verbose", help="Show Spark's log.")]
+
+
+def _checked_location(address: str | None) -> str | None:
+    """Refuse an unusable address before the job runs."""
+    if address is not None:
+        with cli_errors():
+            require_packages()
+            from ..spark.files import locate
+
+            locate(address)
+    return address
+
+
 RowsOption = Annotated[
-    str | None, typer.Option("--output", help="Also write the full results to this directory as Parquet.")
+    str | None,
+    typer.Option(
+        "--output", callback=_checked_location, help="Also write the full results to this directory as Parquet."
+    ),
 ]
 
 
@@ -173,6 +188,14 @@ def cli_errors() -> Iterator[None]:
         fail(text_of(error))
 
 
+def storage(conf: list[str] | None) -> AbstractContextManager[None]:
+    """Apply the S3 settings of `--conf` to the planning that precedes the Spark session."""
+    require_packages()
+    from ..spark.files import storage_settings
+
+    return storage_settings(dict(pairs("--conf", conf)))
+
+
 def write_rows(rows: DataFrame, output: str | None) -> None:
     """All rows of a report as Parquet, if that is wanted.
 
@@ -180,10 +203,11 @@ def write_rows(rows: DataFrame, output: str | None) -> None:
     """
     if output is None:
         return
+    from ..spark.files import locate
     from ..spark.jobs.running import spark_errors
 
     with spark_errors():
-        rows.write.parquet(output if "://" in output else Path(output).absolute().as_uri())
+        rows.write.parquet(locate(output).hadoop)
 
 
 def show_amounts(ledgers: int, entries: int, size: int, tasks: int, what: str, as_json: bool) -> None:

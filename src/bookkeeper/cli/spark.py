@@ -23,6 +23,7 @@ from .jobs import (
     check_namespace,
     cli_errors,
     show_amounts,
+    storage,
     with_settings,
     write_rows,
 )
@@ -62,7 +63,7 @@ def export(
     compression: Annotated[str, typer.Option("--compression", help="zstd, snappy, gzip, lz4 or none.")] = "zstd",
 ) -> None:
     """Export ledgers to verified Parquet files with a manifest."""
-    with cli_errors():
+    with cli_errors(), storage(job.conf):
         options = job.reading(password)
         from ..spark.jobs import export as work
 

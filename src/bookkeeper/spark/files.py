@@ -8,47 +8,67 @@ from __future__ import annotations
 
 import errno
 import os
-import re
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from contextvars import ContextVar
 from pathlib import Path
 
-import pyarrow as pa
 from pyarrow import fs
+from pyspark import TaskContext
 
+from ..streams.archive.location import Location, LocationError
 from .errors import OptionError
+
+HADOOP = "spark.hadoop."
+_SETTINGS: ContextVar[Mapping[str, str]] = ContextVar("storage settings")
+
+
+@contextmanager
+def storage_settings(settings: Mapping[str, str]) -> Iterator[None]:
+    """On the driver: open locations with these `spark.hadoop.*` settings."""
+    token = _SETTINGS.set(settings)
+    try:
+        yield
+    finally:
+        _SETTINGS.reset(token)
+
+
+def setting(key: str) -> str | None:
+    """Look up a Hadoop setting of the session. Tasks receive the session's settings as local properties."""
+    task = TaskContext.get()
+    return task.getLocalProperty(HADOOP + key) if task is not None else _SETTINGS.get({}).get(HADOOP + key)
+
+
+def locate(place: str) -> Location:
+    """Parse an address with the session's settings. Raises `OptionError`."""
+    try:
+        return Location.parse(os.fspath(place), setting)
+    except LocationError as error:
+        raise OptionError(str(error)) from error
 
 
 def location_of(place: str) -> str:
     """Return an absolute path or a URI, which means the same in every process. Raises `OptionError`."""
-    if re.match(r"file:/(?!/)", place):
-        return f"file://{place.removeprefix('file:')}"
-    if "://" in place:
-        return place
-    if re.match(r"[A-Za-z][\w+.-]+:/", place):
-        raise OptionError(f"unsupported location {place}: use a directory or a URI such as s3://bucket/path")
-    return str(Path(place).absolute())
+    return str(locate(place))
 
 
 def open_files(place: str) -> tuple[fs.FileSystem, str]:
     """Return the file system of a location and the path in it. Raises `OptionError`."""
-    location = location_of(place)
-    if "://" not in location:
-        return fs.LocalFileSystem(), location
     try:
-        files, path = fs.FileSystem.from_uri(location)
-    except (pa.ArrowInvalid, OSError) as error:
-        raise OptionError(f"cannot open the location {place}: {error}") from error
-    return files, path
+        return locate(place).open(setting)
+    except LocationError as error:
+        raise OptionError(str(error)) from error
 
 
 def join(location: str, name: str) -> str:
     """Append a name to the path of a location, keeping the options in a URI's query."""
-    base, mark, query = location.partition("?") if "://" in location else (location, "", "")
-    return f"{base.removesuffix('/')}/{name}{mark}{query}"
+    return str(locate(location).join(name))
 
 
 def for_spark(location: str) -> str:
-    """Return a location for Spark's own readers, which would take Arrow's options for a part of the path."""
-    return location.partition("?")[0] if "://" in location else location
+    """Return a location for Spark's own readers. A plain path stays a path."""
+    found = locate(location)
+    return found.hadoop if found.scheme else found.path
 
 
 def sync_file(files: fs.FileSystem, path: str) -> None:

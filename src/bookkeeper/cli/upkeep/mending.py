@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from ..jobs import OptionOption, SparkOptions, announce, cli_errors, parsed_as_admin
+from ..jobs import OptionOption, SparkOptions, announce, cli_errors, parsed_as_admin, storage
 from ..options import grouped
 from ..output import complain, console, counted, human_bytes, print_json, print_table
 from ..settings import SparkClusterOptions
@@ -36,7 +36,7 @@ def mend(
     Safe alongside autorecovery. Ledgers on unreachable bookies are marked under-replicated.
     Exits with 3 if a problem remains.
     """
-    with cli_errors():
+    with cli_errors(), storage(spark_options.conf):
         options = parsed_as_admin(store, "all", option)
         if apply:
             announce(store, options, "repairing replicas")

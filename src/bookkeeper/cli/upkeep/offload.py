@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from ..jobs import NamespaceOption, OptionOption, SparkOptions, check_namespace, cli_errors, with_settings
+from ..jobs import NamespaceOption, OptionOption, SparkOptions, check_namespace, cli_errors, storage, with_settings
 from ..options import grouped
 from ..output import EXIT_USAGE, console, counted, fail, human_bytes, print_json, print_table, remark
 from ..settings import SparkClusterOptions
@@ -66,7 +66,7 @@ def offload(
     """
     if (stream is None) == (pattern is None):
         fail("name a stream, or give --pattern", EXIT_USAGE)
-    with cli_errors():
+    with cli_errors(), storage(spark_options.conf):
         from ...spark import offload as work
 
         reading: dict[str, Any] = with_settings(store, "--option", option)

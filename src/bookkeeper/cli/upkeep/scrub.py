@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from ..jobs import JobOptions, RowsOption, announce, cli_errors, show_amounts, write_rows
+from ..jobs import JobOptions, RowsOption, announce, cli_errors, show_amounts, storage, write_rows
 from ..options import grouped
 from ..output import console, human_bytes, print_json, print_table
 from .mending import EXIT_FOUND, show_mended
@@ -74,7 +74,7 @@ def scrub(
     Exits with 3 if a problem remains.
     """
     mended = None
-    with cli_errors():
+    with cli_errors(), storage(job.conf):
         work = part.planned(job)
         plan = work.plan
         if job.dry_run:

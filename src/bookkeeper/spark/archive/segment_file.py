@@ -29,7 +29,7 @@ from ...streams.archive.parquet import CODEC, RAW_PAYLOAD, SEGMENT, SUMS, chunk_
 from ...streams.formats.keyed import Codec
 from ...streams.retention.offloaded import Offloaded
 from ..errors import ArchiveError
-from ..files import make_durable, open_files, publish, sync_file
+from ..files import make_durable, open_files, publish, setting, sync_file
 from .sums import RowSums
 
 ROW_GROUP_BYTES = 64 << 20
@@ -102,7 +102,7 @@ def _made(files: fs.FileSystem, path: str, identity: str) -> Archived | None:
 def verify(copy: Offloaded) -> None:
     """Sync an indexed file, read all of it and compare it with the index. Raises `ArchiveError`."""
     sums = RowSums()
-    with open_copy(copy.uri, copy.rows, copy.sums) as parquet:
+    with open_copy(copy.uri, copy.rows, copy.sums, setting) as parquet:
         make_durable(*open_files(copy.uri))
         for group in range(parquet.num_row_groups):
             for batch in parquet.iter_batches(chunk_rows(copy), row_groups=[group]):

@@ -36,7 +36,7 @@ from ..session import Session
 from .export_check import added_up
 from .export_file import PART, TEMPORARY, part_name, write_part
 from .export_manifest import DIRECTORY, OLD_MANIFEST, Exported, Manifest
-from .running import Counter, OnProgress, connected, on_units, watched
+from .running import Counter, OnProgress, connected, on_units, spark_job, watched
 
 log = logging.getLogger(__name__)
 
@@ -188,6 +188,7 @@ def _already(exported: Mapping[int, Exported]) -> dict[int, int | None]:
     return {ledger_id: None if found.closed else found.last_entry for ledger_id, found in exported.items()}
 
 
+@spark_job
 def export(
     spark: SparkSession,
     options: ReadOptions,

@@ -29,7 +29,6 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import groupby, islice
 from operator import attrgetter
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from pyspark.sql import DataFrame, SparkSession
@@ -42,11 +41,11 @@ from ...errors import BKError, BookKeeperError, MetadataError, NoSuchLedgerOnMet
 from ...metadata.api import LedgerLock
 from ...types import BookieId
 from ..errors import JobError
-from ..files import for_spark, join
+from ..files import join, locate
 from ..options import ReadOptions
 from ..session import Session
 from .repairing import Tools, tools
-from .running import Counter, OnProgress, materialize, on_parts, spark_errors, watched
+from .running import Counter, OnProgress, materialize, on_parts, spark_errors, spark_job, watched
 from .scrubbing.state import State
 
 BAD = ("missing", "digest_mismatch", "divergent", "unreadable", "unreachable")
@@ -143,8 +142,7 @@ def rows_of(place: str) -> str:
     Raises `JobError` for a state in which none is finished, `OptionError` for a place that is none."""
     state = State(place, rows_too=True)
     scrub = state.newest()
-    where = for_spark(state.location if scrub is None else join(state.location, f"{scrub.name}/rows"))
-    return where if "://" in where else Path(where).as_uri()
+    return locate(state.location if scrub is None else join(state.location, f"{scrub.name}/rows")).hadoop
 
 
 def load_rows(spark: SparkSession, place: str) -> DataFrame:
@@ -167,6 +165,7 @@ def plan_mend(found: DataFrame) -> MendPlan:
         return MendPlan(ledgers[0], bookies)
 
 
+@spark_job
 def mend(
     spark: SparkSession,
     options: ReadOptions,

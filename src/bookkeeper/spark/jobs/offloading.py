@@ -32,7 +32,7 @@ from ...streams.retention.offloaded import Offloaded
 from ..archive.segment_file import archive, file_name, verify
 from ..bounds import ALL
 from ..errors import ArchiveError, plain_errors
-from ..files import join, location_of, open_files
+from ..files import join, location_of, open_files, setting
 from ..planning import AT_ONCE, EntryRange, Snapshot, closed_metadata, cut, gather_bounded
 from ..reading import RangeReader, Tally
 from ..session import Connected, namespace_session
@@ -40,7 +40,7 @@ from ..streaming.following import Facts
 from ..streaming.records import RecordBatches
 from ..streaming.stream_options import StreamOptions
 from .offload_plan import deletion, wanted
-from .running import Counter, OnProgress, spark_errors, watched
+from .running import Counter, OnProgress, spark_errors, spark_job, watched
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -162,6 +162,7 @@ class OffloadReport:
         return {**self.__dict__, "rows": self.rows, "bytes": self.bytes, "file_bytes": self.file_bytes}
 
 
+@spark_job
 def offload(
     spark: SparkSession | None, job: OffloadJob, *, apply: bool = False, on_progress: OnProgress | None = None
 ) -> OffloadReport:
@@ -328,7 +329,7 @@ def _problems(copies: Iterable[Offloaded], *, full: bool) -> Iterator[str]:
             if full:
                 verify(copy)
             else:
-                with open_copy(copy.uri, copy.rows, copy.sums):
+                with open_copy(copy.uri, copy.rows, copy.sums, setting):
                     pass
         except ArchiveError as error:
             yield " ".join(str(error).split())

@@ -56,7 +56,7 @@ from ..replicas import listed_mask
 from ..session import Session
 from .inference import MOST_BOOKIES, Inferred, infer
 from .repairing import Tools, with_tools
-from .running import Counter, OnProgress, connected, materialize, on_units, watched
+from .running import Counter, OnProgress, connected, materialize, on_units, spark_job, watched
 
 IDS_PER_TASK = 500
 MOST_IDS = 50_000_000
@@ -133,6 +133,7 @@ class RebuildReport:
         }
 
 
+@spark_job
 def rebuild(
     spark: SparkSession,
     options: ReadOptions,

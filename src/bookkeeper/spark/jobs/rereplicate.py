@@ -41,7 +41,7 @@ from ..options import ReadOptions, Selection
 from ..planning import fits
 from ..session import Session
 from .repairing import Tools, dealt, tools, with_tools
-from .running import Counter, OnProgress, connected, materialize, on_units, watched
+from .running import Counter, OnProgress, connected, materialize, on_units, spark_job, watched
 
 MOST_LEDGERS = 1_000_000
 """That one run takes on."""
@@ -204,6 +204,7 @@ def selected(record: LedgerMetadata, selection: Selection) -> bool:
 # --- doing ---
 
 
+@spark_job
 def rereplicate(
     spark: SparkSession,
     options: ReadOptions,

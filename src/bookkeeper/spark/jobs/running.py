@@ -11,7 +11,8 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from functools import wraps
+from typing import Any, TypeVar, cast
 
 from py4j.protocol import Py4JError
 from pyspark import RDD, StorageLevel
@@ -20,10 +21,12 @@ from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.types import StructType
 
 from ..errors import JobError, from_spark, plain_errors
+from ..files import HADOOP, storage_settings
 from ..options import ReadOptions
 from ..session import Session, session, session_once
 
 T = TypeVar("T")
+Job = TypeVar("Job", bound=Callable[..., Any])
 
 POLL_SECONDS = 0.25
 
@@ -51,14 +54,62 @@ OnProgress = Callable[[JobProgress], None]
 """Called with a job's progress a few times a second, on a thread of its own."""
 
 
+def spark_job(job: Job) -> Job:
+    """Decorate a job whose first argument is the session, or None to run without Spark.
+
+    Refuses Spark Connect before the job changes anything, activates the session in the calling thread, and gives the
+    session's S3 settings to the driver and the tasks.
+    """
+
+    @wraps(job)
+    def run(spark: SparkSession | None, *arguments: Any, **options: Any) -> Any:
+        if spark is None:
+            return job(spark, *arguments, **options)
+        if is_connect(spark):
+            raise JobError("this job cannot run on Spark Connect: use a classic Spark session or `bookkeeper spark`")
+        with _activated(spark):
+            return job(spark, *arguments, **options)
+
+    return cast(Job, run)
+
+
+def is_connect(spark: SparkSession) -> bool:
+    """Whether the session is a Spark Connect client."""
+    return type(spark).__module__.startswith("pyspark.sql.connect")
+
+
+@contextmanager
+def _activated(spark: SparkSession) -> Iterator[None]:
+    context, session = spark.sparkContext, spark._jsparkSession
+    sessions = getattr(spark._jvm, "org.apache.spark.sql.SparkSession")
+    active, settings = sessions.getActiveSession(), _s3_settings(session)
+    before: dict[str, Any] = {key: context.getLocalProperty(key) for key in settings}
+    sessions.setActiveSession(session)  # Spark finds Python data sources only through the thread's active session
+    try:
+        for key, value in settings.items():
+            context.setLocalProperty(key, value)
+        with storage_settings(settings):
+            yield
+    finally:
+        for key, value in before.items():
+            context.setLocalProperty(key, value)
+        if active.isDefined():
+            sessions.setActiveSession(active.get())
+
+
+def _s3_settings(session: Any) -> dict[str, str]:
+    """From core-site.xml, the context and the session, with or without the `spark.hadoop.` prefix."""
+    wanted = r"^(spark\.hadoop\.)?fs\.s3a\.(bucket\..+\.)?(endpoint|access\.|secret\.|session\.|aws\.|connection\.ssl)"
+    found = dict(session.sessionState().newHadoopConf().getValByRegex(wanted))
+    # Spark's own readers use the unprefixed key, so it wins.
+    return {HADOOP + key.removeprefix(HADOOP): found[key] for key in sorted(found, reverse=True)}
+
+
 class Counter:
     """Counts a job's rows and bytes across all its tasks."""
 
     def __init__(self, spark: SparkSession) -> None:
-        try:
-            context = spark.sparkContext
-        except PySparkException as error:
-            raise JobError("this job needs a classic Spark session and cannot run on Spark Connect") from error
+        context = spark.sparkContext
         self._rows = context.accumulator(0)
         self._bytes = context.accumulator(0)
 

@@ -42,7 +42,7 @@ from ..planning import EntryRange, fragments, gather_bounded
 from ..reading import digest_of
 from ..replicas import RangeCheck, check_copies, unlisted_copies
 from ..session import Session
-from .running import Counter, OnProgress, connected, materialize, on_units, watched
+from .running import Counter, OnProgress, connected, materialize, on_units, spark_job, watched
 from .scrubbing.choice import EVERYTHING, Choice
 from .scrubbing.plan import NOTHING_SEEN, Piece, ScrubPlan, Seen, Unlisted, plan_of
 from .scrubbing.state import Scrub, State, clean_after
@@ -191,6 +191,7 @@ def _asked(options: ReadOptions, choice: Choice) -> dict[str, Any]:
     return {**ledgers, "entries": entries, "open_ledgers": options.open_ledgers, **choice.asked()}
 
 
+@spark_job
 def scrub(
     spark: SparkSession,
     options: ReadOptions,

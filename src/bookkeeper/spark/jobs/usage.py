@@ -25,7 +25,7 @@ from ..options import ReadOptions, Selection
 from ..planning import AT_ONCE, Snapshot, fits, fragments, gather_bounded, selected_ids, snapshot_of
 from ..reading import digest_of
 from ..session import Session
-from .running import Counter, OnProgress, connected, materialize, on_units, watched
+from .running import Counter, OnProgress, connected, materialize, on_units, spark_job, watched
 
 log = logging.getLogger(__name__)
 
@@ -88,6 +88,7 @@ def plan_usage(options: ReadOptions) -> list[int]:
         return here.run(_plan(here.client, options.selection))
 
 
+@spark_job
 def usage(
     spark: SparkSession, options: ReadOptions, *, plan: list[int] | None = None, on_progress: OnProgress | None = None
 ) -> UsageReport:

@@ -1,6 +1,7 @@
 """Reads offloaded segments without Spark (spec streams §18). Importing this package does not import pyarrow.
 
 errors    the error of a missing, damaged or unreadable file
+location  storage addresses; needs pyarrow
 segments  the segment list including offloaded segments; pure
 reading   asyncio access to a file, on a worker thread
 parquet   the file format; blocking, needs pyarrow

@@ -25,6 +25,7 @@ from ..formats.keyed import Codec, encode_keyed
 from ..formats.stored import StoredRecords
 from ..retention.offloaded import Offloaded
 from .errors import ArchiveError
+from .location import Location, LocationError, Setting
 
 COLUMNS = (
     "stream", "segment", "ledger_id", "entry_id", "slot", "txid", "sequence_id", "timestamp", "payload", "key",
@@ -50,17 +51,18 @@ def opened(files: fs.FileSystem, path: str) -> Iterator[pq.ParquetFile]:
 
 
 @contextmanager
-def open_copy(uri: str, rows: int, sums: str | None = None) -> Iterator[pq.ParquetFile]:
+def open_copy(uri: str, rows: int, sums: str | None = None, setting: Setting | None = None) -> Iterator[pq.ParquetFile]:
     """Open a file and compare its footer with the index. Read errors inside the block become `ArchiveError`."""
     try:
-        files, path = fs.FileSystem.from_uri(uri) if "://" in uri else (fs.LocalFileSystem(), uri)
+        files, path = Location.parse(uri, setting).open(setting)
         with opened(files, path) as parquet:
             if parquet.metadata.num_rows != rows:
                 raise ArchiveError(f"{uri} has {parquet.metadata.num_rows} rows, and was written with {rows}")
             if sums is not None and (parquet.metadata.metadata or {}).get(SUMS) != sums.encode():
                 raise ArchiveError(f"{uri} is not the file that was written: its checksums differ from the index")
             yield parquet
-    except (pa.ArrowException, OSError, KeyError, UnicodeDecodeError) as error:  # the last two: a damaged schema
+    except (pa.ArrowException, OSError, LocationError, KeyError, UnicodeDecodeError) as error:
+        # The last two come from a damaged schema.
         raise ArchiveError(f"the segment that was offloaded to {uri} cannot be read: {error}") from error
 
 
@@ -75,9 +77,11 @@ def row_groups(metadata: pq.FileMetaData, first: int, last: int) -> list[int]:
     return found
 
 
-def first_from(uri: str, rows: int, txid: int, sums: str | None = None) -> tuple[int, int] | None:
+def first_from(
+    uri: str, rows: int, txid: int, sums: str | None = None, setting: Setting | None = None
+) -> tuple[int, int] | None:
     """Return entry and slot of the first record with at least this transaction id. Raises `ArchiveError`."""
-    with open_copy(uri, rows, sums) as parquet:
+    with open_copy(uri, rows, sums, setting) as parquet:
         for batch in parquet.iter_batches(columns=["entry_id", "slot", "txid"]):
             later = batch.filter(pc.greater_equal(batch.column("txid"), txid))
             if later.num_rows:
