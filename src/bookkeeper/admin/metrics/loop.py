@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ...bookie.stats import OpStats
 from ...runtime import Runtime
-from ...runtime.stalls import STALL_SECONDS, StallMeter
+from ...runtime.stalls import STALL_SECONDS, AdaptiveStallMeter
 from .exposition import Exposition
 
 
@@ -12,7 +12,7 @@ class LoopStalls:
     """What the meter heard since `start`."""
 
     def __init__(self, runtime: Runtime) -> None:
-        self._meter = StallMeter(runtime, self._heard)
+        self._meter = AdaptiveStallMeter(runtime, self._heard)
         self._late = OpStats()
         self._stalls = 0
 
