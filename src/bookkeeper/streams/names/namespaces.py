@@ -131,6 +131,15 @@ class NamespaceSettings:
                 if expected is not None:
                     raise StreamConflictError(f"the settings at {path} were changed concurrently: {error}") from None
 
+    async def for_update(self, stream: str | None = None) -> Versioned[dict[str, Any]]:
+        """Like `get`, but create an empty record if there is none, so that the first `put` can be conditional too."""
+        path = self._path(stream)
+        await self._tree.make(path)
+        node = await self._tree.get(path, fresh=True)
+        if node is None:
+            raise StreamConflictError(f"the settings at {path} were deleted concurrently")
+        return Versioned(_parse(node.data, path) if node.data else {}, node.version)
+
     async def move(self, old: str, new: str) -> list[Operation]:
         """Return the operations that move a stream's settings along with a rename."""
         source, target = self._path(old), self._path(new)
