@@ -20,6 +20,7 @@ LAYERS: dict[str, int] = {
     "runtime": 0,
     "version": 0,
     "protocol": 1,
+    "security": 1,
     "quorum": 1,
     "metadata": 2,
     "bookie": 3,
@@ -46,7 +47,17 @@ SIDE_EFFECT_MODULES = {
     "ssl", "subprocess", "tempfile", "threading", "time", "uuid", "concurrent",
 }  # fmt: skip
 
-SIDE_EFFECTS_ALLOWED = ("runtime/", "cli/", "spark/", "simulation/", "metadata/sqlite", "metadata/zookeeper", "sync/")
+SIDE_EFFECTS_ALLOWED = (
+    "runtime/",
+    "cli/",
+    "spark/",
+    "simulation/",
+    "metadata/sqlite",
+    "metadata/zookeeper",
+    "sync/",
+    "security/",
+    "metadata/etcd",
+)
 """The runtime, the commands, and drivers that own a thread."""
 
 

@@ -29,15 +29,16 @@ from pydantic import (
 )
 
 from .errors import ConfigurationError
-from .promises import REFUSED, REFUSED_BY_CLIENTS, as_written, refusal
+from .promises import REFUSED_BY_CLIENTS, as_written, refusal
 from .properties import Definition, Properties
 
 log = logging.getLogger(__name__)
 
 ENVIRONMENT_PREFIXES = ("PULSAR_PREFIX_", "BK_")
 
-SECURITY_KEYS = frozenset({"zkAuth", "zkEnableSecurity", *REFUSED, *REFUSED_BY_CLIENTS})
-SECURITY_KEYS |= {"httpServerTlsEnable", "httpServerAdminTokenPath", "httpServerReadOnlyTokenPath"}
+_SECURITY_KEY = re.compile(
+    "tls|sasl|auth|acl|security|keystore|truststore|token|password|permitted|^etcd", re.IGNORECASE
+)
 """An empty variable resets other settings to their defaults, but leaves these as the file has them."""
 
 
@@ -96,7 +97,7 @@ def is_secret(key: str) -> bool:
 class Settings(BaseModel):
     """Base class of the immutable, validated configurations."""
 
-    model_config = ConfigDict(extra="ignore", frozen=True, validate_default=False)
+    model_config = ConfigDict(extra="ignore", frozen=True, validate_default=False, hide_input_in_errors=True)
 
     @classmethod
     def from_mapping(cls, values: Mapping[str, Any], *, source: str = "configuration") -> Self:
@@ -113,7 +114,7 @@ class Settings(BaseModel):
         except ValidationError as error:
             problems = "; ".join(
                 f"{'.'.join(map(str, issue['loc'])) or 'settings'}: {issue['msg']}"
-                + (f" (got {issue['input']!r})" if issue["loc"] else "")
+                + (f" (got {issue['input']!r})" if issue["loc"] and not is_secret(str(issue["loc"][0])) else "")
                 for issue in error.errors()
             )
             raise ConfigurationError(f"{source}: {problems}") from None
@@ -159,7 +160,7 @@ class Settings(BaseModel):
         found = {}
         for prefix, (name, value) in product(ENVIRONMENT_PREFIXES, environ.items()):
             key = name.removeprefix(prefix)
-            if key == name or (not value and key in SECURITY_KEYS):
+            if key == name or (not value and _SECURITY_KEY.search(key)):
                 continue
             if key in known or key == "journalDirectory":  # the old name of journalDirectories
                 found[key] = Definition(value, name)

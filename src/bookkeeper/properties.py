@@ -158,8 +158,8 @@ class Properties:
             inner = Definition(default if text is None else text, definition.origin)
             return self._expand(key, inner, substituted, strict=strict)
 
-        if key in ("metadataServiceUri", "zkServers"):  # the commas between servers are often escaped
-            definition = Definition(re.sub(r"\\+,", ",", definition.text), definition.origin)
+        if key in ("metadataServiceUri", "zkServers"):  # the commas between servers may be escaped or padded
+            definition = Definition(re.sub(r"\s*\\*,\s*", ",", definition.text), definition.origin)
         if strict and definition.written and (ambiguous := _AMBIGUOUS.search(definition.text)):
             raise refuse(f"Java does not read {ambiguous[0]} reliably; choose a value without it")
         items = [item.strip() for item in definition.text.split(",")]

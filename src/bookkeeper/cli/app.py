@@ -17,6 +17,7 @@ from typer.core import TyperCommand, TyperGroup
 from typer.main import get_command, get_group
 
 from ..version import __version__
+from .java_arguments import translate
 from .options import JsonOption
 from .output import console, print_json
 
@@ -87,7 +88,7 @@ class _Unloaded(TyperCommand):
 
     def make_context(self, info_name: str | None, args: list[str], parent: Any = None, **extra: Any) -> Any:
         assert self.name is not None
-        return self.home.load(self.name).make_context(info_name, args, parent, **extra)
+        return self.home.load(self.name).make_context(info_name, translate(self.name, args), parent, **extra)
 
 
 class _Commands(TyperGroup):

@@ -235,7 +235,9 @@ class Supervisor:
                 line = b"(a line too long to be passed on)\n"
             if not line:
                 return
-            _say(out, f"[{instance.port}] {line.decode(errors='replace').rstrip()}")
+            text = line.decode(errors="replace").rstrip()
+            is_json = text.startswith('{"time": ')
+            _say(out, f'{{"port": {instance.port}, {text[1:]}' if is_json else f"[{instance.port}] {text}")
             if out is sys.stdout and SERVES.fullmatch(line.strip()):
                 instance.has_served = True
                 instance.pauses.reset()

@@ -8,10 +8,9 @@ import faulthandler
 import logging
 import signal
 import sys
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import AbstractAsyncContextManager
-from enum import StrEnum
-from pathlib import Path
+from dataclasses import dataclass
 from typing import Annotated, Any, NoReturn
 
 import typer
@@ -19,12 +18,15 @@ import typer
 from ..bookie.bookie import Bookie, ExitCode
 from ..bookie.integrity.peers import Peers
 from ..bookie.node.identity import identify
-from ..bookie.scrub.scrubber import wanted
 from ..config import ServerConfiguration
 from ..errors import BookKeeperError, ConfigurationError
 from ..metadata.uri import configured_service_uri, parse_service_uri
 from ..runtime import Runtime
 from ..types import BookieId
+from .configuration.readings import check_data_is_not_elsewhere, differences_from_java, likely_mistakes
+from .configuration.startup import check_clients
+from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, VerboseOption, log_to_stderr
+from .options import grouped
 from .output import console, execute, fail, notes, text_of
 from .settings import ConfOption, Sources
 
@@ -35,34 +37,57 @@ Told = Callable[[Any], None]
 """Who hears of autorecovery when it begins in this process."""
 
 
-class LogLevel(StrEnum):
-    """How much is logged."""
-
-    DEBUG = "DEBUG"
-    INFO = "INFO"
-    WARNING = "WARNING"
-    ERROR = "ERROR"
-
-
-LogLevelOption = Annotated[LogLevel, typer.Option("--log-level", help="Minimum level logged to stderr.")]
 MAX_INSTANCES = 64
 """More bookies than a machine has cores are of no use."""
 
-VerboseOption = Annotated[bool, typer.Option("--verbose", "-v", help="The same as --log-level DEBUG.")]
+
+def _overrides(key: str, long: str, short: str) -> Any:
+    return typer.Option(f"--{long}", f"-{long}", f"-{short}", help=f"Overrides {key}.")
 
 
-def bookie(
-    conf: ConfOption = None,
-    port: Annotated[int | None, typer.Option("--bookieport", help="Overrides bookiePort.")] = None,
-    journal: Annotated[str | None, typer.Option("--journal", "-j", help="Overrides journalDirectories.")] = None,
-    ledgers: Annotated[str | None, typer.Option("--ledgerdirs", "-l", help="Overrides ledgerDirectories.")] = None,
-    uri: Annotated[str | None, typer.Option("--uri", "-u", help="Overrides metadataServiceUri.")] = None,
+@dataclass(frozen=True)
+class StartOptions:
+    """Options that override settings, under the names of Java's bookie."""
+
+    port: Annotated[int | None, _overrides("bookiePort", "bookieport", "p")] = None
+    http_port: Annotated[int | None, _overrides("httpServerPort", "httpport", "hp")] = None
+    journal: Annotated[str | None, _overrides("journalDirectories", "journal", "j")] = None
+    ledgers: Annotated[str | None, _overrides("ledgerDirectories", "ledgerdirs", "l")] = None
+    indexes: Annotated[str | None, _overrides("indexDirectories", "indexdirs", "i")] = None
+    uri: Annotated[str | None, _overrides("metadataServiceUri", "uri", "u")] = None
+    zk_servers: Annotated[str | None, _overrides("the ZooKeeper servers", "zkserver", "z")] = None
+    zk_root: Annotated[str | None, _overrides("the ledgers root in ZooKeeper", "zkledgerpath", "m")] = None
     read_only: Annotated[
         bool, typer.Option("--readonly", "--readOnly", "-readOnly", "-r", help="Start read-only and stay read-only.")
-    ] = False,
+    ] = False
     with_autorecovery: Annotated[
         bool, typer.Option("--withAutoRecovery", "-withAutoRecovery", help="Run autorecovery in the bookie's process.")
-    ] = False,
+    ] = False
+
+    def overrides(self, sources: Sources) -> dict[str, Any]:
+        return {
+            "bookiePort": self.port,
+            "httpServerPort": self.http_port,
+            "journalDirectories": self.journal,
+            "ledgerDirectories": self.ledgers,
+            "indexDirectories": self.indexes,
+            "metadataServiceUri": self._zookeeper(sources) if self.zk_servers or self.zk_root else self.uri,
+            "forceReadOnlyBookie": self.read_only or None,
+            "autoRecoveryDaemonEnabled": self.with_autorecovery or None,
+        }
+
+    def _zookeeper(self, sources: Sources) -> str:
+        """As in Java, these options replace the whole address, and the root defaults to /ledgers."""
+        servers = self.zk_servers or sources.values.get("zkServers")
+        if self.uri or not servers:
+            fail("pass either --uri, or --zkserver with an optional --zkledgerpath", ExitCode.INVALID_CONF)
+        return f"zk://{servers.replace(',', ';')}{self.zk_root or '/ledgers'}"
+
+
+@grouped
+def bookie(
+    options: StartOptions,
+    conf: ConfOption = None,
     instances: Annotated[
         int | None,
         typer.Option(
@@ -75,6 +100,7 @@ def bookie(
         ),
     ] = None,
     log_level: LogLevelOption = LogLevel.INFO,
+    log_format: LogFormatOption = LogFormat.TEXT,
     verbose: VerboseOption = False,
 ) -> None:
     """Run a bookie in the foreground, or several with --instances.
@@ -86,37 +112,31 @@ def bookie(
     restarted. Clients place at most one replica of a ledger on a host unless they set allowCopiesOnOneHost.
     """
     level = LogLevel.DEBUG if verbose else log_level
-    _log_to_stderr(level)
-    overrides = {
-        "bookiePort": port,
-        "journalDirectories": journal,
-        "ledgerDirectories": ledgers,
-        "metadataServiceUri": uri,
-        "forceReadOnlyBookie": read_only or None,
-        "autoRecoveryDaemonEnabled": with_autorecovery or None,
-    }
+    log_to_stderr(level, log_format)
     sources = Sources(conf, ExitCode.INVALID_CONF)
-    if sources.empty and not uri:
+    overrides = options.overrides(sources)
+    if sources.empty and not overrides["metadataServiceUri"]:
         fail("no settings: pass --conf, or set BOOKIE_CONF or variables BK_<key>", ExitCode.INVALID_CONF)
     config = _settings(sources, **overrides)
+    with _invalid_settings():
+        check_data_is_not_elsewhere(sources, config, overrides)
     if instances is None:
         raise typer.Exit(int(execute(lambda runtime: _serve(runtime, config))))
-    _run_instances(conf, config, instances, overrides, level)
+    command = ["bookie", *(("--conf", str(conf)) if conf else ()), "--log-level", level, "--log-format", log_format]
+    _run_instances(command, config, instances, overrides)
 
 
 def _run_instances(
-    conf: Path | None, config: ServerConfiguration, count: int, overrides: Mapping[str, Any], level: LogLevel
+    command: list[str], config: ServerConfiguration, count: int, overrides: Mapping[str, Any]
 ) -> NoReturn:
     from .instances import run_instances
 
-    command = ["bookie", *(("--conf", str(conf)) if conf is not None else ()), "--log-level", level.value]
     shared = {key: value for key, value in overrides.items() if value is not None}
 
     async def run(runtime: Runtime) -> int:
-        try:
+        with _invalid_settings():
+            await check_clients(runtime, config)
             return await run_instances(runtime, config, count, command, shared)
-        except ConfigurationError as error:
-            fail(str(error), ExitCode.INVALID_CONF)
 
     raise typer.Exit(execute(run))
 
@@ -125,6 +145,7 @@ def autorecovery(
     conf: ConfOption = None,
     uri: Annotated[str | None, typer.Option("--uri", "-u", help="Overrides metadataServiceUri.")] = None,
     log_level: LogLevelOption = LogLevel.INFO,
+    log_format: LogFormatOption = LogFormat.TEXT,
     verbose: VerboseOption = False,
 ) -> None:
     """Run the autorecovery service, which re-replicates the data of lost bookies.
@@ -133,7 +154,7 @@ def autorecovery(
     several machines, or inside bookies with autoRecoveryDaemonEnabled. It retries while the metadata store is
     unreachable. SIGTERM, SIGHUP and Ctrl-C stop it.
     """
-    _log_to_stderr(LogLevel.DEBUG if verbose else log_level)
+    log_to_stderr(LogLevel.DEBUG if verbose else log_level, log_format)
     sources = Sources(conf, ExitCode.INVALID_CONF)
     config = _settings(sources, metadataServiceUri=uri, allowLoopback=True, autoRecoveryDaemonEnabled=True)
     execute(lambda runtime: _recover(runtime, config))
@@ -142,11 +163,17 @@ def autorecovery(
 def _settings(sources: Sources, **overrides: Any) -> ServerConfiguration:
     """The settings of a service. Ends the command if they are not right."""
     config = sources.load(**overrides)
-    try:
+    for warning in (*likely_mistakes(sources), *differences_from_java(sources)):
+        log.warning("%s", warning)
+    with _invalid_settings():
         parse_service_uri(configured_service_uri(config))
-        if config.autoRecoveryDaemonEnabled or config.dataIntegrityChecking or wanted(config):
-            config.client_settings()  # its own client could not begin with wrong ones
-        return config
+    return config
+
+
+@contextlib.contextmanager
+def _invalid_settings() -> Iterator[None]:
+    try:
+        yield
     except ConfigurationError as error:
         fail(str(error), ExitCode.INVALID_CONF)
 
@@ -155,6 +182,8 @@ async def _recover(runtime: Runtime, config: ServerConfiguration) -> None:
     """Take part in autorecovery until asked to stop."""
     from ..autorecovery.daemon import run_autorecovery
 
+    with _invalid_settings():
+        await check_clients(runtime, config)
     stop = asyncio.Event()
     _listen_to_signals(stop)
     own = (await identify(runtime, config)).bookie_id
@@ -165,11 +194,13 @@ async def _recover(runtime: Runtime, config: ServerConfiguration) -> None:
         await asyncio.wait([working, asked], return_when=asyncio.FIRST_COMPLETED)
         for task in (working, asked):
             task.cancel()
-        with contextlib.suppress(asyncio.CancelledError):
+        with contextlib.suppress(asyncio.CancelledError), _invalid_settings():
             await working
 
 
 async def _serve(runtime: Runtime, config: ServerConfiguration) -> ExitCode:
+    with _invalid_settings():
+        await check_clients(runtime, config)
     if config.allocatorPoolingPolicy == "PooledDirect":  # batches and answers are large, and there is always a next one
         runtime.keep_freed_memory()
     server = Bookie(runtime, config, open_peers=_open_peers)
@@ -228,13 +259,17 @@ async def _run(runtime: Runtime, server: Bookie, config: ServerConfiguration, to
     healing = _heal(runtime, server, config, told)
     ended = runtime.spawn(server.wait_stopped(), name="end")
     asked = runtime.spawn(stop.wait(), name="asked to stop")
-    await asyncio.wait([ended, asked], return_when=asyncio.FIRST_COMPLETED)
+    await asyncio.wait([ended, asked, *filter(None, [healing])], return_when=asyncio.FIRST_COMPLETED)
     asked.cancel()
     if healing is not None:
         healing.cancel()
         await asyncio.wait([healing])
     if not ended.done():
         await server.stop()
+    if healing is not None and not healing.cancelled():
+        await ended
+        with _invalid_settings():
+            healing.result()  # autorecovery ends by itself only if its settings are invalid
     return await ended
 
 
@@ -262,18 +297,3 @@ def _listen_to_signals(stop: asyncio.Event) -> None:
 def _print_tasks() -> None:
     for task in asyncio.all_tasks():
         task.print_stack(file=sys.stderr)
-
-
-class _Formatter(logging.Formatter):
-    """Times with milliseconds and zone: logs of several machines are read together."""
-
-    def formatTime(self, record: logging.LogRecord, datefmt: str | None = None) -> str:  # noqa: ARG002, N802
-        return super().formatTime(record, f"%Y-%m-%dT%H:%M:%S.{int(record.msecs):03d}%z")
-
-
-def _log_to_stderr(level: LogLevel) -> None:
-    handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(_Formatter("%(asctime)s %(levelname)-7s %(name)s: %(message)s"))
-    logging.basicConfig(level=level.value, handlers=[handler])
-    if level is LogLevel.INFO:
-        logging.getLogger("kazoo").setLevel(logging.WARNING)

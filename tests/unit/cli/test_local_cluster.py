@@ -57,7 +57,7 @@ async def test_what_a_user_changed_in_a_configuration_is_kept(tmp_path: Path) ->
 
 def test_a_setting_is_changed_where_it_stands_and_added_where_it_does_not() -> None:
     text = "# a=0\na = 1\nab=2\n"
-    assert _with_setting(text, "a", r"\1") == "# a=0\na=\\1\nab=2\n"
+    assert _with_setting(text, "a", r"\1") == "# a=0\na=\\\\1\nab=2\n"
     assert parse_properties(_with_setting(text, "c", "3"))["c"] == "3"
 
 

@@ -13,6 +13,7 @@ import pytest
 
 from bookkeeper.bookie.node.exit_code import ExitCode
 from bookkeeper.cli import server
+from bookkeeper.cli.logs import TextFormatter
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.runtime.real import RealRuntime
 
@@ -128,6 +129,6 @@ async def test_a_bookie_that_cannot_be_closed_is_ended_with_its_process(
 def test_times_have_milliseconds_and_a_zone() -> None:
     record = logging.LogRecord("name", logging.INFO, "path", 1, "text", (), None)
     record.created, record.msecs = 0.0, 7.9
-    text = server._Formatter("%(asctime)s").format(record)
+    text = TextFormatter().format(record)
     assert text.startswith(("1970-01-01T", "1969-12-31T"))
     assert ".007+" in text or ".007-" in text

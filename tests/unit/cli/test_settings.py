@@ -76,7 +76,7 @@ def run(path, *more):
 def test_every_command_reads_bookie_conf(path, conf, monkeypatch, capsys):
     conf.write_text(conf.read_text() + "zkTimeout=soon\n")
     monkeypatch.setenv("BOOKIE_CONF", str(conf))
-    monkeypatch.setattr("bookkeeper.cli.server._log_to_stderr", lambda level: None)
+    monkeypatch.setattr("bookkeeper.cli.server.log_to_stderr", lambda level, style: None)
     assert run(path) in (1, 2)
     assert f"{conf}: zkTimeout" in capsys.readouterr().err
 
@@ -97,7 +97,7 @@ def test_every_command_connects_to_the_typed_cluster_with_its_credentials(path, 
         raise Connected
 
     monkeypatch.setitem(drivers._DRIVERS, "memory", driver)
-    monkeypatch.setattr("bookkeeper.cli.server._log_to_stderr", lambda level: None)
+    monkeypatch.setattr("bookkeeper.cli.server.log_to_stderr", lambda level, style: None)
     monkeypatch.setattr("bookkeeper.cli.server._listen_to_signals", lambda stop: None)
     monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(b"y\n")))
     monkeypatch.setenv("BOOKKEEPER_URI", "memory://variable")

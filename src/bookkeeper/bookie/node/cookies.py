@@ -66,7 +66,7 @@ async def check_cookies(
     """
     if not await driver.admin.exists():
         raise NotInitialized(
-            f"there is no cluster in the metadata store {config.metadataServiceUri}: "
+            f"there is no cluster in the metadata store {config.metadataServiceUri or config.zkServers}: "
             "run `bookkeeper shell initnewcluster` first"
         )
     if config.dataIntegrityChecking:

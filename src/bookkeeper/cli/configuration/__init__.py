@@ -1,0 +1,1 @@
+"""Checks of a bookie's settings: at startup, and by `bookkeeper config check`."""

@@ -1,0 +1,105 @@
+"""Where Java or an earlier release reads the same settings differently.
+
+A difference in a directory matters most: a bookie that follows the new reading would start empty beside its data.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from ...bookie.file_names import CURRENT, VERSION_FILE
+from ...config import ServerConfiguration, is_secret
+from ...errors import ConfigurationError
+from ...properties import DIRECTORY_KEYS, LIST_KEYS, escape
+from ..settings import Sources
+
+_PATH_KEYS = (*DIRECTORY_KEYS, "journalDirectory")
+_MISREAD_START = re.compile(rb"\xff\xfe|\xfe\xff|\xef\xbb\xbf[^#!\r\n]")
+
+
+def has_cookie(root: str) -> bool:
+    """Whether a bookie, or the first of several instances, has used this directory."""
+    return any(os.path.exists(Path(root, part, CURRENT, VERSION_FILE)) for part in ("", "instance-1"))
+
+
+def check_data_is_not_elsewhere(sources: Sources, config: ServerConfiguration, options: Mapping[str, object]) -> None:
+    """Raise `ConfigurationError` if the directories are unused while those of another reading hold a bookie's data."""
+    earlier = _earlier_reading(sources.text)
+    for key in DIRECTORY_KEYS:
+        roots = getattr(config, key) or []
+        if options.get(key) is not None or (f"BK_{key}" in os.environ and "${" not in os.environ[f"BK_{key}"]):
+            continue
+        if all(map(has_cookie, roots)):
+            continue
+        readings = {
+            "earlier releases of this package": getattr(earlier, key, None),
+            "Java, which reads the file as Latin-1": [os.fsencode(root).decode("latin-1") for root in roots],
+        }
+        for reader, other in readings.items():
+            if other and other != roots and all(map(has_cookie, other)):
+                raise ConfigurationError(
+                    f"{key} means {','.join(roots)}, but there is bookie data in {','.join(other)}, which is what it "
+                    f"means to {reader}. To keep that data, replace the setting with the single line "
+                    f"{key}={_literal(other)}. If it belongs to another bookie, set BK_{key} for the first start"
+                )
+
+
+def _literal(roots: list[str]) -> str:
+    return escape(",".join(roots)).replace("${", "${dollar:-$}{")
+
+
+def _earlier_reading(text: str) -> ServerConfiguration | None:
+    """The directories that releases up to 0.1 took from a file; None if they refused it."""
+    values: dict[str, str] = {}
+    pending = ""
+    for raw in text.removeprefix("\ufeff").splitlines():
+        line, pending = pending + raw.strip(), ""
+        if not line or line[0] in "#!":
+            continue
+        if line.endswith("\\"):
+            pending = line[:-1]
+            continue
+        key, separator, value = line.partition("=" if "=" in line else ":")
+        if not separator:
+            return None
+        values.setdefault(key.strip(), value.strip())
+    return ServerConfiguration.from_mapping({k: os.environ.get(f"BK_{k}", values.get(k, "")) for k in _PATH_KEYS})
+
+
+def differences_from_java(sources: Sources) -> Iterator[str]:
+    """Lines that are read here as their author meant them, but differently by Java."""
+    properties = sources.properties
+    for path in filter(None, (sources.path, *properties.included)):
+        if path.is_file() and _MISREAD_START.match(path.read_bytes()):
+            yield f"{path}: Java does not understand the byte order mark; save the file as UTF-8 without one"
+    for key in dict.fromkeys((*ServerConfiguration.known_keys(), "journalDirectory")):
+        for definition in properties.effective(key):
+            if definition.written is None or key == "zkAuth":
+                continue
+            place = f"{definition.origin}: {key}"
+            if not definition.written.isascii():
+                spelling = "in ASCII" if is_secret(key) else f"as {key}={escape(definition.text)}"
+                yield f"{place}: Java reads files as Latin-1; write it {spelling}"
+            elif key in ("metadataServiceUri", "journalDirectory", "bookieId") and "," in definition.text:
+                yield f"{place}: Java ignores everything after the first comma; separate servers with semicolons"
+            elif key in DIRECTORY_KEYS and "," in definition.text and "" in map(str.strip, definition.text.split(",")):
+                yield f"{place}: Java takes the empty item for a directory; remove the extra comma"
+
+
+def likely_mistakes(sources: Sources) -> Iterator[str]:
+    """Settings that are valid, but probably do not do what their author expects."""
+    properties, values = sources.properties, sources.values
+    for key in dict.fromkeys((*ServerConfiguration.known_keys(), "journalDirectory")):
+        definitions = properties.definitions.get(key, [])
+        if key not in LIST_KEYS and len({definition.text for definition in definitions}) > 1:
+            yield f"{definitions[-1].origin}: {key} is repeated; the first value counts ({definitions[0].origin})"
+        value = values.get(key, "")
+        if not is_secret(key) and (value.startswith(("'", '"')) or " #" in value or "\t#" in value):
+            yield f"{properties.origin(key)}: {key}: quotes and trailing comments are part of the value {value!r}"
+        if os.environ.get(key, value) != value and not key.islower():
+            yield f"the environment variable {key} is ignored; name it BK_{key} or PULSAR_PREFIX_{key}"
+    if components := values.get("extraServerComponents"):
+        yield f"extraServerComponents={components} is not supported and is not started; run it on Java bookies"

@@ -1,0 +1,17 @@
+"""Errors in the settings of a service's own clients, which would otherwise appear only after it reports ready."""
+
+from __future__ import annotations
+
+from ...bookie.scrub.scrubber import wanted
+from ...config import ServerConfiguration
+from ...runtime import Runtime
+
+
+async def check_clients(runtime: Runtime, config: ServerConfiguration) -> None:
+    """Raise `ConfigurationError` if autorecovery or self-repair could never start. Opens no connection."""
+    if config.autoRecoveryDaemonEnabled or config.dataIntegrityChecking:
+        from ...client.placement.placement import check_placement
+
+        await check_placement(runtime, config.client_settings())
+    elif wanted(config):
+        config.client_settings()

@@ -1,0 +1,67 @@
+"""Logging of the services, as text or as JSON Lines on stderr."""
+
+from __future__ import annotations
+
+import json
+import logging
+import sys
+from datetime import UTC, datetime
+from enum import StrEnum
+from typing import Annotated
+
+import typer
+
+from .output import printable
+
+
+class LogLevel(StrEnum):
+    DEBUG = "DEBUG"
+    INFO = "INFO"
+    WARNING = "WARNING"
+    ERROR = "ERROR"
+
+
+class LogFormat(StrEnum):
+    TEXT = "text"
+    JSON = "json"
+
+
+LogLevelOption = Annotated[LogLevel, typer.Option("--log-level", help="Minimum level logged to stderr.")]
+VerboseOption = Annotated[bool, typer.Option("--verbose", "-v", help="The same as --log-level DEBUG.")]
+LogFormatOption = Annotated[
+    LogFormat,
+    typer.Option("--log-format", envvar="BOOKKEEPER_LOG_FORMAT", help="Log text, or one JSON object per line."),
+]
+
+
+class TextFormatter(logging.Formatter):
+    """Continuation lines are indented, so that a name from a user cannot forge a record."""
+
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
+        time = self.formatTime(record, f"%Y-%m-%dT%H:%M:%S.{int(record.msecs):03d}%z")
+        return f"{time} {record.levelname:7} {record.name}: {record.message}"
+
+    def format(self, record: logging.LogRecord) -> str:
+        return printable(super().format(record)).replace("\n", "\n    ")
+
+
+class JsonFormatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        fields = {
+            "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
+            "level": record.levelname,
+            "logger": record.name,
+            "pid": record.process,
+            "message": record.getMessage(),
+        }
+        if record.exc_info:
+            fields["exception"] = self.formatException(record.exc_info)
+        return json.dumps(fields)
+
+
+def log_to_stderr(level: LogLevel, style: LogFormat) -> None:
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(JsonFormatter() if style is LogFormat.JSON else TextFormatter())
+    logging.basicConfig(level=level.value, handlers=[handler])
+    if level in (LogLevel.DEBUG, LogLevel.INFO):  # below WARNING, kazoo logs its requests with their credentials
+        logging.getLogger("kazoo").setLevel(logging.WARNING)
