@@ -174,8 +174,8 @@ endif
 
 .PHONY: chaos
 MINUTES ?= 10
-chaos: java setup ## inject random faults into a cluster of real processes (MINUTES=10 SEED=1)
-	$(BIN)/python -m tests.chaos --minutes $(MINUTES) --seed $(SEED)
+chaos: java setup ## inject random faults into a cluster of real processes (MINUTES=10 SEED=1 STORE=zookeeper|etcd)
+	$(BIN)/python -m tests.chaos --minutes $(MINUTES) --seed $(SEED) $(if $(STORE),--store $(STORE))
 
 .PHONY: kills
 kills: ROUNDS = 50

@@ -75,6 +75,14 @@ def pytest_xdist_make_scheduler(config, log):
 
 
 @pytest.fixture(scope="session")
+def etcd_server(tmp_path_factory):
+    """A real etcd with default limits; each test uses `new_uri()` in it."""
+    from tests.support.etcd import shared_server
+
+    yield from shared_server(tmp_path_factory.mktemp("etcd"))
+
+
+@pytest.fixture(scope="session")
 def zookeeper_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ServerThread]:
     """A real ZooKeeper server; each test uses `new_root()` in it. Fails without a JDK 17+."""
     from tests.support.zookeeper import ServerThread

@@ -56,7 +56,7 @@ SIDE_EFFECTS_ALLOWED = (
     "metadata/zookeeper",
     "sync/",
     "security/",
-    "metadata/etcd",
+    "metadata/etcd/local_server",
 )
 """The runtime, the commands, and drivers that own a thread."""
 

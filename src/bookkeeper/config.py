@@ -288,6 +288,20 @@ class StoreSettings(Settings):
     """PEM certificate chain, if `zkTlsKeyStore` holds only the key. Not a Java key."""
     zkTlsHostnameVerification: bool | None = None
     """Check that a ZooKeeper server's certificate names its host. Default: true. Not a Java key."""
+    etcdTls: bool = False
+    """Connect to etcd with TLS. Implied by `etcdCaFile` and `etcdCertFile`. Not a Java key."""
+    etcdCaFile: str | None = None
+    """PEM file of the authorities that sign etcd's certificates. Default: the system's. Not a Java key."""
+    etcdCertFile: str | None = None
+    """PEM client certificate for etcd. Not a Java key."""
+    etcdKeyFile: str | None = None
+    """PEM private key of `etcdCertFile`. Not a Java key."""
+    etcdUser: str | None = None
+    """User name for etcd's password authentication. Not a Java key."""
+    etcdPassword: str | None = Field(None, repr=False)
+    """Password of `etcdUser`; prefer `etcdPasswordPath`. Not a Java key."""
+    etcdPasswordPath: str | None = None
+    """File that holds the password of `etcdUser`. Not a Java key."""
     ledgerManagerType: str | None = None
     """Deprecated. Node layout if the URI names none: `flat`, `hierarchical` or `longhierarchical`."""
     allowShadedLedgerManagerFactoryClass: bool = False
