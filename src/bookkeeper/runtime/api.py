@@ -141,6 +141,10 @@ class File(ABC):
     @abstractmethod
     def size(self) -> int: ...
 
+    def next_data(self, offset: int) -> int:
+        """An offset from `offset` on with only zeros in between: the end of a hole, where the system reports holes."""
+        return offset
+
     @abstractmethod
     def truncate(self, size: int) -> None: ...
 
