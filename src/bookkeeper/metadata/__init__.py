@@ -10,6 +10,7 @@ walking          all of them, some at a time
 formats/         everything stored, as bytes
 zookeeper/       the driver for ZooKeeper, in the Java system's layout
 records/         drivers over a store of small records:
+etcd/            in etcd, in the Java system's layout
 memory           in memory
 sqlite           in an SQLite file; sqlite_file is its blocking side
 """

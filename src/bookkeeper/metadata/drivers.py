@@ -3,6 +3,7 @@
 | scheme | driver | needs |
 |---|---|---|
 | zk | `zookeeper.ZooKeeperDriver` | the extra `zookeeper` (kazoo) |
+| etcd | `etcd.driver.EtcdDriver` | the extra `etcd` (grpclib) |
 | sqlite | `sqlite.SqliteDriver` | nothing; one machine |
 | memory | `memory.MemoryDriver` | nothing; one process. Runtimes that share a `services` table share the store |
 
@@ -37,7 +38,7 @@ def open_driver(uri: str, runtime: Runtime, config: Settings | Conf | None = Non
     if factory is None:
         raise ConfigurationError(
             f"metadata service address {uri!r}: scheme {parsed.scheme!r} is unknown; "
-            f"use zk, sqlite or memory, as in zk://zk1:2181/ledgers or sqlite:///var/lib/bookkeeper/metadata.db"
+            f"use zk, etcd, sqlite or memory, as in zk://zk1:2181/ledgers or sqlite:///var/lib/bookkeeper/metadata.db"
         )
     return factory(parsed, runtime, conf)
 
@@ -78,8 +79,16 @@ def _zookeeper(uri: ServiceUri, runtime: Runtime, conf: Conf) -> MetadataDriver:
     return ZooKeeperDriver(uri, runtime, config=conf)
 
 
-def _etcd(uri: ServiceUri, runtime: Runtime, conf: Conf) -> MetadataDriver:  # noqa: ARG001
-    raise ConfigurationError(f"metadata service address {uri}: etcd is not supported yet; use zk or sqlite")
+def _etcd(uri: ServiceUri, runtime: Runtime, conf: Conf) -> MetadataDriver:
+    try:
+        from .etcd.driver import EtcdDriver
+    except ModuleNotFoundError as error:
+        if (error.name or "").partition(".")[0] != "grpclib":
+            raise
+        raise ConfigurationError(
+            f"metadata service address {uri}: etcd needs the package grpclib: {install_hint('etcd')}"
+        ) from None
+    return EtcdDriver(uri, runtime, conf, session_timeout_ms=_timeout(conf), store_mark_time=_store_mark_time(conf))
 
 
 _DRIVERS: Mapping[str, Callable[[ServiceUri, Runtime, Conf], MetadataDriver]] = {

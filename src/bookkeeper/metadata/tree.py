@@ -117,11 +117,13 @@ class TransactionLimits:
     bytes: int | None = None
     """All paths and data, and `overhead` bytes for each operation."""
     overhead: int = 0
+    path_copies: int = 1
+    """How often a path counts."""
 
     def cost(self, operation: Operation) -> int:
         """Bytes of one operation."""
         data = operation.data if isinstance(operation, Create | Write) else b""
-        return len(operation.path.encode()) + len(data) + self.overhead
+        return self.path_copies * len(operation.path.encode()) + len(data) + self.overhead
 
     def hold(self, operations: Sequence[Operation]) -> bool:
         """Whether one transaction may be as large."""

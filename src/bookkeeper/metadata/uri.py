@@ -25,6 +25,7 @@ MANAGERS = ("flat", "hierarchical", "longhierarchical", "ms")
 """Ledger managers a `zk` address may name; `null` and nothing mean: as the cluster's LAYOUT says."""
 
 EXAMPLE = "zk+hierarchical://zk1:2181;zk2:2181/ledgers"
+ETCD_EXAMPLE = "etcd://etcd1:2379;etcd2:2379/ledgers"
 
 PULSAR_PREFIX = "metadata-store:"
 PULSAR_ROOT = "/ledgers"
@@ -70,8 +71,9 @@ def parse_service_uri(text: str) -> ServiceUri:
     """Raises `ConfigurationError` that says what is wrong."""
 
     def wrong(what: str) -> ConfigurationError:
-        return ConfigurationError(f"metadata service address {text!r}: {what}; an example is {EXAMPLE}")
+        return ConfigurationError(f"metadata service address {text!r}: {what}; an example is {example}")
 
+    example = ETCD_EXAMPLE if text.strip().lower().startswith("etcd") else EXAMPLE
     address = text.strip()
     if address.lower().startswith(PULSAR_PREFIX):
         address = _from_pulsar(address[len(PULSAR_PREFIX) :], wrong)
@@ -83,6 +85,8 @@ def parse_service_uri(text: str) -> ServiceUri:
         raise wrong(f"{full_scheme!r} is not a scheme or scheme+manager")
     rest, _, query = rest.partition("?")
     authority, slash, path = rest.partition("/")
+    if scheme == "etcd" and "@" in authority:  # the message must not repeat the password
+        raise ConfigurationError("an etcd address takes no credentials; set etcdUser and etcdPasswordPath")
     hosts = tuple(host.strip() for host in authority.replace(",", ";").split(";") if host.strip())
     uri = ServiceUri(
         text=text.strip(),
@@ -136,6 +140,8 @@ def _problem(uri: ServiceUri) -> str | None:
         return "memory takes one name, as in memory://test"
     if uri.scheme in ("zk", "etcd", "sqlite") and not uri.path:
         return "there is no path"
+    if uri.scheme == "etcd" and uri.parameters:
+        return "etcd takes no parameters; TLS and passwords are settings, such as etcdCaFile and etcdUser"
     if "//" in uri.path and uri.scheme == "zk":
         return "the path has an empty part"
     return None

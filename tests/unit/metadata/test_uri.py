@@ -113,7 +113,7 @@ def test_runtimes_share_a_memory_store_through_their_services() -> None:
     assert first.store is second.store
 
 
-@pytest.mark.parametrize("uri", ["etcd://h/x", "gopher://h/x", "sqlite:///m.db?rot=1"])
+@pytest.mark.parametrize("uri", ["etcd://h/x?tls=1", "etcd://u:p@h:1/x", "gopher://h/x", "sqlite:///m.db?rot=1"])
 def test_an_address_without_a_driver_is_a_configuration_error(uri: str) -> None:
     with pytest.raises(ConfigurationError):
         open_driver(uri, RealRuntime())

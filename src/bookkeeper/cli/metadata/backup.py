@@ -165,7 +165,7 @@ def _ledger(ledger_id: int, data: bytes, ctime_ms: int) -> Ledger:
     """Move the creation time into the record, unless rewriting the record would change anything else."""
     try:
         metadata = ledger_format.parse(data, ledger_id, ctime_ms)
-        if ledger_format.serialize(metadata) == data:
+        if ctime_ms >= 0 and ledger_format.serialize(metadata) == data:
             data = ledger_format.serialize(replace(metadata, store_ctime=True))
     except (CorruptMetadata, SerializationError):
         return Ledger(id=ledger_id, open=False, data=data)

@@ -1,6 +1,6 @@
-"""Metadata drivers over a store of small records with transactions (in memory, or an SQLite file).
+"""Metadata drivers over a store of small records with transactions (in memory, an SQLite file, or etcd).
 
-ZooKeeper and etcd have layouts of their own; a store that is ours needs none of that. It offers one thing, atomic
+Such a store offers one thing, atomic
 transactions over named records (`store.py`), and everything that BookKeeper means by ledgers, registration, cookies,
 locks and election is written once, on top of it.
 

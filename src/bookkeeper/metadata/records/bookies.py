@@ -58,7 +58,7 @@ class Registration:
 
         topics = tuple((topic, bookie_id) for topic in _TOPICS.values())
         try:
-            async with asyncio.timeout(self._link.session.timeout):
+            async with asyncio.timeout(self._link.session.timeout + self._link.store.expiry_delay):
                 await self._link.until("registration.register", topics, attempt)
         except TimeoutError:
             if not taken:

@@ -50,7 +50,8 @@ class ChangeSubscription:
 class ChangeHub:
     """All subscriptions of a driver."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_interest: Callable[[Topic, str | None, bool], None] = lambda *_: None) -> None:
+        self._on_interest = on_interest
         # In order of subscription: waking order must not depend on addresses.
         self._subscriptions: dict[tuple[str, str | None], dict[ChangeSubscription, None]] = {}
         self._listeners: dict[object, Callable[[Changes], None]] = {}
@@ -89,6 +90,8 @@ class ChangeHub:
     def add(self, subscription: ChangeSubscription) -> None:
         self.check_open()
         for key in subscription.keys:
+            if key not in self._subscriptions:
+                self._on_interest(*key, True)
             self._subscriptions.setdefault(key, {})[subscription] = None
 
     def remove(self, subscription: ChangeSubscription) -> None:
@@ -97,6 +100,7 @@ class ChangeHub:
             subscriptions.pop(subscription, None)
             if not subscriptions:
                 self._subscriptions.pop(key, None)
+                self._on_interest(*key, False)
 
     def check_open(self) -> None:
         if self.closed:

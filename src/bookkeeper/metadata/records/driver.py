@@ -40,6 +40,7 @@ class RecordDriver:
         runtime: Runtime,
         *,
         factory: str,
+        manager_version: int = 1,
         session_timeout_ms: int = DEFAULT_SESSION_TIMEOUT_MS,
         retry_ms: int | None = None,
         owner: str | None = None,
@@ -53,7 +54,7 @@ class RecordDriver:
             retry_seconds=(session_timeout_ms if retry_ms is None else retry_ms) / 1000,
         )
         store.on_changes = link.hub.publish
-        layout = LedgerLayout(factory, 1)
+        layout = LedgerLayout(factory, manager_version)
         self._link = link
         self._opened = False
         self.layout = Layouts(link, layout)

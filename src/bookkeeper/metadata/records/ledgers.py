@@ -129,15 +129,15 @@ class Ledgers:
         """All ids in pages, ascending."""
         after = ""
         while True:
-            page = await self._link.read("ledgers.ranges", partial(_ids_after, after))
+            page = await self._link.read("ledgers.ranges", partial(_ids_after, after, self._link.store.page_size))
             if not page:
                 return
             yield LedgerRange(tuple(map(int, page)))
             after = page[-1]
 
 
-def _ids_after(after: str, tx: Transaction) -> list[str]:
-    return [record.key for record in tx.scan(Topic.LEDGERS, after=after)]
+def _ids_after(after: str, limit: int, tx: Transaction) -> list[str]:
+    return tx.keys(Topic.LEDGERS, after=after, limit=limit)
 
 
 def _check(tx: Transaction, ledger_id: int, key: str, expected: Version) -> None:

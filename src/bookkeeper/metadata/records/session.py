@@ -29,6 +29,9 @@ log = logging.getLogger(__name__)
 RETRY_SECONDS = 0.2
 """Pause after a failed renewal, at most a tenth of the timeout."""
 
+RELEASE_BATCH = 50
+"""Abandoned records removed in one transaction."""
+
 
 class Holding:
     """A record we hold by our session: a lock or a vote."""
@@ -134,6 +137,12 @@ class SessionKeeper:
         """A caller was told that the session has ended: act at once."""
         self._awake.set()
 
+    def disconnected(self, reason: str) -> None:
+        """The store's connection broke: report SUSPENDED, and find out at once whether the session survived."""
+        if self._current and not self._suspended:
+            self._set_suspended(reason)
+            self.wake()
+
     def add_listener(self, callback: Callable[[SessionEvent], None]) -> Unsubscribe:
         return _add(self._listeners, callback)
 
@@ -202,15 +211,17 @@ class SessionKeeper:
 
     async def _give_up(self) -> None:
         held = {(holding.topic, holding.key) for holding in self._holdings}
-        unwanted = [holding for holding in self._unwanted if (holding.topic, holding.key) not in held]
+        count = min(len(self._unwanted), RELEASE_BATCH)
+        unwanted = [holding for holding in self._unwanted[:count] if (holding.topic, holding.key) not in held]
 
         def remove(tx: Transaction) -> None:
             for holding in unwanted:
                 holding.remove(tx)
 
-        count = len(self._unwanted)
         await self._store.run("session.give_up", remove)
         del self._unwanted[:count]
+        if count == RELEASE_BATCH:
+            self.wake()
 
     def _lose(self) -> None:
         log.warning("the session with the metadata store has ended: registrations and locks are gone")

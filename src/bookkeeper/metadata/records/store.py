@@ -3,7 +3,7 @@
 A record is a value (the exact bytes of the spec's formats) under a topic and a key. Keys are text, and order by code
 points. Everything that changes the store is a *transaction*: a plain function of a `Transaction`, run in one piece
 and in isolation from all others; if it raises, nothing of it happened. It may run on another thread, so it touches
-nothing but its arguments.
+nothing but its arguments. On etcd it runs several times, and only the last run counts.
 
 Versions are revisions of the whole store: each change of a record takes the next one, so that the versions of a
 record increase even across its removal, and none is used twice.
@@ -12,11 +12,12 @@ record increase even across its removal, and none is used twice.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import TypeVar
 
+from ...errors import ServiceUnavailable
 from ..api import Version
 
 T = TypeVar("T")
@@ -29,6 +30,10 @@ END = "\U0010ffff"
 
 SCAN_LIMIT = 10_000
 """Most records one scan returns: what a range of ledgers may hold in memory."""
+
+
+class StoreRefused(ServiceUnavailable):
+    """The store refuses the request until an operator acts, so the call is not retried."""
 
 
 class Topic(StrEnum):
@@ -77,7 +82,8 @@ class Transaction(ABC):
     def put(self, topic: Topic, key: str, data: bytes, *, session: int = PERMANENT) -> Version:
         """Create or replace a record; returns its new version. A replaced record keeps its creation time.
 
-        Raises `SessionLost` if the session has ended.
+        The version is final only as the transaction's result, or as a value of a dict that is its result. Raises
+        `SessionLost` if the session has ended.
         """
 
     @abstractmethod
@@ -100,6 +106,17 @@ class Transaction(ABC):
     def revision(self, topic: Topic) -> Version:
         """The version of the topic's last change, removals included; 0 if there never was one."""
 
+    def peek_keys(self, topic: Topic, *, after: str = "", limit: int | None = None) -> list[str]:
+        """Like `keys`, for choosing candidates: the list may be out of date when the transaction commits."""
+        return self.keys(topic, after=after, limit=limit)
+
+    def prefetch(self, topic: Topic, keys: Iterable[str], ranges: Iterable[tuple[str, str]] = ()) -> None:  # noqa: B027
+        """Announce reads, so that a remote store can fetch them together. A range is `after` and `before`."""
+
+    def require(self, check: Callable[[Transaction], None]) -> None:
+        """Run a check of the instance id. A remote store fetches the id with the transaction's first read."""
+        check(self)
+
     def id_high_water(self) -> int:
         """The highest value the ledger id counter has had, if the store keeps it outside its records; else 0."""
         return 0
@@ -110,6 +127,15 @@ class RecordStore(ABC):
 
     on_changes: Callable[[Changes], None]
     """Called on the loop after records changed, by any client; set by the driver before `open`."""
+
+    page_size = SCAN_LIMIT
+    """Records per transaction of a long listing."""
+
+    expiry_delay = 0.0
+    """Seconds by which the store may keep a dead session beyond its timeout."""
+
+    def set_interest(self, topic: Topic, key: str | None, wanted: bool) -> None:  # noqa: B027
+        """A key, or with None a topic, got its first subscriber or lost its last. Other changes may go unreported."""
 
     @abstractmethod
     async def open(self, *, create: bool = False) -> None:

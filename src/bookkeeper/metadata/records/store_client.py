@@ -23,7 +23,7 @@ from ...runtime.waiting.backoff import Backoff, Pauses
 from ..identity import ClusterMismatch, ClusterPin
 from .changes import ChangeHub, HubClosed
 from .session import Holding, SessionKeeper
-from .store import RecordStore, Topic, Transaction
+from .store import RecordStore, StoreRefused, Topic, Transaction
 
 T = TypeVar("T")
 H = TypeVar("H", bound=Holding)
@@ -56,15 +56,18 @@ class StoreClient:
         self.store = store
         self.runtime = runtime
         self.retry_seconds = retry_seconds
-        self.hub = ChangeHub()
+        self.hub = ChangeHub(store.set_interest)
         self.pin = ClusterPin()
         self.session = SessionKeeper(store, runtime, timeout=session_timeout)
         self._random = runtime.random("metadata")
         self._scope = TaskScope(runtime, "metadata-link", on_error=_told_to_the_caller)
 
+    def _check_pin(self, tx: Transaction) -> None:
+        self.pin.check(instance_of(tx))
+
     def _in_pinned_cluster(self, transaction: Callable[[Transaction], T]) -> Callable[[Transaction], T]:
         def checked(tx: Transaction) -> T:
-            self.pin.check(instance_of(tx))
+            tx.require(self._check_pin)
             return transaction(tx)
 
         return checked
@@ -173,8 +176,8 @@ class StoreClient:
         while True:
             try:
                 return await run(unknown)
-            except ClusterMismatch as error:
-                error.maybe_applied = unknown
+            except (ClusterMismatch, StoreRefused) as error:
+                error.maybe_applied |= unknown
                 raise
             except ServiceUnavailable as error:
                 unknown = unknown or error.maybe_applied

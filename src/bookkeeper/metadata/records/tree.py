@@ -13,7 +13,7 @@ creations and removals, as ZooKeeper counts them.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import aclosing
 from functools import partial
 
@@ -130,7 +130,8 @@ class Tree(RecordTree):
         self.limits.check(operations)
 
         def resolve(tx: Transaction, conflict: MetadataError) -> Written:
-            written = recognised(operations, {path: _get(path, tx) for path in would_leave(operations)})
+            paths = list(would_leave(operations))
+            written = recognised(operations, dict(zip(paths, _get_many(paths, tx), strict=True)))
             if written is None:
                 raise conflict
             return written
@@ -188,10 +189,12 @@ def _get(path: str, tx: Transaction) -> Node | None:
 
 
 def _get_many(paths: Sequence[str], tx: Transaction) -> list[Node | None]:
+    tx.prefetch(Topic.TREE, map(record_key, paths))
     return [_get(path, tx) for path in paths]
 
 
 def _children(path: str, tx: Transaction) -> Listing | None:
+    tx.prefetch(Topic.TREE, (record_key(path), counter_key(path)), (_child_range(path),))
     if path != "/" and tx.get(Topic.TREE, record_key(path)) is None:
         return None
     names = tuple(key.rpartition("/")[2] for key in _keys_below(tx, path, None))
@@ -199,9 +202,14 @@ def _children(path: str, tx: Transaction) -> Listing | None:
     return Listing(names, 2 * created - len(names), life)
 
 
-def _keys_below(tx: Transaction, path: str, limit: int | None) -> list[str]:
+def _child_range(path: str) -> tuple[str, str]:
     counter = counter_key(path)
-    return tx.keys(Topic.TREE, after=counter, before=counter[:-1] + chr(ord("/") + 1), limit=limit)
+    return counter, counter[:-1] + chr(ord("/") + 1)
+
+
+def _keys_below(tx: Transaction, path: str, limit: int | None) -> list[str]:
+    after, before = _child_range(path)
+    return tx.keys(Topic.TREE, after=after, before=before, limit=limit)
 
 
 def _counter(tx: Transaction, path: str) -> tuple[int, int]:
@@ -223,7 +231,19 @@ def _count(tx: Transaction, path: str, more: int) -> int:
     return created
 
 
+def _keys_read(operations: Sequence[Operation]) -> Iterator[str]:
+    for operation in operations:
+        yield record_key(operation.path)
+        if isinstance(operation, Create):
+            yield record_key(parent_of(operation.path))
+            yield counter_key(parent_of(operation.path))
+        elif isinstance(operation, Delete):
+            yield counter_key(operation.path)
+
+
 def _apply(operations: Sequence[Operation], tx: Transaction) -> Written:
+    emptied = (_child_range(operation.path) for operation in operations if isinstance(operation, Delete))
+    tx.prefetch(Topic.TREE, _keys_read(operations), emptied)
     written: dict[str, Version] = {}
     created: dict[str, int] = {}
     for operation in operations:

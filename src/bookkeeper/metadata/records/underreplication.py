@@ -31,6 +31,9 @@ REPAIR_ORDER = "underreplication/repairOrder"
 LAST_AUDITOR = "underreplication/auditorelection"
 VOTE_COUNTER = "underreplication/votes"
 
+POLL_WINDOW = 500
+"""Unlocked marks that one poll chooses from. Successive polls move through all marks."""
+
 
 class Lock(Holding):
     """A held lock (see `metadata.api.LedgerLock`)."""
@@ -72,6 +75,7 @@ class Underreplication:
         self._owner = format_.encode_lock(owner)
         self._store_mark_time = store_mark_time
         self._random = link.runtime.random("underreplication")
+        self._poll_after = ""
 
     # --- marks ---
 
@@ -122,25 +126,30 @@ class Underreplication:
         """Lock some marked, unlocked ledger, chosen by chance; None if there is none."""
         session = await self._link.session.live()
         chance = self._random.random()
+        after = next_after = self._poll_after
 
         def poll(tx: Transaction, tried: list[Lock]) -> Lock | None:
+            nonlocal next_after
             _open(tx)
             for lock in tried:
                 if lock.is_ours(tx):
                     return lock
-            locked = frozenset(tx.keys(Topic.LOCKS))
-            free = [key for key in tx.keys(Topic.MARKS) if key not in locked]
+            free = _unlocked_marks(tx, after) or _unlocked_marks(tx, "")
+            next_after = free[-1] if len(free) >= POLL_WINDOW else ""
             if not free:
                 return None
             key = free[int(chance * len(free))]
-            mark = tx.get(Topic.MARKS, key)
+            mark, holder = tx.get(Topic.MARKS, key), tx.get(Topic.LOCKS, key)  # the commit depends on both
             assert mark is not None
+            assert holder is None
             lock = Lock(self._link, int(key), session, mark.version)
             tried.append(lock)
             tx.put(Topic.LOCKS, key, self._owner, session=session)
             return lock
 
-        return await self._link.take("underreplication.poll", poll)
+        taken = await self._link.take("underreplication.poll", poll)
+        self._poll_after = next_after
+        return taken
 
     async def get(self) -> Lock:
         """`poll` while re-replication is enabled, waiting until there is one."""
@@ -284,6 +293,11 @@ class Underreplication:
         await self._link.change("underreplication.set_check", write)
 
 
+def _unlocked_marks(tx: Transaction, after: str) -> list[str]:
+    locked = frozenset(tx.peek_keys(Topic.LOCKS))
+    return [key for key in tx.peek_keys(Topic.MARKS, after=after, limit=len(locked) + POLL_WINDOW) if key not in locked]
+
+
 def _marks_after(after: str, tx: Transaction) -> list[Record]:
     return tx.scan(Topic.MARKS, after=after)
 
@@ -368,7 +382,7 @@ class Election:
         def look(tx: Transaction) -> bool | None:
             if not vote.is_ours(tx):
                 return False
-            if tx.keys(Topic.VOTES)[0] != vote.key:
+            if tx.keys(Topic.VOTES, limit=1)[0] != vote.key:
                 return None
             tx.put(Topic.CLUSTER, LAST_AUDITOR, text)
             return True

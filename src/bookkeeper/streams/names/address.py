@@ -5,6 +5,7 @@
 | `distributedlog://zk1:2181;zk2:2181/messaging/orders` | ZooKeeper, at this path |
 | `distributedlog-bk://...` | the same |
 | `distributedlog-sqlite:///var/lib/bookkeeper/metadata.db?namespace=/messaging/orders` | an SQLite file; `&root=` names one of several clusters in it |
+| `distributedlog-etcd://e1:2379;e2:2379/ledgers?namespace=/messaging/orders` | etcd, in the scope `/ledgers` |
 | `distributedlog-memory://name/messaging/orders` | memory |
 
 Java knows the first two.
@@ -28,7 +29,7 @@ class NamespaceAddress:
 
     text: str
     backend: str
-    """`bk` (ZooKeeper), `sqlite` or `memory`."""
+    """`bk` (ZooKeeper), `etcd`, `sqlite` or `memory`."""
     store: str
     """Address of the metadata store that has the records, as `metadata.open_driver` takes it."""
     path: str
@@ -48,25 +49,25 @@ def parse_namespace(text: str) -> NamespaceAddress:
     first, _, backend = scheme.lower().partition("-")
     if not separator or first != "distributedlog":
         raise wrong("it does not begin with distributedlog://")
-    if backend not in ("", "bk", "sqlite", "memory"):
-        raise wrong(f"{backend!r} is not a known store: use bk, sqlite or memory")
+    if backend not in ("", "bk", "etcd", "sqlite", "memory"):
+        raise wrong(f"{backend!r} is not a known store: use bk, etcd, sqlite or memory")
     try:
-        if backend == "sqlite":
-            return _in_sqlite(text.strip(), rest)
+        if backend in ("etcd", "sqlite"):
+            return _in_query(text.strip(), backend, rest)
         return _in_tree(text.strip(), backend or "bk", rest)
     except ConfigurationError as error:
         raise wrong(str(error)) from None
 
 
-def _in_sqlite(text: str, rest: str) -> NamespaceAddress:
+def _in_query(text: str, backend: str, rest: str) -> NamespaceAddress:
     place, _, query = rest.partition("?")
     parameters = dict(parse_qsl(query))
     path = parameters.pop("namespace", "")
     if not path:
         raise ConfigurationError("?namespace=/some/path is missing")
-    store = f"sqlite://{place}" + (f"?{urlencode(parameters)}" if parameters else "")
+    store = f"{backend}://{place}" + (f"?{urlencode(parameters)}" if parameters else "")
     parse_service_uri(store)
-    return NamespaceAddress(text, "sqlite", store, check_path(path))
+    return NamespaceAddress(text, backend, store, check_path(path))
 
 
 def _in_tree(text: str, backend: str, rest: str) -> NamespaceAddress:

@@ -1,0 +1,210 @@
+"""The connection to one etcd member at a time: fail-over, TLS, authentication and the translation of errors.
+
+grpclib runs entirely on the event loop. It has no threads or global state, so forked processes and processes with
+several loops can each open a connection. It interrupts a call by cancelling the calling task, so every call has a task
+of its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from grpclib.client import Channel, Stream
+from grpclib.const import Cardinality, Status
+from grpclib.exceptions import GRPCError
+
+from ...errors import ConfigurationError, MetadataError, RecordTooLarge, ServiceUnavailable, SessionLost
+from ...runtime import Runtime, TaskScope
+from ..records.store import StoreRefused
+from .messages import AUTHENTICATE, Fields, Method
+
+if TYPE_CHECKING:
+    from ...security.tls import TlsContext
+
+T = TypeVar("T")
+
+DEFAULT_PORT = 2379
+_STALE_TOKEN = ("invalid auth token", "revision of auth store is old", "revision in header is old")
+_DENIED = ("permission denied", "authentication failed", "user name is empty")
+
+
+class AccessDenied(StoreRefused):
+    """etcd rejected the credentials, or they do not cover the scope."""
+
+
+class QuotaExceeded(StoreRefused):
+    """etcd's database is full. The write that filled it may have been applied."""
+
+
+class Connection:
+    """Calls raise `MetadataError`. A failed call moves the connection to the next member; retrying is up to callers."""
+
+    def __init__(self, hosts: Sequence[str], runtime: Runtime, conf: Mapping[str, Any], timeout: float) -> None:
+        self._hosts = hosts
+        self._index = runtime.random("etcd-endpoint").randrange(len(hosts))
+        self._timeout = timeout
+        self._tasks = TaskScope(runtime, "etcd-calls", on_error=lambda _name, _error: None)  # callers get the errors
+        self._tls = _tls(conf)
+        self._credentials = _credentials(conf)
+        self._token: str | None = None
+        self._login = asyncio.Lock()
+        self._channel: Channel | None = None
+        self.on_disconnect: Callable[[str], None] = lambda _reason: None
+
+    async def close(self) -> None:
+        await self._tasks.close()
+        if self._channel is not None:
+            self._channel.close()
+
+    async def call(self, method: Method, request: Fields, *, write: bool = False, timeout: float | None = None) -> Any:
+        """Send one message and return the response. With `write`, errors say whether it may have been applied."""
+        message = method.request(**request)
+
+        async def exchange(stream: Stream[Any, Any]) -> Any:
+            await stream.send_message(message, end=True)
+            response = await stream.recv_message()
+            await stream.recv_trailing_metadata()
+            if response is None:
+                raise ConnectionError("the response is empty")
+            return response
+
+        return await self.stream(method, exchange, write=write, timeout=timeout or self._timeout)
+
+    async def stream(
+        self,
+        method: Method,
+        use: Callable[[Stream[Any, Any]], Awaitable[T]],
+        *,
+        write: bool = False,
+        timeout: float | None = None,
+    ) -> T:
+        """Open a call and pass it to `use`."""
+        headers = {"hasleader": "true"}  # a member without a leader fails the call instead of waiting
+        if method is not AUTHENTICATE and (token := await self._authenticate()):
+            headers["token"] = token
+        channel, host, sent = self._current(), self._hosts[self._index], False
+
+        async def run() -> T:
+            nonlocal sent
+            try:
+                async with channel.request(
+                    method.path, Cardinality.STREAM_STREAM, method.request, method.response, metadata=headers
+                ) as stream:
+                    await stream.send_request()
+                    sent = True
+                    return await use(stream)
+            finally:
+                if channel is not self._channel:
+                    channel.close()  # it may have connected after it was given up
+
+        task = self._tasks.spawn(run(), name=method.path)
+        try:
+            await asyncio.wait([task], timeout=timeout)
+        finally:
+            task.cancel()
+        error = task.exception() if task.done() and not task.cancelled() else TimeoutError("no response")
+        if error is None:
+            return task.result()
+        if isinstance(error, MetadataError):
+            raise error
+        if isinstance(error, GRPCError) and (refusal := self._refusal(error, host, write)):
+            raise refusal
+        reason = f"etcd at {host}: {self._describe(error)}"
+        self._fail_over(channel, reason)
+        raise ServiceUnavailable(reason, maybe_applied=write and sent)
+
+    def _current(self) -> Channel:
+        if self._tasks.closed:
+            raise ServiceUnavailable("the metadata driver is closed")
+        if self._channel is None:
+            host, port = self._hosts[self._index], str(DEFAULT_PORT)
+            if ":" in host and not host.endswith("]"):
+                host, _, port = host.rpartition(":")
+            context = self._tls.current() if self._tls else None
+            if context is not None:
+                context.set_alpn_protocols(["h2"])
+            self._channel = Channel(host.strip("[]"), int(port), ssl=context)
+        return self._channel
+
+    def _fail_over(self, channel: Channel, reason: str) -> None:
+        if channel is self._channel and not self._tasks.closed:
+            self._channel = None
+            self._index = (self._index + 1) % len(self._hosts)
+            channel.close()
+            self.on_disconnect(reason)
+
+    def forget_token(self) -> None:
+        """Authenticate again before the next call."""
+        self._token = None
+
+    async def _authenticate(self) -> str | None:
+        if self._credentials is not None and self._token is None:
+            async with self._login:
+                if self._token is None:
+                    try:
+                        self._token = (await self.call(AUTHENTICATE, self._credentials)).token
+                    except _AuthenticationOff:
+                        self._token = ""  # lets an operator distribute passwords before `etcdctl auth enable`
+        return self._token
+
+    def _refusal(self, error: GRPCError, host: str, write: bool) -> MetadataError | None:
+        """The error for a response that another member would give too. etcd's API identifies errors by their text."""
+        text = f"etcd at {host}: {error.message}"
+        if "database space exceeded" in text:
+            remedy = "compact and defragment etcd, or raise --quota-backend-bytes, then run `etcdctl alarm disarm`"
+            return QuotaExceeded(f"{text}; {remedy}", maybe_applied=write)
+        if "requested lease not found" in text:
+            return SessionLost(f"{text}; the session has expired")
+        if any(part in text for part in ("request is too large", "too many operations", "message larger than max")):
+            return RecordTooLarge(f"{text}; --max-request-bytes and --max-txn-ops must be at least etcd's defaults")
+        if "authentication is not enabled" in text:
+            return _AuthenticationOff(text)
+        denied = any(part in text for part in _DENIED)
+        if any(part in text for part in _STALE_TOKEN) or (denied and self._token == ""):
+            self.forget_token()
+            return ServiceUnavailable(text)
+        if denied:
+            return AccessDenied(f"{text}; check etcdUser and its password, and grant it readwrite on the scope prefix")
+        if error.status is Status.OUT_OF_RANGE or "too many requests" in text:  # a compacted snapshot, or overload
+            return ServiceUnavailable(text)
+        return None
+
+    def _describe(self, error: BaseException) -> str:
+        if isinstance(error, GRPCError):
+            return error.message or error.status.name
+        text = str(error) or type(error).__name__
+        if isinstance(error, ConnectionRefusedError | TimeoutError):
+            return text
+        hint = "check etcdCaFile, etcdCertFile and etcdKeyFile" if self._tls else "check whether etcd requires TLS"
+        return f"{text} (if this persists, {hint})"
+
+
+class _AuthenticationOff(ServiceUnavailable):
+    """The server does not use passwords."""
+
+
+def _tls(conf: Mapping[str, Any]) -> TlsContext | None:
+    authority, certificate, key = (conf.get(name) or None for name in ("etcdCaFile", "etcdCertFile", "etcdKeyFile"))
+    if not (conf.get("etcdTls") or authority or certificate or key):
+        return None
+    if bool(certificate) != bool(key):
+        raise ConfigurationError("etcdCertFile and etcdKeyFile must be set together")
+    from ...security.tls import TlsContext, TlsOptions
+
+    options = TlsOptions(key_store=key, certificate=certificate, trust_store=authority, refresh_seconds=1)
+    context = TlsContext(options, server=False)
+    context.current()
+    return context
+
+
+def _credentials(conf: Mapping[str, Any]) -> Fields | None:
+    user, password, path = (conf.get(name) or None for name in ("etcdUser", "etcdPassword", "etcdPasswordPath"))
+    if bool(user) != bool(password or path):
+        raise ConfigurationError("set etcdUser together with etcdPassword or etcdPasswordPath")
+    if not user:
+        return None
+    from ...security.secret_files import secret
+
+    return {"name": user, "password": secret(password, path)}

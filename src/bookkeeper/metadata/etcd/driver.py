@@ -1,0 +1,61 @@
+"""The metadata driver for `etcd://host:port[;host:port]/scope`."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from ...errors import ServiceUnavailable
+from ...runtime import Runtime
+from ..formats.layout import ETCD
+from ..records.driver import RecordDriver
+from ..uri import ServiceUri
+from .commit import tree_limits
+from .connection import Connection
+from .ids import EtcdIds, EtcdRestores
+from .keys import Keys
+from .store import EtcdStore
+
+RETRY_TIMEOUTS = 3
+"""Session timeouts for which a call is retried: enough for an unresponsive member followed by an election."""
+
+
+class EtcdDriver(RecordDriver):
+    """See `metadata.api.MetadataDriver`. `conf` holds the `etcd*` settings."""
+
+    ids: EtcdIds
+
+    def __init__(
+        self,
+        uri: ServiceUri,
+        runtime: Runtime,
+        conf: Mapping[str, Any],
+        *,
+        session_timeout_ms: int,
+        store_mark_time: bool = True,
+    ) -> None:
+        timeout = session_timeout_ms / 1000
+        connection = Connection(uri.hosts, runtime, conf, max(2.0, timeout / 2))
+        store = EtcdStore(connection, Keys(uri.path), runtime, timeout)
+        super().__init__(
+            store,
+            runtime,
+            factory=ETCD,
+            manager_version=0,
+            session_timeout_ms=session_timeout_ms,
+            store_mark_time=store_mark_time,
+            limits=tree_limits(store.layout),
+        )
+        connection.on_disconnect = self._link.session.disconnected
+        self.ids = EtcdIds(self._link, store, self._counter_went_back)
+        self.restores = EtcdRestores(self._link, self.layout.own, self.ids)
+
+    async def open(self, *, create: bool = False) -> None:
+        await super().open(create=create)  # a wrong address is reported after one timeout
+        self._link.retry_seconds = RETRY_TIMEOUTS * self._link.session.timeout
+
+    async def close(self) -> None:
+        try:
+            await super().close()
+        finally:
+            self.ids.fail_waiting(ServiceUnavailable("the metadata driver is closed"))

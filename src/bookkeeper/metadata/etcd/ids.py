@@ -1,0 +1,181 @@
+"""Ledger ids on etcd (spec metadata §12.5).
+
+Java derives ids from the write counts (etcd's `version`) of 128 bucket keys. A write count cannot be set, so that
+scheme cannot skip ahead after a restore. This driver counts upwards from 2^32 instead, which Java's bucket 0 would
+reach only after 2^39 ledgers.
+
+The counter is the value of `idgen/base` plus, for each key `idgen/<weight>`, its weight times its write count. Writing
+the keys for the bits of n adds n atomically, so clients never conflict as they would with compare-and-set.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+from ...errors import CorruptMetadata, LedgerIdOverflow, ServiceUnavailable
+from ...types import MAX_LEDGER_ID
+from ..api import LedgerLayout
+from ..id_blocks import BLOCK_BITS, unused_block
+from ..records.ledgers import LedgerIds
+from ..records.restores import Restores
+from ..records.store_client import StoreClient
+from ..walking import concurrently
+from .keys import prefixed
+from .messages import EQUAL, TXN, VALUE, Fields, has_revision
+from .store import EtcdStore, copy_of
+
+log = logging.getLogger(__name__)
+
+FIRST_ID = 1 << BLOCK_BITS
+WEIGHTS = tuple(1 << bit for bit in range(8))
+
+BUCKET_SHIFT = 56
+BUCKET_REACH = 10_000
+"""The most that one of Java's buckets is advanced after a restore. Each step is a write."""
+BUCKET_WRITES_IN_FLIGHT = 16
+
+
+class _Counter(NamedTuple):
+    value: int
+    base: int
+    base_revision: int
+
+
+def _counter(kvs: Sequence[Any]) -> _Counter:
+    base, revision, added = FIRST_ID, 0, 0
+    for kv in kvs:
+        name = kv.key.rpartition(b"/")[2]
+        try:
+            if name == b"base":
+                base, revision = int(kv.value), kv.mod_revision
+            else:
+                added += int(name) * kv.version
+        except ValueError:
+            raise CorruptMetadata(f"etcd key {kv.key!r} is not a valid part of the ledger id counter") from None
+    return _Counter(base + added, base, revision)
+
+
+class EtcdIds(LedgerIds):
+    """Component `ids`. Concurrent allocations share a request."""
+
+    def __init__(self, link: StoreClient, store: EtcdStore, on_restore: Callable[[], Awaitable[None]]) -> None:
+        super().__init__(link, on_restore)
+        self._store = store
+        self._waiting: deque[asyncio.Future[int]] = deque()
+        self._wake: asyncio.Event | None = None
+        self._issued: dict[str | None, int] = {}  # the highest counter value seen, by cluster
+
+    async def allocate(self) -> int:
+        if self._link.hub.closed:
+            raise ServiceUnavailable("the metadata driver is closed")
+        if self._wake is None:
+            self._wake = asyncio.Event()
+            self._link.spawn(self._serve(self._wake), "allocate-ids")
+        future: asyncio.Future[int] = asyncio.get_running_loop().create_future()
+        self._waiting.append(future)
+        self._wake.set()
+        return await future
+
+    def fail_waiting(self, error: Exception) -> None:
+        while self._waiting:
+            if not (future := self._waiting.popleft()).done():
+                future.set_exception(copy_of(error))
+
+    async def _serve(self, wake: asyncio.Event) -> None:
+        while True:
+            while not self._waiting:
+                wake.clear()
+                await wake.wait()
+            try:
+                for ledger_id in await self._reserve(min(len(self._waiting), sum(WEIGHTS))):
+                    if not (future := self._waiting.popleft()).done():
+                        future.set_result(ledger_id)
+            except Exception as error:
+                self.fail_waiting(error)
+
+    async def _reserve(self, count: int) -> range:
+        puts = {str(weight): b"" for weight in WEIGHTS if count & weight}
+        end = _counter(await self._link.retry("ids.allocate", partial(self._update, "idgen/", puts))).value
+        if end - count < self._issued.get(self._link.pin.instance_id, 0):
+            await self._on_restore()
+            return range(0)
+        if end - 1 > MAX_LEDGER_ID:
+            raise LedgerIdOverflow("all ledger ids are used up")
+        self._issued = {self._link.pin.instance_id: end}
+        return range(end - count, end)
+
+    async def next_id(self) -> int:
+        return _counter(await self._read("idgen/")).value
+
+    async def skip(self, issued: int, held: Sequence[int]) -> None:
+        """One attempt of `RestoreStore.skip_ids`."""
+        counter = _counter(await self._read("idgen/"))
+        highest = max(issued, counter.value, self._issued.get(self._link.pin.instance_id, 0))
+        step = (unused_block(highest, held, self._link.runtime.wall_ms()) << BLOCK_BITS) - counter.value
+        unchanged = has_revision(self._store.layout.below("idgen/base"), counter.base_revision)
+        await self._update("idgen/", {"base": b"%d" % (counter.base + step)}, unchanged)
+
+    async def skip_buckets(self, used: Sequence[int]) -> None:
+        """Advance Java's buckets past the ids in `used`, as far as `BUCKET_REACH` allows."""
+        versions = await self._bucket_versions()
+        targets: dict[str, int] = {}
+        out_of_reach = 0
+        for ledger_id in used:
+            bucket, version = f"{ledger_id >> BUCKET_SHIFT:03d}", ledger_id % (1 << BUCKET_SHIFT)
+            if version <= versions.get(bucket, 0) + BUCKET_REACH:
+                targets[bucket] = max(version, targets.get(bucket, 0))
+            elif version < FIRST_ID:
+                out_of_reach = ledger_id
+        if out_of_reach:
+            log.warning("Java's id generator for etcd cannot skip to ledger %d; see docs/etcd.md", out_of_reach)
+        while behind := [bucket for bucket, target in targets.items() if versions.get(bucket, 0) < target]:
+            write = partial(self._update, "buckets/", dict.fromkeys(behind[:100], b""))
+            await concurrently(write() for _ in range(BUCKET_WRITES_IN_FLIGHT))
+            versions = await self._bucket_versions()
+
+    async def _bucket_versions(self) -> dict[str, int]:
+        return {kv.key.rpartition(b"/")[2].decode(): kv.version for kv in await self._read("buckets/")}
+
+    def _range(self, directory: str) -> Fields:
+        start, end = prefixed(self._store.layout.below(directory))
+        return {"key": start, "range_end": end}
+
+    async def _read(self, directory: str) -> Any:
+        """The keys of a directory. Raises `ClusterMismatch`."""
+        _, (instance, found) = await self._store.read([{"key": self._store.layout.instance_id}, self._range(directory)])
+        self._link.pin.check(instance.kvs[0].value.decode() if instance.kvs else None)
+        return found.kvs
+
+    async def _update(self, directory: str, puts: dict[str, bytes], *conditions: Fields) -> Any:
+        """Write keys of a directory in the pinned cluster, and return all its keys."""
+        layout, pinned = self._store.layout, self._link.pin.instance_id
+        same_cluster = has_revision(layout.instance_id, 0)
+        if pinned is not None:
+            same_cluster = {"result": EQUAL, "target": VALUE, "key": layout.instance_id, "value": pinned.encode()}
+        operations = [{"put": {"key": layout.below(directory + name), "value": data}} for name, data in puts.items()]
+        request = {"compare": [same_cluster, *conditions], "success": [*operations, {"range": self._range(directory)}]}
+        response = await self._store.connection.call(TXN, request)  # an unknown outcome only wastes ids
+        if not response.succeeded:
+            await self._read(directory)
+            raise ServiceUnavailable("another client moved the ledger id counter")
+        return response.responses[-1].range.kvs
+
+
+class EtcdRestores(Restores):
+    """Component `restores`, with etcd's id counter."""
+
+    def __init__(self, link: StoreClient, layout: LedgerLayout, ids: EtcdIds) -> None:
+        super().__init__(link, layout)
+        self._ids = ids
+
+    async def next_id(self) -> int:
+        return await self._link.retry("restores.next_id", self._ids.next_id)
+
+    async def skip_ids(self, issued: int, held: Sequence[int] = ()) -> None:
+        await self._link.retry("restores.skip_ids", partial(self._ids.skip, issued, held))
+        await self._link.retry("restores.skip_ids", partial(self._ids.skip_buckets, [issued, *held]))

@@ -1,0 +1,106 @@
+"""Where records are stored in etcd (spec metadata §6.1, §12.5). No I/O."""
+
+from __future__ import annotations
+
+import zlib
+
+from ...errors import CorruptMetadata
+from ..records.cluster import HEALTH_CHECK_DISABLED, LAYOUT
+from ..records.ledgers import ledger_key
+from ..records.store import END, Topic
+from ..records.store_client import INSTANCE_ID
+from ..records.tree import record_key
+
+Span = tuple[bytes, bytes]
+"""The keys from the first up to, but not including, the second."""
+
+REMOVAL_MARKERS = 4096
+
+_UUID_HEAD = "00000000-0000-0000-"
+_PREFIXES = {
+    Topic.LEDGERS: f"ledgers/{_UUID_HEAD}",
+    Topic.COOKIES: "cookies/",
+    Topic.AVAILABLE: "bookies/writable/",
+    Topic.READ_ONLY: "bookies/readonly/",
+    Topic.MARKS: f"underreplication/ledgers/{_UUID_HEAD}",
+    Topic.LOCKS: f"underreplication/locks/{_UUID_HEAD}",
+    Topic.VOTES: "underreplication/auditorelection/",
+    Topic.CLUSTER: "",
+    Topic.TREE: "tree/",
+}
+_BY_LEDGER = (Topic.LEDGERS, Topic.MARKS, Topic.LOCKS)
+_RENAMED = {INSTANCE_ID: "instanceid", LAYOUT: "layout"}
+_MARKERS = ("cookies", "bookies", "bookies/writable", "bookies/readonly", "ledgers", "buckets", "underreplication")
+
+
+def single(key: bytes) -> Span:
+    return key, key + b"\0"
+
+
+def prefixed(prefix: bytes) -> Span:
+    return prefix, prefix[:-1] + bytes([prefix[-1] + 1])
+
+
+class Keys:
+    """The keys of one cluster."""
+
+    def __init__(self, scope: str) -> None:
+        self.scope = scope.encode()
+        self._prefixes = {topic: self.below(prefix) for topic, prefix in _PREFIXES.items()}
+        self.instance_id = self.encode(Topic.CLUSTER, INSTANCE_ID)
+        self.markers = (self.scope, *map(self.below, _MARKERS))
+        """The empty keys that Java expects in an initialised cluster."""
+
+    def below(self, name: str) -> bytes:
+        return b"%s/%s" % (self.scope, name.encode())
+
+    def encode(self, topic: Topic, key: str) -> bytes:
+        if topic in _BY_LEDGER:
+            return b"%s%04x-%012x" % (self._prefixes[topic], *divmod(int(key), 1 << 48))
+        return self._prefixes[topic] + (_RENAMED.get(key, key) if topic is Topic.CLUSTER else key).encode()
+
+    def decode(self, topic: Topic, stored: bytes) -> str:
+        """The record key of a listed etcd key. Raises `CorruptMetadata`."""
+        name = stored[len(self._prefixes[topic]) :]
+        try:
+            key = ledger_key(int(name.replace(b"-", b""), 16)) if topic in _BY_LEDGER else name.decode()
+            if self.encode(topic, key) == stored:
+                return key
+        except ValueError:
+            pass
+        raise CorruptMetadata(f"etcd key {stored!r} does not belong to BookKeeper; move it out of the cluster's scope")
+
+    def span(self, topic: Topic, after: str = "", before: str = END) -> Span:
+        assert topic is not Topic.CLUSTER, "these keys are not adjacent"
+        start, end = prefixed(self._prefixes[topic])
+        return self.encode(topic, after) + b"\0" if after else start, (
+            end if before == END else self.encode(topic, before)
+        )
+
+    def all_of(self, topic: Topic) -> list[Span]:
+        """What clearing a topic deletes. It is never the whole scope, which may contain another cluster's scope."""
+        if topic is not Topic.CLUSTER:
+            return [self.span(topic)]
+        values = [self.encode(topic, key) for key in (INSTANCE_ID, LAYOUT, HEALTH_CHECK_DISABLED)]
+        directories = map(self.below, ("buckets/", "idgen/", "removals/", "underreplication/"))
+        return [*map(single, (*values, *self.markers)), *map(prefixed, directories)]
+
+    def watched(self, topic: Topic, key: str | None) -> list[Span]:
+        """What a subscription covers. A child counter of the tree stands for the children and their parent."""
+        if key is None:
+            return [self.span(topic)]
+        stored = self.encode(topic, key)
+        if self.is_counter(stored):
+            return [prefixed(stored), single(self.encode(topic, record_key(key[2:-1])))]
+        return [single(stored)]
+
+    def in_tree(self, stored: bytes) -> bool:
+        return stored.startswith(self._prefixes[Topic.TREE])
+
+    def is_counter(self, stored: bytes) -> bool:
+        """Whether the key is a child counter of the tree, whose version no caller sees."""
+        return stored.endswith(b"/") and self.in_tree(stored)
+
+    def removal_marker(self, stored: bytes) -> bytes:
+        """The key that is rewritten whenever this tree key or one of its siblings is deleted."""
+        return self.below(f"removals/{zlib.crc32(stored.rpartition(b'/')[0]) % REMOVAL_MARKERS:03x}")

@@ -1,0 +1,92 @@
+"""The part of etcd's v3 gRPC API that the driver uses.
+
+The schema is declared as proto2, which sends a field that is set to zero, as etcd's `oneof` fields require. Fields that
+are left out keep etcd's defaults: in particular, reads are linearizable and ascend by key.
+"""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
+
+Fields = dict[str, Any]
+"""A request, or part of one, as keyword arguments of its message class."""
+
+EQUAL, LESS = 0, 2
+MOD_REVISION, VALUE = 2, 3
+
+_MESSAGES = {
+    "Header": "revision=3:int64",
+    "KeyValue": "key=1:bytes mod_revision=3:int64 version=4:int64 value=5:bytes lease=6:int64",
+    "RangeRequest": "key=1:bytes range_end=2:bytes limit=3:int64 revision=4:int64 keys_only=8:bool",
+    "RangeResponse": "header=1:Header kvs=2:KeyValue[] more=3:bool",
+    "PutRequest": "key=1:bytes value=2:bytes lease=3:int64",
+    "DeleteRequest": "key=1:bytes range_end=2:bytes",
+    "RequestOp": "range=1:RangeRequest put=2:PutRequest delete=3:DeleteRequest txn=4:TxnRequest",
+    "ResponseOp": "range=1:RangeResponse",
+    "Compare": "result=1:int32 target=2:int32 key=3:bytes mod_revision=6:int64 value=7:bytes range_end=64:bytes",
+    "TxnRequest": "compare=1:Compare[] success=2:RequestOp[] failure=3:RequestOp[]",
+    "TxnResponse": "header=1:Header succeeded=2:bool responses=3:ResponseOp[]",
+    "WatchCreate": "key=1:bytes range_end=2:bytes watch_id=7:int64",
+    "WatchRequest": "create=1:WatchCreate cancel=2:Id",
+    "Event": "kv=2:KeyValue",
+    "WatchResponse": "watch_id=2:int64 created=3:bool canceled=4:bool cancel_reason=6:string events=11:Event[]",
+    "Id": "id=1:int64",
+    "GrantRequest": "ttl=1:int64",
+    "LeaseResponse": "id=2:int64 ttl=3:int64",
+    "AuthenticateRequest": "name=1:string password=2:string",
+    "AuthenticateResponse": "token=2:string",
+}
+
+
+def _build_pool() -> descriptor_pool.DescriptorPool:
+    file = descriptor_pb2.FileDescriptorProto(name="etcd", syntax="proto2")
+    for message_name, declarations in _MESSAGES.items():
+        message = file.message_type.add(name=message_name)
+        for declaration in declarations.split():
+            name, number, kind = declaration.removesuffix("[]").replace("=", ":").split(":")
+            field = message.field.add(name=name, number=int(number))
+            field.label = field.LABEL_REPEATED if declaration.endswith("[]") else field.LABEL_OPTIONAL
+            if kind in _MESSAGES:
+                field.type, field.type_name = field.TYPE_MESSAGE, f".{kind}"
+            else:
+                field.type = getattr(field, f"TYPE_{kind.upper()}")
+    pool = descriptor_pool.DescriptorPool()
+    pool.Add(file)
+    return pool
+
+
+_POOL = _build_pool()
+
+
+class Method(NamedTuple):
+    """A gRPC method and its message classes."""
+
+    path: str
+    request: Any
+    response: Any
+
+
+def _method(name: str, *messages: str) -> Method:
+    request, response = (message_factory.GetMessageClass(_POOL.FindMessageTypeByName(each)) for each in messages)
+    return Method(f"/etcdserverpb.{name}", request, response)
+
+
+RANGE = _method("KV/Range", "RangeRequest", "RangeResponse")
+TXN = _method("KV/Txn", "TxnRequest", "TxnResponse")
+WATCH = _method("Watch/Watch", "WatchRequest", "WatchResponse")
+GRANT = _method("Lease/LeaseGrant", "GrantRequest", "LeaseResponse")
+KEEP_ALIVE = _method("Lease/LeaseKeepAlive", "Id", "LeaseResponse")
+REVOKE = _method("Lease/LeaseRevoke", "Id", "LeaseResponse")
+AUTHENTICATE = _method("Auth/Authenticate", "AuthenticateRequest", "AuthenticateResponse")
+
+
+def has_revision(key: bytes, revision: int) -> Fields:
+    """The condition that a key was last written at `revision`; 0 means that it does not exist."""
+    return {"result": EQUAL, "target": MOD_REVISION, "key": key, "mod_revision": revision}
+
+
+def unwritten_since(start: bytes, end: bytes, revision: int) -> Fields:
+    """The condition that no key in a range is newer than `revision`. It does not notice deletions."""
+    return {"result": LESS, "target": MOD_REVISION, "key": start, "range_end": end, "mod_revision": revision + 1}

@@ -1,0 +1,274 @@
+"""A record store on etcd, with optimistic transactions.
+
+Waiting transactions form a batch. It reads one linearizable snapshot, taken after all of them were submitted. Those
+that write nothing are then done. The others are committed in one request, and are run again if another client changed
+anything they read. Reads have their own queue, so they do not wait for commits.
+
+A commit that got no response could still be applied much later, for example by a member that was paused. Every commit
+therefore requires that this client's *fence* key does not exist. After an unknown outcome the client creates that key
+and picks a new one, so everything that it reads afterwards shows the final outcome.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from copy import copy
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+from ...errors import ConfigurationError, MetadataError, ServiceUnavailable, SessionLost
+from ...runtime import Runtime, TaskScope
+from ...runtime.waiting.backoff import Backoff
+from ..records.store import RecordStore, StoreRefused, Topic, Transaction
+from .commit import MAX_OPERATIONS, Commit
+from .connection import AccessDenied, Connection, QuotaExceeded
+from .keys import Keys
+from .messages import GRANT, KEEP_ALIVE, RANGE, REVOKE, TXN, Fields
+from .transaction import NotLoaded, Snapshot, SnapshotTransaction, Value, with_revision
+from .watches import Watches
+
+T = TypeVar("T")
+
+BATCH = MAX_OPERATIONS - 4
+"""Transactions; the rest is for the instance id and the fence."""
+
+CONFLICT_ATTEMPTS = 8
+CONFLICT_BACKOFF = Backoff(first=0.002, longest=0.1, jitter=(0.0, 1.0))
+FENCE_SECONDS = 24 * 3600
+MIN_LEASE_SECONDS = 2.0
+"""etcd's lower bound with the default election timeout."""
+
+
+class _Conflict(Exception):
+    """The batch was not applied, and the transaction can run again."""
+
+
+@dataclass(slots=True)
+class _Call:
+    transaction: Callable[[Transaction], Any]
+    future: asyncio.Future[Any]
+    result: Any = None
+    leased: bool = False
+
+    def fail(self, error: Exception) -> None:
+        if not self.future.done():
+            self.future.set_exception(error)
+
+
+@dataclass(slots=True)
+class _Queue:
+    """Holds one entry for each waiting caller."""
+
+    calls: deque[_Call] = field(default_factory=deque)
+    served: bool = False
+
+
+class EtcdStore(RecordStore):
+    """See `records.store.RecordStore`."""
+
+    page_size = 2_000
+
+    def __init__(self, connection: Connection, layout: Keys, runtime: Runtime, session_timeout: float) -> None:
+        self.connection = connection
+        self.layout = layout
+        self.expiry_delay = max(session_timeout, MIN_LEASE_SECONDS)  # a new leader renews every lease
+        self._lease_timeout = max(1.0, session_timeout / 4)  # leaves time to renew at another member
+        self._runtime = runtime
+        self._random = runtime.random("etcd-conflicts")
+        self._tasks = TaskScope(runtime, "etcd")
+        self._queues = {False: _Queue(), True: _Queue()}
+        self._watches = Watches(connection, layout, runtime, lambda changes: self.on_changes(changes))
+        self._topic_revisions: dict[Topic, tuple[tuple[int, int], int]] = {}
+        self._fence = self._new_fence()
+        self._unsettled: bytes | None = None
+        self._fencing = asyncio.Lock()
+
+    async def open(self, *, create: bool = False) -> None:  # noqa: ARG002
+        try:
+            await self.connection.call(RANGE, {"key": self.layout.instance_id}, timeout=self._lease_timeout)
+        except AccessDenied as error:
+            raise ConfigurationError(str(error)) from None
+        self._tasks.spawn(self._watches.run(), name="watches")
+
+    async def close(self) -> None:
+        await self._tasks.close()
+        for queue in self._queues.values():
+            while queue.calls:
+                queue.calls.pop().fail(ServiceUnavailable("the metadata driver is closed"))
+        await self.connection.close()
+
+    def set_interest(self, topic: Topic, key: str | None, wanted: bool) -> None:
+        self._watches.update((topic, key), wanted)
+
+    # --- sessions ---
+
+    async def start_session(self, timeout: float) -> int:
+        return int((await self.connection.call(GRANT, {"ttl": math.ceil(timeout)}, timeout=self._lease_timeout)).id)
+
+    async def renew_session(self, session: int, timeout: float) -> bool:  # noqa: ARG002
+        return int((await self.connection.call(KEEP_ALIVE, {"id": session}, timeout=self._lease_timeout)).ttl) > 0
+
+    async def end_session(self, session: int) -> None:
+        with suppress(SessionLost):
+            try:
+                await self.connection.call(REVOKE, {"id": session})
+            except ServiceUnavailable:  # once more, with a new token or at the next member
+                await self.connection.call(REVOKE, {"id": session})
+
+    # --- transactions ---
+
+    async def run(self, name: str, transaction: Callable[[Transaction], T], *, write: bool = True) -> T:  # noqa: ARG002
+        queue = self._queues[write]
+        for conflicts in range(CONFLICT_ATTEMPTS):
+            if self._tasks.closed:
+                raise ServiceUnavailable("the metadata driver is closed")
+            future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+            queue.calls.append(_Call(transaction, future))
+            if not queue.served:
+                queue.served = True
+                self._tasks.spawn(self._serve(queue, write), name="writes" if write else "reads")
+            try:
+                return await future
+            except _Conflict:
+                await asyncio.sleep(CONFLICT_BACKOFF.jittered(conflicts, self._random))
+        raise ServiceUnavailable("other clients keep changing the same etcd keys")
+
+    async def _serve(self, queue: _Queue, write: bool) -> None:
+        while queue.calls:
+            batch = [queue.calls.popleft() for _ in range(min(BATCH, len(queue.calls)))]
+            try:
+                queue.calls.extendleft(reversed(await self._run_batch(batch)))
+            except asyncio.CancelledError:
+                for call in batch:
+                    call.fail(ServiceUnavailable("the metadata driver is closed", maybe_applied=write))
+                raise
+            except Exception as error:
+                # etcd cannot be read. Fail the waiting calls too, or each batch would add a timeout to their wait.
+                for call in (*batch, *queue.calls):
+                    call.fail(copy_of(error))
+                queue.calls.clear()
+            await asyncio.sleep(0)  # lets the callers submit their next transactions
+        queue.served = False
+
+    async def _run_batch(self, batch: list[_Call]) -> list[_Call]:
+        """Returns the calls that must wait for the next batch."""
+        await self._settle()
+        snapshot = Snapshot(self._topic_revisions)
+        for call in batch:  # a dry run, to learn what to read first
+            with suppress(Exception):
+                call.transaction(SnapshotTransaction(self.layout, snapshot, {}))
+        planned = None
+        while planned is None:
+            await self._load(snapshot)
+            planned = self._plan(batch, snapshot)
+        commit, included, deferred = planned
+        if included:
+            await self._commit(commit, snapshot.revision, included)
+        return deferred
+
+    def _plan(self, batch: list[_Call], snapshot: Snapshot) -> tuple[Commit, list[_Call], list[_Call]] | None:
+        """Run the batch, and complete the calls that write nothing. None if more must be loaded."""
+        commit, loaded = Commit(self.layout), True
+        included: list[_Call] = []
+        deferred: list[_Call] = []
+        for call in batch:
+            if call.future.done():
+                continue
+            tx = SnapshotTransaction(self.layout, snapshot, commit.writes)
+            failure = None
+            try:
+                call.result = call.transaction(tx)
+            except NotLoaded:
+                loaded = False
+                continue
+            except Exception as error:
+                failure = error
+            if failure is None and (tx.writes or tx.cleared):
+                call.leased = any(value and value.lease for value in tx.writes.values())
+                (included if not deferred and commit.add(tx) else deferred).append(call)
+            elif deferred or not commit.writes.keys().isdisjoint(tx.reads):
+                deferred.append(call)  # its outcome may depend on an earlier call
+            elif failure is not None:
+                call.fail(failure)
+            else:
+                call.future.set_result(call.result)
+        return (commit, included, deferred) if loaded else None
+
+    async def _commit(self, commit: Commit, revision: int, calls: list[_Call]) -> None:
+        fence = self._fence
+        try:
+            response = await self.connection.call(TXN, commit.request(revision, fence), write=True)
+        except MetadataError as error:
+            if isinstance(error, ServiceUnavailable) and error.maybe_applied and not isinstance(error, StoreRefused):
+                self._unsettled = fence
+            for call in calls:
+                call.fail(_Conflict() if isinstance(error, SessionLost) and not call.leased else copy_of(error))
+            return
+        succeeded, committed = response.succeeded, response.header.revision
+        for call in calls:
+            if not succeeded:
+                call.fail(_Conflict())
+            elif not call.future.done():
+                call.future.set_result(with_revision(call.result, committed))
+
+    def _new_fence(self) -> bytes:
+        return self.layout.below(f"fences/{self._runtime.uuid()}")
+
+    async def _settle(self) -> None:
+        """Prevent a commit with an unknown outcome from being applied later."""
+        async with self._fencing:
+            if self._unsettled == self._fence:
+                with suppress(StoreRefused):  # etcd then refuses that commit too, and reads can continue
+                    lease = await self.start_session(FENCE_SECONDS)
+                    await self.connection.call(TXN, {"success": [{"put": {"key": self._fence, "lease": lease}}]})
+                    self._fence = self._new_fence()
+
+    # --- reads ---
+
+    async def _load(self, snapshot: Snapshot) -> None:
+        """Read everything that is wanted, in as many requests as it takes, all at one revision."""
+        instance = self.layout.instance_id
+        scans = deque((span, keys_only, scan) for (span, keys_only), scan in snapshot.scans.items() if scan.missing)
+        while snapshot.wanted or scans or not snapshot.revision:
+            keys = [instance, *(snapshot.wanted.pop() for _ in range(min(MAX_OPERATIONS - 1, len(snapshot.wanted))))]
+            pages = [scans.popleft() for _ in range(min(MAX_OPERATIONS - len(keys), len(scans)))]
+            requests: list[Fields] = [{"key": key} for key in keys]
+            for (start, end), keys_only, scan in pages:
+                first, limit = scan.found[-1][0] + b"\0" if scan.found else start, min(scan.missing, self.page_size)
+                requests.append({"key": first, "range_end": end, "limit": limit, "keys_only": keys_only})
+            snapshot.revision, responses = await self.read(requests, snapshot.revision)
+            for key, response in zip(keys, responses, strict=False):
+                value = _value(response.kvs[0]) if response.kvs else None
+                if snapshot.values.setdefault(key, value) != value:
+                    raise ServiceUnavailable("etcd's data was replaced during a read")
+            for page, response in zip(pages, responses[len(keys) :], strict=True):
+                scan = page[2]
+                scan.found += [(kv.key, _value(kv)) for kv in response.kvs]
+                scan.complete = not response.more
+                if scan.missing:
+                    scans.append(page)
+
+    async def read(self, requests: Sequence[Fields], revision: int = 0) -> tuple[int, list[Any]]:
+        """Read ranges at one revision, by default the current one. Returns the revision and the responses."""
+        with suppress(QuotaExceeded):  # a full etcd may refuse even read-only transactions
+            operations = [{"range": {**request, "revision": revision}} for request in requests]
+            response = await self.connection.call(TXN, {"success": operations})
+            return revision or response.header.revision, [each.range for each in response.responses]
+        responses = []
+        for request in requests:
+            responses.append(await self.connection.call(RANGE, {**request, "revision": revision}))
+            revision = revision or responses[0].header.revision
+        return revision, responses
+
+
+def _value(kv: Any) -> Value:
+    return Value(kv.value, kv.mod_revision, kv.lease)
+
+
+def copy_of(error: Exception) -> Exception:
+    """An error for one of several callers, each of which may update `maybe_applied`."""
+    return copy(error) if isinstance(error, MetadataError) else error

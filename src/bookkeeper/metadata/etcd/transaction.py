@@ -1,0 +1,189 @@
+"""Runs a record transaction against a snapshot of etcd. No I/O.
+
+A transaction that reads something the snapshot does not hold yet is aborted with `NotLoaded`. The store loads what is
+missing, at the snapshot's revision, and runs the transaction again. Writes are only collected; see `commit`.
+"""
+
+from __future__ import annotations
+
+import sys
+from bisect import bisect_left, insort
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from ..api import Version
+from ..records.store import END, PERMANENT, SCAN_LIMIT, Record, Topic, Transaction
+from .keys import Keys, Span
+
+PREFETCHED_KEYS = 100
+"""Per range."""
+
+UNKNOWN_TIME = -1
+"""etcd does not record when a key was created."""
+
+
+class NotLoaded(Exception):
+    """The snapshot lacks something, which is now listed as wanted."""
+
+
+class PendingVersion(int):
+    """Stands for the revision of the commit, and is greater than every version in the snapshot."""
+
+
+def with_revision(result: Any, revision: int) -> Any:
+    """A transaction's result with the real version of what it wrote."""
+    if isinstance(result, dict):
+        return {key: with_revision(value, revision) for key, value in result.items()}
+    return revision if isinstance(result, PendingVersion) else result
+
+
+class Value(NamedTuple):
+    data: bytes
+    revision: int
+    lease: int
+
+
+Writes = dict[bytes, Value | None]
+"""None deletes the key."""
+
+
+@dataclass(slots=True)
+class Scan:
+    """The first keys of a range."""
+
+    wanted: int = 0
+    found: list[tuple[bytes, Value]] = field(default_factory=list)
+    complete: bool = False
+
+    @property
+    def missing(self) -> int:
+        return 0 if self.complete else max(0, self.wanted - len(self.found))
+
+
+@dataclass(slots=True)
+class Snapshot:
+    """The part of one etcd revision that has been read so far."""
+
+    topic_revisions: dict[Topic, tuple[tuple[int, int], Version]]
+    """Outlives the snapshot: each topic's last observed state, and the revision at which it was first observed."""
+    revision: int = 0
+    """0 until the first read."""
+    values: dict[bytes, Value | None] = field(default_factory=dict)
+    wanted: set[bytes] = field(default_factory=set)
+    scans: dict[tuple[Span, bool], Scan] = field(default_factory=dict)
+    """By range, and whether only the keys are read."""
+
+    def scan(self, span: Span, keys_only: bool, count: int) -> Scan:
+        scan = self.scans.setdefault((span, keys_only), Scan())
+        scan.wanted = max(scan.wanted, count)
+        return scan
+
+
+class SnapshotTransaction(Transaction):
+    """One run of one transaction. `earlier` holds the writes of the transactions before it in its batch."""
+
+    def __init__(self, layout: Keys, snapshot: Snapshot, earlier: Writes) -> None:
+        self._layout = layout
+        self._snapshot = snapshot
+        self._earlier = earlier
+        self._written: list[bytes] = []  # ascending
+        self.reads: dict[bytes, Value | None] = {}
+        self.scanned: set[Span] = set()
+        self.writes: Writes = {}
+        self.cleared: list[Span] = []
+
+    def require(self, check: Callable[[Transaction], None]) -> None:
+        # The first run only finds out what to load, and the first load always includes the instance id.
+        if self._snapshot.revision:
+            check(self)
+
+    def prefetch(self, topic: Topic, keys: Iterable[str], ranges: Iterable[tuple[str, str]] = ()) -> None:
+        snapshot = self._snapshot
+        missing = {self._layout.encode(topic, key) for key in keys}.difference(snapshot.values)
+        scans = [snapshot.scan(self._layout.span(topic, *bounds), True, PREFETCHED_KEYS) for bounds in ranges]
+        snapshot.wanted |= missing
+        if missing or any(scan.missing for scan in scans):
+            raise NotLoaded
+
+    def get(self, topic: Topic, key: str) -> Record | None:
+        value = self._read(self._layout.encode(topic, key))
+        return None if value is None else Record(key, value.data, value.revision, UNKNOWN_TIME, value.lease)
+
+    def _read(self, key: bytes) -> Value | None:
+        if key in self.writes:
+            return self.writes[key]
+        if self.cleared and self._is_cleared(key):
+            return None
+        if key not in self._snapshot.values:
+            self._snapshot.wanted.add(key)
+            raise NotLoaded
+        value = self.reads[key] = self._snapshot.values[key]
+        return self._earlier[key] if key in self._earlier and self._layout.is_counter(key) else value
+
+    def _is_cleared(self, key: bytes) -> bool:
+        return any(start <= key < end for start, end in self.cleared)
+
+    def put(self, topic: Topic, key: str, data: bytes, *, session: int = PERMANENT) -> Version:
+        stored, version = self._layout.encode(topic, key), PendingVersion(self._snapshot.revision + 1)
+        self._write(stored, Value(data, version, session))
+        if stored == self._layout.instance_id:
+            for marker in self._layout.markers:
+                self._write(marker, Value(b"", version, PERMANENT))
+        return version
+
+    def delete(self, topic: Topic, key: str) -> None:
+        stored = self._layout.encode(topic, key)
+        if topic is not Topic.TREE or self._read(stored) is not None:  # saves a removal marker
+            self._write(stored, None)
+
+    def _write(self, key: bytes, value: Value | None) -> None:
+        assert value is None or not self._is_cleared(key), "etcd cannot delete and put a key in one request"
+        if key not in self.writes:
+            insort(self._written, key)
+        self.writes[key] = value
+
+    def clear(self, topic: Topic) -> None:
+        assert not self.writes, "clear comes first"
+        self.cleared += self._layout.all_of(topic)
+
+    def scan(self, topic: Topic, *, after: str = "", limit: int = SCAN_LIMIT) -> list[Record]:
+        return [
+            Record(self._layout.decode(topic, key), value.data, value.revision, UNKNOWN_TIME, value.lease)
+            for key, value in self._range(self._layout.span(topic, after), limit, keys_only=False)
+        ]
+
+    def keys(self, topic: Topic, *, after: str = "", before: str = END, limit: int | None = None) -> list[str]:
+        found = self._range(self._layout.span(topic, after, before), limit)
+        return [self._layout.decode(topic, key) for key, _ in found]
+
+    def peek_keys(self, topic: Topic, *, after: str = "", limit: int | None = None) -> list[str]:
+        found = self._range(self._layout.span(topic, after), limit, tracked=False)
+        return [self._layout.decode(topic, key) for key, _ in found]
+
+    def _range(
+        self, span: Span, limit: int | None, *, keys_only: bool = True, tracked: bool = True
+    ) -> list[tuple[bytes, Value]]:
+        assert not self.cleared, "ranges are read before a clear"
+        own = self._written[bisect_left(self._written, span[0]) : bisect_left(self._written, span[1])]
+        count = sys.maxsize if limit is None else limit + len(own)
+        scan = self._snapshot.scan(span, keys_only, count)
+        if scan.missing:
+            raise NotLoaded
+        found = scan.found[:count]
+        if tracked:
+            self.scanned.add(span)
+            self.reads.update(found)
+        if own:
+            merged: Writes = {**dict(found), **{key: self.writes[key] for key in own}}
+            found = sorted((key, value) for key, value in merged.items() if value is not None)
+        return found[:limit]
+
+    def revision(self, topic: Topic) -> Version:
+        # etcd has no revision for a range, but every change alters its key count or its newest revision.
+        found = self._range(self._layout.span(topic), None)
+        state = len(found), max((value.revision for _, value in found), default=0)
+        known = self._snapshot.topic_revisions
+        if topic not in known or known[topic][0] != state:
+            known[topic] = state, self._snapshot.revision
+        return known[topic][1]
