@@ -91,3 +91,7 @@ class TransmitError(StreamError):
 
 class SegmentLimitError(StreamError):
     """The stream has as many segments as its metadata store can list. Truncate it or apply a retention policy."""
+
+
+class SchemaError(StreamError):
+    """Rows do not fit a stream's schema, or a record of a typed stream cannot be decoded as a row."""

@@ -1,0 +1,200 @@
+"""Avro's binary encoding for whole columns, without a Python object per value.
+
+The bytes are those of fastavro, which the tests compare. The reader keeps one offset per row and advances all of them
+field by field. It raises for anything unusual or malformed, and the caller then uses fastavro.
+"""
+
+from __future__ import annotations
+
+import numpy as np
+import pyarrow as pa
+
+from ..formats import buffers
+from ..formats.buffers import Bytes, Int64s
+from .types import DataType
+
+ARROW: dict[str, pa.DataType] = {
+    "void": pa.null(),
+    "boolean": pa.bool_(),
+    "tinyint": pa.int8(),
+    "smallint": pa.int16(),
+    "int": pa.int32(),
+    "bigint": pa.int64(),
+    "float": pa.float32(),
+    "double": pa.float64(),
+    "string": pa.string(),
+    "binary": pa.binary(),
+    "date": pa.date32(),
+    "timestamp": pa.timestamp("us", tz="UTC"),
+    "timestamp_ntz": pa.timestamp("us"),
+    "interval day to second": pa.duration("us"),
+}
+PRESENT = 2
+"""The union index of a value that is not null, as a zigzag varint."""
+
+Parts = list[pa.Array | bytes]
+
+
+def arrow_type(kind: DataType) -> pa.DataType:
+    fields = [pa.field(name, arrow_type(child)) for name, child in kind.fields]
+    match kind.name:
+        case "struct":
+            return pa.struct(fields)
+        case "array":
+            return pa.list_(fields[0])
+        case "map":
+            return pa.map_(fields[0].type, fields[1].type)
+        case "decimal":
+            return pa.decimal128(kind.precision, kind.scale)
+    return ARROW[kind.name]
+
+
+def structs(kind: DataType, children: list[pa.Array], count: int) -> pa.Array:
+    return pa.Array.from_buffers(arrow_type(kind), count, [None], children=children)
+
+
+def collections(kind: DataType, children: list[pa.Array], counts: Int64s) -> pa.Array:
+    """Build arrays from their elements, or maps from their keys and values."""
+    make = pa.MapArray if kind.name == "map" else pa.ListArray
+    return make.from_arrays(buffers.wrap(buffers.offsets_of(counts)), *children, type=arrow_type(kind))
+
+
+def decimals(kind: DataType, stored: Bytes) -> pa.Array:
+    """Convert consecutive big-endian integers."""
+    words = stored.view(">i8").reshape(-1, kind.width // 8)
+    values = np.empty((len(words), 2), np.int64)
+    values[:, 0] = words[:, -1]
+    values[:, 1] = words[:, 0] if kind.width == 16 else words[:, 0] >> 63
+    return buffers.wrap(values, arrow_type(kind))
+
+
+def write(kind: DataType, array: pa.Array) -> Parts:
+    """Encode values without nulls. Each encoding is the concatenation of the parts."""
+    if not len(array):
+        return []
+    match kind.name:
+        case "struct":
+            return [part for n, child in enumerate(kind.children) for part in _write_nullable(child, array.field(n))]
+        case "array" | "map":
+            return _write_collections(kind, array)
+        case "string" | "binary":
+            array = array.cast(pa.binary())
+            return [_write_longs(np.diff(buffers.bounds_of(array))), array]
+        case "boolean":
+            fixed = buffers.unwrap(array.cast(pa.uint8()), np.uint8)
+        case "float" | "double":
+            fixed = buffers.unwrap(array, f"V{array.type.byte_width}")
+        case "decimal":
+            words = buffers.unwrap(array, "V16").view(np.int64).reshape(-1, 2)
+            fixed = words[:, kind.width // 8 - 1 :: -1].astype(">i8").ravel()
+        case _:
+            array = array.cast(ARROW[kind.name])
+            return [_write_longs(buffers.unwrap(array, f"i{array.type.byte_width}").astype(np.int64))]
+    return [buffers.equal_parts(fixed.view(np.uint8), len(array))]
+
+
+def _write_longs(values: Int64s) -> pa.Array:
+    return buffers.write_varints((values << 1 ^ values >> 63).view(np.uint64))
+
+
+def _write_nullable(kind: DataType, array: pa.Array) -> Parts:
+    if not array.null_count:
+        return [bytes([PRESENT]), *write(kind, array)]
+    if array.null_count == len(array):
+        return [b"\0"]
+    valid, values = buffers.validity(array), array.drop_null()
+    tags = buffers.equal_parts(valid.view(np.uint8) * np.uint8(PRESENT), len(array))
+    return [tags, buffers.spread(buffers.join(write(kind, values), len(values)), valid)]
+
+
+def _write_collections(kind: DataType, array: pa.Array) -> Parts:
+    """One block with all elements, if there are any, and then the empty block."""
+    bounds = buffers.bounds_of(array)
+    counts, items = np.diff(bounds), array.values[int(bounds[0]) : int(bounds[-1])]
+    if kind.name == "map":
+        parts = write(kind.children[0], items.field(0)) + _write_nullable(kind.children[1], items.field(1))
+    else:
+        parts = _write_nullable(kind.children[0], items)
+    encoded = buffers.join(parts, len(items))
+    blocks = buffers.binary(buffers.data_of(encoded), buffers.bounds_of(encoded)[bounds - bounds[0]].astype(np.int32))
+    return [buffers.spread(_write_longs(counts[counts > 0]), counts > 0), blocks, b"\0"]
+
+
+class Reader:
+    """Decodes the values at given offsets of a buffer. Raises `ValueError`, `IndexError`."""
+
+    def __init__(self, data: Bytes, steps: int) -> None:
+        """`steps`: give up after reading this many fields and element positions."""
+        self._data = data
+        self._steps = steps
+
+    def read(self, kind: DataType, wanted: DataType, at: Int64s) -> tuple[pa.Array, Int64s]:
+        """Return values written as `kind` in the compatible type `wanted`, and the offsets after them."""
+        self._steps -= 1
+        if self._steps < 0 or kind.name == "void":
+            raise ValueError("not suited to vectorised decoding")
+        if wanted.name == "void":
+            return pa.nulls(len(at)), self.read(kind, kind, at)[1]
+        if kind.name in ("array", "map"):
+            return self._collections(kind, wanted, at)
+        if kind.name != "struct":
+            return self._scalars(kind, at)
+        fields, found = dict(wanted.fields), {}
+        for name, child in kind.fields:
+            found[name], at = self._nullable(child, fields.get(name, child), at)
+        children = [found[name] if name in found else pa.nulls(len(at), arrow_type(fields[name])) for name in fields]
+        return structs(wanted, children, len(at)), at
+
+    def _nullable(self, kind: DataType, wanted: DataType, at: Int64s) -> tuple[pa.Array, Int64s]:
+        tags, at = self._data[at], at + 1
+        valid = tags == PRESENT
+        if valid.all():
+            return self.read(kind, wanted, at)
+        if tags[~valid].any():
+            raise ValueError("unknown union index")
+        if not valid.any():
+            return pa.nulls(len(at), arrow_type(wanted)), at
+        values, at[valid] = self.read(kind, wanted, at[valid])
+        return buffers.spread(values, valid), at
+
+    def _longs(self, at: Int64s) -> tuple[Int64s, Int64s]:
+        values, at = buffers.read_varints(self._data, at)
+        return (values >> np.uint64(1)).view(np.int64) ^ -(values.view(np.int64) & 1), at
+
+    def _scalars(self, kind: DataType, at: Int64s) -> tuple[pa.Array, Int64s]:
+        data, arrow = self._data, arrow_type(kind)
+        match kind.name:
+            case "boolean":
+                return pa.Array.from_buffers(arrow, len(at), [None, buffers.bitmap(data[at] != 0)]), at + 1
+            case "float" | "double":
+                return buffers.wrap(buffers.gather(data, at, f"<f{arrow.byte_width}")), at + arrow.byte_width
+            case "decimal":
+                return decimals(kind, buffers.gather(data, at, f"V{kind.width}").view(np.uint8)), at + kind.width
+        numbers, at = self._longs(at)
+        if kind.name in ("string", "binary"):
+            return buffers.slices(data, at, at + numbers).cast(arrow), at + numbers
+        narrow = numbers.astype(f"i{arrow.byte_width}", copy=False)
+        if narrow is not numbers and (narrow != numbers).any():
+            raise ValueError("an integer is out of range")
+        return buffers.wrap(narrow, arrow), at
+
+    def _collections(self, kind: DataType, wanted: DataType, at: Int64s) -> tuple[pa.Array, Int64s]:
+        """Read the first element of every row, then the second, and so on; then sort them by row."""
+        counts, at = self._longs(at)
+        if counts.min() < 0 or counts.max() > self._steps:
+            raise ValueError("a sized or long block")
+        readers = [self.read, self._nullable][-len(kind.fields) :]
+        chunks = [[pa.nulls(0, arrow_type(child))] for child in wanted.children]
+        rows = filled = np.flatnonzero(counts)
+        owners = [rows[:0]]
+        for index in range(counts.max()):
+            rows = rows[counts[rows] > index]
+            owners.append(rows)
+            for read, child, target, found in zip(readers, kind.children, wanted.children, chunks, strict=True):
+                values, at[rows] = read(child, target, at[rows])
+                found.append(values)
+        if self._data[at[filled]].any():
+            raise ValueError("several blocks")
+        at[filled] += 1
+        order = buffers.wrap(np.argsort(np.concatenate(owners), kind="stable"))
+        return collections(wanted, [pa.concat_arrays(found).take(order) for found in chunks], counts), at
