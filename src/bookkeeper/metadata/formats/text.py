@@ -15,6 +15,9 @@ Read: everything that protobuf's own parsers accept:
 with white space and `#` comments anywhere between tokens. Unknown names are skipped, a singular field given twice
 keeps the last value. Anything else is `CorruptMetadata`.
 
+The protobuf library's `text_format` is not used: it escapes `\b` and `\f` differently from Java, and does not read all
+of this grammar.
+
 Parsing goes through a neutral tree, a list of (name, value), which then is fitted to the message type.
 """
 

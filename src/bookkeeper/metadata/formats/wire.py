@@ -1,74 +1,82 @@
-"""The binary form of a `schema.Message`: protobuf's (see `protocol.protobuf`).
+"""The binary form of a `schema.MessageType`, written and parsed by the protobuf library.
 
-Fields are written in number order. Reading takes them in any order, skips unknown fields (also a known number with
-another wire type, as protobuf does), treats an unknown enum number as unset, and raises `CorruptMetadata` for
-everything that is not a message.
+Fields are written in number order. Unknown fields and unknown enum numbers are skipped. The library is imported on
+first use, to keep the start of commands fast.
 """
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any
 
-from ...errors import CorruptMetadata
-from ...protocol import protobuf
+from ...errors import CorruptMetadata, SerializationError
 from .schema import Field, Kind, MessageType, Values
-
-_NUMBERS = (Kind.INT32, Kind.INT64, Kind.ENUM)
 
 
 def encode(message: MessageType, values: Values) -> bytes:
-    """The binary form of a message."""
-    out = bytearray()
-    for field in message.fields:
-        if field.name not in values:
-            continue
-        value = values[field.name]
-        for item in value if field.repeated else (value,):
-            out += _encode_field(field, item)
-    return bytes(out)
-
-
-def _encode_field(field: Field, value: Any) -> bytes:
-    if field.kind in _NUMBERS:
-        return protobuf.tag(field.number, protobuf.VARINT) + protobuf.varint(value)
-    if field.message is not None:
-        body = encode(field.message, value)
-    else:
-        body = value.encode() if field.kind is Kind.STRING else value
-    return protobuf.tag(field.number, protobuf.BYTES) + protobuf.sized(body)
-
-
-def decode(message: MessageType, data: bytes, *, depth: int = 0) -> Values:
-    """The message in all of `data`. Raises `CorruptMetadata`."""
-    values: Values = {}
+    """The binary form of a message. Raises `SerializationError` for a value that its field cannot hold."""
     try:
-        for number, wire_type, value in protobuf.fields(data):
-            field = message.by_number.get(number)
-            if field is None or wire_type != (protobuf.VARINT if field.kind in _NUMBERS else protobuf.BYTES):
-                continue
-            if isinstance(value, bytes):
-                message.store(values, field, _decode_body(field, value, depth))
-            elif field.kind is not Kind.ENUM or value in field.names.values():
-                message.store(values, field, _signed(value, field.kind))
-    except protobuf.NotProtobuf as error:
+        data: bytes = _message_class(message)(**values).SerializeToString()
+    except ValueError as error:
+        raise SerializationError(f"cannot encode a {message.name}: {error}") from None
+    return data
+
+
+def decode(message: MessageType, data: bytes) -> Values:
+    """The message in all of `data`. Raises `CorruptMetadata`."""
+    try:
+        return _values(message, _message_class(message).FromString(data))
+    except _decode_errors() as error:
         raise CorruptMetadata(f"not a {message.name}: {error}") from None
+
+
+def _decode_errors() -> tuple[type[Exception], ...]:
+    from google.protobuf.message import DecodeError
+
+    return DecodeError, UnicodeDecodeError
+
+
+def _values(message: MessageType, parsed: Any) -> Values:
+    values: Values = {}
+    for descriptor, value in parsed.ListFields():
+        field = message.by_number[descriptor.number]
+        if field.repeated:
+            values[field.name] = [_value(field, item) for item in value]
+        else:
+            values[field.name] = value if type(value) is int else _value(field, value)
     return message.check_complete(values)
 
 
-def _signed(raw: int, kind: Kind) -> int:
-    bits = 32 if kind is Kind.INT32 else 64
-    raw &= (1 << bits) - 1
-    return raw - (1 << bits) if raw >> (bits - 1) else raw
-
-
-def _decode_body(field: Field, body: bytes, depth: int) -> Any:
+def _value(field: Field, value: Any) -> Any:
     if field.message is not None:
-        if depth >= protobuf.MAX_DEPTH:
-            raise CorruptMetadata("messages are nested too deep")
-        return decode(field.message, body, depth=depth + 1)
-    if field.kind is Kind.BYTES:
-        return body
-    try:
-        return body.decode()
-    except UnicodeDecodeError:
-        raise CorruptMetadata(f"{field.name} is not UTF-8") from None
+        return _values(field.message, value)
+    if isinstance(value, bytes) and field.kind is Kind.STRING:  # how the library returns invalid proto2 strings
+        raise CorruptMetadata(f"{field.name} is not UTF-8")
+    return value
+
+
+@cache
+def _message_class(message: MessageType) -> Any:
+    from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
+
+    file = descriptor_pb2.FileDescriptorProto(name="metadata.proto", syntax="proto2")
+    _describe(message, file.message_type.add(name=message.name))
+    pool = descriptor_pool.DescriptorPool()
+    pool.AddSerializedFile(file.SerializeToString())
+    return message_factory.GetMessageClass(pool.FindMessageTypeByName(message.name))
+
+
+def _describe(message: MessageType, descriptor: Any) -> None:
+    """Required fields are declared optional: `check_complete` reports them by name."""
+    for field in message.fields:
+        label = "LABEL_REPEATED" if field.repeated else "LABEL_OPTIONAL"
+        described = descriptor.field.add(
+            name=field.name, number=field.number, label=label, type=f"TYPE_{field.kind.name}"
+        )
+        if field.message is not None:
+            described.type_name = f"Message{field.number}"
+            _describe(field.message, descriptor.nested_type.add(name=described.type_name))
+        elif field.kind is Kind.ENUM:
+            described.type_name = f"Enum{field.number}"
+            members = [{"name": name, "number": number} for name, number in field.names.items()]
+            descriptor.enum_type.add(name=described.type_name, value=members)
