@@ -142,6 +142,7 @@ class LossyKazoo:
         self._real = driver.zk._kazoo
         self._planned: list[_Loss] = []
         self.lost = 0
+        self.batches: list[Any] = []
         driver.zk._kazoo = self
 
     def lose(self, method: str, *, applied: bool, path: Callable[[str], bool] = lambda path: True) -> None:
@@ -166,6 +167,24 @@ class LossyKazoo:
             return real(path, *args, **kwargs)
 
         return call
+
+    def _call(self, request: Any, result: Any) -> None:
+        """Batched requests; their method is "batch"."""
+        batch = getattr(request, "operations", ())
+        loss = next((loss for loss in self._planned if loss.method == "batch_async"), None)
+        if batch:
+            self.batches.append(request)
+        if loss is None or not any(loss.path(member.path) for member in batch):
+            self._real._call(request, result)
+            return
+        self._planned.remove(loss)
+        self.lost += 1
+        if loss.applied:
+            response = self._real.handler.async_result()
+            response.rawlink(lambda _: result.set_exception(ConnectionLoss()))
+            self._real._call(request, response)
+        else:
+            result.set_exception(ConnectionLoss())
 
     def _transaction(self) -> Any:
         transaction = self._real.transaction()

@@ -52,7 +52,7 @@ class ZooKeeperDriver:
         self._opened = False
         self.layout = ZooKeeperLayout(zk, uri.manager, settings)
         self.ledgers = ZooKeeperLedgers(
-            zk, self.layout, runtime.random("zookeeper-token"), pacer, self._check_recoverable
+            zk, self.layout, runtime.random("zookeeper-token"), pacer, self._check_recoverable, tasks
         )
         self.ids = ZooKeeperLedgerIds(zk, self.layout, tasks)
         self.registration = ZooKeeperRegistry(zk, settings.timeout_ms / 1000, tasks, pacer)

@@ -18,6 +18,7 @@ from ...runtime.tasks import TaskScope
 from ..id_blocks import BLOCK_BITS, unused_block
 from ..tree import Create, Delete, Operation, parent_of
 from .layout import ZooKeeperLayout
+from .session.batching import MAX_MEMBERS
 from .session.client import NoNode, Refused, ZooKeeper
 
 log = logging.getLogger(__name__)
@@ -58,6 +59,7 @@ class ZooKeeperLedgerIds:
         self._long: bool | None = None  # None: not known yet
         self._hobs: list[int] | None = None  # ascending; None: to be read
         self._changes = 0
+        self._used: list[str] = []  # id nodes to delete in the next loop iteration
 
     def _forget(self) -> None:
         """Another process may have moved the counter, or the store may have been restored."""
@@ -173,11 +175,23 @@ class ZooKeeperLedgerIds:
     async def _draw(self, prefix: str, *, world: bool = False) -> int:
         """Raises `LedgerIdOverflow` when the counter has run out, `NoNode` when there is none."""
         path = await self._zk.create_sequential(prefix, world=world)
-        self._tasks.spawn(self._drop(path), name="drop-id-node")
+        self._used.append(path)
+        if len(self._used) == 1:
+            self._tasks.spawn(self._drop_used(), name="drop-id-nodes")
         number = sequence_number(path, prefix)
         if not 0 <= number < ID_LIMIT:
             raise LedgerIdOverflow(f"the counter {prefix} has run out at {number}")
         return number
+
+    async def _drop_used(self) -> None:
+        used, self._used = self._used, []
+        for start in range(0, len(used), MAX_MEMBERS):
+            paths = used[start : start + MAX_MEMBERS]
+            try:
+                await self._zk.transact([Delete(path) for path in paths], session=self._zk.session, own=paths[0])
+            except MetadataError:
+                for path in paths:
+                    await self._drop(path)
 
     async def _drop(self, path: str) -> None:
         try:

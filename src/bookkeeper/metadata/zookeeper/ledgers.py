@@ -34,16 +34,22 @@ from ...errors import (
     ServiceUnavailable,
     VersionConflict,
 )
+from ...runtime.tasks import TaskScope
 from ...types import LedgerState
 from ..api import ANY, LedgerRange, Version, Versioned
 from ..formats.ledger import parse, serialize
 from ..ledger_metadata import LedgerMetadata
+from ..walking import concurrently
 from .layout import ZooKeeperLayout
 from .paths import Tree
+from .session.batching import Batch, Batcher
 from .session.client import BadVersion, NodeExists, NoNode, Refused, Stat, ZooKeeper
 from .session.watching import Pacer, Subscription
 
 log = logging.getLogger(__name__)
+
+RANGE_IDS = 1000
+"""Ids per range. The caller still holds its last range while the next directory is listed."""
 
 TOKEN_LIMIT = 2**63 - 1
 """Creation tokens are below this, and above 0."""
@@ -59,7 +65,11 @@ class ZooKeeperLedgers:
         random: Random,
         pacer: Pacer,
         before_recovery: Callable[[int], Awaitable[None]],
+        tasks: TaskScope,
     ) -> None:
+        self._pruning: Batcher[str] = Batcher(
+            tasks, self._prune_all, lambda: ServiceUnavailable("the metadata driver is closed", maybe_applied=True)
+        )
         self._before_recovery = before_recovery
         self._zk = zk
         self._root = zk.root
@@ -136,11 +146,13 @@ class ZooKeeperLedgers:
         except BadVersion:
             raise VersionConflict(f"ledger {ledger_id} is not at version {expected} any more") from None
         if (await self._layout.open()).scheme.prunes:
-            await self._prune(path)
+            await self._pruning.submit(path.rpartition("/")[0])
 
-    async def _prune(self, path: str) -> None:
-        """Remove the directories above a ledger that are empty now; stop at the first that is not."""
-        directory = path.rpartition("/")[0]
+    async def _prune_all(self, directories: Batch[str]) -> None:
+        await concurrently(map(self._prune, dict.fromkeys(directories.values())))
+
+    async def _prune(self, directory: str) -> None:
+        """Remove a ledger directory and its parents, up to the first that is not empty."""
         while directory != self._root:
             try:
                 stat = await self._zk.exists(directory)
@@ -186,7 +198,7 @@ class ZooKeeperLedgers:
     # --- all ledgers ---
 
     async def ranges(self, op_timeout: float | None = None) -> AsyncGenerator[LedgerRange, None]:
-        """All ledgers, one range per directory. `op_timeout`: seconds for each listing."""
+        """All ledgers, in ranges that never span directories. `op_timeout`: seconds for each listing."""
         scheme = (await self._layout.open()).scheme
         if await self._zk.exists(self._root) is None:
             raise NotInitialized(f"there is no cluster at {self._root}")
@@ -197,11 +209,12 @@ class ZooKeeperLedgers:
     async def _walk(
         self, tree: Tree, above: tuple[str, ...], op_timeout: float | None
     ) -> AsyncGenerator[list[int], None]:
-        """Ids below a directory, one non-empty list per lowest directory, ascending."""
+        """Ids below a directory, in non-empty lists, ascending."""
         names = await self._listing("/".join((self._root, *above)), op_timeout)
         if len(above) == len(tree.widths) - 1:
-            if ids := tree.ledger_ids(above, names):
-                yield sorted(ids)
+            ids = sorted(tree.ledger_ids(above, names))
+            for start in range(0, len(ids), RANGE_IDS):
+                yield ids[start : start + RANGE_IDS]
             return
         for name in names:
             if tree.is_directory(name, len(above)):

@@ -62,7 +62,7 @@ async def test_a_lagging_follower_hides_nothing(cluster):
 
 async def test_an_outage_during_get_many_raises_a_plain_error(cluster):
     driver = await cluster.init(zkRetryBackoffMaxRetries=0)
-    LossyKazoo(driver).lose("get", applied=False)
+    LossyKazoo(driver).lose("batch", applied=False)
     with pytest.raises(ServiceUnavailable):
         await driver.tree.get_many([cluster.root] * 3)
 

@@ -30,6 +30,8 @@ us so.
 **Identity.** Every attempt is checked against the pinned instance id. A watch keeps the known id current; it is read
 again, after `sync`, following a reconnect and before any persistent node is overwritten or deleted.
 
+**Batching.** Concurrent calls share their `sync` and identity check (`batching`), and their requests (`multi`).
+
 **Watches** are one-shot hints: the callback says "read again", nothing more. One `WatchPoint` per node and kind is
 what kazoo and the server know, however many subscribers there are; when the last one leaves, the server is told to
 forget it. Lost connections fire all watches.
@@ -43,11 +45,12 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from kazoo import exceptions as kz
 from kazoo.client import KazooClient
 from kazoo.hosts import collect_hosts
+from kazoo.protocol import serialization as wire
 from kazoo.protocol.states import KazooState
 from kazoo.retry import KazooRetry
 from kazoo.security import CREATOR_ALL_ACL, OPEN_ACL_UNSAFE
@@ -59,13 +62,17 @@ from ....runtime.waiting.rate_limit import RateLimit
 from ...identity import ClusterMismatch, ClusterPin
 from ...tree import Create, Delete, Operation, Write
 from ..settings import ZooKeeperSettings
+from .batching import Batcher
 from .doubt import Doubt
 from .in_flight import InFlight
 from .keepalive import KeepAliveHandler
+from .multi import ALONE, Multi
 from .removewatches import RemoveWatches, WatchKind
 from .watch_point import Changed, WatchPoint
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 RECONNECT_START_SECONDS = 0.05
 RECONNECT_MAX_SECONDS = 1.0
@@ -88,6 +95,9 @@ OPERATION_OVERHEAD = 48
 8, the open ACL 27, flags 4. With security on, the server expands the ACL, and `REQUEST_OVERHEAD` is used instead."""
 
 ANY_VERSION = -1
+
+PERSISTENT, EPHEMERAL_SEQUENTIAL = 0, 3
+"""Flags of a create request."""
 
 
 class Stat(Protocol):
@@ -233,6 +243,10 @@ class ZooKeeper:
         self._loop = asyncio.get_running_loop()
         self._lane = self._runtime.workers("zookeeper")
         self._tasks = TaskScope(self._runtime, "zookeeper")
+        self._multi = Multi(self._tasks, self._send, self._settings.max_packet - REQUEST_OVERHEAD)
+        self._shared_sync = self._shared(self._catch_up)
+        self._shared_instance = self._shared(partial(self._read_instance, sync=False))
+        self._shared_fresh_instance = self._shared(partial(self._read_instance, sync=True))
         await self._lane.submit(self._kazoo.start_async)
         try:
             async with asyncio.timeout(self._timeout):
@@ -347,6 +361,11 @@ class ZooKeeper:
         found: Instance = await self._retry(self.root, partial(self._read_instance, sync=True), attempts=attempts)
         return found
 
+    def _shared(self, read: Callable[[], Awaitable[T]]) -> Callable[[], Awaitable[T]]:
+        """Return `read` in a form that runs once for concurrent callers."""
+        batcher: Batcher[None] = Batcher(self._tasks, lambda _: read(), kz.ConnectionLoss)
+        return partial(batcher.submit, None)
+
     async def _catch_up(self) -> None:
         """Wait until our server has applied everything that the leader has committed."""
         await self._attempt(lambda: self._kazoo.sync_async(self.root))
@@ -381,15 +400,19 @@ class ZooKeeper:
         """Raises `ClusterMismatch`."""
         found = self._instance
         if fresh or found is None or found.id != self.pin.instance_id:
-            found = await self._read_instance(sync=True)
+            found = await self._shared_fresh_instance()
         self.pin.check(found.id)
         return found
 
-    async def _read(self, submit: Callable[[], Any], fresh: bool) -> Any:
+    async def _read(self, submit: Callable[[], Any], fresh: bool, request: Any) -> Any:
         """One attempt to read; None if there is no node. See "Freshness" in the module's text."""
 
         async def read() -> Any:
             try:
+                if request is not None:
+                    result = await self._multi.reads.submit(request, len(request.path.encode()) + OPERATION_OVERHEAD)
+                    if result is not ALONE:
+                        return result
                 return await self._attempt(submit)
             except kz.NoNodeError:
                 return None
@@ -398,9 +421,9 @@ class ZooKeeper:
         if not fresh and (result := await read()) is not None:
             return result
         while True:
-            await self._catch_up()
+            await self._shared_sync()
             result = await read()
-            after = await self._read_instance(sync=False)
+            after = await self._shared_instance()
             self.pin.check(after.id)
             if after == before:
                 return result
@@ -434,11 +457,13 @@ class ZooKeeper:
         world: bool = False,
     ) -> None:
         """Create a node. `world`: open to all, even with security on. Raises `NodeExists`, `NoNode` (parent)."""
-        self._check_size([(path, data)])
+        size = self._check_size([(path, data)])
         acl = self._acl_for(world)
         await self._call(
             path,
             lambda: self._kazoo.create_async(path, data, acl=acl, ephemeral=ephemeral),
+            None if ephemeral else wire.Create(path, data, acl, PERSISTENT),
+            size,
             ephemeral=ephemeral,
         )
 
@@ -450,11 +475,13 @@ class ZooKeeper:
         After an attempt with unknown outcome there may be one more node than returned. Without `retry` that is
         reported as `ServiceUnavailable(maybe_applied=True)`, for the caller to look into. Raises `NoNode` (parent).
         """
-        self._check_size([(prefix, data)])
+        size = self._check_size([(prefix, data)])
         acl = self._acl_for(world)
         path: str = await self._call(
             prefix,
             lambda: self._kazoo.create_async(prefix, data, acl=acl, ephemeral=True, sequence=True),
+            wire.Create(prefix, data, acl, EPHEMERAL_SEQUENTIAL) if retry else None,
+            size,
             ephemeral=True,
             attempts=None if retry else 1,
         )
@@ -488,18 +515,24 @@ class ZooKeeper:
 
     async def set(self, path: str, data: bytes, version: int = ANY_VERSION) -> Stat:
         """Write; returns the new stat. Raises `BadVersion`, `NoNode`."""
-        self._check_size([(path, data)])
-        stat: Stat = await self._call(path, lambda: self._kazoo.set_async(path, data, version), destroys=True)
+        request, size = wire.SetData(path, data, version), self._check_size([(path, data)])
+        stat: Stat = await self._call(
+            path, lambda: self._kazoo.set_async(path, data, version), request, size, destroys=True
+        )
         return stat
 
     async def delete(self, path: str, version: int = ANY_VERSION, *, session: Session | None = None) -> None:
         """Delete a node. With `session`, an ephemeral one of that session, and no other owner's: only as long as the
         session lives (`SessionLost` afterwards). Raises `NoNode`, `BadVersion`, `NotEmpty`.
         """
-        own = None if session is None else path
-        await self._call(
-            path, lambda: self._kazoo.delete_async(path, version), destroys=session is None, session=session, own=own
-        )
+
+        def submit() -> Any:
+            return self._kazoo.delete_async(path, version)
+
+        if session is None:
+            await self._call(path, submit, wire.Delete(path, version), self._check_size([(path, b"")]), destroys=True)
+        else:
+            await self._call(path, submit, session=session, own=path)
 
     async def delete_tree(self, path: str) -> None:
         """Delete a node and everything below; a missing one is fine."""
@@ -572,14 +605,15 @@ class ZooKeeper:
 
     # --- the machinery ---
 
-    def _check_size(self, nodes: Sequence[tuple[str, bytes]]) -> None:
-        """Raises `RecordTooLarge` for what the servers would answer with a broken connection, again and again."""
-        size = REQUEST_OVERHEAD + sum(len(path.encode()) + len(data) + self.operation_overhead for path, data in nodes)
-        if size > self._settings.max_packet:
+    def _check_size(self, nodes: Sequence[tuple[str, bytes]]) -> int:
+        """Return the size of these operations. Raises `RecordTooLarge` where a server would drop the connection."""
+        size = sum(len(path.encode()) + len(data) + self.operation_overhead for path, data in nodes)
+        if REQUEST_OVERHEAD + size > self._settings.max_packet:
             raise RecordTooLarge(
                 f"{nodes[0][0]}: a record of {sum(len(data) for _, data in nodes)} bytes exceeds ZooKeeper's limit "
                 f"(zkJuteMaxBuffer is {self._settings.max_packet}; it must match the servers' jute.maxbuffer)"
             )
+        return size
 
     def _acl_for(self, world: bool) -> Any:
         return OPEN_ACL_UNSAFE if world else self._acl
@@ -598,8 +632,9 @@ class ZooKeeper:
         def submit() -> Any:
             return getattr(self._kazoo, call)(path, watch=point.on_event if point else None, **options)
 
+        request = wire.GetData(path, None) if call == "get_async" and point is None and _is_normal(path) else None
         try:
-            result = await self._retry(path, partial(self._read, submit, sync))
+            result = await self._retry(path, partial(self._read, submit, sync, request))
             if result is None and call != "exists_async":
                 raise NoNode(path)
             return result
@@ -628,10 +663,41 @@ class ZooKeeper:
         self._kazoo._call(RemoveWatches(path, kind, self._kazoo), result)
         return result
 
-    async def _call(self, path: str, submit: Callable[[], Any], *, destroys: bool = False, **options: Any) -> Any:
-        """Make a change in the pinned cluster. `destroys`: it overwrites or deletes a persistent node."""
-        check = partial(self._check_instance, fresh=destroys)
-        return await self._retry(path, partial(self._attempt, submit), before_change=check, **options)
+    async def _call(
+        self,
+        path: str,
+        submit: Callable[[], Any],
+        request: Any = None,
+        size: int = 0,
+        *,
+        destroys: bool = False,
+        **options: Any,
+    ) -> Any:
+        """Make a change in the pinned cluster.
+
+        - `request`, `size`: the same change as a member of a batch, if it may be one.
+        - `destroys`: it overwrites or deletes a persistent node.
+        """
+
+        async def attempt() -> Any:
+            if request is not None and _is_normal(path):
+                result = await self._multi.changes.submit(request, size)
+                if result is not ALONE:
+                    return result
+                await self._check_instance()
+            return await self._attempt(submit)
+
+        return await self._retry(path, attempt, before_change=partial(self._check_instance, fresh=destroys), **options)
+
+    async def _send(self, request: Callable[[], Any]) -> Any:
+        """Make one attempt with a request in kazoo's form."""
+
+        def submit() -> Any:
+            result = self._handler.async_result()
+            self._kazoo._call(request(), result)
+            return result
+
+        return await self._attempt(submit)
 
     async def _retry(
         self,
@@ -756,6 +822,11 @@ class ZooKeeper:
         floor = min(ceiling, RETRY_FLOOR_SECONDS * 2 ** min(attempt - 1, 10))
         await asyncio.sleep(floor)
         return float(ceiling - floor)
+
+
+def _is_normal(path: str) -> bool:
+    """Whether kazoo would send this path unchanged. Batched requests bypass its normalisation."""
+    return "//" not in path and not path.endswith("/")
 
 
 def _patience(timeout: float, servers: int) -> float:

@@ -1,0 +1,80 @@
+"""Combines the calls of one loop iteration into batches.
+
+A batch accepts no member once it has started, so everything that it reads is newer than each member's call. That is
+what allows callers to share a `sync` or an identity check. No call waits for a timer or for an earlier batch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Generic, TypeVar
+
+from ....runtime.tasks import TaskScope
+
+T = TypeVar("T")
+
+Batch = dict["asyncio.Future[Any]", T]
+"""Each member's future and item, in calling order. The future of a cancelled caller is done."""
+
+MAX_MEMBERS = 128
+
+
+class Batcher(Generic[T]):
+    """Calls `run` once per batch. Its result or error goes to every member that it has not resolved itself."""
+
+    def __init__(
+        self,
+        tasks: TaskScope,
+        run: Callable[[Batch[T]], Awaitable[object]],
+        closed: Callable[[], Exception],
+        max_bytes: int = 0,
+    ) -> None:
+        """`closed` makes the error for calls that the end of `tasks` interrupts."""
+        self._tasks = tasks
+        self._run = run
+        self._closed = closed
+        self._max_bytes = max_bytes
+        self._open: Batch[T] | None = None
+        self._bytes = 0
+
+    def submit(self, item: T, size: int = 0) -> asyncio.Future[Any]:
+        """Join the next batch. An item above `max_bytes` forms a batch of its own."""
+        if self._tasks.closed:
+            raise self._closed()
+        batch = self._open
+        if batch is None or len(batch) >= MAX_MEMBERS or self._bytes + size > self._max_bytes:
+            batch = self._open = {}
+            self._bytes = 0
+            self._tasks.spawn(self._execute(batch), name="batch").add_done_callback(partial(self._ended, batch))
+        self._bytes += size
+        future = asyncio.get_running_loop().create_future()
+        batch[future] = item
+        return future
+
+    async def _execute(self, batch: Batch[T]) -> None:
+        if not batch:  # an eager task factory starts the task before its first member has joined
+            await asyncio.sleep(0)
+        if self._open is batch:
+            self._open = None
+        try:
+            result = await self._run(batch)
+        except Exception as error:
+            for future in waiting(batch):
+                future.set_exception(error)
+        else:
+            for future in waiting(batch):
+                future.set_result(result)
+
+    def _ended(self, batch: Batch[T], task: asyncio.Task[None]) -> None:
+        if self._open is batch:
+            self._open = None
+        if task.cancelled():
+            for future in waiting(batch):
+                future.set_exception(self._closed())
+
+
+def waiting(batch: Batch[T]) -> Batch[T]:
+    """Return the members that still wait for a result."""
+    return {future: item for future, item in batch.items() if not future.done()}

@@ -1,0 +1,96 @@
+"""Sends concurrent, unrelated requests as one `multi` or `multiRead` (spec metadata §4.5).
+
+Batching covers a single attempt. If the response is lost, every member gets that error, and its own retry loop finds
+out what happened, as it does for a request that was sent alone.
+
+A `multi` that the server refuses has changed nothing. Even the error of the refused member proves nothing, because an
+earlier member that was rolled back may have caused it. All members are therefore sent again alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from kazoo import exceptions as kz
+from kazoo.protocol.serialization import (
+    GetData,
+    Transaction,
+    int_struct,
+    multiheader_struct,
+    read_buffer,
+    stat_struct,
+)
+from kazoo.protocol.states import ZnodeStat
+
+from ....runtime.tasks import TaskScope
+from .batching import Batch, Batcher, waiting
+
+MAX_BATCH_BYTES = 128 << 10
+
+ALONE = object()
+"""The result of a request that was not executed: its caller sends it alone."""
+
+
+class MultiRead(Transaction):  # type: ignore[misc]  # kazoo has no types
+    """Independent `getData` requests (ZooKeeper 3.6 and later). Each result is data and stat, or an error."""
+
+    type = 22
+
+    @classmethod
+    def deserialize(cls, data: bytes, offset: int) -> list[Any]:
+        results: list[Any] = []
+        while True:
+            kind, done, code = multiheader_struct.unpack_from(data, offset)
+            offset += multiheader_struct.size
+            if done:
+                return results
+            if kind == GetData.type:
+                value, offset = read_buffer(data, offset)
+                results.append((value, ZnodeStat._make(stat_struct.unpack_from(data, offset))))
+                offset += stat_struct.size
+            else:
+                results.append(kz.EXCEPTIONS[code]())
+                offset += int_struct.size
+
+
+class Multi:
+    """Batches requests, given in kazoo's form. `send` builds a request at the moment of sending it."""
+
+    def __init__(self, tasks: TaskScope, send: Callable[[Callable[[], Any]], Awaitable[Any]], max_bytes: int) -> None:
+        self._send = send
+        self._has_multi_read = True
+        max_bytes = min(max_bytes, MAX_BATCH_BYTES)
+        self.changes: Batcher[Any] = Batcher(tasks, self._change, kz.ConnectionLoss, max_bytes)
+        self.reads: Batcher[Any] = Batcher(tasks, self._read, kz.ConnectionLoss, max_bytes)
+
+    async def _change(self, batch: Batch[Any]) -> object:
+        def request() -> Any:
+            nonlocal batch
+            batch = waiting(batch)  # a cancelled change must not follow its caller's later requests
+            return Transaction(list(batch.values()))
+
+        if len(batch) > 1:
+            results = await self._send(request)
+            if not any(isinstance(result, Exception) for result in results):
+                _resolve(batch, results)
+        return ALONE
+
+    async def _read(self, batch: Batch[Any]) -> object:
+        if len(batch) > 1 and self._has_multi_read:
+            try:
+                _resolve(batch, await self._send(lambda: MultiRead(list(batch.values()))))
+            except kz.UnimplementedError:
+                self._has_multi_read = False
+        return ALONE
+
+
+def _resolve(batch: Batch[Any], results: list[Any]) -> None:
+    assert len(results) == len(batch)
+    for future, result in zip(batch, results, strict=True):
+        if future.done():
+            continue
+        if isinstance(result, Exception):
+            future.set_exception(result)
+        else:
+            future.set_result(result)

@@ -1,0 +1,172 @@
+"""Concurrent operations share requests, and each keeps its own outcome."""
+
+import asyncio
+import tracemalloc
+
+import pytest
+from kazoo.exceptions import UnimplementedError
+
+from bookkeeper.errors import LedgerExists, NoSuchLedger, ServiceUnavailable, VersionConflict
+from bookkeeper.metadata.identity import ClusterMismatch
+from bookkeeper.metadata.tree import Create
+from bookkeeper.metadata.zookeeper.session.batching import Batcher
+from bookkeeper.runtime.real import RealRuntime
+from bookkeeper.runtime.tasks import TaskScope
+from tests.support.metadata_stores import ledger
+from tests.support.waiting import until
+from tests.support.zookeeper import LossyKazoo
+
+pytestmark = pytest.mark.zookeeper
+
+IDS = range(1, 21)
+
+
+@pytest.fixture
+async def driver(cluster):
+    driver = await cluster.init()
+    await driver.ledgers.create(0, ledger(0))
+    return driver
+
+
+async def each(call, ids=IDS):
+    return await asyncio.gather(*map(call, ids), return_exceptions=True)
+
+
+def failures(results):
+    return {n: type(result) for n, result in enumerate(results, 1) if isinstance(result, Exception)}
+
+
+async def test_a_hundred_operations_take_a_few_requests(driver):
+    await driver.ids.allocate()
+    connection, ledgers = driver.zk._kazoo._connection, driver.ledgers
+    for call in (
+        lambda n: driver.ids.allocate(),
+        lambda n: ledgers.create(n, ledger(n)),
+        lambda n: ledgers.write(n, ledger(n).close(n, n), 0),
+        lambda n: ledgers.read(n, fresh=True),
+        ledgers.remove,
+    ):
+        before = connection._xid
+        assert not failures(await each(call, range(1, 101)))
+        assert connection._xid - before < 10
+
+
+@pytest.mark.parametrize("applied", [True, False])
+@pytest.mark.parametrize("conflict", [True, False])
+async def test_each_member_of_a_lost_batch_gets_its_own_outcome(driver, applied, conflict):
+    ledgers = driver.ledgers
+    if conflict:
+        await ledgers.create(7, ledger(7))
+        for version in range(2):
+            await ledgers.write(7, ledger(7), version)
+    lossy = LossyKazoo(driver)
+    for call, error, version in (
+        (lambda n: ledgers.create(n, ledger(n)), LedgerExists, 0),
+        (lambda n: ledgers.write(n, ledger(n).close(n, n), 0), VersionConflict, 1),
+        (lambda n: ledgers.remove(n, 1), VersionConflict, None),
+    ):
+        lossy.lose("batch", applied=applied)
+        assert failures(await each(call)) == ({7: error} if conflict else {})
+        stored = [None if isinstance(found, NoSuchLedger) else found.version for found in await each(ledgers.read)]
+        assert stored == [2 if conflict and n == 7 else version for n in IDS]
+    assert lossy.lost == 3
+
+
+async def test_without_retries_every_member_of_a_lost_batch_may_be_applied(cluster, driver):
+    driver = await cluster.open(zkRetryBackoffMaxRetries=0)
+    await driver.layout.open()
+    LossyKazoo(driver).lose("batch", applied=True)
+    assert all(error.maybe_applied for error in await each(lambda n: driver.ledgers.create(n, ledger(n))))
+
+
+async def test_one_of_several_writes_to_a_ledger_wins(driver):
+    results = await each(lambda n: driver.ledgers.write(0, ledger(0).close(n, n), 0))
+    [winner] = set(IDS) - set(failures(results))
+    assert (await driver.ledgers.read(0)).value.last_entry_id == winner
+
+
+async def test_ids_are_unique_and_their_nodes_are_removed(cluster, driver):
+    drivers = [driver, await cluster.open()]
+    assert sorted(await each(lambda n: drivers[n % 2].ids.allocate(), range(300))) == list(range(300))
+
+    async def removed():
+        return not (await driver.zk.children(f"{cluster.root}/idgen"))[0]
+
+    await until(removed)
+
+
+async def test_batches_stay_below_the_packet_limit(cluster, driver):
+    driver = await cluster.open(zkJuteMaxBuffer=4096)
+    await driver.layout.open()
+    sent = LossyKazoo(driver).batches
+    assert not failures(await each(lambda n: driver.ledgers.create(n, ledger(n, password=bytes(100 * n)))))
+    assert 2000 < max(len(batch.serialize()) for batch in sent) < 4096
+
+
+async def test_a_batch_deletes_nothing_in_another_cluster_although_the_watch_is_late(cluster, driver):
+    await each(lambda n: driver.ledgers.create(n, ledger(n)))
+    driver.zk._forget_instance = lambda: None
+    await (await cluster.open()).zk.set(f"{cluster.root}/INSTANCEID", b"another")
+    assert failures(await each(driver.ledgers.remove)) == dict.fromkeys(IDS, ClusterMismatch)
+    assert not failures(await each((await cluster.open()).ledgers.read))
+
+
+async def test_a_cancelled_member_is_not_sent(driver):
+    tasks = [asyncio.create_task(driver.ledgers.create(n, ledger(n))) for n in IDS]
+    await asyncio.sleep(0)
+    tasks[0].cancel()
+    await asyncio.wait(tasks)
+    assert failures(await each(driver.ledgers.read)) == {1: NoSuchLedger}
+
+
+async def test_closing_fails_the_members_of_a_batch(driver):
+    tasks = [asyncio.create_task(driver.ledgers.remove(n)) for n in IDS]
+    await asyncio.sleep(0)
+    await driver.zk.close()
+    assert failures(await asyncio.gather(*tasks, return_exceptions=True)) == dict.fromkeys(IDS, ServiceUnavailable)
+
+
+async def test_a_server_without_multi_read_is_asked_once(driver):
+    asked = []
+    LossyKazoo(driver)._call = lambda request, result: (
+        asked.append(request),
+        result.set_exception(UnimplementedError()),
+    )
+    for _ in range(2):
+        assert not failures(await each(driver.ledgers.read, [0, 0]))
+    assert len(asked) == 1
+
+
+async def test_a_call_never_shares_a_read_that_has_started():
+    value, started, respond = "old", asyncio.Event(), asyncio.Event()
+
+    async def read(_):
+        seen = value
+        started.set()
+        await respond.wait()
+        return seen
+
+    batcher = Batcher(TaskScope(RealRuntime(), "test"), read, RuntimeError)
+    early = batcher.submit(None)
+    await started.wait()
+    value = "new"
+    late = batcher.submit(None)
+    respond.set()
+    assert (await early, await late) == ("old", "new")
+
+
+@pytest.mark.long
+async def test_listing_100000_ledgers_takes_the_memory_of_10000(cluster):
+    driver, peaks = await cluster.init(), []
+    for directories in (range(1), range(1, 10)):
+        for number in directories:
+            await driver.zk.ensure(path := f"{cluster.root}/00/{number:04d}")
+            await driver.zk.transact([Create(f"{path}/L{n:04d}") for n in range(10_000)])
+        tracemalloc.start()
+        try:
+            assert sum([len(found.ids) async for found in driver.ledgers.ranges()]) == directories.stop * 10_000
+            peaks.append(tracemalloc.get_traced_memory()[1])
+        finally:
+            tracemalloc.stop()
+    print(f"peak bytes: {peaks}")
+    assert peaks[1] < 1.2 * peaks[0]
