@@ -1,6 +1,7 @@
 """Streams with many segments, made in the metadata store only."""
 
 from bookkeeper.streams.publishing.drafts import SegmentDraft, place
+from bookkeeper.streams.publishing.marker import PublishKey
 
 
 async def add_segments(namespace, name, count, *, at_once=2000):
@@ -9,3 +10,12 @@ async def add_segments(namespace, name, count, *, at_once=2000):
         store = await namespace.segment_store(name)
         drafts = [SegmentDraft(10**9 + n, 1, 0, 0) for n in range(first, min(first + at_once, count))]
         await namespace._tree.commit(await store.attach(place(await store.load(), drafts, 1)))
+
+
+async def publish_batch(namespace, name, epoch, **options):
+    """Publish one record, the epoch's number, in the steps that a sink takes."""
+    staging = await namespace.stage("sink", epoch)
+    async with await staging.open_segment(name) as segment:
+        await segment.append_batch([b"%d" % epoch])
+        drafts = {name: [await segment.finish()]}
+    return await namespace.publish_segments(drafts, PublishKey("sink", epoch), staging=staging, **options)

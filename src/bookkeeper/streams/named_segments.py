@@ -20,10 +20,16 @@ from .names.allocation import LedgerAllocator
 from .names.head import LogHead
 from .names.lock import LogLock
 from .names.logs import Logs
-from .names.segments import SegmentCodec, SegmentList, segment_limit
+from .names.pages import count_segments
+from .names.paths import COMPLETED, completed_name
+from .names.segments import SegmentCodec, SegmentList, paging_threshold, segment_limit
+from .retention.paging import page_oldest
 from .segments import StreamState
 
 log = logging.getLogger(__name__)
+
+WARNING_INTERVAL = 500
+"""Segments between two warnings that a stream approaches the paging threshold."""
 
 CODEC = SegmentCodec(decode_segment, number=lambda segment: segment.number, order=lambda segment: segment.order)
 
@@ -44,10 +50,23 @@ class NamedSegments:
         self._head: LogHead | None = None
         self._allocator: LedgerAllocator[LedgerWriter] | None = None
         self._life: int | None = None
-        self._count = 0
+        self._newest = 0
         self._own: dict[tuple[int, int], int] = {}
         """Segments that this owner found on opening or tried to write, by ledger id and completion time: the number."""
         self._reloaded = False
+
+    def read_only_newest(self, count: int) -> None:
+        """Let `load` omit all but the newest segments, unless one is in progress. Such a view can only `attach`."""
+        self._newest = count
+
+    async def _segments(self, highest: int) -> list[SegmentMetadata]:
+        def newest(names: tuple[str, ...]) -> list[str]:
+            completed = names and names[0].startswith(COMPLETED) and names[-1] == completed_name(highest)
+            return list(names[-self._newest :]) if completed else []
+
+        if self._newest and (found := await self._list.refresh(interest=newest)):
+            return found
+        return await self._list.refresh()
 
     async def load(self) -> StreamState:
         """As it is now, as far as this owner knows; what others changed is found when it changes something.
@@ -56,8 +75,7 @@ class NamedSegments:
         """
         again = self._lock is not None and self._head is not None
         head, allocator = await self._loaded()
-        segments = await self._list.refresh()
-        self._count = len(segments)
+        segments = await self._segments(head.max_segment)
         allocator.protect(segment.ledger_id for segment in segments)
         if self._reloaded:
             if segments and (segments[-1].ledger_id, segments[-1].completed_ms) not in self._own:
@@ -86,15 +104,29 @@ class NamedSegments:
         return [] if self._lock is None else await self._lock.guard()
 
     def check_capacity(self, added: int) -> None:
-        """Warn from half of the store's segment limit on; raise `SegmentLimitError` beyond it. Call after `load`."""
-        limit, remedy = segment_limit(self._tree), "truncate it with delete, offload it, or set a retention policy"
-        if self._count + added > limit:
+        """Warn from half of a limit on; raise `SegmentLimitError` beyond the segment limit. Call after `load`."""
+        count, limit, threshold = count_segments(self._list.names), segment_limit(), paging_threshold(self._tree)
+        remedy = "truncate it with delete, offload it, or set a retention policy"
+        if count + added > limit:
             raise SegmentLimitError(
-                f"stream {self._name} has {self._count} segments, and {added} more would exceed the metadata store's "
-                f"limit of {limit}; {remedy}"
+                f"stream {self._name} has {count} segments, and {added} more would exceed the limit of {limit}; "
+                f"{remedy}"
             )
-        if self._count + added > limit // 2:
-            log.warning("stream %s has %d of at most %d segments; %s", self._name, self._count, limit, remedy)
+        if count + added > limit // 2:
+            log.warning("stream %s has %d of at most %d segments; %s", self._name, count, limit, remedy)
+        elif threshold // 2 < count <= threshold and count % WARNING_INTERVAL < added:
+            log.warning(
+                "stream %s has %d segments, and Java clients cannot use it beyond %d; if they need to, %s",
+                self._name,
+                count,
+                threshold,
+                remedy,
+            )
+
+    async def _page(self, added: int) -> None:
+        """Page old segments if the stream is about to exceed the paging threshold. Call after `load`."""
+        if count_segments(self._list.names) + added > paging_threshold(self._tree):
+            await page_oldest(self._tree, self._logs.paths(self._name), self._list.names, added)
 
     async def _loaded(self) -> tuple[LogHead, LedgerAllocator[LedgerWriter]]:
         if self._head is None or self._allocator is None:
@@ -115,7 +147,9 @@ class NamedSegments:
     async def start(self, number: int, first_txid: int) -> tuple[SegmentMetadata, LedgerWriter]:
         """Begin a segment, with a ledger of its own."""
         head, allocator = await self._owned()
+        assert not self._newest
         self.check_capacity(1)
+        await self._page(1)
         guard = await self._guard()
         ledger = await allocator.allocate()
         segment = SegmentMetadata(ledger_id=ledger.id, first_txid=first_txid, number=number)
@@ -138,6 +172,7 @@ class NamedSegments:
     async def attach(self, segments: Sequence[SegmentMetadata]) -> list[Operation]:
         """What a transaction must do to add completed segments at the end; this view is of no use after it."""
         head, _ = await self._owned()
+        await self._page(len(segments))
         return head.attach(
             [(segment.number, encode_segment(segment)) for segment in segments],
             last_txid=max(segment.last_txid for segment in segments),

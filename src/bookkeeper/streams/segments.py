@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
+from bisect import bisect_left
+from collections.abc import AsyncGenerator, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -61,6 +62,12 @@ class SegmentStore(Protocol):
 
     async def release(self) -> None:
         """The owner is done: lets the next one in. Idempotent."""
+
+
+def segments_from(segments: Sequence[SegmentMetadata], number: int) -> Iterator[SegmentMetadata]:
+    """Iterate over an ordered list from this segment number on, without visiting the earlier segments."""
+    start = bisect_left(segments, number, key=lambda segment: segment.number)
+    return (segments[index] for index in range(start, len(segments)))
 
 
 def next_number(state: StreamState) -> int:

@@ -34,6 +34,7 @@ from ...errors import (
 from ...metadata.api import Versioned
 from ...metadata.tree import Check, Create, Delete, Member, Node, Operation, RecordTree, Write
 from .naming import is_reserved, stream_name
+from .pages import segment_records
 from .paths import (
     IDENTIFIER,
     INPROGRESS,
@@ -161,12 +162,17 @@ class Logs:
         records = await self.load(name)
         paths = records.paths
         found = await self._unused(paths, lock)
-        segments = {path: ledger_of(node.data) for path, node in found if path.startswith(f"{paths.segments}/")}
+        segments = {
+            path: [*map(ledger_of, segment_records(path, node.data))]
+            for path, node in found
+            if path.startswith(f"{paths.segments}/")
+        }
         if before is not None:
             await before()
         try:
-            for path, ledger_id in segments.items():
-                await delete_ledger(ledger_id)
+            for path, ledger_ids in segments.items():
+                for ledger_id in ledger_ids:
+                    await delete_ledger(ledger_id)
                 await self._tree.commit([Check(lock.path), Delete(path)])
             if records.allocation.value is not None:
                 await delete_ledger(records.allocation.value)

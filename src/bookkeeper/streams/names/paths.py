@@ -7,6 +7,7 @@
   ledgers                          highest number of a segment, decimal; parent of the segments
     inprogress_<18 digits>         a segment that is being written
     logrecs_<18 digits>            a completed one
+    logrecs_<first>_<last>_page    many completed ones (`pages`)
   allocation                       a ledger for the next segment, decimal; empty: none
   subscribers/<id>                 positions of readers; made when they are needed
     readLock                       parent of those who want to read for it

@@ -10,6 +10,8 @@ and all are read again. If the stream itself was deleted and made again, all are
 A record that vanishes between listing and reading shows that the list has changed: most often a segment was completed,
 which is there under its other name now. What was read then is no list at any moment, with a gap even; there is another
 listing to wait for.
+
+A record holds one segment, or many if it is a page (`pages`).
 """
 
 from __future__ import annotations
@@ -18,18 +20,18 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from dataclasses import dataclass
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import Any, Generic, TypeVar
 
 from ...errors import StreamNotFoundError, StreamStateError
 from ...metadata.tree import Listing, RecordTree
+from .pages import is_page, page_numbers, segment_records
 from .paths import LogPaths
 
 S = TypeVar("S")
 
-MOST_SEGMENTS = 200_000
-"""Of one stream, as far as it is kept in memory here. ZooKeeper's lists end long before; retention keeps them short."""
-
+MOST_SEGMENTS = 2_000_000
+"""Of one stream. A reader keeps the whole list in memory."""
 
 ZOOKEEPER_SEGMENTS = 30_000
 LISTED_BYTES = 35
@@ -39,11 +41,14 @@ LISTINGS = 20
 """Attempts to read a list that changes while it is read. Nobody rolls segments that fast."""
 
 
-def segment_limit(tree: RecordTree) -> int:
-    """Return how many segments a stream may grow to in this store."""
-    if tree.limits.bytes is None:
-        return MOST_SEGMENTS
-    return min(MOST_SEGMENTS, max(ZOOKEEPER_SEGMENTS, tree.limits.bytes // LISTED_BYTES))
+def segment_limit() -> int:
+    """Return how many segments a stream may grow to."""
+    return MOST_SEGMENTS
+
+
+def paging_threshold(tree: RecordTree) -> int:
+    """Return the number of segments beyond which old ones are paged: about as many as Java's client can list."""
+    return max(ZOOKEEPER_SEGMENTS, (tree.limits.bytes or 0) // LISTED_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +71,11 @@ class SegmentList(Generic[S]):
         self._codec = codec
         self._listing: Listing | None = None
         """What was seen last, whose records were all asked for."""
-        self._known: dict[str, S] = {}
+        self._known: dict[str, list[S]] = {}
+        self._pages: dict[str, tuple[bytes, list[S]]] = {}
+        """Decoded pages with their data, so that reading all records again does not decode them again."""
+        self.names: tuple[str, ...] = ()
+        """The listing of the latest `refresh`."""
         self._updating = asyncio.Lock()
         """Held from one complete listing to the next: `refresh` and `watch` may go on side by side."""
         self.reads = 0
@@ -80,11 +89,12 @@ class SegmentList(Generic[S]):
             listing = await self._tree.children(self._paths.segments, fresh=True)
             if listing is None:
                 raise StreamNotFoundError(f"there is no stream {self._paths.name}")
+            self.names = listing.names
             if interest is not None:
                 names = interest(listing.names)
                 found = await self._read(names)
                 if len(found) == len(names):
-                    return self._in_order(found)
+                    return list(chain.from_iterable(self._in_order(found).values()))
             else:
                 async with self._updating:
                     segments = await self._update(listing)
@@ -92,10 +102,10 @@ class SegmentList(Generic[S]):
                     return segments
         raise StreamStateError(f"the segments of stream {self._paths.name} change faster than they can be read")
 
-    async def named(self) -> dict[str, S]:
-        """All segments as they are now, by the names of their records. Raises as `refresh`."""
+    async def named(self) -> dict[str, list[S]]:
+        """All segments as they are now, in order, by the names of their records. Raises as `refresh`."""
         await self.refresh()
-        return dict(self._known)
+        return self._in_order(self._known)
 
     async def watch(self) -> AsyncGenerator[list[S], None]:
         """All segments in order, now and after each change. Raises as `refresh`; ends when the driver is closed."""
@@ -110,9 +120,8 @@ class SegmentList(Generic[S]):
 
     async def _update(self, listing: Listing) -> list[S] | None:
         """All segments of a listing; None if some were gone when they were read."""
-        if len(listing.names) > MOST_SEGMENTS:
-            raise StreamStateError(f"stream {self._paths.name} has {len(listing.names)} segments: truncate it")
         wanted = set(listing.names)
+        self._pages = {name: page for name, page in self._pages.items() if name in wanted}
         if not self._is_continued_by(listing):
             self._known.clear()
         for name in [name for name in self._known if name not in wanted]:
@@ -122,9 +131,9 @@ class SegmentList(Generic[S]):
         self._listing = listing
         if len(self._known) < len(wanted):
             return None
-        found = self._in_order(self._known)
+        found = list(self._in_order(self._known).values())
         self._check_gaps(found)
-        return found
+        return list(chain.from_iterable(found))
 
     def _is_continued_by(self, listing: Listing) -> bool:
         """Whether the names that both listings have are records that were not replaced meanwhile."""
@@ -133,18 +142,32 @@ class SegmentList(Generic[S]):
             return False
         return len(set(last.names) ^ set(listing.names)) == listing.changes - last.changes
 
-    async def _read(self, names: list[str]) -> dict[str, S]:
+    async def _read(self, names: list[str]) -> dict[str, list[S]]:
         self.reads += len(names)
         nodes = await self._tree.get_many([self._paths.segment(name) for name in names])
-        return {
-            name: self._codec.decode(node.data) for name, node in zip(names, nodes, strict=True) if node is not None
-        }
+        found = {}
+        for name, node in zip(names, nodes, strict=True):
+            if node is not None:
+                found[name] = await self._page(name, node.data) if is_page(name) else [self._codec.decode(node.data)]
+        return found
 
-    def _in_order(self, segments: dict[str, S]) -> list[S]:
-        return sorted(segments.values(), key=self._codec.order)
+    async def _page(self, name: str, data: bytes) -> list[S]:
+        known = self._pages.get(name)
+        if known is not None and known[0] == data:
+            return known[1]
+        segments = [*map(self._codec.decode, segment_records(name, data))]
+        if [*map(self._codec.number, segments)] != [*page_numbers(name)]:
+            raise StreamStateError(f"stream {self._paths.name}: page {name} holds other segments than its name says")
+        self._pages[name] = data, segments
+        await asyncio.sleep(0)  # decoding thousands of pages must not stall the event loop
+        return segments
 
-    def _check_gaps(self, segments: list[S]) -> None:
-        numbers = [number for segment in segments if (number := self._codec.number(segment))]
-        for before, after in pairwise(numbers):
+    def _in_order(self, records: dict[str, list[S]]) -> dict[str, list[S]]:
+        return dict(sorted(records.items(), key=lambda record: self._codec.order(record[1][0])))
+
+    def _check_gaps(self, records: list[list[S]]) -> None:
+        number = self._codec.number
+        spans = [(first, number(segments[-1])) for segments in records if (first := number(segments[0]))]
+        for (_, before), (after, _) in pairwise(spans):
             if after - before not in (0, 1):
                 raise StreamStateError(f"stream {self._paths.name}: segment {after} follows {before}; some are missing")

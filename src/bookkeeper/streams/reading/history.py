@@ -20,7 +20,7 @@ from ..formats.segment import SegmentMetadata, Truncation
 from ..formats.stored import StoredRecords
 from ..retention.mark import Mark
 from ..retention.offloaded import Offloaded, OffloadIndex
-from ..segments import SegmentStore
+from ..segments import SegmentStore, segments_from
 from .cursor import after, find_start
 from .search import decode_stored, find_in_ledger
 
@@ -70,7 +70,7 @@ class History:
     async def _copy(self, segment: SegmentMetadata, error: BKError) -> tuple[Runtime, Offloaded]:
         """Return the copy of a segment whose ledger failed with `error`. Without one, raise that error."""
         if self._catalog is not None:
-            copy = (await self._catalog.offloads.load()).get(segment.number)
+            copy = await self._catalog.offloads.get(segment.number)
             if copy is not None and copy.segment.ledger_id == segment.ledger_id:
                 return self._catalog.runtime, copy
         raise error
@@ -159,7 +159,7 @@ class History:
         A position between the last truncated record and the first retained one is valid: its reader missed nothing.
         """
         at = position
-        for segment in segments:
+        for segment in segments_from(segments, at.segment):
             if segment.number < at.segment:
                 continue
             if segment.number > at.segment:

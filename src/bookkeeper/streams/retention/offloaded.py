@@ -78,7 +78,15 @@ class OffloadIndex:
         for name, node in zip(new, nodes, strict=True):
             if node is not None:
                 self._known[name] = _parse(node.data, f"{directory}/{name}")
-        found = [self._known[name] for name in names if name in self._known]
+        return await self._retained([self._known[name] for name in names if name in self._known])
+
+    async def get(self, number: int) -> Offloaded | None:
+        """Return one segment's copy without listing all of them. Raises as `load`."""
+        path = f"{self._paths.offload(await self.life())}/{number:018d}"
+        node = await self._tree.get(path)
+        return None if node is None else (await self._retained([_parse(node.data, path)])).get(number)
+
+    async def _retained(self, found: list[Offloaded]) -> Mapping[int, Offloaded]:
         mark = await read_mark(self._tree, self._paths) if found else None
         if mark is not None:
             cut = {old.number: new for old, new in marks([copy.segment for copy in found], mark.discarded)}

@@ -13,15 +13,15 @@ Each step can be repeated, and each begins with what the one before has left in 
 is replaced by whoever calls next, for whatever position. Two may work at once: they mark the same, because both work
 from the same mark, and of a segment only the first one's deletion finds anything.
 
-The writer of the stream is not disturbed: it appends at the other end, and no transaction here touches its records.
+The writer of the stream is not disturbed: it appends at the other end. It may page old records meanwhile (`paging`).
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import takewhile
+from itertools import chain, takewhile
 from typing import Protocol
 
 from ...errors import NoSuchRecord, RecordChanged, RecordExists, StreamConflictError, StreamNotFoundError, Unsupported
@@ -30,10 +30,12 @@ from ..dlsn import DLSN, LOWER_BOUND
 from ..errors import SegmentFormatError
 from ..formats.segment import SegmentMetadata, decode_segment, encode_segment
 from ..formats.segment import Truncation as Marking
+from ..names.pages import is_page
 from ..names.paths import LogPaths
 from ..names.segments import SegmentCodec, SegmentList
-from .choice import RetentionMode, RetentionPolicy, attainable, cut, deletable, expired, marks
+from .choice import RetentionMode, RetentionPolicy, attainable, cut, deletable, expired
 from .mark import Mark, load_mark, raise_mark
+from .paging import create_page, marked
 
 log = logging.getLogger(__name__)
 
@@ -139,27 +141,30 @@ class Truncation:
         """What a transaction must do besides that adds segments from number `first` on, so that the stream begins with
         these: all that are there are marked. They must be completed. Raises `Unsupported` for what cannot be marked."""
         mark = await self._mark()
-        names = {segment: name for name, segment in (await self._list.named()).items()}
-        segments = sorted(names, key=lambda segment: segment.order)
-        changes = marks(segments, DLSN(first, 0, 0))
-        marked = dict(changes)
-        if any(marked.get(segment, segment).truncation is not TRUNCATED for segment in segments):
+        named, before = await self._list.named(), DLSN(first, 0, 0)
+        if any(each.truncation is not TRUNCATED for segments in named.values() for each in marked(segments, before)):
             raise Unsupported(f"stream {self._paths.name} has segments of old writers, which cannot be truncated")
         batch: list[Operation] = [mark.overwritten(first)]
-        for old, new in changes:
-            path = self._paths.segment(names[old])
-            batch += [Delete(path), Create(path, encode_segment(new))]
+        for record in self._marked_records(named, before):
+            batch += [Delete(record.path), record]
         return batch
+
+    def _marked_records(self, named: Mapping[str, list[SegmentMetadata]], before: DLSN) -> Iterator[Create]:
+        """Yield the replacement of each record that truncation before this position changes, oldest first."""
+        for name, old in named.items():
+            if not old[0].completed or old[0].number > before.segment:
+                return
+            new = marked(old, before)
+            if new != old and is_page(name):
+                yield create_page(self._paths, new)
+            elif new != old:
+                yield Create(self._paths.segment(name), encode_segment(new[0]))
 
     async def finish(self) -> DLSN:
         """Mark what was decided to be truncated, here or by a client that has died; where the stream begins now."""
         for _ in range(MOST_ATTEMPTS):
             mark = await self._mark()
-            names = {segment: name for name, segment in (await self._list.named()).items()}
-            changes = [
-                (names[old], encode_segment(new))
-                for old, new in marks(sorted(names, key=lambda segment: segment.order), mark.before)
-            ]
+            changes = list(self._marked_records(await self._list.named(), mark.before))
             try:
                 await self._replace(mark, changes)
             except (RecordChanged, NoSuchRecord, RecordExists):
@@ -167,12 +172,11 @@ class Truncation:
             return mark.before
         raise self._too_busy()
 
-    async def _replace(self, mark: Mark, changes: Sequence[tuple[str, bytes]]) -> None:
+    async def _replace(self, mark: Mark, changes: Sequence[Create]) -> None:
         """Oldest first, so that the stream has one beginning at any moment."""
         batch: list[Operation] = [mark.unchanged]
-        for name, data in changes:
-            path = self._paths.segment(name)
-            both: list[Operation] = [Delete(path), Create(path, data)]
+        for record in changes:
+            both: list[Operation] = [Delete(record.path), record]
             if len(batch) > 2 * MARKED_AT_ONCE or not self._tree.limits.hold([*batch, *both]):
                 await self._tree.commit(batch)
                 batch = [mark.unchanged]
@@ -189,22 +193,41 @@ class Truncation:
         - `only`: of these. None: of all.
         """
         allowed = None if only is None else {segment.number for segment in only}
-        await self._mark()
-        named = {segment: name for name, segment in (await self._list.named()).items()}
-        candidates = deletable(sorted(named, key=lambda segment: segment.order))
-        planned = list(takewhile(lambda segment: allowed is None or segment.number in allowed, candidates))
-        if not planned:
-            return []
-        mark = await self._record_deletion(planned[-1])
-        gone = []
-        for segment in planned:
-            await self._ledgers.delete(segment.ledger_id)
+        gone: list[SegmentMetadata] = []
+        oldest, attempts = None, 0
+        while attempts < MOST_ATTEMPTS:
+            await self._mark()
+            named = await self._list.named()
+            candidates = deletable(list(chain.from_iterable(named.values())))
+            planned = list(takewhile(lambda segment: allowed is None or segment.number in allowed, candidates))
+            if not planned:
+                return gone
             try:
-                await self._tree.commit([Check(mark.path), Delete(self._paths.segment(named[segment]))])
-            except NoSuchRecord:
-                continue  # another client's doing
-            gone.append(segment)
-        return gone
+                await self._delete_oldest(await self._record_deletion(planned[-1]), named, len(planned), gone)
+            except (NoSuchRecord, RecordChanged):
+                # Another client deleted or paged the record. Skipping a paged one would leave a gap.
+                oldest, attempts = planned[0], attempts + 1 if planned[0] == oldest else 0
+            else:
+                return gone
+        raise self._too_busy()
+
+    async def _delete_oldest(
+        self, mark: Mark, named: Mapping[str, list[SegmentMetadata]], count: int, gone: list[SegmentMetadata]
+    ) -> None:
+        """Delete the `count` oldest segments, and add each to `gone` once its record is removed."""
+        for name, segments in named.items():
+            deleted, kept = segments[:count], segments[count:]
+            if not deleted:
+                return
+            for segment in deleted:
+                await self._ledgers.delete(segment.ledger_id)
+            removal: list[Operation] = [Check(mark.path), Delete(self._paths.segment(name))]
+            if kept:
+                mark = await self._mark()
+                removal += [mark.unchanged, create_page(self._paths, marked(kept, mark.before))]
+            await self._tree.commit(removal)
+            gone += deleted
+            count -= len(deleted)
 
     async def apply(self, policy: RetentionPolicy, now_ms: int) -> Retained:
         """Do what the policy says; with `RetentionMode.NONE` nothing at all.

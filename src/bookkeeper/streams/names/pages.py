@@ -1,0 +1,57 @@
+"""Pages: the records of consecutive completed segments, stored as one record (spec streams §4.5). No I/O.
+
+    ledgers/logrecs_<first number>_<last number>_page    `HEADER`, then one segment record per line
+
+A page stays in the segment list, and its header reads as segment version 255. A client that does not know pages
+therefore fails on it, and cannot take the remaining segments for the whole stream.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from ...errors import StreamMetadataError
+from .paths import completed_name
+
+HEADER = b"255;segment page v1, needs a newer client"
+SUFFIX = "_page"
+
+_NAME = re.compile(r"logrecs_(\d{18})_(\d{18})_page\Z", re.ASCII)
+
+
+def page_name(first: int, last: int) -> str:
+    return f"{completed_name(first)}_{last:018d}{SUFFIX}"
+
+
+def is_page(name: str) -> bool:
+    return name.endswith(SUFFIX)
+
+
+def page_numbers(name: str) -> range:
+    """Return the segment numbers of a page, given its name or path. Raises `StreamMetadataError`."""
+    match = _NAME.search(name)
+    if match is None or match[1] > match[2]:
+        raise StreamMetadataError(f"{name} is not a valid name for a segment page")
+    return range(int(match[1]), int(match[2]) + 1)
+
+
+def count_segments(names: Sequence[str]) -> int:
+    """Return how many segments a listing stands for."""
+    return len(names) + sum(len(page_numbers(name)) - 1 for name in names if name.endswith(SUFFIX))
+
+
+def encode_page(records: Sequence[bytes]) -> bytes:
+    return b"\n".join([HEADER, *records])
+
+
+def segment_records(name: str, data: bytes) -> list[bytes]:
+    """Return the segment records in one child of the segment list. Raises `StreamMetadataError`."""
+    if not is_page(name):
+        return [data]
+    header, *records = data.split(b"\n")
+    if header != HEADER:
+        raise StreamMetadataError(f"segment page {name} has the unknown header {header[:60]!r}; upgrade this client")
+    if len(records) != len(page_numbers(name)):
+        raise StreamMetadataError(f"segment page {name} is damaged: it has {len(records)} records")
+    return records

@@ -1,0 +1,72 @@
+"""Keeps the segment list short by moving the oldest segment records into pages (spec streams §4.5).
+
+One transaction deletes the records and creates their page, so each segment is listed exactly once at any time.
+Numbers, ledgers and positions do not change.
+
+Truncation runs without the stream's lock and may mark a record after it was read here. Every rewrite therefore applies
+the truncation mark itself, and commits only if the mark is unchanged.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ...errors import RecordRefused
+from ...metadata.tree import Create, Delete, Operation, RecordTree
+from ..dlsn import DLSN
+from ..formats.segment import SegmentMetadata, decode_segment, encode_segment
+from ..names.pages import encode_page, page_name
+from ..names.paths import COMPLETED, LogPaths
+from .choice import marks
+from .mark import Mark, load_mark
+
+PAGE_SEGMENTS = 500
+"""Segments per page, if one transaction holds that many."""
+
+UNPAGED = 50
+"""The newest completed segments keep their own records, so that a publisher never reads a page."""
+
+BACKLOG_PER_CALL = 2_000
+"""Segments paged per call in addition to those being added. Bounds the delay of one roll or publish."""
+
+
+def marked(segments: Sequence[SegmentMetadata], before: DLSN) -> list[SegmentMetadata]:
+    """Return completed segments as they are after truncation before a position."""
+    changed = {old.number: new for old, new in marks(segments, before)}
+    return [changed.get(segment.number, segment) for segment in segments]
+
+
+def create_page(paths: LogPaths, segments: Sequence[SegmentMetadata]) -> Create:
+    first, last = segments[0].number, segments[-1].number
+    assert [segment.number for segment in segments if segment.completed] == list(range(first, last + 1))
+    return Create(paths.segment(page_name(first, last)), encode_page([*map(encode_segment, segments)]))
+
+
+async def page_oldest(tree: RecordTree, paths: LogPaths, names: Sequence[str], added: int) -> None:
+    """Page the oldest segments of a listing. If truncation interferes, the rest is left for the next call."""
+    single = [name for name in names if name.removeprefix(COMPLETED).isdecimal()][:-UNPAGED]
+    del single[added + BACKLOG_PER_CALL :]
+    while len(single) >= PAGE_SEGMENTS:
+        mark = await load_mark(tree, paths)
+        records = [paths.segment(name) for name in single[:PAGE_SEGMENTS]]
+        segments = [decode_segment(node.data) for node in await tree.get_many(records) if node is not None]
+        first = int(single[0].removeprefix(COMPLETED))
+        if [each.number for each in segments if each.completed] != list(range(first, first + PAGE_SEGMENTS)):
+            return
+        try:
+            await _move(tree, paths, mark, records, marked(segments, mark.before))
+        except RecordRefused:
+            return
+        del single[:PAGE_SEGMENTS]
+
+
+async def _move(
+    tree: RecordTree, paths: LogPaths, mark: Mark, records: Sequence[str], segments: Sequence[SegmentMetadata]
+) -> None:
+    move: list[Operation] = [mark.unchanged, *map(Delete, records), create_page(paths, segments)]
+    half = len(records) // 2
+    if half and not tree.limits.hold(move):
+        await _move(tree, paths, mark, records[:half], segments[:half])
+        await _move(tree, paths, mark, records[half:], segments[half:])
+    else:
+        await tree.commit(move)
