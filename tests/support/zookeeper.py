@@ -33,8 +33,8 @@ SESSION_MS = 30_000
 class ServerThread:
     """A `LocalZooKeeper` with a loop of its own; its methods may be used from any loop."""
 
-    def __init__(self, directory: Path) -> None:
-        self.server = LocalZooKeeper(directory, durable=False)
+    def __init__(self, directory: Path, **options: Any) -> None:
+        self.server = LocalZooKeeper(directory, durable=False, **options)
         self._loop = asyncio.new_event_loop()
         self._thread = threading.Thread(target=self._loop.run_forever, name="zookeeper-server", daemon=True)
         self._thread.start()

@@ -123,7 +123,7 @@ class ZooKeeperDirectory:
         try:
             found = await self._zk.children(path, sync=True)
         except NoNode:
-            if mode is Mode.WRITABLE:
+            if mode is Mode.WRITABLE and not self._zk.pin.instance_id:  # Pulsar creates it with the first bookie
                 raise NotInitialized(f"there is no cluster: {path} is missing") from None
             return Versioned(frozenset(), 0)
         return await self._set(*found)

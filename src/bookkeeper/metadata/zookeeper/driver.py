@@ -10,6 +10,7 @@ session is in doubt, because another client may hold them by then.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar
 
@@ -21,6 +22,7 @@ from ..restores import RestoreRecords
 from ..uri import ServiceUri
 from .admin import ZooKeeperAdmin, ZooKeeperFlags
 from .cookies import ZooKeeperCookies
+from .credentials import Credentials
 from .discovery import AddressCache, ZooKeeperDirectory
 from .ids import ZooKeeperLedgerIds
 from .layout import ZooKeeperLayout
@@ -45,9 +47,10 @@ class ZooKeeperDriver:
         if uri.manager == "ms":
             raise Unsupported(f"{uri}: the ms ledger manager is not supported; use hierarchical")
         settings = ZooKeeperSettings.from_mapping(config or {})
+        credentials = Credentials(config or {}, os.environ)
         tasks = self._tasks = TaskScope(runtime, "zookeeper-driver")
         pacer = Pacer(runtime)
-        zk = self.zk = ZooKeeper(uri.connect_string, uri.path, settings, runtime, self)
+        zk = self.zk = ZooKeeper(uri.connect_string, uri.path, settings, credentials, runtime, self)
         self._listeners: dict[object, Callable[[SessionEvent], None]] = {}
         self._opened = False
         self.layout = ZooKeeperLayout(zk, uri.manager, settings)

@@ -108,7 +108,7 @@ class ZooKeeperLedgerIds:
             try:
                 return await self._draw_from(prefix)
             except LedgerIdOverflow:
-                await self._ensure(self._long_root)
+                await self._zk.ensure(self._long_root)
                 self._long = True
         return await self._allocate_long()
 
@@ -126,7 +126,7 @@ class ZooKeeperLedgerIds:
             hobs = self._hobs
             high = hobs[-1]
             try:
-                low = await self._draw(f"{self._hob_path(high)}/ID-", world=True)
+                low = await self._draw(f"{self._hob_path(high)}/ID-")
             except LedgerIdOverflow:
                 await self._add_hob(high + 1)
                 continue
@@ -150,12 +150,8 @@ class ZooKeeperLedgerIds:
         return sorted(int(match[1]) for name in names if (match := _HOB.fullmatch(name)))
 
     async def _add_hob(self, high: int) -> None:
-        await self._ensure(self._hob_path(high))
+        await self._zk.ensure(self._hob_path(high))
         self._hobs = None
-
-    async def _ensure(self, path: str) -> None:
-        """These nodes are open to all, whatever the security settings (spec metadata §4.4)."""
-        await self._zk.ensure(path, world=True)
 
     async def _drop_hobs(self, old: list[int]) -> None:
         for high in old:
@@ -172,9 +168,9 @@ class ZooKeeperLedgerIds:
             except NoNode:
                 await self._zk.ensure(prefix.rpartition("/")[0])
 
-    async def _draw(self, prefix: str, *, world: bool = False) -> int:
+    async def _draw(self, prefix: str) -> int:
         """Raises `LedgerIdOverflow` when the counter has run out, `NoNode` when there is none."""
-        path = await self._zk.create_sequential(prefix, world=world)
+        path = await self._zk.create_sequential(prefix)
         self._used.append(path)
         if len(self._used) == 1:
             self._tasks.spawn(self._drop_used(), name="drop-id-nodes")

@@ -17,6 +17,7 @@ import os
 import re
 import shutil
 import signal
+from collections.abc import Mapping
 from pathlib import Path
 
 from ...errors import ConfigurationError, ServiceUnavailable
@@ -118,7 +119,18 @@ class LocalZooKeeper:
     Without `durable` it does not wait for the disk: its data survives its own death, but not the machine's.
     """
 
-    def __init__(self, directory: str | Path, port: int = 0, *, durable: bool = True) -> None:
+    def __init__(
+        self,
+        directory: str | Path,
+        port: int = 0,
+        *,
+        durable: bool = True,
+        settings: Mapping[str, object] | None = None,
+        properties: Mapping[str, object] | None = None,
+    ) -> None:
+        """`settings` are added to zoo.cfg, and `properties` to the JVM's system properties."""
+        self._settings = settings or {}
+        self._properties = properties or {}
         self.directory = Path(directory).absolute()
         self.port = port or free_port()
         self._durable = durable
@@ -175,6 +187,7 @@ class LocalZooKeeper:
             "-XX:TieredStopAtLevel=1",
             f"-Dlog4j2.configurationFile={self.directory / 'log4j2.xml'}",
             f"-Dzookeeper.forceSync={'yes' if self._durable else 'no'}",
+            *(f"-D{key}={value}" for key, value in self._properties.items()),
         ]
 
     def _server(self) -> list[str]:
@@ -193,6 +206,7 @@ class LocalZooKeeper:
             f"maxSessionTimeout={MAX_SESSION_MS}\n"
             "maxClientCnxns=0\n"
             "4lw.commands.whitelist=srvr,ruok,wchc,wchs,cons\n"
+            + "".join(f"{key}={value}\n" for key, value in self._settings.items())
         )
         return ["org.apache.zookeeper.server.ZooKeeperServerMain", str(config)]
 

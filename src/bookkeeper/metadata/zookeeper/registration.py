@@ -83,7 +83,13 @@ class ZooKeeperRegistry:
         except NodeExists:
             pass
         except NoNode:
+            await self._create_directories()
+
+    async def _create_directories(self) -> None:
+        """Pulsar initialises a cluster with an instance id only."""
+        if not self._zk.pin.instance_id:
             raise NotInitialized(f"there is no cluster: {self._available} is missing") from None
+        await self._zk.ensure(self._readonly)
 
     async def _claim(self, path: str, data: bytes) -> None:
         """Create the node, or find it ours; another session's node has time to go from when it is first seen."""
@@ -111,13 +117,14 @@ class ZooKeeperRegistry:
             subscription.close()
 
     async def _create(self, path: str, data: bytes) -> bool:
-        """False if there is such a node now, be it ours."""
+        """False if the caller must look again: the node exists, perhaps as ours, or its parent was missing."""
         try:
             await self._zk.create(path, data, ephemeral=True)
         except NodeExists:
             return False
         except NoNode:
-            raise NotInitialized(f"there is no cluster: {self._available} is missing") from None
+            await self._create_directories()
+            return False
         return True
 
     async def _delete(self, path: str) -> None:

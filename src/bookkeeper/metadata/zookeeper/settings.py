@@ -32,8 +32,6 @@ class ZooKeeperSettings:
     connection at a larger one, so it is not sent."""
     secure: bool = False
     """zkEnableSecurity: nodes belong to their creator."""
-    auth: tuple[tuple[str, str], ...] = ()
-    """zkAuth: `scheme:credentials`, e.g. `digest:user:password`; the identity that `secure` needs."""
     address_tracking: bool = True
     """enableBookieAddressTracking: keep known bookie addresses up to date by watches."""
     ledger_manager_type: str | None = None
@@ -63,9 +61,6 @@ class ZooKeeperSettings:
         timeout = int(number("zkTimeout", 10000))
         if timeout <= 0:
             raise ConfigurationError("zkTimeout must be positive")
-        scheme, colon, credentials = str(conf.get("zkAuth") or "").partition(":")
-        if scheme and not colon:
-            raise ConfigurationError("zkAuth must be `scheme:credentials`, e.g. digest:user:password")
         prefix = str(conf.get("shadedLedgerManagerFactoryClassPrefix") or "dlshade.")
         return cls(
             timeout_ms=timeout,
@@ -77,7 +72,6 @@ class ZooKeeperSettings:
             max_in_flight=int(number("zkMaxOutstandingRequests", 64)),
             max_packet=int(number("zkJuteMaxBuffer", 1_048_575)),
             secure=flag("zkEnableSecurity", False),
-            auth=((scheme, credentials),) if scheme else (),
             address_tracking=flag("enableBookieAddressTracking", True),
             ledger_manager_type=conf.get("ledgerManagerType") or None,
             shaded_prefix=prefix if flag("allowShadedLedgerManagerFactoryClass", False) else None,

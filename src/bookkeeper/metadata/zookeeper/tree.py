@@ -108,7 +108,7 @@ class ZooKeeperTree(RecordTree):
         if not operations:
             return {}
         try:
-            results = await self._zk.transact(operations)
+            results = await self._zk.transact(operations, stream=True)
         except Refused as refused:
             conflict = _refusal(refused, operations[refused.step])
             if not refused.after_unknown:
@@ -203,7 +203,7 @@ class ZooKeeperTree(RecordTree):
                 session = self._zk.session
                 prefix = check_path(f"{directory}/{name(session.id)}")
                 try:
-                    path = await self._zk.create_sequential(prefix, data, retry=False)
+                    path = await self._zk.create_sequential(prefix, data, retry=False, stream=True)
                     right = self.members.hold(path)
                 except NoNode:
                     raise NoSuchRecord(f"there is no record {directory}", directory) from None

@@ -24,6 +24,7 @@ from bookkeeper.errors import (
 from bookkeeper.metadata.api import BookieServiceInfo, CheckKind, Endpoint, LedgerLayout, Mode
 from bookkeeper.metadata.formats.ledger import serialize
 from bookkeeper.metadata.formats.service_info import encode_service_info
+from bookkeeper.metadata.tree import Create
 from bookkeeper.metadata.zookeeper import ZooKeeperDriver
 from bookkeeper.types import BookieId
 from tests.support.waiting import until
@@ -542,13 +543,12 @@ async def test_nodes_belong_to_their_creator_when_security_is_on(cluster: Cluste
     """MF-12."""
     driver = await cluster.init(zkEnableSecurity="true", zkAuth="digest:bookkeeper:secret")
     await driver.ledgers.create(1, ledger(1))
-    await driver.zk.ensure(f"{cluster.root}/idgen-long/HOB-0000000001", world=True)
+    await driver.zk.ensure(f"{cluster.root}/idgen-long/HOB-0000000001")
     await driver.ids.allocate()
     await driver.underreplication.mark(1, [A])
     await driver.underreplication.set_lost_bookie_recovery_delay(5)
     await driver.registration.register(A, Mode.WRITABLE, info())
     await driver.cookies.create(A, b"x")
-    open_to_all = {"idgen-long", "idgen-long/HOB-0000000001", "underreplication/lostBookieRecoveryDelay"}
     pending = [""]
     seen = 0
     while pending:
@@ -557,11 +557,22 @@ async def test_nodes_belong_to_their_creator_when_security_is_on(cluster: Cluste
         full = f"{cluster.root}/{path}".rstrip("/")
         acls, _ = await asyncio.wrap_future(_acls(driver, full))
         seen += 1
-        assert [acl.id.scheme for acl in acls] == (["world"] if path in open_to_all else ["digest"]), path
+        assert [acl.id.scheme for acl in acls] == ["digest"], path
     assert seen > 15
     stranger = await cluster.open()
     with pytest.raises(Exception, match="NoAuth"):
         await stranger.ledgers.read(1)
+
+
+@pytest.mark.parametrize("mode", Mode)
+async def test_a_bookie_registers_in_a_cluster_that_has_only_an_instance_id(cluster: Cluster, mode: Mode) -> None:
+    tree = (await cluster.open()).tree
+    await tree.commit([Create(cluster.root), Create(f"{cluster.root}/INSTANCEID", b"from-pulsar")])
+    driver = await cluster.open()
+    assert not (await driver.discovery.list(mode)).value
+    await driver.cookies.create(A, b"x")
+    await driver.registration.register(A, mode, info())
+    assert (await driver.discovery.list(mode)).value == {A}
 
 
 def _acls(driver: ZooKeeperDriver, path: str) -> Any:

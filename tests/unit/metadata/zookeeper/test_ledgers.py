@@ -259,8 +259,8 @@ async def test_only_the_newest_id_counters_are_kept(cluster: Cluster) -> None:
     driver = await cluster.init()
     base = f"{cluster.root}/idgen-long"
     for number in range(1, 6):
-        await driver.zk.ensure(f"{base}/HOB-{number:010d}", world=True)
-    await driver.zk.ensure(f"{base}/HOB-x", world=True)
+        await driver.zk.ensure(f"{base}/HOB-{number:010d}")
+    await driver.zk.ensure(f"{base}/HOB-x")
     assert await driver.ids.allocate() == 5 << 32
 
     async def dropped() -> bool:
@@ -273,11 +273,11 @@ async def test_only_the_newest_id_counters_are_kept(cluster: Cluster) -> None:
 async def test_a_client_with_an_old_counter_does_not_bring_it_back(cluster: Cluster) -> None:
     driver = await cluster.init()
     base = f"{cluster.root}/idgen-long"
-    await driver.zk.ensure(f"{base}/HOB-0000000001", world=True)
+    await driver.zk.ensure(f"{base}/HOB-0000000001")
     assert await driver.ids.allocate() == 1 << 32
     await until(lambda: driver.zk.connected)
     await driver.zk.delete_tree(f"{base}/HOB-0000000001")
-    await driver.zk.ensure(f"{base}/HOB-0000000004", world=True)
+    await driver.zk.ensure(f"{base}/HOB-0000000004")
     assert await driver.ids.allocate() == 4 << 32
 
 

@@ -69,15 +69,15 @@ class RepairSwitches:
         """Set the delay unless it is set; False if it is."""
         await self._zk.ensure(self._base)
         try:
-            await self._zk.create(self._delay, encode_delay(seconds), world=True)
+            await self._zk.create(self._delay, encode_delay(seconds))
         except NodeExists as error:
             return error.after_unknown
         return True
 
     async def set_lost_bookie_recovery_delay(self, seconds: int) -> None:
-        await self._put(self._delay, encode_delay(seconds), world=True)
+        await self._put(self._delay, encode_delay(seconds))
 
-    async def _put(self, path: str, data: bytes, *, world: bool = False) -> None:
+    async def _put(self, path: str, data: bytes) -> None:
         """Overwrite or create."""
         while True:
             try:
@@ -87,7 +87,7 @@ class RepairSwitches:
                 pass
             await self._zk.ensure(self._base)
             try:
-                await self._zk.create(path, data, world=world)
+                await self._zk.create(path, data)
                 return
             except (NodeExists, NoNode):
                 continue  # another client wrote it meanwhile

@@ -3,6 +3,7 @@
 client         requests, sessions, and what happens when they end
 batching       calls of one loop iteration that share their work
 multi          concurrent requests sent as one
+handshake      SASL and digest authentication of each connection
 in_flight      requests that are not answered yet
 doubt          whether a session may be gone although no server could say so
 watch_point    one node that is watched

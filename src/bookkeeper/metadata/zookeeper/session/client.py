@@ -53,7 +53,7 @@ from kazoo.hosts import collect_hosts
 from kazoo.protocol import serialization as wire
 from kazoo.protocol.states import KazooState
 from kazoo.retry import KazooRetry
-from kazoo.security import CREATOR_ALL_ACL, OPEN_ACL_UNSAFE
+from kazoo.security import CREATOR_ALL_ACL, OPEN_ACL_UNSAFE, READ_ACL_UNSAFE
 
 from ....errors import MetadataError, NotInitialized, RecordTooLarge, ServiceUnavailable, SessionLost
 from ....runtime.api import Runtime, Workers
@@ -61,9 +61,11 @@ from ....runtime.tasks import TaskScope
 from ....runtime.waiting.rate_limit import RateLimit
 from ...identity import ClusterMismatch, ClusterPin
 from ...tree import Create, Delete, Operation, Write
+from ..credentials import Credentials
 from ..settings import ZooKeeperSettings
 from .batching import Batcher
 from .doubt import Doubt
+from .handshake import KAZOO_LOG, AuthenticatedConnection
 from .in_flight import InFlight
 from .keepalive import KeepAliveHandler
 from .multi import ALONE, Multi
@@ -146,6 +148,13 @@ _REFUSALS: tuple[tuple[type[Exception], type[Refused]], ...] = (
     (kz.NotEmptyError, NotEmpty),
 )
 
+_IDENTITIES = "the Client section of saslJaasConfigFile, zkTlsKeyStore, zkAuth or zkAclId"
+_REMEDIES = {
+    kz.NoAuthError: f"; the node's ACL excludes this client: use its creator's identity ({_IDENTITIES})",
+    kz.InvalidACLError: f"; zkEnableSecurity needs an identity ({_IDENTITIES})",
+    kz.SessionClosedRequireSaslError: f"; the server requires authentication ({_IDENTITIES})",
+}
+
 _NO_ANSWER = (
     kz.ConnectionLoss,
     kz.OperationTimeoutError,
@@ -195,7 +204,13 @@ class ZooKeeper:
     """One session with a ZooKeeper ensemble. All methods belong to the event loop that `open` ran on."""
 
     def __init__(
-        self, hosts: str, root: str, settings: ZooKeeperSettings, runtime: Runtime, observer: SessionObserver
+        self,
+        hosts: str,
+        root: str,
+        settings: ZooKeeperSettings,
+        credentials: Credentials,
+        runtime: Runtime,
+        observer: SessionObserver,
     ) -> None:
         self.root = root
         """The ledgers root path: parents are made below it only."""
@@ -205,22 +220,14 @@ class ZooKeeper:
         self._random = runtime.random("zookeeper-retry")
         self._timeout = settings.timeout_ms / 1000
         self._acl = CREATOR_ALL_ACL if settings.secure else OPEN_ACL_UNSAFE
-        self.operation_overhead = REQUEST_OVERHEAD if settings.secure else OPERATION_OVERHEAD
-        self._handler = KeepAliveHandler(runtime.now, _patience(self._timeout, servers=len(collect_hosts(hosts)[0])))
-        self._kazoo = KazooClient(
-            hosts=hosts,
-            timeout=self._timeout,
-            handler=self._handler,
-            auth_data=set(settings.auth),
-            connection_retry=KazooRetry(
-                max_tries=-1,
-                delay=RECONNECT_START_SECONDS,
-                max_delay=min(RECONNECT_MAX_SECONDS, self._timeout / 10),
-                max_jitter=0.4,
-            ),
-            command_retry=KazooRetry(max_tries=0),
-        )
-        self._kazoo.add_listener(self._on_state)
+        self._stream_acl = CREATOR_ALL_ACL + READ_ACL_UNSAFE if credentials.has_acl_id else self._acl
+        self.operation_overhead = REQUEST_OVERHEAD if settings.secure or credentials.has_acl_id else OPERATION_OVERHEAD
+        patience = _patience(self._timeout, servers=len(collect_hosts(hosts)[0]))
+        self._handler = KeepAliveHandler(runtime.now, patience, credentials.tls)
+        self._kazoo = self._new_client(hosts, credentials)
+        self._uses_tls = credentials.tls is not None
+        self._rejections: dict[str, str] = {}  # by server: why TLS or authentication failed since the last connection
+        self._connecting: asyncio.Timeout | None = None
         self._lane: Workers | None = None  # None: not opened
         self._points: dict[tuple[WatchKind, str], WatchPoint] = {}
         self._in_flight = InFlight(settings.max_in_flight)
@@ -236,6 +243,24 @@ class ZooKeeper:
         """How many sessions were lost so far."""
         self.session_id: int | None = None
 
+    def _new_client(self, hosts: str, credentials: Credentials) -> Any:
+        client = KazooClient(
+            hosts=hosts,
+            timeout=self._timeout,
+            handler=self._handler,
+            logger=KAZOO_LOG,
+            connection_retry=KazooRetry(
+                max_tries=-1,
+                delay=RECONNECT_START_SECONDS,
+                max_delay=min(RECONNECT_MAX_SECONDS, self._timeout / 10),
+                max_jitter=0.4,
+            ),
+            command_retry=KazooRetry(max_tries=0),
+        )
+        client._connection = AuthenticatedConnection(client, credentials, partial(self._post, self._rejected))
+        client.add_listener(self._on_state)
+        return client
+
     # --- life ---
 
     async def open(self) -> None:
@@ -249,17 +274,37 @@ class ZooKeeper:
         self._shared_fresh_instance = self._shared(partial(self._read_instance, sync=True))
         await self._lane.submit(self._kazoo.start_async)
         try:
-            async with asyncio.timeout(self._timeout):
-                await self._ready.wait()
+            await self._first_connection()
             with contextlib.suppress(ServiceUnavailable):  # the first operation then pins the cluster, or reports it
                 self.pin.check((await self.instance(attempts=1)).id)
-        except BaseException as error:
+        except BaseException:
             await self.close()
-            if isinstance(error, TimeoutError):
-                raise ServiceUnavailable(
-                    f"no ZooKeeper server answered within {self._timeout:g} s at {self.addresses}"
-                ) from None
             raise
+
+    async def _first_connection(self) -> None:
+        try:
+            async with asyncio.timeout(self._timeout) as self._connecting:
+                await self._ready.wait()
+        except TimeoutError:
+            if self._rejections:
+                raise ServiceUnavailable(f"cannot connect to ZooKeeper: {self._why_down()}") from None
+            hint = "check that this is its secureClientPort, and that it accepts zkTlsKeyStore"
+            raise ServiceUnavailable(
+                f"no ZooKeeper server answered within {self._timeout:g} s at {self.addresses}; "
+                f"{hint if self._uses_tls else 'if it is running and requires TLS, set zkTls'}"
+            ) from None
+        finally:
+            self._connecting = None
+
+    def _rejected(self, server: str, cause: str) -> None:
+        """TLS or authentication failed. `open` stops waiting once it has failed with every server."""
+        self._rejections[server] = cause
+        waiting = self._connecting
+        if waiting is not None and not waiting.expired() and len(self._rejections) >= len(self._kazoo.hosts):
+            waiting.reschedule(self._loop.time())
+
+    def _why_down(self) -> str:
+        return "; ".join(f"{server}: {cause}" for server, cause in self._rejections.items()) or "the connection is down"
 
     async def close(self) -> None:
         """End the session: pending operations fail, ephemerals vanish, watches fire a last time. Idempotent."""
@@ -330,6 +375,7 @@ class ZooKeeper:
         self._forget_instance()
         if state == KazooState.CONNECTED:
             self._doubt.end()
+            self._rejections.clear()
             self.session_id = session_id
             self._ready.set()
             self._observer.connected()
@@ -448,17 +494,10 @@ class ZooKeeper:
         )
         return sorted(names), stat
 
-    async def create(
-        self,
-        path: str,
-        data: bytes = b"",
-        *,
-        ephemeral: bool = False,
-        world: bool = False,
-    ) -> None:
-        """Create a node. `world`: open to all, even with security on. Raises `NodeExists`, `NoNode` (parent)."""
+    async def create(self, path: str, data: bytes = b"", *, ephemeral: bool = False) -> None:
+        """Create a node. Raises `NodeExists`, `NoNode` (parent)."""
         size = self._check_size([(path, data)])
-        acl = self._acl_for(world)
+        acl = self._acl
         await self._call(
             path,
             lambda: self._kazoo.create_async(path, data, acl=acl, ephemeral=ephemeral),
@@ -468,7 +507,7 @@ class ZooKeeper:
         )
 
     async def create_sequential(
-        self, prefix: str, data: bytes = b"", *, world: bool = False, retry: bool = True
+        self, prefix: str, data: bytes = b"", *, retry: bool = True, stream: bool = False
     ) -> str:
         """Create an ephemeral node with a number after `prefix`; returns its path.
 
@@ -476,7 +515,7 @@ class ZooKeeper:
         reported as `ServiceUnavailable(maybe_applied=True)`, for the caller to look into. Raises `NoNode` (parent).
         """
         size = self._check_size([(prefix, data)])
-        acl = self._acl_for(world)
+        acl = self._acl_for(stream)
         path: str = await self._call(
             prefix,
             lambda: self._kazoo.create_async(prefix, data, acl=acl, ephemeral=True, sequence=True),
@@ -487,12 +526,12 @@ class ZooKeeper:
         )
         return path
 
-    async def ensure(self, path: str, *, world: bool = False) -> None:
+    async def ensure(self, path: str) -> None:
         """Create a node without data and its missing parents; existing ones are fine. Raises `NotInitialized`."""
-        await self.create_with_parents(path, world=world, exist_ok=True)
+        await self.create_with_parents(path, exist_ok=True)
 
     async def create_with_parents(
-        self, path: str, data: bytes = b"", *, ephemeral: bool = False, world: bool = False, exist_ok: bool = False
+        self, path: str, data: bytes = b"", *, ephemeral: bool = False, exist_ok: bool = False
     ) -> None:
         """Create a node, and its parents as far as they are missing. Raises `NodeExists` unless `exist_ok`.
 
@@ -504,14 +543,14 @@ class ZooKeeper:
         unknown = False
         while True:
             try:
-                return await self.create(path, data, ephemeral=ephemeral, world=world)
+                return await self.create(path, data, ephemeral=ephemeral)
             except NodeExists as error:
                 if exist_ok:
                     return None
                 raise NodeExists(path, unknown or error.after_unknown) from None
             except NoNode as error:
                 unknown = unknown or error.after_unknown
-                await self.create_with_parents(path.rpartition("/")[0], world=world, exist_ok=True)
+                await self.create_with_parents(path.rpartition("/")[0], exist_ok=True)
 
     async def set(self, path: str, data: bytes, version: int = ANY_VERSION) -> Stat:
         """Write; returns the new stat. Raises `BadVersion`, `NoNode`."""
@@ -548,7 +587,12 @@ class ZooKeeper:
                 continue  # another client put a node there meanwhile
 
     async def transact(
-        self, operations: Sequence[Operation], *, session: Session | None = None, own: str | None = None
+        self,
+        operations: Sequence[Operation],
+        *,
+        session: Session | None = None,
+        own: str | None = None,
+        stream: bool = False,
     ) -> list[Any]:
         """Carry out all or none, in this order; what the server answers to each, nothing if that was lost for good.
 
@@ -563,7 +607,7 @@ class ZooKeeper:
             transaction = self._kazoo.transaction()
             for step in operations:
                 if isinstance(step, Create):
-                    transaction.create(step.path, step.data, acl=self._acl)
+                    transaction.create(step.path, step.data, acl=self._acl_for(stream))
                 elif isinstance(step, Write):
                     transaction.set_data(step.path, step.data, step.expected)
                 elif isinstance(step, Delete):
@@ -615,8 +659,9 @@ class ZooKeeper:
             )
         return size
 
-    def _acl_for(self, world: bool) -> Any:
-        return OPEN_ACL_UNSAFE if world else self._acl
+    def _acl_for(self, stream: bool) -> Any:
+        """`stream`: the node belongs to the record tree, where DistributedLog's ACL applies."""
+        return self._stream_acl if stream else self._acl
 
     async def _watched(
         self, kind: WatchKind, path: str, changed: Changed | None, call: str, sync: bool = False, **options: Any
@@ -718,7 +763,7 @@ class ZooKeeper:
             await self._connection(wait)
             self._check_session(session, path)
             generation = self.generation
-            problem: object = "the connection is down"
+            problem: str | None = None
             if self.connected:
                 sent = False
                 try:
@@ -746,10 +791,10 @@ class ZooKeeper:
                 raise ServiceUnavailable(self._no_response(path, problem), maybe_applied=unknown)
             wait = await self._back_off(attempt)
 
-    def _no_response(self, path: str, problem: object) -> str:
+    def _no_response(self, path: str, problem: str | None) -> str:
         if self._closing:
             return f"the metadata driver is closed ({path})"
-        return f"ZooKeeper at {self.addresses} did not respond for {path}: {problem}"
+        return f"ZooKeeper at {self.addresses} did not respond for {path}: {problem or self._why_down()}"
 
     def _check_session(self, session: Session | None, path: str) -> None:
         """Raises `SessionLost` if it has ended. Asks kazoo too, whose thread learns of a new session before the loop
@@ -771,7 +816,8 @@ class ZooKeeper:
         for kind, refusal in _REFUSALS:
             if isinstance(error, kind):
                 return refusal(path, unknown)
-        return ServiceUnavailable(f"ZooKeeper refused {path}: {type(error).__name__}", maybe_applied=unknown)
+        remedy = _REMEDIES.get(type(error), "")
+        return ServiceUnavailable(f"ZooKeeper refused {path}: {type(error).__name__}{remedy}", maybe_applied=unknown)
 
     def _checked(self, result: Any, path: str, unknown: bool) -> Any:
         """A transaction answers with a list that holds the errors, first the one that made it fail."""

@@ -41,6 +41,7 @@ from typing import Any
 from kazoo.handlers.threading import AsyncResult, SequentialThreadingHandler
 
 from ....runtime import guarded
+from ....security.tls import TlsContext
 
 READ_AT_ONCE = 64 << 10
 """Bytes of answers that are taken from the system at once."""
@@ -59,6 +60,10 @@ class Line:
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._line, name)
+
+    def shutdown(self, how: int) -> None:
+        """Bypasses `SSLSocket.shutdown`, after which a concurrent write would be sent as plaintext."""
+        socket.socket.shutdown(self._line, how)
 
     def pending(self) -> int:
         """Bytes that can be had without waiting: then kazoo does not wait for more."""
@@ -85,10 +90,11 @@ class _Result(AsyncResult):  # type: ignore[misc]  # kazoo has no types
 class KeepAliveHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kazoo has no types
     """kazoo's thread handler, taking note of the traffic. Written by kazoo's connection thread, read by the loop."""
 
-    def __init__(self, clock: Callable[[], float], patience: float) -> None:
+    def __init__(self, clock: Callable[[], float], patience: float, tls: TlsContext | None = None) -> None:
         """`patience`: seconds until a new connection is given up that is not made, or brings no answer."""
         super().__init__()
         self._clock = clock
+        self._tls = tls
         self._patience = patience
         self._wake_sockets: tuple[Any, ...] = ()
         self._socket: Line | None = None
@@ -107,7 +113,11 @@ class KeepAliveHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kaz
             raise ConnectionAbortedError("closing")
         self._in_service = False
         timeout = self._patience if timeout is None else min(timeout, self._patience)
-        self._socket = Line(super().create_connection(*args, timeout=timeout, **kwargs))
+        connection = super().create_connection(*args, timeout=timeout, **kwargs)
+        if self._tls is not None:
+            with connection:  # wrapping detaches it, so this closes it only after a failure
+                connection = self._tls.current().wrap_socket(connection, server_hostname=kwargs["hostname"])
+        self._socket = Line(connection)
         return self._socket
 
     def async_result(self) -> Any:
