@@ -85,6 +85,9 @@ def plain_errors() -> Iterator[None]:
 
 
 _RAISED = re.compile(r"(?!org\.|java\.)[\w.]*(Error|Exception): ")
+_JAVA_CAUSE = re.compile(r"^(?:Caused by)?: ([\w.$]+.*(?:\n(?!\tat |Caused by).+)*)", re.MULTILINE)
+_DETAILS = re.compile(r";\n|\n\n|\n\tat |\n== ")
+"""What follows a message: a query plan or a stack trace."""
 _OURS = re.compile(r"\bbookkeeper(?:\.\w+)*\.(\w+): (.*)")
 
 
@@ -93,7 +96,11 @@ def from_spark(error: BaseException) -> BookKeeperError:
     text = str(error)
     ours = _OURS.search(text)
     if ours is not None:
-        return JobError(ours[2].strip())
+        return JobError(ours[2].strip().removesuffix(" SQLSTATE: P0001"))  # SQL's raise_error appends this
     lines = text.strip().splitlines() or [type(error).__name__]
     raised = [line for line in lines if _RAISED.match(line)]  # a worker's traceback ends with such a line
-    return JobError((raised or lines)[-1 if raised else 0].strip())
+    if raised:
+        return JobError(raised[-1].strip())
+    causes = _JAVA_CAUSE.findall(text) or [_DETAILS.split(text.strip() or lines[0])[0]]
+    outer, root = (" ".join(cause.split()) for cause in (causes[0], causes[-1]))
+    return JobError(outer if root in outer else f"{outer}; caused by: {root}")
