@@ -93,6 +93,6 @@ async def open_peers(runtime: Runtime, config: ServerConfiguration, own: BookieI
 
     Raises `MetadataError`, `BKError`, `ConfigurationError`.
     """
-    settings = config.client_settings()
+    settings = config.system_client_settings()
     async with connect(configured_service_uri(config), config=settings, runtime=runtime) as client:
         yield ClientPeers(client, runtime, own)

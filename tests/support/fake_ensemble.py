@@ -221,6 +221,9 @@ class FakeBookies:
         self.protocol = "auto"
         self.departures = Departures()
 
+    def handshake_failure(self, bookies):
+        return ""
+
     def open_add_channel(
         self, bookie: BookieId, ledger_id: int, sink: AddSink, *, version: int, owner: ChannelOwner | None = None
     ) -> FakeChannel:

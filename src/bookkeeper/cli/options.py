@@ -36,7 +36,7 @@ JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 class PasswordOptions:
     """A ledger's password, given directly or in a file."""
 
-    password: PasswordOption = ""
+    password: PasswordOption = dataclasses.field(default="", repr=False)
     password_file: PasswordFileOption = None
 
     def secret(self) -> bytes:

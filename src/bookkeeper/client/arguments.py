@@ -7,7 +7,7 @@ wanted. Python would take many of them for something else: `bytes(3)` is three z
 from __future__ import annotations
 
 from collections.abc import AsyncIterable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, NoReturn
 
 from ..errors import IncorrectParameterError, NoSuchLedgerOnMetadataError, WrongTypeError
@@ -95,7 +95,7 @@ class LedgerShape:
     """What a new ledger is to be like."""
 
     quorums: Quorums
-    password: bytes
+    password: bytes = field(repr=False)
     digest: DigestType
     custom_metadata: Mapping[str, bytes]
 

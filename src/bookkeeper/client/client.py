@@ -27,6 +27,7 @@ from typing import Any, NamedTuple, Self, TypeVar
 from ..config import ClientConfiguration
 from ..errors import (
     BKError,
+    BookieUnavailableError,
     BookKeeperError,
     ClientClosedError,
     DigestMismatchError,
@@ -39,6 +40,7 @@ from ..errors import (
     NotEnoughBookiesError,
     ReadError,
     RequestTimeoutError,
+    SecurityError,
     UnauthorizedError,
     from_code,
 )
@@ -115,7 +117,7 @@ def connect(
     """Create a client for the cluster whose metadata store is at `uri`.
 
     Use `async with bookkeeper.connect(...) as bk`, or await the result and call `close` later. The call itself does no
-    I/O.
+    network I/O.
 
     - `uri`: for example `zk://host:2181/ledgers` or `sqlite:///path/meta.db`. Defaults to `config.metadataServiceUri`.
     - `config`: client settings, such as timeouts, limits and placement.
@@ -200,6 +202,7 @@ class BookKeeper:
         self._home.settle()
         try:
             await self._driver.open()
+            self._bookies.start()
             await self._placement.start(self._tasks)
             self._tasks.spawn(self._follow_addresses(), name="addresses of bookies")
             if self._config.bookieHealthCheckEnabled:
@@ -689,11 +692,25 @@ class BookKeeper:
     async def bookie_space(self, bookie: BookieId) -> BookieInfo | None:
         """Return the disk space of one bookie, or None if it does not respond."""
         try:
-            response = await self._ask(bookie, GetBookieInfoRequest(TOTAL_CAPACITY | FREE_SPACE))
+            return await self.check_bookie(bookie)
         except ClientClosedError:
             raise
         except BKError:
             return None
+
+    async def check_bookie(self, bookie: BookieId) -> BookieInfo:
+        """Return the disk space of one bookie, or raise the reason why it cannot be asked.
+
+        Raises `SecurityError` if TLS or authentication fails, and other `BKError`s if the bookie does not respond.
+        """
+        try:
+            response = await self._ask(bookie, GetBookieInfoRequest(TOTAL_CAPACITY | FREE_SPACE))
+        except UnauthorizedError:
+            raise SecurityError("the bookie requires TLS or authentication", bookie=bookie) from None
+        except BookieUnavailableError:
+            if cause := self._bookies.handshake_failure([bookie]):
+                raise SecurityError(cause, bookie=bookie) from None
+            raise
         assert isinstance(response, GetBookieInfoResponse)
         return BookieInfo(response.total_disk_capacity or 0, response.free_disk_space or 0)
 

@@ -7,7 +7,7 @@ One `ClientContext` per client object. The connections (`wire.pool`) implement `
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
 from weakref import WeakSet
@@ -32,6 +32,9 @@ from .wire.departures import Departures
 
 class BookieClient(Protocol):
     """Connections to bookies."""
+
+    def handshake_failure(self, bookies: Iterable[BookieId]) -> str:
+        """Why TLS or authentication fails with one of these bookies; empty if it does not."""
 
     def open_add_channel(
         self, bookie: BookieId, ledger_id: int, sink: AddSink, *, version: int, owner: ChannelOwner | None = None

@@ -116,6 +116,7 @@ class _Attempt:
         self._context = context
         self._metadata = metadata
         self._ledger_id = metadata.ledger_id
+        self._bookies = metadata.ensembles[max(metadata.ensembles)]
         self._digest = digest
         self._master_key = master_key
         self._distribution = Distribution(*metadata.quorums)
@@ -184,7 +185,8 @@ class _Attempt:
                 case Close():
                     self._result.set_result(action)
                 case Fail():
-                    error = from_code(action.code, "recovery failed", ledger_id=self._ledger_id)
+                    cause = self._context.bookies.handshake_failure(self._bookies)
+                    error = from_code(action.code, cause or "recovery failed", ledger_id=self._ledger_id)
                     self._result.set_exception(error)
 
     def _send(self, bookie: BookieId, message: Request, on_answer: _OnAnswer) -> None:

@@ -111,7 +111,7 @@ class AddRequest(Urgency):
     ledger_id: int
     entry_id: int
     entry: bytes
-    master_key: bytes
+    master_key: bytes = field(repr=False)
     flags: int = 0
     write_flags: int = 0
 
@@ -125,7 +125,7 @@ class AddRun:
     """
 
     ledger_id: int
-    master_key: bytes
+    master_key: bytes = field(repr=False)
     flags: int
     write_flags: int
     version: int
@@ -147,7 +147,7 @@ class MixedAdds:
 
     version: int
     ledger_ids: Sequence[int]
-    master_keys: Sequence[bytes]
+    master_keys: Sequence[bytes] = field(repr=False)
     entry_ids: Sequence[int]
     lacs: Sequence[int]
     """The LAC field of each entry."""
@@ -210,7 +210,7 @@ class ReadRequest(Urgency):
     ledger_id: int
     entry_id: int
     flags: int = 0
-    master_key: bytes | None = None
+    master_key: bytes | None = field(default=None, repr=False)
     previous_lac: int | None = None
     timeout_ms: int | None = None
 
@@ -225,13 +225,13 @@ class BatchReadRequest(Message):
     max_count: int
     max_size: int
     flags: int = 0
-    master_key: bytes | None = None
+    master_key: bytes | None = field(default=None, repr=False)
 
 
 @dataclass(slots=True)
 class AuthRequest(Urgency):
     plugin: str
-    payload: bytes
+    payload: bytes = field(repr=False)
 
 
 @dataclass(slots=True)
@@ -243,7 +243,7 @@ class StartTlsRequest(V3Request):
 class WriteLacRequest(V3Request):
     ledger_id: int
     lac: int
-    master_key: bytes
+    master_key: bytes = field(repr=False)
     body: bytes
 
 
@@ -329,7 +329,7 @@ class BatchReadResponse(Answer):
 @dataclass(slots=True)
 class AuthResponse(Answer):
     plugin: str
-    payload: bytes
+    payload: bytes = field(repr=False)
     priority: int = field(default=0, kw_only=True)
 
 

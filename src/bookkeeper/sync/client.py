@@ -232,6 +232,10 @@ class BookKeeper(ClosedAtExit, Blocking):
         """Return the disk space of one bookie, or None if it does not respond."""
         return self._call(self._client.bookie_space(bookie), timeout)
 
+    def check_bookie(self, bookie: BookieId, *, timeout: float | None = None) -> BookieInfo:
+        """Return the disk space of one bookie, or raise the reason why it cannot be asked, such as `SecurityError`."""
+        return self._call(self._client.check_bookie(bookie), timeout)
+
     def bookie_info(self, *, timeout: float | None = None) -> dict[BookieId, BookieInfo]:
         """Return the disk space of each registered bookie that responds."""
         return self._call(self._client.bookie_info(), timeout)

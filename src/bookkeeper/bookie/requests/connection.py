@@ -348,8 +348,8 @@ class BookieConnection(asyncio.Protocol):
             self.send(reply.plain(Status.EBADVERSION))
             return
         match handler.way:
-            case Way.AUTH:
-                self._answer_auth(reply)
+            case Way.AUTH:  # none is needed, or `handshake` has completed it (spec wire-protocol §7.2)
+                self.send(reply.auth(Status.EOK, AUTH_DISABLED_PLUGIN, b""))
             case Way.REFUSED:
                 self.send(reply.plain(Status.EBADREQ))
             case Way.ADD:
@@ -368,25 +368,6 @@ class BookieConnection(asyncio.Protocol):
         serve = HANDLERS[type(reply.request)].serve
         assert serve is not None
         return serve(self._service, self, reply)
-
-    def _answer_auth(self, reply: Reply[m.AuthRequest]) -> None:
-        """Authentication is off: say so (spec wire-protocol §7.2)."""
-        request = reply.request
-        if reply.protocol == V2:
-            self.send(v2.encode_response(m.AuthResponse(Status.EOK, AUTH_DISABLED_PLUGIN, b"", version=V2)))
-            return
-        self.send(
-            v3.encode_response(
-                m.AuthResponse(
-                    Status.EOK,
-                    AUTH_DISABLED_PLUGIN,
-                    b"",
-                    txn_id=request.txn_id,
-                    priority=request.priority,
-                    version=request.version,
-                )
-            )
-        )
 
     def _single_add(self, batch: AddBatch, reply: Reply[m.AddRequest]) -> None:
         request = reply.request

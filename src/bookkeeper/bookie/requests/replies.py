@@ -84,6 +84,14 @@ class Reply(Generic[R]):
         response.version = self.version
         return self.encode(response)
 
+    def auth(self, status: Status, plugin: str, payload: bytes) -> bytes:
+        """The bytes of a response to AUTH. In v3 it copies the request's header."""
+        request: Any = self.request
+        version = request.version if self.protocol == V3 else V2
+        return self.encode(
+            m.AuthResponse(status, plugin, payload, txn_id=request.txn_id, priority=request.priority, version=version)
+        )
+
     def encode(self, response: Response) -> bytes:
         """The bytes of a response to this request."""
         return v3.encode_response(response) if self.protocol == V3 else v2.encode_response(response)

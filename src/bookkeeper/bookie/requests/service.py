@@ -22,6 +22,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Protocol
 
 from ...runtime import TaskScope
+from ...security.settings import BookieSecurity
 from ..ground import Ground
 from ..sharing.admission import Admission, Connected
 from ..sharing.log_rate import LogRate
@@ -29,6 +30,7 @@ from ..sharing.memory import Account, Holder, Peer, RequestMemory, largest_messa
 from ..sharing.shares import Shares
 from ..sharing.turns import Turns
 from .adds import AddPath
+from .handshake import Handshake, Handshakes
 from .incoming import Incoming
 from .journaled import JournalPath
 from .reads import ReadPath
@@ -67,6 +69,11 @@ class ServedConnection(Connected, Holder, Protocol):
         """Close after what was sent has gone out."""
 
 
+class _Refusal(asyncio.Protocol):
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        transport.close()
+
+
 class RequestService:
     """Serves the requests of all connections."""
 
@@ -95,8 +102,21 @@ class RequestService:
         self.turns: Turns = Turns(runtime, config.peerLoopSharePercent / 100)
         self.nobody: Peer = Peer("")
         """The peer of a connection that is not made yet."""
+        self.handshakes: Handshakes | None = None
 
     # --- connections -----------------------------------------------------------------------------------------
+
+    def secured(
+        self, security: BookieSecurity, connection: Callable[[], asyncio.Protocol]
+    ) -> Callable[[], asyncio.Protocol]:
+        """The protocol factory for the listener: `connection`, behind a handshake if `security` needs one."""
+        security.warn(self.config)
+        if security.tls is None and security.provider is None:
+            return connection
+        assert not self.serving
+        self.handshakes = handshakes = Handshakes(self.runtime, self.config, self.stats, security, connection)
+        self._admission = Admission(self.config, self.runtime.open_files_limit() - handshakes.limit)
+        return lambda: Handshake(handshakes) if self.serving else _Refusal()
 
     def start(self) -> None:
         """Accept connections from now on."""
@@ -159,6 +179,8 @@ class RequestService:
         """Drop all connections and end all tasks."""
         self.drop_connections()
         await self._scope.close()
+        if self.handshakes is not None:
+            await self.handshakes.close()
         await self.reads.close()
 
     async def _watch_connections(self) -> None:

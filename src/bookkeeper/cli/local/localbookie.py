@@ -19,6 +19,7 @@ from ...version import install_hint
 from ..jobs import cli_errors
 from ..output import EXIT_USAGE, console, counted, execute, fail, remark, set_up_logging
 from ..session import Stop, stoppable
+from . import tls as local_tls
 from .cluster import LocalCluster
 from .spark_cluster import LocalSpark
 
@@ -43,6 +44,9 @@ def localbookie(
         int,
         typer.Option("--spark", min=0, max=16, help="Also start a Spark master with N workers (needs a JDK 17+)."),
     ] = 0,
+    tls: Annotated[
+        bool, typer.Option("--tls", help="Require mutual TLS with generated certificates, and print client settings.")
+    ] = False,
 ) -> None:
     """Run a cluster of bookies on this machine until it is stopped.
 
@@ -60,6 +64,8 @@ def localbookie(
         key = "autoRecoveryDaemonEnabled"
         settings = {key: "true" if autorecovery else os.environ.get(f"BK_{key}", "false")}
         with cli_errors():
+            if tls or local_tls.enabled(chosen):
+                settings |= local_tls.bookie_settings(chosen)
             if spark:
                 require_packages()
                 require_java()
@@ -123,15 +129,21 @@ async def _store(directory: Path, zookeeper: bool) -> AsyncIterator[str]:
 
 
 def _introduce(cluster: LocalCluster, spark: LocalSpark | None) -> None:
+    tls = (
+        local_tls.write_client_settings(cluster.directory, cluster.uri) if local_tls.enabled(cluster.directory) else ""
+    )
     console.print(f"metadataServiceUri={cluster.uri}", markup=False, soft_wrap=True)
     if spark is not None:
         console.print(f"master={spark.url}", markup=False, soft_wrap=True)
+    if tls:
+        console.print(tls, markup=False, soft_wrap=True)
     for name in cluster.left_out:
         remark(f"bookie {name} in this directory is not started: entries stored only there are unavailable")
     remark(
         f"{counted(len(cluster.bookies), 'bookie is running', 'bookies are running')}: "
         f"{', '.join(bookie.id for bookie in cluster.bookies)}\n"
         f"connect with:  export BOOKKEEPER_URI='{cluster.uri}'{f' MASTER={spark.url}' if spark else ''}\n"
+        + (f"and for TLS:   export BOOKIE_CONF='{cluster.directory / local_tls.CLIENT_CONF}'\n" if tls else "")
         + (f"Spark, {counted(spark.workers, 'worker')}: {spark.page}\n" if spark else "")
         + "Ctrl-C stops them (in the background: kill %1)."
     )

@@ -431,6 +431,8 @@ class AddPipeline:
 
     def _why_no_quorum(self) -> str:
         failed = self.keeper.unreplaced(self.keeper.ensemble).values()
+        if cause := self._context.bookies.handshake_failure(failed):
+            return f"not enough bookies accept this client for ack quorum {self.outbox.schedule.ack_quorum}: {cause}"
         why = (
             f"not enough writable bookies for ack quorum {self.outbox.schedule.ack_quorum}: {', '.join(failed)} failed "
             "and there is no spare; restart or add bookies"

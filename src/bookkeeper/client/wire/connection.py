@@ -39,6 +39,7 @@ from ...errors import (
     FrameTooLargeError,
     ProtocolError,
     RequestTimeoutError,
+    SecurityError,
     TooManyRequestsError,
 )
 from ...protocol.frames import Acks, PackedAcks, ResponseStream
@@ -119,11 +120,13 @@ class Connection(asyncio.Protocol):
         except Exception as error:  # UnicodeError for a name that cannot be one, for example
             if not isinstance(error, OSError | BookKeeperError):
                 log.warning("connecting to bookie %s: unexpected error", self.bookie, exc_info=True)
-            self._cannot_connect(str(error) or type(error).__name__)
+            self._cannot_connect(str(error) or type(error).__name__, error)
 
-    def _cannot_connect(self, why: str) -> None:
+    def _cannot_connect(self, why: str, cause: Exception | None = None) -> None:
         self.count_failures(BookieUnavailableError.code)
         error = BookieUnavailableError(f"cannot connect: {why}", bookie=self.bookie)
+        if isinstance(cause, SecurityError):  # still "unavailable": one bad certificate must not stop a writer
+            error.__cause__ = cause
         self._end(error, ConnectionEvent.UNREACHABLE)
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -176,8 +179,8 @@ class Connection(asyncio.Protocol):
                 route.detach(error)
         self.routes.clear()
         self._routes_in_use.clear()
-        too_large = isinstance(error.__cause__, FrameTooLargeError)
-        self._fail_requests(ExplainedCode(error.code, error.args[0]) if too_large else error.code)
+        explained = isinstance(error.__cause__, FrameTooLargeError | SecurityError)
+        self._fail_requests(ExplainedCode(error.code, error.args[0]) if explained else error.code)
 
     def count_failures(self, code: int, count: int = 1) -> None:
         """The bookie refused so many requests, did not answer them in time, or could not be connected to."""

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from ...config import ClientConfiguration
-from ...errors import BookieUnavailableError
+from ...errors import BookieUnavailableError, SecurityError
 from ...metadata.api import BookieDirectory
 from ...metadata.formats.service_info import legacy_service_info
 from ...runtime import Runtime, SocketOptions, TaskScope
@@ -14,6 +16,11 @@ from ...runtime.awake import AwakeClock
 from ...types import BookieId
 from .arrivals import Arrivals
 from .departures import Departures
+
+if TYPE_CHECKING:
+    from .handshake import SecureConnector
+
+log = logging.getLogger(__name__)
 
 DEFAULT_TICK_SECONDS = 1.0
 """How often overdue requests are looked for when `timeoutMonitorIntervalSec` does not say."""
@@ -39,6 +46,15 @@ def tick_seconds(config: ClientConfiguration) -> float:
         config.clientConnectTimeoutMillis / 1000,
     ]
     return min([DEFAULT_TICK_SECONDS, *(timeout / 2 for timeout in timeouts if timeout > 0)])
+
+
+def _secure_connector(runtime: Runtime, config: ClientConfiguration, tasks: TaskScope) -> SecureConnector | None:
+    if not (config.tlsProviderFactoryClass or config.clientAuthProviderFactoryClass or config.tlsTrustStore):
+        return None
+    from .handshake import SecureConnector  # keeps the start of plaintext clients fast
+
+    connector = SecureConnector(runtime, config, tasks)
+    return connector if connector.security.tls or connector.security.provider else None
 
 
 class Dialer:
@@ -72,6 +88,18 @@ class Dialer:
             user_timeout_ms=config.clientTcpUserTimeoutMillis,
         )
         self._last_txn_id = 0
+        self._secure = _secure_connector(runtime, config, self.tasks)
+        self.handshake_failures: dict[BookieId, str] = {}
+        """The cause, for each bookie whose last connection failed in TLS or authentication."""
+
+    def start(self) -> None:
+        if self._secure is not None:
+            self._secure.start()
+
+    async def close(self) -> None:
+        await self.tasks.close()
+        if self._secure is not None:
+            await self._secure.threads.close()
 
     def next_txn_id(self) -> int:
         """A transaction id: unique in this client, so that an answer can never be taken for another request's."""
@@ -89,7 +117,20 @@ class Dialer:
         Raises `OSError`, `BookKeeperError`, and what others raise for a name that cannot be resolved.
         """
         host, port = await self.address_of(bookie)
-        await self.runtime.network.connect(host, port, lambda: protocol, timeout=None, options=self._options)
+        if self._secure is None:
+            await self.runtime.network.connect(host, port, lambda: protocol, timeout=None, options=self._options)
+            return host, port
+        try:
+            await self._secure.connect(host, port, protocol, self._options)
+        except SecurityError as error:
+            if self.handshake_failures.get(bookie) != str(error):
+                log.warning("cannot connect to bookie %s: %s", bookie, error)
+            self.handshake_failures[bookie] = str(error)
+            raise
+        except OSError:
+            self.handshake_failures.pop(bookie, None)
+            raise
+        self.handshake_failures.pop(bookie, None)
         return host, port
 
     async def address_of(self, bookie: BookieId) -> tuple[str, int]:

@@ -4,8 +4,7 @@
     connected   frames go out, answers come in
     closed      everything outstanding has failed; the pool makes a new connection at the next use
 
-A connection lives once, and nothing leads back. There is no state for authentication: bookies that ask for it are not
-supported yet, so being asked is an end.
+A connection lives once, and nothing leads back. TLS and authentication are part of connecting (`handshake`).
 """
 
 from __future__ import annotations

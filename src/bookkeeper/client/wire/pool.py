@@ -17,7 +17,7 @@ Theory of operation
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from ...config import ClientConfiguration
 from ...errors import BKError, BookieUnavailableError, BookKeeperError, ClientClosedError, IllegalOpError, from_code
@@ -83,6 +83,15 @@ class ConnectionPool:
     def departures(self) -> Departures:
         """When frames leave."""
         return self._dialer.departures
+
+    def start(self) -> None:
+        """Start renewing credentials, where they need it."""
+        self._dialer.start()
+
+    def handshake_failure(self, bookies: Iterable[BookieId]) -> str:
+        """Why TLS or authentication fails with one of these bookies; empty if it does not."""
+        failures = self._dialer.handshake_failures
+        return next((f"bookie {bookie}: {failures[bookie]}" for bookie in bookies if bookie in failures), "")
 
     # --- versions ---
 
@@ -279,4 +288,4 @@ class ConnectionPool:
                 channel.end(ClientClosedError(ledger_id=channel.ledger_id, bookie=channel.bookie))
         for connection in self.connections:
             connection.close(ClientClosedError(bookie=connection.bookie))
-        await self._dialer.tasks.close()
+        await self._dialer.close()

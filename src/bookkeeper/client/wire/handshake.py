@@ -1,0 +1,131 @@
+"""TLS and authentication in front of a connection (spec wire-protocol §7).
+
+The steps are START_TLS, the provider's tokens, and a probe. The connection gets the transport only after all of them,
+so no request is sent in plaintext or to a bookie that has not accepted us. The handshake is v3 even for v2
+connections, because only v3 AUTH responses have a status; bookies switch at the first v2 frame.
+
+The probe is an AUTH that every bookie answers with EOK if the connection is authenticated, and with EUA otherwise. It
+is needed because TLS 1.3, GSSAPI and the role check all end without a confirmation.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import count
+
+from ...config import ClientConfiguration
+from ...errors import ProtocolError, SecurityError, UnauthorizedError
+from ...protocol import messages as m
+from ...protocol import v3
+from ...protocol.auth import AUTH_DISABLED_PLUGIN, SASL_PLUGIN
+from ...protocol.messages import V3, Status
+from ...runtime import Runtime, SocketOptions, TaskScope
+from ...security.handshake import MAX_ROUNDS, HandshakeStream, ProviderThreads, printable
+from ...security.providers import ClientAuthProvider, SaslClientProvider
+from ...security.settings import ClientSecurity
+
+SILENCE_SECONDS = 1.0
+"""A Java bookie does not respond to wrong SASL credentials. After this long, a probe tells that from slowness."""
+
+
+class SecureConnector:
+    """Opens a client's secured connections. The constructor raises `ConfigurationError`."""
+
+    def __init__(self, runtime: Runtime, config: ClientConfiguration, tasks: TaskScope) -> None:
+        self.security = ClientSecurity(config)
+        self.threads = ProviderThreads(runtime)
+        self._runtime = runtime
+        self._tasks = tasks
+
+    def start(self) -> None:
+        if isinstance(provider := self.security.provider, SaslClientProvider):
+            self._tasks.spawn(provider.renew_tickets(self._runtime, self.threads.run), name="ticket renewal")
+
+    async def connect(self, host: str, port: int, protocol: asyncio.Protocol, options: SocketOptions) -> None:
+        """Raises `SecurityError` if the handshake fails, and `OSError`. The caller limits the time."""
+        handshake = _Handshake(self.security, self.threads, host)
+        transport, _ = await self._runtime.network.connect(host, port, lambda: handshake, timeout=None, options=options)
+        try:
+            await handshake.run()
+            handshake.hand_over(protocol)
+        except BaseException:
+            transport.abort()
+            raise
+
+
+class _Handshake(HandshakeStream):
+    def __init__(self, security: ClientSecurity, threads: ProviderThreads, host: str) -> None:
+        super().__init__()
+        self._security = security
+        self._threads = threads
+        self._host = host
+        self._txn_ids = count(1)
+        self._responded = False
+
+    async def run(self) -> None:
+        tls, provider = self._security.tls, self._security.provider
+        try:
+            if tls is not None:
+                response = await self._response(self._send(m.StartTlsRequest()))
+                if not isinstance(response, m.StartTlsResponse) or response.status != Status.EOK:
+                    raise SecurityError("the bookie does not offer TLS: set tlsProviderFactoryClass on it")
+                await self.start_tls(tls.current(), self._host)
+            unanswered = await self._authenticate(provider) if provider is not None else None
+            probe = self._probe()
+            while self._check(await self._response(unanswered, probe)).txn_id != probe:
+                unanswered = None
+        except UnauthorizedError as error:
+            raise SecurityError(f"authentication failed: {error}") from None
+        except (ConnectionError, ProtocolError) as error:
+            if not self._responded:
+                raise  # for example, the bookie is still starting
+            reason = f"{'TLS ' * (tls is not None)}handshake failed: {error}"
+            if tls is not None and not tls.options.key_store and "requires" in reason:
+                reason += "; set tlsClientAuthentication=true and tlsKeyStore"
+            raise SecurityError(reason) from None
+
+    async def _authenticate(self, provider: ClientAuthProvider) -> int | None:
+        """Exchange tokens. Return the id of a last request that the bookie need not respond to."""
+        mechanism = await self._threads.run(provider.start, self.peer(self._host))
+        challenge = b""
+        for _ in range(MAX_ROUNDS):
+            token = await self._threads.run(mechanism.step, challenge)
+            txn_id = self._send(m.AuthRequest(provider.plugin_name, token))
+            if mechanism.complete:
+                return txn_id
+            try:
+                async with asyncio.timeout(SILENCE_SECONDS if provider.plugin_name == SASL_PLUGIN else None):
+                    response = await self._response(txn_id)
+            except TimeoutError:
+                response = await self._response(txn_id, self._probe())  # responses come in order
+            response = self._check(response)
+            if response.plugin == AUTH_DISABLED_PLUGIN:
+                return None
+            challenge = response.payload
+        raise ProtocolError(f"authentication took more than {MAX_ROUNDS} rounds")
+
+    def _send(self, request: m.StartTlsRequest | m.AuthRequest) -> int:
+        request.txn_id, request.version = next(self._txn_ids), V3
+        self.write(v3.encode_request(request))
+        return request.txn_id
+
+    def _probe(self) -> int:
+        return self._send(m.AuthRequest(AUTH_DISABLED_PLUGIN, b""))
+
+    async def _response(self, *txn_ids: int | None) -> m.Response:
+        """Skips responses to earlier probes, and Java's second response to START_TLS."""
+        for _ in range(MAX_ROUNDS):
+            response = v3.decode_response(await self.read_frame())
+            self._responded = True
+            if response.txn_id in txn_ids:
+                return response
+        raise ProtocolError("too many unexpected responses")
+
+    def _check(self, response: m.Response) -> m.AuthResponse:
+        if isinstance(response, m.AuthResponse):
+            if response.status == Status.EOK:
+                return response
+            raise UnauthorizedError(printable(response.payload.decode(errors="replace")))
+        if self._security.provider is not None:  # Java gives no reason
+            raise UnauthorizedError("wrong password or ticket, or a user that the bookie does not allow; see its log")
+        raise UnauthorizedError("the certificate's role is not in authorizedRoles, or the bookie requires SASL")
