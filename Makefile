@@ -54,6 +54,8 @@ $(VENV)/.base: pyproject.toml constraints.txt | python
 $(VENV)/.ready: $(VENV)/.base
 	@echo "installing test dependencies, including Spark (1 GB)" >&2
 	$(INSTALL) -e '.[test]'
+	@command -v krb5-config >/dev/null && $(INSTALL) gssapi || \
+	  echo "skipping the Kerberos tests: gssapi needs libkrb5-dev and a C compiler" >&2
 	@$(BIN)/python -m compileall -q src
 	@touch $@
 

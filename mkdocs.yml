@@ -58,6 +58,14 @@ nav:
       - docs/spark-jobs.md
   - Running a cluster:
       - docs/operations.md
+      - docs/deployment.md
+      - docs/configuration.md
+      - docs/migration.md
+      - docs/security.md
+      - docs/storage.md
+      - docs/etcd.md
+      - docs/monitoring.md
+      - docs/console.md
       - docs/troubleshooting.md
       - docs/backup.md
       - docs/placement.md

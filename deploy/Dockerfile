@@ -1,0 +1,18 @@
+# Build from the root of a clone: docker build -f deploy/Dockerfile -t bookkeeper-ledger .
+FROM python:3.13 AS build
+WORKDIR /source
+COPY pyproject.toml constraints.txt README.md LICENSE ./
+COPY src src
+RUN python -m venv /opt/bookkeeper
+RUN /opt/bookkeeper/bin/pip install --constraint constraints.txt '.[zookeeper,etcd]'
+
+FROM python:3.13-slim
+COPY --from=build /opt/bookkeeper /opt/bookkeeper
+COPY deploy/bk_server.conf /etc/bookkeeper/bk_server.conf
+RUN useradd --uid 10000 --user-group bookkeeper && install -d -o bookkeeper -g bookkeeper /var/lib/bookkeeper
+ENV PATH=/opt/bookkeeper/bin:$PATH
+ENV BOOKIE_CONF=/etc/bookkeeper/bk_server.conf
+USER 10000
+VOLUME /var/lib/bookkeeper
+EXPOSE 3181 8080
+CMD ["bookkeeper", "bookie"]

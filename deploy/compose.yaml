@@ -1,0 +1,59 @@
+# A cluster for evaluation, without TLS or authentication. Only the console is published: http://127.0.0.1:8090
+name: bookkeeper
+
+x-environment: &environment
+  BK_metadataServiceUri: zk+hierarchical://zookeeper:2181/ledgers
+  BK_httpServerHost: 0.0.0.0
+  BK_directMemoryBudgetMb: "256"
+
+x-service: &service
+  image: bookkeeper-ledger
+  pull_policy: never
+  restart: unless-stopped
+  stop_grace_period: 90s
+  depends_on:
+    init: {condition: service_completed_successfully}
+
+services:
+  zookeeper:
+    image: zookeeper:3.9
+    restart: unless-stopped
+    volumes: [zookeeper:/data, zookeeper-log:/datalog]
+    healthcheck: {test: [CMD, zkServer.sh, status], interval: 5s, retries: 24}
+
+  init:
+    image: bookkeeper-ledger
+    pull_policy: build
+    build: {context: .., dockerfile: deploy/Dockerfile}
+    command: [sh, -c, bookkeeper shell whatisinstanceid || bookkeeper shell initnewcluster]
+    environment: *environment
+    depends_on:
+      zookeeper: {condition: service_healthy}
+
+  bookie1:
+    <<: *service
+    environment: {<<: *environment, BK_advertisedAddress: bookie1}
+    volumes: [bookie1:/var/lib/bookkeeper]
+
+  bookie2:
+    <<: *service
+    environment: {<<: *environment, BK_advertisedAddress: bookie2}
+    volumes: [bookie2:/var/lib/bookkeeper]
+
+  bookie3:
+    <<: *service
+    environment: {<<: *environment, BK_advertisedAddress: bookie3}
+    volumes: [bookie3:/var/lib/bookkeeper]
+
+  bookie4:
+    <<: *service
+    environment: {<<: *environment, BK_advertisedAddress: bookie4}
+    volumes: [bookie4:/var/lib/bookkeeper]
+
+  console:
+    <<: *service
+    command: [bookkeeper, console, --host, 0.0.0.0, --port, "8090"]
+    environment: *environment
+    ports: ["127.0.0.1:8090:8090"]
+
+volumes: {zookeeper: {}, zookeeper-log: {}, bookie1: {}, bookie2: {}, bookie3: {}, bookie4: {}}

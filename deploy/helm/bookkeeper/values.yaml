@@ -1,0 +1,25 @@
+# Required: the image that you built from deploy/Dockerfile and pushed.
+image: ""
+# Required, such as zk+hierarchical://zookeeper:2181/ledgers or etcd://etcd:2379/ledgers.
+metadataServiceUri: ""
+# Required: an existing Secret, mounted at /etc/bookkeeper-secrets. It needs the keys admin.token and read-only.token
+# for the HTTP API, and can also hold key stores and JAAS files.
+secretName: ""
+
+# One more than the largest ensemble. Decommission a bookie's data when you lower this, one bookie at a time.
+replicas: 4
+# No two bookies share a value of this node label. Leave it empty only for tests on a single node.
+topologyKey: kubernetes.io/hostname
+clusterDomain: cluster.local
+
+# More settings, by the names in docs/settings.md.
+settings: {}
+
+storage:
+  journal: {size: 20Gi, className: ""}
+  ledgers: {size: 100Gi, className: ""}
+
+# A bookie uses about one core. Its caches follow the memory limit.
+resources:
+  requests: {cpu: "1", memory: 2Gi}
+  limits: {memory: 2Gi}

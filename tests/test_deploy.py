@@ -1,0 +1,128 @@
+"""Each file in deploy/ passes its own tool, and the settings in it are valid. No container is run."""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import urllib.request
+from pathlib import Path
+
+import pytest
+import yaml
+
+from bookkeeper.config import ServerConfiguration
+from bookkeeper.runtime.ports import free_port
+from tests.support.programs import require
+from tests.support.waiting import wait_until
+
+ROOT = Path(__file__).parent.parent
+DEPLOY = ROOT / "deploy"
+
+
+def run(*words, **options):
+    done = subprocess.run(words, capture_output=True, text=True, **options)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done
+
+
+def settings(environ):
+    assert {name[3:] for name in environ if name.startswith("BK_")} <= set(ServerConfiguration.known_keys())
+    path = DEPLOY / "bk_server.conf"
+    return ServerConfiguration.from_file(str(path), text=re.sub(r"(?m)^#(?=\w)", "", path.read_text()), environ=environ)
+
+
+def test_sample_configuration(caplog):
+    assert settings({}).ledgerStorageClass.endswith("DbLedgerStorage")
+    assert not caplog.records
+
+
+def test_systemd_unit(tmp_path):
+    unit = tmp_path / "bookkeeper.service"
+    unit.write_text((DEPLOY / unit.name).read_text().replace("/opt/bookkeeper/bin/bookkeeper", "/bin/true"))
+    assert unit.name not in run(require("systemd-analyze"), "verify", unit).stderr
+
+
+def test_compose_file():
+    rendered = run(require("docker-compose"), "-f", DEPLOY / "compose.yaml", "config").stdout
+    bookies = {name: service for name, service in yaml.safe_load(rendered)["services"].items() if "bookie" in name}
+    assert len(bookies) == 4
+    for name, service in bookies.items():
+        config = settings(service["environment"])
+        (volume,) = service["volumes"]
+        assert config.advertisedAddress == volume["source"] == name
+        assert all(path.startswith(volume["target"]) for path in config.ledgerDirectories + config.journalDirectories)
+
+
+def test_helm_chart(tmp_path):
+    helm, chart, values = require("helm"), DEPLOY / "helm/bookkeeper", tmp_path / "values.json"
+    chosen = {"logSizeLimit": 100_000_000, "autoRecoveryDaemonEnabled": False, "authorizedRoles": ["a", "b"]}
+    required = {"image": "x", "secretName": "s", "metadataServiceUri": "etcd://a:1;b:1/x"}
+    values.write_text(json.dumps({**required, "settings": chosen}))
+    run(helm, "lint", "--strict", chart, "-f", values)
+    objects = {
+        item["kind"]: item for item in yaml.safe_load_all(run(helm, "template", "r", chart, "-f", values).stdout)
+    }
+    assert objects.keys() == {"Service", "PodDisruptionBudget", "StatefulSet", "Job"}
+    (container,) = objects["StatefulSet"]["spec"]["template"]["spec"]["containers"]
+    config = settings({variable["name"]: variable.get("value") for variable in container["env"]})
+    assert config.model_dump(include=set(chosen)) == chosen
+    mounts = {mount["mountPath"] for mount in container["volumeMounts"]}
+    assert {*config.journalDirectories, *config.ledgerDirectories} <= mounts
+
+
+def build_image(root):
+    """Run the Dockerfile with its paths below `root`, except for creating the user. Returns its variables and CMD."""
+    text = re.sub(r"(?<=[ =])/(?=opt|etc|source)", f"{root}/", (DEPLOY / "Dockerfile").read_text())
+    environ = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    source = root / "source"
+    source.mkdir()
+    for word, rest in re.findall(r"(?m)^([A-Z]+) (.*)", text):
+        if word == "COPY" and not rest.startswith("--from"):
+            *names, target = rest.split()
+            (source / target).parent.mkdir(parents=True, exist_ok=True)
+            for name in names:
+                (shutil.copytree if (ROOT / name).is_dir() else shutil.copy)(ROOT / name, source / target)
+        elif word == "RUN" and not rest.startswith("useradd"):
+            run("sh", "-c", rest, cwd=source, env=environ)
+        elif word == "ENV":
+            name, _, value = rest.partition("=")
+            environ[name] = value.replace("$PATH", os.defpath)
+    shutil.rmtree(source)
+    return environ, json.loads(text.rpartition("CMD ")[2])
+
+
+@pytest.mark.long
+def test_image_commands(tmp_path, zookeeper_server):
+    environ, command = build_image(tmp_path)
+    conf = Path(environ["BOOKIE_CONF"])
+    conf.write_text(conf.read_text().replace("/var/lib", str(tmp_path)))
+    port = free_port()
+    environ |= {
+        "BK_metadataServiceUri": zookeeper_server.uri(zookeeper_server.new_root()),
+        "BK_bookiePort": str(free_port(but={port})),
+        "BK_httpServerPort": str(port),
+        "BK_listeningInterface": "lo",
+        "BK_allowLoopback": "true",
+        "BOOKKEEPER_LOG_FORMAT": "json",
+    }
+    init = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]["init"]["command"]
+    for words in (init, init, ["bookkeeper", "config", "check"]):
+        run(*words, env=environ)
+
+    def ready():
+        assert bookie.poll() is None, bookie.stderr.read()
+        try:
+            with urllib.request.urlopen(f"http://127.0.0.1:{port}/api/v1/bookie/is_ready"):
+                return True
+        except OSError:
+            return False
+
+    with subprocess.Popen(command, env=environ, stderr=subprocess.PIPE, text=True) as bookie:
+        try:
+            wait_until(ready, "the bookie is ready")
+            run("bookkeeper", "shell", "bookiesanity", env=environ)
+        finally:
+            bookie.terminate()
+        assert [json.loads(line)["message"] for line in bookie.stderr][-1] == "ended with exit code 0"
