@@ -172,9 +172,8 @@ class LogScan:
             raise CorruptStorageError(f"{self._file.path} has no ledgers map")
         return fmt.decode_ledgers_map(self._file.pread(self._size - self.end, self.end), self.header.ledger_count)
 
-    def records(self) -> Iterator[LogRecord]:
-        """All records with entries, in the order of the log."""
-        offset = fmt.HEADER_SIZE
+    def records(self, offset: int = fmt.HEADER_SIZE) -> Iterator[LogRecord]:
+        """All records with entries, in the order of the log. `offset` must be the start of a record."""
         while offset < self.end:
             head = self._peek(offset, _HEAD)
             if len(head) < _HEAD:
