@@ -1,11 +1,13 @@
 """Certificates for tests, generated on demand."""
 
+import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
 from cryptography.hazmat.primitives.serialization import BestAvailableEncryption, pkcs12
 
 from bookkeeper.security.certificates import LOOPBACK, Authority, pem_settings, write_private
+from tests.support.programs import require
 
 PASSWORD = "store-s3cret"
 
@@ -54,3 +56,20 @@ class Pki:
 
     def bookie_settings(self, name="bookie", **options):
         return self.client_settings(name, **options)
+
+    def keytool(self, *arguments):
+        command = [require("keytool"), "-J-XX:TieredStopAtLevel=1", *arguments, "-noprompt", "-storepass", PASSWORD]
+        subprocess.run(command, check=True, capture_output=True)
+
+    def jks(self, issued):
+        """A JKS key store with this identity, written by Java's keytool."""
+        path = issued.pkcs12.removesuffix("p12") + "jks"
+        source = ["-srckeystore", issued.pkcs12, "-srcstorepass", PASSWORD]
+        self.keytool("-importkeystore", *source, "-destkeystore", path, "-deststoretype", "JKS")
+        return path
+
+    def java_trust_store(self, kind):
+        """A JKS or PKCS12 store with the CA, written by Java's keytool."""
+        path = str(self.directory / f"trust.{kind.lower()}")
+        self.keytool("-importcert", "-file", self.ca, "-keystore", path, "-storetype", kind)
+        return path

@@ -68,6 +68,8 @@ def execute(main: Callable[[Runtime], Awaitable[Any]]) -> Any:
     """Run a command's coroutine; turn this package's errors into one line, Ctrl-C into exit code 130."""
     from ..runtime.real import run
 
+    if logging.lastResort is not None:  # prints the warnings of commands that do not set up logging
+        logging.lastResort.setFormatter(_LiteralFormatter())
     try:
         return run(main)
     except ConfigurationError as error:
@@ -160,13 +162,18 @@ def progress_bar() -> Progress:
     )
 
 
+class _LiteralFormatter(logging.Formatter):
+    def format(self, record: logging.LogRecord) -> str:
+        return printable(super().format(record)).replace("\n", "\n    ")  # a name cannot forge a record
+
+
 def set_up_logging(verbose: bool) -> None:
     """Warnings to stderr; with `verbose` everything."""
-    logging.basicConfig(
-        level=logging.DEBUG if verbose else logging.WARNING,
-        format="%(asctime)s %(levelname)-7s %(name)s: %(message)s",
-        stream=sys.stderr,
-    )
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(_LiteralFormatter("%(asctime)s %(levelname)-7s %(name)s: %(message)s"))
+    logging.basicConfig(level=logging.DEBUG if verbose else logging.WARNING, handlers=[handler])
+    if verbose:  # kazoo would log its requests with their credentials
+        logging.getLogger("kazoo").setLevel(logging.WARNING)
 
 
 def human_bytes(size: float) -> str:

@@ -62,6 +62,13 @@ def find_file(setting: str | None, environ: Mapping[str, str]) -> str | None:
     return unquote(urlsplit(path).path) if path.startswith("file:") else path or None
 
 
+def settings_in(environ: Mapping[str, str]) -> dict[str, str]:
+    """The SASL properties in BOOKIE_EXTRA_OPTS, as the equivalent settings."""
+    service = system_properties(environ).get("bookkeeper.sasl.servicename")
+    found = {"saslJaasConfigFile": find_file(None, environ), "saslServiceName": service}
+    return {key: value for key, value in found.items() if value}
+
+
 def load_section(path: str, section: str) -> LoginModule | None:
     """The module that a section logs in with; None if the section is missing. Raises `ConfigurationError`."""
     text = read_text(path, "JAAS file")

@@ -176,8 +176,7 @@ class SaslClientProvider(ClientAuthProvider):
         super().__init__(config)
         system = [config.saslJaasAuditorSectionName] if config.clientRole == "system" else []
         self._login = _JaasLogin(config.saslJaasConfigFile, [*system, config.saslJaasClientSectionName], ClientLogin)
-        properties = jaas.system_properties(os.environ)
-        self._service = config.saslServiceName or properties.get("bookkeeper.sasl.servicename", SERVICE)
+        self._service = config.saslServiceName or jaas.settings_in(os.environ).get("saslServiceName", SERVICE)
 
     def start(self, peer: Peer) -> ClientMechanism:
         login = self._login.current()

@@ -20,7 +20,7 @@ from ...client.writer import LedgerWriter
 from ...errors import BackpressureError, BookKeeperError
 from ...runtime import Runtime
 from ..ledger import quorums
-from ..options import JsonOption, grouped
+from ..options import JsonOption, PasswordFileOption, PasswordOptions, grouped
 from ..output import EXIT_USAGE, console, fail
 from ..session import Stop, client_of, open_reader, stoppable
 from ..settings import ClusterOptions
@@ -240,6 +240,7 @@ def read(
     ] = None,
     scatter: Annotated[bool, typer.Option("--scatter", help="Read scattered ranges instead of sequentially.")] = False,
     password: Annotated[str, typer.Option("--password", "-p", help="Ledger password.")] = "bench",
+    password_file: PasswordFileOption = None,
     protocol: ProtocolOption = None,
     as_json: JsonOption = False,
 ) -> None:
@@ -248,7 +249,7 @@ def read(
     async def main(runtime: Runtime) -> int:
         async with (
             _connect(runtime, cluster, protocol, batchReadEnabled=batch or ranges) as bk,
-            await open_reader(bk, ledger_id, password.encode()) as reader,
+            await open_reader(bk, ledger_id, PasswordOptions(password, password_file).secret()) as reader,
         ):
             last = reader.last_add_confirmed
             if last < 0:
