@@ -12,7 +12,7 @@ from contextlib import asynccontextmanager
 
 from ..client.client import BookKeeper, connect
 from ..config import ServerConfiguration
-from ..errors import BKError, BookKeeperError, ConfigurationError, LayoutMismatch, MetadataError
+from ..errors import BKError, ConfigurationError, LayoutMismatch, MetadataError
 from ..metadata import configured_service_uri, open_driver
 from ..metadata.api import MetadataDriver
 from ..runtime import Runtime, TaskScope
@@ -25,9 +25,6 @@ from .repair import Repair
 from .worker import ReplicationWorker
 
 log = logging.getLogger(__name__)
-
-START_ATTEMPTS = 3
-"""Unexpected errors after which autorecovery that has never started gives up."""
 
 
 def repair_with(
@@ -137,10 +134,10 @@ async def run_autorecovery(
 ) -> None:
     """Run until cancelled, retrying while the store is unreachable. Calls `begins` at each start.
 
-    Raises `ConfigurationError` or `BookKeeperError` if it can never start. After one start, every error is retried.
+    Raises `ConfigurationError` if it can never start. After one start, every error is retried.
     """
-    started, failures = False, 0
-    fatal: BookKeeperError | None = None
+    started = False
+    fatal: ConfigurationError | None = None
     while True:
         with guarded("autorecovery"):
             try:
@@ -155,11 +152,6 @@ async def run_autorecovery(
                     fatal = ConfigurationError(f"cannot start autorecovery: {error}")
                 else:
                     log.warning("cannot start autorecovery: %s; retrying", error)
-            except Exception as error:
-                failures += 1
-                if not started and failures == START_ATTEMPTS:
-                    fatal = BookKeeperError(f"cannot start autorecovery after {failures} attempts: {error!r}")
-                raise
         if fatal is not None:
             raise fatal
         await asyncio.sleep(RETRY_SECONDS)
