@@ -120,7 +120,7 @@ async def connected(
 
     Raises `MetadataError`, `BKError`, `ConfigurationError`.
     """
-    settings = config.client_settings()
+    settings = config.system_client_settings()
     driver = open_driver(uri or configured_service_uri(config), runtime, settings)
     async with connect(config=settings, runtime=runtime, driver=driver) as client:
         yield driver, client
