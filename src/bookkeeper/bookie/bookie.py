@@ -31,6 +31,7 @@ from ..metadata import open_driver
 from ..metadata.api import MetadataDriver
 from ..metadata.uri import configured_service_uri
 from ..runtime import Runtime, ServiceListener, SocketOptions
+from ..security.settings import BookieSecurity
 from ..types import BookieId
 from ..version import __version__
 from .integrity.aliases import Aliases
@@ -201,6 +202,7 @@ class Bookie:
         """Who this bookie is, whether these directories are its own, and then its parts."""
         config, runtime, directories = self._config, self._runtime, self._directories
         validate(config)
+        self._security = BookieSecurity(config)
         directories.prepare(runtime.files, allow_shared_partition=config.allowMultipleDirsUnderSameDiskPartition)
         driver = self._given_driver
         if driver is None:
@@ -249,7 +251,7 @@ class Bookie:
             self._listener = await self._runtime.network.listen(
                 parts.identity.bind_host,
                 config.bookiePort,
-                lambda: BookieConnection(parts.service),
+                parts.service.secured(self._security, lambda: BookieConnection(parts.service)),
                 options=options,
                 pause_after=parts.service.pause_after,
             )
