@@ -216,7 +216,9 @@ class Publisher:
     async def _publish(self, order: _Order, locks: Mapping[str, LogLock]) -> Published | None:
         """None: look again. Raises `RecordRefused` if another client changed anything."""
         now_ms = self._runtime.wall_ms()
-        operations, streams = await self._attach(order.drafts, locks, now_ms, decided=False)
+        operations, streams = await self._attach(
+            order.drafts, locks, now_ms, decided=False, keyed=order.key is not None
+        )
         if operations is None and order.key is None:
             return Published(True, streams)
         if operations is None:
@@ -246,7 +248,7 @@ class Publisher:
         return Published(False, done.streams) if done is not None else None
 
     async def _attach(
-        self, drafts: Drafts, locks: Mapping[str, LogLock], now_ms: int, *, decided: bool
+        self, drafts: Drafts, locks: Mapping[str, LogLock], now_ms: int, *, decided: bool, keyed: bool = False
     ) -> tuple[list[Operation] | None, dict[str, tuple[int, int]]]:
         """What makes drafts segments of their streams, and which they are then. None: they are already."""
         operations: list[Operation] = []
@@ -254,6 +256,8 @@ class Publisher:
         before: dict[str, tuple[int, int]] = {}
         for name, some in sorted(drafts.items()):
             store = self._streams.segments(name, locks[name])
+            if not decided and keyed and all(draft.staged for draft in some):
+                store.read_only_newest(len(some))  # the marker and the tokens detect a repeated publish
             await recover_stream(store, now_ms)
             state = await store.load()
             if (there := already_there(state, some)) is not None:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from ..dlsn import DLSN
 from ..formats.segment import FIRST_WITH_SEQUENCE, SegmentMetadata, Truncation
-from ..segments import start_sequence_id
+from ..segments import segments_from, start_sequence_id
 
 
 @dataclass(frozen=True, slots=True)
@@ -20,9 +20,7 @@ class Start:
 
 def find_start(segments: Sequence[SegmentMetadata], position: DLSN, *, ignore_truncation: bool = False) -> Start | None:
     """The first segment that has this position or later ones; None: it is not begun yet."""
-    for segment in segments:
-        if segment.number < position.segment:
-            continue
+    for segment in segments_from(segments, position.segment):
         if ignore_truncation:
             return Start(numbered(segments, segment), max(position, DLSN(segment.number, 0, 0)))
         if segment.truncation is not Truncation.TRUNCATED:
