@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Self
 
 from ..client.client import BookKeeper
@@ -31,7 +31,7 @@ class Replication:
     """Copies of each entry."""
     ack_quorum: int = 2
     """Copies that an append waits for."""
-    password: bytes = b""
+    password: bytes = field(default=b"", repr=False)
     """The ledger password (Java's `digestPw`), shared by all streams of a namespace."""
     digest: DigestType = DIGEST
     """The entry checksum. Java's stream readers support only CRC32."""
