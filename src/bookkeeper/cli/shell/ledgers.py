@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import base64
+import json
 import os
+import sys
+from collections.abc import AsyncGenerator
 from contextlib import aclosing
 from pathlib import Path
+from textwrap import indent
 from typing import Annotated, Any
 
 import typer
@@ -44,29 +48,42 @@ def listledgers(
 ) -> None:
     """List all ledgers."""
 
-    async def look(driver: MetadataDriver) -> list[tuple[int, LedgerMetadata | None]]:
-        if bookie is None and not meta:
-            return [(ledger_id, None) async for bucket in driver.ledgers.ranges() for ledger_id in bucket.ids]
-        found = [
-            (ledger_id, record)
-            async for ledger_id, record in records(driver.ledgers)
-            if bookie is None or (isinstance(record, LedgerMetadata) and stores_entries(record, BookieId(bookie)))
-        ]
-        for _, record in found:
-            if isinstance(record, CorruptMetadata):
-                complain(str(record))
-        return [
-            (ledger_id, record if meta and isinstance(record, LedgerMetadata) else None) for ledger_id, record in found
-        ]
+    async def show(driver: MetadataDriver) -> None:
+        separator = "["
+        async with aclosing(_listed(driver, bookie, meta)) as rows:
+            async for ledger_id, record in rows:
+                if as_json:
+                    text = json.dumps(describe(record) if record else {"ledger": ledger_id}, indent=2, default=str)
+                    sys.stdout.write(f"{separator}\n{indent(text, '  ')}")
+                    separator = ","
+                    continue
+                sys.stdout.write(f"ledgerID: {ledger_id}\n")
+                if record is not None:
+                    console.print(metadata_line(record), markup=False, soft_wrap=True)
+        if as_json:
+            sys.stdout.write("[]\n" if separator == "[" else "\n]\n")
 
-    rows = in_cluster(cluster, look)
-    if as_json:
-        print_json([describe(record) if record else {"ledger": ledger_id} for ledger_id, record in rows])
+    in_cluster(cluster, show)
+
+
+async def _listed(
+    driver: MetadataDriver, bookie: str | None, meta: bool
+) -> AsyncGenerator[tuple[int, LedgerMetadata | None], None]:
+    """Yield the rows of `listledgers` as they are read, so that memory does not grow with the number of ledgers."""
+    if bookie is None and not meta:
+        async with aclosing(driver.ledgers.ranges()) as ranges:
+            async for bucket in ranges:
+                for ledger_id in bucket.ids:
+                    yield ledger_id, None
         return
-    for ledger_id, record in rows:
-        console.print(f"ledgerID: {ledger_id}")
-        if record is not None:
-            console.print(metadata_line(record), markup=False, soft_wrap=True)
+    async with aclosing(records(driver.ledgers)) as found:
+        async for ledger_id, record in found:
+            if isinstance(record, LedgerMetadata):
+                if bookie is None or stores_entries(record, BookieId(bookie)):
+                    yield ledger_id, record if meta else None
+            elif bookie is None:
+                complain(str(record))
+                yield ledger_id, None
 
 
 @grouped
