@@ -20,6 +20,7 @@ from ..formats.segment import SegmentMetadata, Truncation
 from ..formats.stored import StoredRecords
 from ..retention.mark import Mark
 from ..retention.offloaded import Offloaded, OffloadIndex
+from ..rows.schema import StreamSchema
 from ..segments import SegmentStore, segments_from
 from .cursor import after, find_start
 from .search import decode_stored, find_in_ledger
@@ -37,6 +38,7 @@ class Catalog:
     keyed: Callable[[], Awaitable[bool]]
     check_identity: Callable[[], Awaitable[None]]
     """Raises `StreamNotFoundError` unless the name still refers to the stream that was opened."""
+    schema: Callable[[], Awaitable[StreamSchema | None]] | None = None
 
 
 class StillOpen(Exception):
@@ -52,6 +54,9 @@ class History:
 
     async def keyed(self) -> bool:
         return self._catalog is not None and await self._catalog.keyed()
+
+    async def schema(self) -> StreamSchema | None:
+        return None if self._catalog is None or self._catalog.schema is None else await self._catalog.schema()
 
     def is_past(self, time_ms: int) -> bool:
         return self._catalog is not None and time_ms <= self._catalog.runtime.wall_ms()
