@@ -20,7 +20,7 @@ not know. Read in any order of fields; unknown fields are skipped.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from struct import Struct
 
 from ....errors import CorruptStorageError
@@ -43,7 +43,7 @@ class LedgerData:
     """Attributes of one ledger."""
 
     fenced: bool = False
-    master_key: bytes = b""
+    master_key: bytes = field(default=b"", repr=False)
     explicit_lac: bytes | None = None
     limbo: bool | None = None
     """None: never was in limbo, and the field is not written."""
