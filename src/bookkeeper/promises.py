@@ -18,19 +18,7 @@ from collections.abc import Mapping
 
 from pydantic import BaseModel
 
-NO_TLS = (
-    "there is no TLS yet, so traffic would be unencrypted: remove the line and secure the network "
-    "another way, or use Apache BookKeeper"
-)
-NO_AUTHENTICATION = (
-    "there is no authentication yet, so anyone could connect: remove the line and secure the network "
-    "another way, or use Apache BookKeeper"
-)
-
 REFUSED: Mapping[str, str] = {
-    "tlsProviderFactoryClass": NO_TLS,
-    "bookieAuthProviderFactoryClass": NO_AUTHENTICATION,
-    "authorizedRoles": NO_AUTHENTICATION,
     "permittedStartupUsers": (
         "the startup user is not checked: remove the line and set the user in your service manager"
     ),
@@ -40,24 +28,17 @@ REFUSED: Mapping[str, str] = {
 }
 """What a bookie does not start with, why, and what to do."""
 
-REFUSED_BY_CLIENTS: Mapping[str, str] = {
-    "tlsProviderFactoryClass": NO_TLS,
-    "clientAuthProviderFactoryClass": NO_AUTHENTICATION,
-}
+REFUSED_BY_CLIENTS: Mapping[str, str] = {}
 """The same of clients."""
 
 _WITHOUT_EFFECT = """
     sanityCheckMetricsEnabled
-    tlsClientAuthentication tlsKeyStoreType tlsKeyStore tlsKeyStorePasswordPath tlsTrustStoreType tlsTrustStore
-    tlsTrustStorePasswordPath tlsCertificatePath tlsCertFilesRefreshDurationSeconds tlsEnabledCipherSuites
-    tlsEnabledProtocols
     minUsableSizeForIndexFileCreation gcOverreplicatedLedgerMaxConcurrentRequests compactionMaxOutstandingRequests
     auditorAcquireConcurrentOpenLedgerOperationsTimeOutMSec
 """
 
 WITHOUT_EFFECT: frozenset[str] = frozenset(_WITHOUT_EFFECT.split())
-"""Settings of a bookie that do nothing yet: details of what is refused above, one metric, and waiting that does not
-happen here."""
+"""Settings of a bookie that do nothing yet: one metric, and waiting that does not happen here."""
 
 ALWAYS_SO: frozenset[str] = frozenset({"verifyMetadataOnGC", "useTransactionalCompaction"})
 """Garbage collection always asks the store again before it deletes; compaction always survives a crash."""

@@ -20,9 +20,6 @@ LISTS = ("config.py", "promises.py")
 NOT_LIVE = {*promises.REFUSED, *promises.WITHOUT_EFFECT, *promises.ALWAYS_SO}
 
 ASKED: dict[str, Any] = {
-    "tlsProviderFactoryClass": "org.apache.bookkeeper.tls.TLSContextFactory",
-    "bookieAuthProviderFactoryClass": "x.Y",
-    "authorizedRoles": "admin",
     "permittedStartupUsers": "bookie",
     "httpServerTlsEnable": "true",
 }
@@ -90,14 +87,6 @@ def test_a_bookie_refuses_what_it_cannot_promise_and_says_what_to_do(key: str) -
         validate(config)
 
 
-@pytest.mark.parametrize("key", promises.REFUSED_BY_CLIENTS)
-def test_a_client_refuses_what_it_cannot_promise(key: str) -> None:
-    with pytest.raises(ConfigurationError, match=f"{key}=x.Y is not supported: .*remove the line"):
-        ClientConfiguration.from_mapping({key: "x.Y"})
-    with pytest.raises(ConfigurationError, match=f"{key}=x.Y is not supported"):
-        bookkeeper.connect("memory://nowhere", config=ClientConfiguration(**{key: "x.Y"}))
-
-
 def test_what_is_off_is_not_refused() -> None:
     off = {"permittedStartupUsers": "", "journalWriteData": "true"}
     validate(ServerConfiguration.from_mapping({**off, "tlsProviderFactoryClass": "", "httpServerEnabled": "false"}))
@@ -118,13 +107,15 @@ def test_settings_without_effect_are_named_in_one_line_if_somebody_chose_them(
         ServerConfiguration.from_mapping(
             {
                 "auditorAcquireConcurrentOpenLedgerOperationsTimeOutMSec": "5",
-                "tlsKeyStore": "/k",
+                "sanityCheckMetricsEnabled": "true",
                 "httpServerPort": "8080",
             }
         )
     )
     (record,) = caplog.records
-    assert record.getMessage().endswith(": tlsKeyStore, auditorAcquireConcurrentOpenLedgerOperationsTimeOutMSec")
+    assert record.getMessage().endswith(
+        ": sanityCheckMetricsEnabled, auditorAcquireConcurrentOpenLedgerOperationsTimeOutMSec"
+    )
 
 
 def test_syncing_no_data_is_dangerous_and_said_to_be(caplog: pytest.LogCaptureFixture) -> None:
