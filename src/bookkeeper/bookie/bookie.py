@@ -48,7 +48,7 @@ from .node import dirty
 from .node.cookies import Stamp, check_cookies
 from .node.directories import Directories
 from .node.exit_code import ExitCode
-from .node.identity import Identity, identify, service_info
+from .node.identity import Identity, identify, registration
 from .node.mode import BookieState
 from .node.validate import validate, warn
 from .parts import Parts, build, listen_to_disks
@@ -383,8 +383,8 @@ class Bookie:
     async def _register(self, parts: Parts) -> None:
         log.info("registering in %s; if an earlier run was killed, its session must end first", self._store)
         identity = parts.identity
-        http = self._config.httpServerPort if self._config.httpServerEnabled else None
-        await parts.state.register(parts.driver.registration, service_info(identity.host, self.port, http))
+        info = registration(self._config, identity.host, self.port, parts.storage.name)
+        await parts.state.register(parts.driver.registration, info)
         mode = "read-only" if parts.state.read_only else "writable"
         log.info("bookie %s serves on port %d, %s", identity.bookie_id, self.port, mode)
 

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from enum import IntEnum
 
+from ..types import is_loopback
 from .picture import Kind, Picture
 
 OLD_MARK_SECONDS = 3600
@@ -259,6 +260,25 @@ def full(picture: Picture) -> Finding | None:
     )
 
 
+def unauthenticated_http(picture: Picture) -> Finding | None:
+    exposed = {
+        bookie: "httpServerHost" in info.properties  # Java's bookies do not publish whether they authenticate
+        for bookie, info in picture.services.items()
+        for api in info.endpoints
+        if api.id == "httpserver" and not api.auth and not is_loopback(info.properties.get("httpServerHost", api.host))
+    }
+    if not exposed:
+        return None
+    certain = [bookie for bookie, known in exposed.items() if known]
+    return Finding(
+        "http-unauthenticated",
+        Severity.WARNING if certain else Severity.NOTE,
+        f"the HTTP API of {_listed(certain or exposed)} {'lets' if certain else 'may let'} anyone on the network read "
+        "and delete ledgers",
+        f"set `{'httpServerAdminTokenPath' if certain else 'httpServerTlsEnable'}`, or `httpServerHost=127.0.0.1`",
+    )
+
+
 # --- repair ---
 
 
@@ -335,6 +355,7 @@ CHECKS: tuple[Callable[[Picture], Finding | None], ...] = (
     repair_off,
     nobody_repairs,
     marked,
+    unauthenticated_http,
     long_delay,
     old_open,
     no_health_check,

@@ -7,13 +7,14 @@ The id is `bookieId` if that is set, else `host:port`. The host is `advertisedAd
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ...config import ServerConfiguration
 from ...errors import ConfigurationError
 from ...metadata.api import BookieServiceInfo, Endpoint
 from ...runtime import Runtime
 from ...types import BookieId, parse_bookie_id
+from ...version import __version__
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +70,19 @@ def service_info(host: str, port: int, http_port: int | None = None) -> BookieSe
     if http_port is None:
         return BookieServiceInfo((rpc,))
     return BookieServiceInfo((Endpoint("httpserver", host, http_port, "http"), rpc))
+
+
+def registration(config: ServerConfiguration, host: str, port: int, engine: str) -> BookieServiceInfo:
+    """`service_info`, with what `doctor` and the console need to know about the bookie and its HTTP API."""
+    properties = {"version": __version__, "ledgerStorage": engine}
+    if not config.httpServerEnabled:
+        return replace(service_info(host, port), properties=properties)
+    http, rpc = service_info(host, port, config.httpServerPort).endpoints
+    auth = ["bearer"] if config.httpServerAdminTokenPath or config.httpServerReadOnlyTokenPath else []
+    if config.httpServerTlsEnable and config.httpServerTlsClientAuthentication:
+        auth.append("tls")
+    http = replace(http, protocol="https" if config.httpServerTlsEnable else "http", auth=tuple(auth))
+    return BookieServiceInfo((http, rpc), {**properties, "httpServerHost": config.httpServerHost})
 
 
 async def _own_address(runtime: Runtime, config: ServerConfiguration) -> str:
