@@ -208,7 +208,7 @@ def strangers(picture: Picture) -> Finding | None:
 
 
 def silent(picture: Picture) -> Finding | None:
-    found = [bookie for bookie, seen in picture.bookies.items() if seen.seconds is None]
+    found = [bookie for bookie, seen in picture.bookies.items() if seen.seconds is None and not seen.refusal]
     if not found:
         return None
     return Finding(
@@ -216,6 +216,18 @@ def silent(picture: Picture) -> Finding | None:
         Severity.DANGER,
         f"registered but not responding: {_listed(found)}",
         "check that they are running and reachable from this host, and read their logs",
+    )
+
+
+def handshake_failed(picture: Picture) -> Finding | None:
+    causes = [seen.refusal for seen in picture.bookies.values() if seen.refusal]
+    if not causes:
+        return None
+    return Finding(
+        "handshake-failed",
+        Severity.DANGER,
+        f"TLS or authentication failed with {_counted(len(causes), 'bookie')}: {'; '.join(causes[:3])}",
+        "pass the cluster's client settings with --conf, and check the certificates (docs/security.md)",
     )
 
 
@@ -343,6 +355,7 @@ CHECKS: tuple[Callable[[Picture], Finding | None], ...] = (
     unrecoverable,
     corrupt,
     silent,
+    handshake_failed,
     too_few,
     refilling,
     last_copy,

@@ -8,7 +8,7 @@ from contextlib import aclosing, suppress
 
 from ..bookie.integrity.status import refilling_bookies
 from ..client.client import BookKeeper
-from ..errors import CorruptMetadata, NoSuchBookie, NotInitialized
+from ..errors import BKError, ClientClosedError, CorruptMetadata, NoSuchBookie, NotInitialized, SecurityError
 from ..metadata.api import MetadataDriver, Mode
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.restores import RestoreRecords
@@ -68,8 +68,13 @@ async def _ask_bookies(
 ) -> dict[BookieId, BookieSeen]:
     async def ask(bookie: BookieId) -> BookieSeen:
         began = runtime.now()
-        info = await client.bookie_space(bookie)
-        return BookieSeen(None) if info is None else BookieSeen(runtime.now() - began, info.total, info.free)
+        try:
+            info = await client.check_bookie(bookie)
+        except ClientClosedError:
+            raise
+        except BKError as error:
+            return BookieSeen(None, refusal=str(error) if isinstance(error, SecurityError) else "")
+        return BookieSeen(runtime.now() - began, info.total, info.free)
 
     bookies = sorted(registered)
     return dict(zip(bookies, await asyncio.gather(*map(ask, bookies)), strict=True))

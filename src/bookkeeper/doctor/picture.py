@@ -21,6 +21,8 @@ class BookieSeen:
     total: int = 0
     """Bytes of the file systems that its ledgers are on."""
     free: int = 0
+    refusal: str = ""
+    """Why TLS or authentication failed, if it did."""
 
     @property
     def used(self) -> float:
