@@ -249,7 +249,7 @@ def test_a_query_reads_each_record_once(spark: SparkSession, streams: Streams, t
     query.run()
     assert query.rows == numbers(0, 400)
     assert len(query.batches) >= 4
-    assert max(map(len, query.batches.values())) <= 110
+    assert max(map(len, query.batches.values())) <= 100
     before = len(query.batches)
     query.run()
     assert len(query.batches) == before, "nothing is new"
@@ -653,9 +653,9 @@ def test_a_checkpoint_that_was_put_back_is_refused(spark: SparkSession, streams:
 @pytest.mark.parametrize(
     ("columns", "options", "why"),
     [
-        ("payload, 1 as n", {"stream": "x"}, "n cannot be written"),
+        ("payload, 1 as n", {"stream": "x", "rowMode": "native"}, "n cannot be written"),
         ("payload", {}, "set the stream option"),
-        ("1 as payload", {"stream": "x"}, "binary or string"),
+        ("1 as payload", {"stream": "x", "rowMode": "native"}, "binary or string"),
         ("payload", {"stream": "x", "sinkId": "y"}, "set together"),
         ("payload", {"stream": "x", "strem": "y"}, "did you mean stream"),
         (

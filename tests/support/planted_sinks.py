@@ -49,11 +49,16 @@ def _abort_deletes_what_it_is_told_of(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def _fingerprint_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     """The number alone says which batch it is."""
-    monkeypatch.setattr(sink_story, "fingerprint_of", lambda _: None)
+
+    async def no_difference(*_: Any) -> None:
+        return None
+
+    monkeypatch.setattr(committing, "difference", no_difference)
 
 
 def _skipped_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
     """What tasks did not write because it is published is not compared with what is."""
+    _fingerprint_ignored(monkeypatch)
     monkeypatch.setattr(committing, "decide", lambda *_, **__: Decision.DONE)
 
 

@@ -54,6 +54,7 @@ STREAMS = (
     "stream", "streams", "streampattern", "rowmode", "includeheaders", "txidastimestamp", "readfrom",
     "waitforstream", "startingoffsets", "startingtimestamp", "startingoffsetsbytimestamp", "startingtxid",
     "startingoffsetsbytimestampstrategy", "endingoffsets", "endingtimestamp", "endingoffsetsbytimestamp", "endingtxid",
+    "malformedrows",
 )  # fmt: skip
 """Options of reads of streams (`streaming.stream_options`)."""
 

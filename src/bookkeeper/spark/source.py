@@ -29,12 +29,13 @@ from pyspark.sql.datasource import (
 from pyspark.sql.types import StructType
 
 from ..errors import BookKeeperError
+from .compat import require_streaming_source
 from .errors import plain_errors
 from .options import ReadOptions
 from .rows import BatchMaker, adopt_schema, spark_schema
-from .streaming.queries import QueryReader, RecordReader, RefusedQuery, adopt_query_schema
-from .streaming.records import adopt_record_schema, record_schema
-from .streaming.stream_options import StreamOptions, columns_of, is_of_queries, is_of_streams
+from .streaming.queries import QueryReader, RecordReader, RefusedQuery, adopt_ledger_schema
+from .streaming.stream_options import StreamOptions, is_of_queries, is_of_streams, row_mode
+from .streaming.typed_rows import Schemas, default_schema, read_options, stored_schemas
 from .tables.schemas import TableOptions, is_of_tables
 from .writing.sink_options import SinkOptions
 
@@ -91,6 +92,9 @@ def _session(options: ReadOptions) -> AbstractContextManager[Session]:
 class BookKeeperDataSource(DataSource):
     """Ledgers as rows, an entry each, and streams, a record each. Options: see `options`, and docs/spark.md."""
 
+    _schemas: Schemas | None = None
+    """What `schema` has looked up. Spark pickles this object and calls `reader` on a copy."""
+
     @classmethod
     def name(cls) -> str:
         """What to say to `spark.read.format`."""
@@ -103,7 +107,8 @@ class BookKeeperDataSource(DataSource):
                 return TableOptions.parse(self.options).spark_schema
             if is_of_streams(self.options):
                 # Spark does not say yet whether it reads once or on and on: what goes with only one comes out later.
-                return record_schema(columns_of(self.options))
+                self._schemas = stored_schemas(self.options, wait=row_mode(self.options) == "typed")
+                return default_schema(self.options, self._schemas)
             options = {key: value for key, value in self.options.items() if not is_of_queries([key])}
             return spark_schema(ReadOptions.parse(options).columns)
 
@@ -115,16 +120,22 @@ class BookKeeperDataSource(DataSource):
 
                 return TableReader(TableOptions.parse(self.options).adopt(schema))
             if is_of_streams(self.options):
-                return RecordReader(adopt_record_schema(StreamOptions.parse(self.options, streaming=False), schema))
+                return RecordReader(self._stream_options(schema, streaming=False))
             return BatchReader(adopt_schema(ReadOptions.parse(self.options), schema))
 
     def streamReader(self, schema: StructType) -> DataSourceStreamReader:  # noqa: N802
         """For `readStream`. What is wrong the reader tells: of an error that is raised here Spark tells another."""
         try:
-            options = StreamOptions.parse(self.options, streaming=True)
-            return QueryReader(adopt_query_schema(options, schema))
+            require_streaming_source()
+            if is_of_streams(self.options):
+                return QueryReader(self._stream_options(schema, streaming=True))
+            return QueryReader(adopt_ledger_schema(StreamOptions.parse(self.options, streaming=True), schema))
         except BookKeeperError as error:
             return RefusedQuery(error)
+
+    def _stream_options(self, schema: StructType, *, streaming: bool) -> StreamOptions:
+        schemas = stored_schemas(self.options) if self._schemas is None else self._schemas
+        return read_options(self.options, schema, schemas, streaming=streaming)
 
     def writer(self, schema: StructType, overwrite: bool) -> DataSourceWriter:
         """For `df.write`."""

@@ -38,6 +38,7 @@ from ..errors import (
 )
 from ..metadata.tree import Operation, RecordTree
 from .dlsn import DLSN
+from .errors import SchemaError
 from .formats.keyed import Codec
 from .formats.records import END_TXID
 from .formats.segment import SegmentMetadata, decode_segment
@@ -51,10 +52,10 @@ from .policy import WritePolicy
 from .publishing.collecting import Collected, Collector
 from .publishing.drafts import SegmentDraft
 from .publishing.marker import Marker, PublishKey
-from .publishing.publisher import Published, Publisher
+from .publishing.publisher import MOST_ATTEMPTS, Published, Publisher
 from .publishing.staged import Staging
 from .publishing.staging import SINKS, begin_run, join_run, open_run, run_path, sink_path
-from .reading.history import Catalog
+from .reading.history import Catalog, History
 from .reading.queries import count_records, first_record, last_record
 from .reading.reader import EARLIEST, Record, StreamReader, TxId
 from .reading.right import ReadRight
@@ -68,6 +69,8 @@ from .retention.mark import read_mark
 from .retention.offloaded import Offloaded, OffloadIndex
 from .retention.policies import CODEC, StreamPolicy, decode_policy, encode_policy
 from .retention.truncation import Retained, Truncation
+from .rows.schema import SCHEMA, StreamSchema
+from .rows.types import DataType
 from .segments import SegmentStore
 from .writer import StreamWriter, open_writer
 
@@ -324,7 +327,9 @@ class Namespace:
                 )
 
         mark = partial(read_mark, self._tree, paths)
-        return Catalog(self._runtime, OffloadIndex(self._tree, paths), mark, keyed, check_identity)
+        return Catalog(
+            self._runtime, OffloadIndex(self._tree, paths), mark, keyed, check_identity, partial(self.schema, name)
+        )
 
     async def _home(self, name: str) -> Logs:
         """Where a stream is to be read."""
@@ -458,7 +463,8 @@ class Namespace:
         - `key`: makes the call idempotent. Without it, a repeated call is recognised only while its segments are in the
           stream.
         - `staging`: the run that the ledgers belong to, or its path. Its unpublished ledgers are deleted.
-        - `reset`: let another query take the sink over with its own epochs.
+        - `reset`: let another query take the sink over with its own epochs. A key without a query may then also repeat
+          an epoch with another fingerprint, or use a lower one.
         - `supersede`: atomically truncate the streams' existing records. `purge` or `truncate` deletes their ledgers.
         - `lock_timeout`: seconds to wait for each stream's writer to leave; None waits indefinitely.
 
@@ -529,12 +535,10 @@ class Namespace:
         logs = self._changeable()
         if name is not None:
             name = (await logs.load(name)).paths.name
-        found = await self._settings.get(name)
-        known = found.value if found is not None else {}
-        expected = found.version if found is not None else None
-        encoded = encode_policy(policy, known)
+        found = await self._settings.for_update(name)
+        encoded = encode_policy(policy, found.value)
         decode_policy(encoded, name or self.path)  # an invalid stored policy would keep every writer out
-        await self._settings.put(encoded, stream=name, expected=expected)
+        await self._settings.put(encoded, stream=name, expected=found.version)
 
     async def codec(self, name: str) -> Codec:
         """Return a stream's effective codec, `raw` by default.
@@ -542,6 +546,47 @@ class Namespace:
         The stream need not exist. Raises `StreamMetadataError`.
         """
         return (await self._effective(name)).codec or Codec.RAW
+
+    async def schema(self, name: str) -> StreamSchema | None:
+        """Return the schema of a typed stream; None for any other or a missing one. Raises `StreamMetadataError`."""
+        found = await self._settings.get(self._logs.paths(name).name)
+        return StreamSchema.from_json(found.value[SCHEMA]) if found is not None and SCHEMA in found.value else None
+
+    async def _evolved_schema(self, name: str, row: DataType) -> StreamSchema:
+        """Return the schema that a stream needs for such rows. Raises `SchemaError`."""
+        used = await self._last_segment(name)  # first: a typed stream gets its schema before its segments
+        schema = await self.schema(name)
+        if schema is None and used:
+            raise SchemaError(
+                f"stream {name} has untyped records; write typed rows to a new stream, or serialize them into a "
+                "single payload column"
+            )
+        try:
+            return StreamSchema((row,)) if schema is None else schema.evolve(row)
+        except SchemaError as error:
+            raise SchemaError(f"stream {name}: {error}") from None
+
+    async def _add_schema(self, name: str, row: DataType) -> None:
+        """Store a schema version. Idempotent. Raises `SchemaError`, `StreamNotFoundError`, `StreamConflictError`."""
+        name = (await self._changeable().load(name)).paths.name
+        for _ in range(MOST_ATTEMPTS):
+            found = await self._settings.for_update(name)
+            stored = (await self._evolved_schema(name, row)).to_json()
+            with suppress(StreamConflictError):
+                if found.value.get(SCHEMA) != stored:
+                    await self._settings.put({**found.value, SCHEMA: stored}, stream=name, expected=found.version)
+                return
+        raise StreamConflictError(f"the schema of stream {name} has too many concurrent changes; try again")
+
+    async def _last_segment(self, name: str) -> int:
+        """Return the highest segment number that a stream has had, without listing segments; 0 if it is missing."""
+        try:
+            return (await self._logs.load(name)).max_segment.value
+        except StreamNotFoundError:
+            return 0
+
+    async def _history(self, name: str) -> History:
+        return History(await self._existing(name), await self._catalog(name))
 
     async def _effective(self, name: str) -> StreamPolicy:
         stream = self._logs.paths(name).name
@@ -604,6 +649,7 @@ class Namespace:
             lock = await self._locked(name, lock_timeout)
             try:
                 ledgers, stored = await self._ledgers_of(name), await self._effective(name)
+                schema = await self.schema(name)
             except BaseException:
                 await lock.release()
                 raise
@@ -612,6 +658,7 @@ class Namespace:
                 self._segments(name, lock, ledgers),
                 stored.for_writer(policy),
                 keyed=stored.codec is Codec.KV1,
+                schema=schema,
                 reopen_timeout=(math.inf if reopen_timeout is None else reopen_timeout) if reopen else 0.0,
             )
 

@@ -26,9 +26,12 @@ from .arguments import (
     chunks,
 )
 from .dlsn import DLSN
+from .errors import SchemaError
+from .formats.keyed import KeyedRecord
 from .formats.segment import NO_TXID
 from .policy import WritePolicy
 from .recovery import recover_stream
+from .rows.schema import StreamSchema
 from .segments import SegmentStore
 from .sender import Sender
 
@@ -57,9 +60,11 @@ class StreamWriter:
         *,
         keyed: bool = False,
         reopen_timeout: float = 0.0,
+        schema: StreamSchema | None = None,
     ) -> None:
         self._policy = policy
         self._keyed = keyed
+        self._schema = schema
         self._queue = Accumulator(TxidSequence(last_txid, runtime.wall_ms), policy.pending_bytes)
         self._sender = Sender(runtime, store, policy, self._queue, reopen_timeout)
         self._failure_raised = False
@@ -85,11 +90,14 @@ class StreamWriter:
         - `key`, `headers`, `timestamp`: for keyed streams. An integer timestamp is milliseconds since 1970. With any
           of them, even `key=None`, the value is encoded; with none, `payload` is stored unchanged.
 
-        Raises `WrongTypeError`, `TxidOrderError`, `RecordTooLargeError`, `EndOfStreamError`: nothing was appended.
+        Raises `WrongTypeError`, `TxidOrderError`, `RecordTooLargeError`, `EndOfStreamError`, or `SchemaError` for a
+        value that is not a row of a typed stream: nothing was appended.
         After `NotOwnerError`, `TransmitError`, `StreamClosedError` or an error of the client the writer is unusable,
         and the record may or may not be in the stream.
         """
         data = checked_record(payload, key, headers, timestamp, self._keyed)
+        if self._schema is not None:
+            self._checked_row(data)
         return (await self._write(Batch([data], checked_txid(txid)))).first
 
     async def append_batch(
@@ -108,6 +116,8 @@ class StreamWriter:
         Raises as `append`. A batch is not atomic: if the writer fails, its first records may be in the stream.
         """
         copied, wanted = checked_batch(payloads, txid, txids, as_sets)
+        if self._schema is not None:
+            copied = list(map(self._checked_row, copied))
         return await self._write(Batch(copied, wanted, as_sets=as_sets)) if copied else Positions(())
 
     def append_nowait(
@@ -128,6 +138,8 @@ class StreamWriter:
         """
         self._check()
         data = checked_record(payload, key, headers, timestamp, self._keyed)
+        if self._schema is not None:
+            self._checked_row(data)
         return self._queue.add_record(data, None if txid is None else checked_txid(txid))
 
     async def append_soon(
@@ -142,6 +154,8 @@ class StreamWriter:
         """Like `append_nowait`, but wait for capacity instead of raising `BackpressureError`."""
         self._check()
         data = checked_record(payload, key, headers, timestamp, self._keyed)
+        if self._schema is not None:
+            self._checked_row(data)
         if self._queue.has_capacity(len(data) or 1):
             return self._queue.add_record(data, checked_txid(txid))
         batch = Batch([data], checked_txid(txid))
@@ -167,7 +181,8 @@ class StreamWriter:
                 if not count % BATCH_RECORDS:
                     await asyncio.sleep(0)
         else:
-            for chunk in chunks(payloads, checked_payload, BATCH_RECORDS, min(BATCH_BYTES, self._policy.pending_bytes)):
+            checked = checked_payload if self._schema is None else self._checked_row
+            for chunk in chunks(payloads, checked, BATCH_RECORDS, min(BATCH_BYTES, self._policy.pending_bytes)):
                 self._check()
                 await self._queue.add_batch(batch := Batch(chunk))
                 last, count = batch.future, count + len(chunk)
@@ -230,6 +245,18 @@ class StreamWriter:
         else:
             await self.close()
 
+    def _checked_row(self, payload: Payload) -> bytes:
+        """Refuse what would fail every typed read. Readers rely on a segment's versions being stored before it."""
+        assert self._schema is not None
+        data = checked_payload(payload)
+        value = KeyedRecord.decode(data).value if self._keyed else data
+        if value is not None and not self._schema.recognises(value):
+            raise SchemaError(
+                "the stream has typed rows; write them with Spark, or encode them with Namespace.schema(name).encode. "
+                "After a change of the schema, open a new writer"
+            )
+        return data
+
     def _check(self) -> None:
         if self._queue.refusal is not None:
             self._failure_raised = self._sender.failure is not None
@@ -267,6 +294,7 @@ async def open_writer(
     *,
     keyed: bool = False,
     reopen_timeout: float = 0.0,
+    schema: StreamSchema | None = None,
 ) -> StreamWriter:
     """Recover the stream and return its writer. `store` is released when the writer ends or cannot be opened."""
     try:
@@ -275,4 +303,6 @@ async def open_writer(
         await store.release()
         raise
     last_txid = max((segment.last_txid for segment in segments), default=NO_TXID)
-    return StreamWriter(runtime, store, policy or WritePolicy(), last_txid, keyed=keyed, reopen_timeout=reopen_timeout)
+    return StreamWriter(
+        runtime, store, policy or WritePolicy(), last_txid, keyed=keyed, reopen_timeout=reopen_timeout, schema=schema
+    )

@@ -61,6 +61,7 @@ from ..streams.retention.choice import RetentionPolicy
 from ..streams.retention.maintenance import Maintained
 from ..streams.retention.policies import StreamPolicy
 from ..streams.retention.truncation import Retained
+from ..streams.rows.schema import StreamSchema
 from .appends import Post, PostQueue
 from .blocking import Blocking, ClosedAtExit, Deadline
 from .client import BookKeeper
@@ -280,6 +281,10 @@ class Namespace(ClosedAtExit, Blocking):
     def codec(self, name: str, *, timeout: float | None = None) -> Codec:
         """Return a stream's effective codec, `raw` by default."""
         return self._call(self._namespace.codec(name), timeout)
+
+    def schema(self, name: str, *, timeout: float | None = None) -> StreamSchema | None:
+        """Return the schema of a typed stream; None for any other or a missing one."""
+        return self._call(self._namespace.schema(name), timeout)
 
     def set_policy(self, policy: StreamPolicy, name: str | None = None, *, timeout: float | None = None) -> None:
         """Replace the stored policy of a stream, or without a name the namespace's."""

@@ -150,11 +150,11 @@ def test_the_driver_is_told_one_line() -> None:
 
 
 def test_a_process_that_only_plans_does_not_load_the_client() -> None:
-    """Spark starts several of them for each query, one after the other."""
+    """Spark starts several of them for each query, one after the other. With `rowMode`, no schema is looked up."""
     code = """
 import sys
 from bookkeeper.spark.source import BookKeeperDataSource
-stream = {"uri": "distributedlog-sqlite:///no/such.db?namespace=/ns", "stream": "s"}
+stream = {"uri": "distributedlog-sqlite:///no/such.db?namespace=/ns", "stream": "s", "rowMode": "native"}
 for options in (stream, {"uri": "sqlite:///no/such.db", "ledgers": "all"}):
     source = BookKeeperDataSource(options)
     schema = source.schema()

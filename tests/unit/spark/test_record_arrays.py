@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Sequence
+from datetime import UTC, datetime
 from typing import Any
 
 import numpy as np
@@ -13,15 +14,16 @@ import pytest
 from bookkeeper.client.reads.columns import PackedRun
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.spark.pieces import Piece
-from bookkeeper.spark.streaming import record_arrays
 from bookkeeper.spark.streaming.following import Facts
-from bookkeeper.spark.streaming.record_arrays import take_records
 from bookkeeper.spark.streaming.records import RecordBatches
 from bookkeeper.spark.streaming.stream_options import StreamOptions
 from bookkeeper.spark.writing.bodies import are_worth_it, bodies
+from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import CorruptEntryError
 from bookkeeper.streams.formats.codec import Compression
+from bookkeeper.streams.formats.columns import join_keyed, split_keyed
 from bookkeeper.streams.formats.entry import decode_entry, encode_entry
+from bookkeeper.streams.formats.keyed import KeyedRecord, encode_keyed
 from bookkeeper.streams.formats.record_set import encode_set
 from bookkeeper.streams.formats.records import CONTROL, LARGEST_PAYLOAD, SET, encode_record, encode_records
 
@@ -43,10 +45,26 @@ def rows(entries: Sequence[bytes], facts: Facts, **options: str) -> list[dict[st
     return [row for batch in maker.batches([Piece(metadata, run, {})]) for row in batch.to_pylist()]
 
 
-def by_objects(monkeypatch: pytest.MonkeyPatch, *given: Any, **options: str) -> list[dict[str, Any]]:
-    with monkeypatch.context() as patch:
-        patch.setattr(record_arrays, "WORTH", 1 << 30)
-        return rows(*given, **options)
+def by_objects(entries, facts, **options):
+    """The expected rows, from the decoder of the Python reader."""
+    names = StreamOptions.parse({"uri": URI, "stream": "s", **options}, streaming=True).columns
+    found = []
+    for entry, data in enumerate(entries):
+        for slot, _, position, txid, payload in decode_entry(data).users():
+            if (entry, 0) <= (entry, slot) < facts.first < (entry + 1, 0):
+                continue
+            if facts.stop and (entry, 0) <= facts.stop <= (entry, slot):
+                continue
+            txid, number = max(txid, facts.first_txid), facts.sequence_id + position - 1
+            timed = txid < 1 << 60 and "txidAsTimestamp" not in options
+            row = {
+                "stream": "s", "segment": 4, "ledger_id": 7, "entry_id": entry, "slot": slot, "txid": txid,
+                "dlsn": str(DLSN(4, entry, slot)), "sequence_id": number, "payload": payload,
+                "timestamp": datetime.fromtimestamp(txid / 1000, UTC) if timed else None,
+                "topic": "s", "offset": number, "value": payload, "partition": 0, "timestampType": 0,
+            }  # fmt: skip
+            found.append({name: row.get(name) for name in names})
+    return found
 
 
 @pytest.mark.parametrize("options", [{}, {"rowMode": "kafka", "includeHeaders": "true"}, {"txidAsTimestamp": "false"}])
@@ -54,7 +72,6 @@ def by_objects(monkeypatch: pytest.MonkeyPatch, *given: Any, **options: str) -> 
 @pytest.mark.parametrize("payloads", [EVEN, UNEVEN, EMPTY], ids=["even", "uneven", "empty"])
 @pytest.mark.parametrize("cut", [((0, 0), None), ((1, 5), (2, 60)), ((1, 80), (1, 80)), ((2, 400), None)])
 def test_rows_are_those_of_records_one_by_one(
-    monkeypatch: pytest.MonkeyPatch,
     payloads: list[bytes],
     codec: Compression,
     options: dict[str, str],
@@ -64,13 +81,10 @@ def test_rows_are_those_of_records_one_by_one(
     entries = [encode_entry(encode_records(payloads, txids[n], 1 + n * len(payloads)), codec) for n in range(3)]
     facts = Facts("s", 4, True, 900, 5000, *cut)
     found = rows(entries, facts, **options)
-    assert found == by_objects(monkeypatch, entries, facts, **options)
-    assert all(
-        take_records(memoryview(entry), enveloped=True) for entry in entries if len(entry) >= record_arrays.WORTH
-    )
+    assert found == by_objects(entries, facts, **options)
 
 
-def test_large_and_small_entries_keep_their_order(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_and_small_entries_keep_their_order() -> None:
     every = [EVEN, EVEN[:3], UNEVEN[:2], UNEVEN, [b"x"], EVEN]
     entries, position = [], 1
     for payloads in every:
@@ -81,7 +95,7 @@ def test_large_and_small_entries_keep_their_order(monkeypatch: pytest.MonkeyPatc
         found = rows(entries, facts, **bounds)
         assert [row["payload"] for row in found] == [payload for payloads in every for payload in payloads]
         assert [row["sequence_id"] for row in found] == list(range(position - 1))
-        assert found == by_objects(monkeypatch, entries, facts, **bounds)
+        assert found == by_objects(entries, facts, **bounds)
 
 
 @pytest.mark.parametrize(
@@ -94,16 +108,14 @@ def test_large_and_small_entries_keep_their_order(monkeypatch: pytest.MonkeyPatc
     ],
     ids=["control", "set", "gap", "gap, uneven"],
 )
-def test_what_is_not_plain_is_left_to_the_decoder(body: bytes) -> None:
+def test_control_records_sets_and_gaps(body: bytes) -> None:
     entry = encode_entry(body)
-    assert take_records(memoryview(entry), enveloped=True) is None
     facts = Facts("s", 4, True, 0, 0, (0, 0))
-    assert [row["payload"] for row in rows([entry], facts)] == list(decode_entry(entry).users().payloads)
+    assert rows([entry] * 2, facts) == by_objects([entry] * 2, facts)
 
 
 def test_entries_without_envelopes() -> None:
     entries = [encode_records(EVEN, [1] * 90, 1), encode_records(UNEVEN, [1] * 90, 91)]
-    assert all(take_records(memoryview(entry), enveloped=False) for entry in entries)
     found = rows(entries, Facts("s", 4, False, 0, 0, (0, 0)))
     assert [row["payload"] for row in found] == EVEN + UNEVEN
 
@@ -111,8 +123,8 @@ def test_entries_without_envelopes() -> None:
 def test_damage_is_told_with_its_place() -> None:
     body = encode_records(UNEVEN, [1] * 90, 1)
     for damaged in (encode_entry(body[:-1]), encode_entry(body)[:-1], b"\x07" + encode_entry(body)[1:]):
-        with pytest.raises(CorruptEntryError, match="stream s, segment 4, ledger 7, entry 0: "):
-            rows([damaged], Facts("s", 4, True, 0, 0, (0, 0)))
+        with pytest.raises(CorruptEntryError, match="stream s, segment 4, ledger 7, entry 1: "):
+            rows([encode_entry(body), damaged], Facts("s", 4, True, 0, 0, (0, 0)))
 
 
 @pytest.mark.parametrize("payloads", [EVEN * 30, UNEVEN * 3, EMPTY], ids=["even", "uneven", "empty"])
@@ -136,3 +148,21 @@ def test_few_bytes_and_too_large_records_go_another_way() -> None:
     assert not are_worth_it(pa.array([b"x" * 100], pa.binary()))
     assert not are_worth_it(pa.array([b"x" * 100_000, bytes(LARGEST_PAYLOAD + 1)], pa.binary()))
     assert are_worth_it(pa.array([b"x" * 100_000, bytes(LARGEST_PAYLOAD)], pa.binary()))
+
+
+@pytest.mark.parametrize("other", [[], [b"not framed"], [b""], [encode_keyed(b"v", None, [("h", None)])]])
+def test_keyed_columns_match_keyed_records(other):
+    rng = random.Random(1)
+    values, keys = (rng.choices([None, b"", b"x", bytes(200)], k=50) for _ in range(2))
+    times = rng.choices([None, 0, -5, 1 << 62], k=50)
+    payloads = list(map(encode_keyed, values, keys, [()] * 50, times))
+    assert join_keyed(pa.array(values)[1:], pa.array(keys)[1:], pa.array(times)[1:]).to_pylist() == payloads[1:]
+    payloads[20:20] = other
+    columns = (column.to_pylist() for column in split_keyed(pa.array(payloads)[1:]))
+    assert [
+        KeyedRecord(value, key, tuple(tuple(each.values()) for each in headers or ()), time)
+        for value, key, headers, time in zip(*columns, strict=True)
+    ] == list(map(KeyedRecord.decode, payloads[1:]))
+    for damaged in b"KV\1", b"KV\1\1\5abc", b"KV\1\4abc", b"KV\1\x08x":
+        with pytest.raises(CorruptEntryError):
+            split_keyed(pa.array([damaged, *payloads]))

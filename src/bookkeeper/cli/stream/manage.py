@@ -13,6 +13,7 @@ from ...streams.formats.segment import SegmentMetadata
 from ...streams.namespace import Namespace, StreamInfo
 from ...streams.reading.cursor import after
 from ...streams.retention.truncation import Retained
+from ...streams.rows.schema import StreamSchema
 from ..ledger import date_text
 from ..options import JsonOption, grouped
 from ..output import console, counted, fail, print_json, print_table, remark
@@ -64,10 +65,10 @@ def list_(
 def info(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) -> None:
     """Show a stream's writer, record count, segments and offloaded files."""
 
-    async def work(namespace: Namespace, _: Runtime) -> StreamInfo:
-        return await namespace.info(name)
+    async def work(namespace: Namespace, _: Runtime) -> tuple[StreamInfo, StreamSchema | None]:
+        return await namespace.info(name), await namespace.schema(name)
 
-    found = at.run(work)
+    found, schema = at.run(work)
     if as_json:
         print_json(
             {
@@ -78,6 +79,7 @@ def info(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) ->
                 "last_txid": found.last_txid,
                 "segments": [_describe(segment) for segment in found.segments],
                 "offloaded": [_describe(copy.segment) | {"uri": copy.uri} for copy in found.offloaded],
+                **({} if schema is None else {"columns": schema.columns, "avro": schema.avro}),
             }
         )
         return
@@ -93,6 +95,8 @@ def info(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) ->
         ["segment", "ledger", "state", "records", "txids", "completed"],
         [_row(segment) for segment in found.segments],
     )
+    if schema is not None:
+        print_table(None, ["column", "type"], list(schema.columns.items()))
     if found.offloaded:
         rows = [(copy.segment.number, copy.rows, copy.uri) for copy in found.offloaded]
         print_table(None, ["offloaded segment", "records", "file"], rows)

@@ -19,6 +19,7 @@ from ...streams.namespace import Namespace
 from ...streams.reading.reader import EARLIEST, LATEST, Record, StreamReader, TxId
 from ...streams.reading.records import DecodedRecord
 from ...streams.reading.starts import SequenceId, StartAt
+from ...streams.rows.values import to_json
 from ..options import grouped
 from ..output import EXIT_USAGE, fail
 from ..session import stoppable
@@ -176,6 +177,8 @@ def _payload(record: Record) -> bytes:
 
 
 def _line(record: Record) -> bytes:
+    if record.schema is not None:
+        return json.dumps(to_json(record.row), ensure_ascii=False).encode() + b"\n"
     return (record.value or b"") + b"\n"
 
 
@@ -189,9 +192,10 @@ def _json_line(record: Record) -> bytes:
         "txid": record.txid,
         "sequence": record.sequence_id,
     }
-    row |= _field("data", record.payload)
+    typed = record.schema is not None
+    row |= {"row": to_json(record.row)} if typed else _field("data", record.payload)
     if isinstance(record, DecodedRecord):
-        row |= _field("key", record.key) | _field("value", record.value)
+        row |= _field("key", record.key) | ({} if typed else _field("value", record.value))
         row["headers"] = [{"name": name} | _field("value", value) for name, value in record.headers]
         row["timestamp"] = record.timestamp
     return json.dumps(row, ensure_ascii=False).encode() + b"\n"

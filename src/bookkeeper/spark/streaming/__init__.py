@@ -13,8 +13,8 @@ looking         what is in the cluster now
 fallback        the file of a segment whose ledger was deleted during a read
 following       a query's offsets, and the work of each batch
 records         types of the columns of records, and batches of them
-record_arrays   records of an entry as arrays
-record_columns  columns of those
+record_columns  the values of those columns
+typed_rows      the columns of typed streams
 archived_rows   the same of segments that were offloaded to files
 queries         what Spark calls
 lag             how far behind a query is

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from ...client.client import BookKeeper
 from ...errors import StreamNotFoundError
@@ -16,15 +16,17 @@ from ...runtime.api import Runtime
 from ...streams.dlsn import DLSN
 from ...streams.namespace import Namespace
 from ...streams.retention.offloaded import Offloaded
+from ...streams.rows.schema import StreamSchema
 from ..archive.ranges import ArchivedRange
 from ..bounds import ALL
 from ..errors import OptionError
 from ..planning import EntryRange, Snapshot, counted, cut, into_partitions
 from .admission import UNLIMITED, admit, waiting
 from .looking import Seen, Sight
-from .offsets import Offset
-from .spans import Log, Place, Reach, between, latest, resume
-from .starting import LATEST, AtTxid, Starting
+from .offsets import STREAMS, Offset
+from .record_limit import limit_records
+from .spans import Log, Place, Reach, between, latest, resume, was_recreated
+from .starting import LATEST, AtSequenceId, AtTxid, Starting
 from .stream_options import StreamOptions, check_count
 
 
@@ -55,6 +57,8 @@ class Work:
     """Of segments, by ledger; none for raw ledgers."""
     archived: tuple[ArchivedRange, ...] = ()
     """Before all that: entries of segments that are read from files."""
+    schema: StreamSchema | None = None
+    """For a typed read: the versions that the rows may have."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +124,8 @@ class Follower:
 
     async def _place(self, name: str, wanted: Starting) -> Place:
         begin = wanted.of(name)
+        if isinstance(begin, AtSequenceId):
+            begin = await self._sight.find_sequence_id(name, begin.number)
         position = await self._sight.find(name, begin.txid) if isinstance(begin, AtTxid) else None
         log = await self._sight.look(name, None)
         assert log is not None
@@ -162,7 +168,11 @@ class Follower:
         newcomers = {name: place for name, place in view.starts.items() if name not in start.places}
         if limited and self.target is None and not start.first and not self._is_due(view, ends):
             return start
-        end = start.to(admit(logs, view.starts, ends, self._options.limits if limited else UNLIMITED), newcomers)
+        limits = self._options.limits if limited else UNLIMITED
+        ends = admit(logs, view.starts, ends, limits)
+        if limits.records is not None and self._options.kind == STREAMS:
+            ends |= await limit_records(self._sight, view.logs, view.starts, ends, limits.records)
+        end = start.to(ends, newcomers)
         if end is not start:
             self._last_batch = self._runtime.now()
         return end
@@ -202,12 +212,12 @@ class Follower:
         return self._view
 
     async def _newcomers(self, known: Mapping[str, Place]) -> dict[str, Place]:
-        """Streams that fit the pattern and were not read yet, and where they begin; none for a query that ends with
-        what was there when it started."""
-        if self._options.pattern is None or self.target is not None:
+        """Streams that fit the pattern and were not read yet, and where they begin. With a target, only those that
+        existed when it was fixed."""
+        if self._options.pattern is None:
             return {}
         found: dict[str, Place] = {}
-        for name in await self._names():
+        for name in await self._names() if self.target is None else self.target:
             with suppress(StreamNotFoundError):  # deleted after it was listed
                 if name not in known and (log := await self._sight.look(name, None)) is not None:
                     found[name] = log.earliest
@@ -223,7 +233,9 @@ class Follower:
                 continue
             resumed = resume(log, place)
             if resumed.lost is not None:
-                self._sight.lose(name, resumed.lost)
+                truncated = place.number and place.where < log.earliest.where and not was_recreated(log, place)
+                if not (truncated and await self._sight.is_retained(name, place)):
+                    self._sight.lose(name, resumed.lost)
                 log = await self._sight.look(name, resumed.place) or log
             logs[name], starts[name] = log, resumed.place
         self._sight.forget(
@@ -249,6 +261,18 @@ class Follower:
     async def work_between(self, starts: Mapping[str, Place], ends: Mapping[str, Place]) -> list[Work]:
         """The tasks that read from one place of each log to another."""
         view = self._seen(starts, ends) or await self._view_from(starts)
+        works = await self._works(view, ends)
+        typed = self._options.typed
+        if typed is None or not works:
+            return works
+        read = [name for name, log in view.logs.items() if between(log, view.starts[name], ends[name])]
+        schemas = [typed.check(name, await self._sight.schema(name)) for name in read]
+        if self._options.pattern is None and len(self._options.logs) == 1:  # it may not have existed at load time
+            typed.check_names(schemas[0].row)
+        versions = StreamSchema(tuple(dict.fromkeys(version for schema in schemas for version in schema.versions)))
+        return [replace(work, schema=versions) for work in works]
+
+    async def _works(self, view: _View, ends: Mapping[str, Place]) -> list[Work]:
         ranges: list[EntryRange] = []
         archived: list[ArchivedRange] = []
         facts: dict[int, Facts] = {}

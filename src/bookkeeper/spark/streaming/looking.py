@@ -18,16 +18,21 @@ from ...client.client import BookKeeper
 from ...errors import BookKeeperError, NoSuchLedgerOnMetadataError, StreamNotFoundError
 from ...streams.archive import find_txid, with_copies
 from ...streams.dlsn import DLSN
+from ...streams.errors import TruncatedError
 from ...streams.formats.keyed import Codec
 from ...streams.formats.segment import SegmentMetadata, Truncation
 from ...streams.namespace import Namespace
 from ...streams.reading.cursor import numbered
+from ...streams.reading.history import History
+from ...streams.reading.starts import SequenceId
 from ...streams.retention.offloaded import Offloaded, OffloadIndex
+from ...streams.rows.schema import StreamSchema
 from ...streams.segments import SegmentStore
 from ..errors import OptionError, StreamLossError
 from ..options import ReadOptions
 from ..planning import AT_ONCE, Snapshot, closed_metadata, gather_bounded, snapshot_of
 from .spans import Log, Place, Span
+from .stream_options import StreamOptions, check_count
 
 log = logging.getLogger(__name__)
 
@@ -42,6 +47,15 @@ class Seen:
     """None: a raw ledger."""
     copy: Offloaded | None = None
     """In the archive."""
+
+
+async def schemas_of(namespace: Namespace, options: StreamOptions) -> dict[str, StreamSchema | None]:
+    """Return the schema of each stream of a read that has a schema or records."""
+    names = list(options.logs) or [name async for name in namespace.list(recursive=True) if options.reads_stream(name)]
+    check_count(names)
+    used = await gather_bounded(namespace._last_segment, names, AT_ONCE)
+    schemas = await gather_bounded(namespace.schema, names, AT_ONCE)
+    return {name: schema for name, last, schema in zip(names, used, schemas, strict=True) if last or schema}
 
 
 class Sight:
@@ -111,6 +125,35 @@ class Sight:
     async def keyed(self, name: str) -> bool:
         """Whether the records of a stream have keys; those of a ledger have none."""
         return self._namespace is not None and await self._namespace.codec(name) is Codec.KV1
+
+    async def schema(self, name: str) -> StreamSchema | None:
+        assert self._namespace is not None
+        return await self._namespace.schema(name)
+
+    async def history(self, name: str) -> History:
+        assert self._namespace is not None
+        return await self._namespace._history(name)
+
+    async def is_retained(self, name: str, place: Place) -> bool:
+        """Return whether the stream provably still has every record from a position on."""
+        assert self._namespace is not None
+        live = await self._segments(self._namespace, name)
+        segments = with_copies(live, await self._copies(self._namespace, name, live))
+        try:
+            await (await self.history(name)).check_retained(segments, DLSN(*place.where), ignore_truncation=False)
+        except TruncatedError:
+            return False
+        return bool(segments)
+
+    async def find_sequence_id(self, name: str, wanted: int) -> DLSN:
+        """Raises `StreamLossError` if the record was truncated, `IncorrectParameterError` if it is not written yet."""
+        assert self._namespace is not None
+        try:
+            async with self._namespace.open_reader(name, SequenceId(wanted), tail=False) as reader:
+                return await reader.locate()
+        except TruncatedError as error:
+            self.lose(name, str(error))
+            return DLSN.parse(error.first_available)
 
     async def subscribe(self, subscriber: str, name: str, position: DLSN) -> None:
         """Store where a subscriber of a stream is; what fails is told in the log."""

@@ -68,7 +68,9 @@ class Offset:
         - `newcomers`: where logs begin that are not in this offset.
         """
         if not self.first and _where(places) == _where(self.places):
-            return self
+            ledgers = ((place.after, self.places[name].after) for name, place in places.items())
+            if all(new == old or None in (new, old) for new, old in ledgers):  # else recreated with the same length
+                return self
         initial = {**(self.places if self.first else {}), **(newcomers or {})}
         return Offset(self.kind, places, initial if self.first or initial else None)
 

@@ -16,24 +16,20 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import pyarrow as pa
 from pyspark.sql.datasource import DataSourceReader, DataSourceStreamReader, InputPartition
-from pyspark.sql.streaming.datasource import (
-    ReadAllAvailable,
-    ReadLimit,
-    ReadMaxBytes,
-    ReadMaxRows,
-    ReadMinRows,
-    SupportsTriggerAvailableNow,
-)
 from pyspark.sql.types import StructType
 
 from ...errors import BookKeeperError
+from ..compat import SupportsTriggerAvailableNow
 from ..errors import plain_errors
 from ..rows import BatchMaker, adopt_schema
 from .offsets import LEDGERS, STREAMS, Offset
-from .records import RecordBatches, adopt_record_schema
+from .records import RecordBatches
 from .stream_options import StreamOptions
+from .typed_rows import typed_batches
 
 if TYPE_CHECKING:
+    from pyspark.sql.streaming.datasource import ReadLimit
+
     from ...client.client import BookKeeper
     from ...streams.namespace import Namespace
     from ..session import Connected
@@ -52,10 +48,20 @@ class ReadWork(InputPartition):
         self.ranges = tuple(tuple(piece) for piece in work.ranges)
         self.facts = dict(work.facts)
         self.archived = work.archived
+        self.schema = work.schema
 
 
 def read_work(options: StreamOptions, work: ReadWork) -> Iterator[pa.RecordBatch]:
     """A task's rows."""
+    if options.typed is None:
+        yield from _records(options, work)
+        return
+    assert work.schema is not None
+    with plain_errors():
+        yield from typed_batches(_records(options, work), options.typed, work.schema, strict=options.strict_rows)
+
+
+def _records(options: StreamOptions, work: ReadWork) -> Iterator[pa.RecordBatch]:
     compared = options.where.columns
     if not compared:
         return _rows(options, work)
@@ -156,6 +162,7 @@ class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
     def __init__(self, options: StreamOptions) -> None:
         self._options = options
         self._driver = _Driver(options)
+        self._committed: dict[str, Any] | None = None
 
     def initialOffset(self) -> dict[str, Any]:  # noqa: N802
         """Where a new query starts."""
@@ -164,6 +171,8 @@ class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
     def getDefaultReadLimit(self) -> ReadLimit:  # noqa: N802
         """One of the limits, so that Spark knows that there is any: which ones there are is known here."""
+        from pyspark.sql.streaming.datasource import ReadAllAvailable, ReadMaxBytes, ReadMaxRows, ReadMinRows
+
         limits = self._options.limits
         if limits.none:
             least = self._options.patience.entries
@@ -177,10 +186,14 @@ class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
     def latestOffset(self, start: dict[str, Any], limit: ReadLimit) -> dict[str, Any]:  # noqa: N802
         """Where the next batch ends; `start` if there is nothing to read."""
+        from pyspark.sql.streaming.datasource import ReadAllAvailable
+
         limited = not isinstance(limit, ReadAllAvailable)
         with plain_errors():
             begin = Offset.from_json(start)
         end = self._driver.run(lambda follower: follower.advance(begin, limited=limited))
+        if not begin.first:  # Spark plans a batch only after the previous one has succeeded
+            self.commit(start)
         return end.to_json()
 
     def reportLatestOffset(self) -> dict[str, Any] | None:  # noqa: N802
@@ -198,8 +211,9 @@ class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
     def commit(self, end: dict[str, Any]) -> None:
         """A batch is done. Spark says so late, and not of the last one: nothing but `sourceId` depends on it."""
-        if self._options.source_id is None:
+        if self._options.source_id is None or end == self._committed:
             return
+        self._committed = end
         with plain_errors():
             reached = Offset.from_json(end)
         self._driver.run(lambda follower: follower.remember(reached))
@@ -228,7 +242,7 @@ class RefusedQuery(DataSourceStreamReader):
         with plain_errors():
             raise self._error
 
-    def latestOffset(self, start: dict[str, Any], limit: ReadLimit) -> dict[str, Any]:  # noqa: N802, ARG002
+    def latestOffset(self, start: object = None, limit: object = None) -> dict[str, Any]:  # noqa: N802, ARG002
         """Raises the error."""
         return self.initialOffset()
 
@@ -238,13 +252,12 @@ class RefusedQuery(DataSourceStreamReader):
         return []
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:  # noqa: ARG002
-        """Nothing."""
-        return iter(())
+        """Raises the error: Spark builds the tasks' reader separately, so it can be the only one that failed."""
+        with plain_errors():
+            raise self._error
 
 
-def adopt_query_schema(options: StreamOptions, schema: StructType) -> StreamOptions:
+def adopt_ledger_schema(options: StreamOptions, schema: StructType) -> StreamOptions:
     """The options for a schema that the user gave. Raises `OptionError`."""
-    if options.kind == STREAMS:
-        return adopt_record_schema(options, schema)
     reads = adopt_schema(options.reads, schema)
     return replace(options, reads=reads, columns=reads.columns)

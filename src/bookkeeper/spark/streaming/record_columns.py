@@ -1,141 +1,98 @@
-"""Columns of records that are arrays: the values that `records` makes of objects, for all records of an entry at once.
-
-Records of streams with keys are not among them, unless nobody asks for what their payloads mean.
-"""
+"""Computes the source's columns from the decoded records of one segment."""
 
 from __future__ import annotations
 
 import base64
-from collections.abc import Callable
-from typing import TYPE_CHECKING, NamedTuple
+from functools import cached_property
+from typing import TYPE_CHECKING
 
 import numpy as np
-import numpy.typing as npt
 import pyarrow as pa
 
-from .record_arrays import Int64s, RecordArrays
+from ...streams.formats import buffers
+from ...streams.formats.columns import KeyedColumns, RecordColumns, split_keyed
+from ...streams.formats.keyed import KeyedRecord
 
 if TYPE_CHECKING:
     from .following import Facts
 
 LATEST_MS = 253_402_300_799_999
-"""The end of the year 9999: Spark knows no later time."""
+"""The end of the year 9999."""
 
 _DLSN = np.dtype([("version", "u1"), ("segment", ">i8"), ("entry", ">i8"), ("slot", ">i8"), ("fill", "V2")])
-_DLSN_TEXT = 36
-"""Characters of a position, of which the last two stand for the fill: with it the bytes are a multiple of three, so
-that many positions are encoded as one."""
-
-
-class Arrays(NamedTuple):
-    """Records of an entry, and where it is."""
-
-    facts: Facts
-    ledger: int
-    entry: int
-    records: RecordArrays
-    txid_as_timestamp: bool
-
-    @property
-    def rows(self) -> int:
-        return self.records.rows
-
-    def column(self, name: str, kind: pa.DataType) -> pa.Array:
-        """One of `records.TYPES`."""
-        make = _COLUMNS.get(name)
-        if make is None:
-            return pa.nulls(self.rows, kind)
-        made = make(self)
-        return made if made.type == kind else made.view(kind)
-
-    def _same(self, value: int) -> pa.Array:
-        return pa.array(np.full(self.rows, value, np.int64))
-
-    def _name(self) -> pa.Array:
-        return texts(self.facts.stream.encode() * self.rows, self.rows)
-
-    def _slots(self) -> npt.NDArray[np.int32]:
-        first = self.records.slot
-        return np.arange(first, first + self.rows, dtype=np.int32)
-
-    def _zeros(self) -> pa.Array:
-        return pa.array(np.zeros(self.rows, np.int32))
-
-    def _dlsns(self) -> pa.Array:
-        places = np.zeros(self.rows, _DLSN)
-        places["version"], places["segment"], places["entry"] = 1, self.facts.number, self.entry
-        places["slot"] = self._slots()
-        text = np.frombuffer(bytearray(base64.b64encode(places.tobytes())), np.uint8).reshape(-1, _DLSN_TEXT)
-        text[:, -2:] = ord("=")
-        return texts(text.ravel().data, self.rows)
-
-    def _txids(self) -> Int64s:
-        """Of records that were written before they got their place, that of the segment."""
-        txids, first = self.records.txids, self.facts.first_txid
-        return txids if not self.rows or txids[0] >= first else np.maximum(txids, first)
-
-    def _numbers(self) -> pa.Array:
-        first = self.facts.sequence_id - 1 + self.records.position
-        return pa.array(np.arange(first, first + self.rows, dtype=np.int64))
-
-    def _times(self) -> pa.Array:
-        if not self.txid_as_timestamp:
-            return pa.nulls(self.rows, pa.int64())
-        txids = self._txids()
-        none = (txids < 0) | (txids > LATEST_MS)
-        if not none.any():
-            return pa.array(txids * 1000)
-        return pa.array(np.where(none, 0, txids) * 1000, mask=none)
-
-
-_ONCE = frozenset(("stream", "topic", "segment", "ledger_id", "partition", "timestampType"))
-"""Columns that are the same in all entries of a ledger with as many records."""
-_KEPT = 64
-"""Arrays of such columns."""
+"""Padded to a multiple of three bytes, so that one base64 call encodes many positions."""
 
 
 class Columns:
-    """Makes columns of entries that come one after the other: what is the same in many of them, once."""
+    """The records that lie within a task's range."""
 
-    def __init__(self) -> None:
-        self._ledger = -1
-        self._same: dict[tuple[str, int], pa.Array] = {}
+    def __init__(self, records: RecordColumns, facts: Facts, ledger: int, txid_as_timestamp: bool) -> None:
+        wanted = (records.entries != facts.first[0]) | (records.slots >= facts.first[1])
+        if facts.stop is not None:
+            wanted &= (records.entries != facts.stop[0]) | (records.slots < facts.stop[1])
+        self._records = records.where(wanted)
+        self._facts = facts
+        self._ledger = ledger
+        self._txid_as_timestamp = txid_as_timestamp
+        self.rows = len(self._records.slots)
 
-    def column(self, arrays: Arrays, name: str, kind: pa.DataType) -> pa.Array:
-        """One of `records.TYPES`."""
-        if name in _COLUMNS and name not in _ONCE:
-            return arrays.column(name, kind)
-        if arrays.ledger != self._ledger or len(self._same) >= _KEPT:
-            self._ledger = arrays.ledger
-            self._same.clear()
-        key = (name, arrays.rows)
-        if key not in self._same:
-            self._same[key] = arrays.column(name, kind)
-        return self._same[key]
+    def column(self, name: str, kind: pa.DataType) -> pa.Array:
+        """Return one of `records.TYPES`. Raises `CorruptEntryError`."""
+        records, facts = self._records, self._facts
+        match name:
+            case "payload" | "value":
+                return self._keyed.values if facts.keyed else records.payloads
+            case "key":
+                return self._keyed.keys if facts.keyed else pa.nulls(self.rows, kind)
+            case "headers":
+                return self._keyed.headers if facts.keyed else pa.nulls(self.rows, kind)
+            case "raw_payload":
+                return pa.array(list(map(_unless_restorable, records.payloads.to_pylist())), kind)
+            case "stream" | "topic":
+                return buffers.equal_parts(facts.stream.encode() * self.rows, self.rows).view(kind)
+            case "dlsn":
+                return self._dlsns().view(kind)
+            case "timestamp" | "event_time":
+                return self._times(kind, by_txid=name == "timestamp" and self._txid_as_timestamp)
+            case "segment" | "ledger_id":
+                return buffers.wrap(np.full(self.rows, facts.number if name == "segment" else self._ledger, np.int64))
+            case "entry_id":
+                return buffers.wrap(records.entries)
+            case "slot":
+                return buffers.wrap(records.slots.astype(np.int32))
+            case "txid":
+                return buffers.wrap(self._txids())
+            case "sequence_id" | "offset":
+                return buffers.wrap(records.positions + (facts.sequence_id - 1))
+            case "partition" | "timestampType":
+                return buffers.wrap(np.zeros(self.rows, np.int32))
+        raise AssertionError(name)
+
+    @cached_property
+    def _keyed(self) -> KeyedColumns:
+        return split_keyed(self._records.payloads)
+
+    def _txids(self) -> buffers.Int64s:
+        """Records that were written before their segment was published take its transaction id."""
+        return np.maximum(self._records.txids, self._facts.first_txid)
+
+    def _times(self, kind: pa.DataType, *, by_txid: bool) -> pa.Array:
+        millis = self._txids() if by_txid else np.full(self.rows, -1, np.int64)
+        if self._facts.keyed:
+            own = self._keyed.times
+            millis = np.where(buffers.validity(own), buffers.unwrap(own, np.int64), millis)
+        return buffers.wrap(millis * 1000, kind, (millis >= 0) & (millis <= LATEST_MS))
+
+    def _dlsns(self) -> pa.Array:
+        positions = np.zeros(self.rows, _DLSN)
+        positions["version"], positions["segment"] = 1, self._facts.number
+        positions["entry"], positions["slot"] = self._records.entries, self._records.slots
+        text = np.frombuffer(bytearray(base64.b64encode(positions.tobytes())), np.uint8)
+        text.reshape(-1, _DLSN.itemsize // 3 * 4)[:, -2:] = ord("=")
+        return buffers.equal_parts(text, self.rows)
 
 
-def texts(data: bytes | memoryview, rows: int) -> pa.Array:
-    """Strings of one length, which stand one after the other."""
-    length = len(data) // rows if rows else 0
-    offsets = np.arange(rows + 1, dtype=np.int32) * np.int32(length)
-    return pa.Array.from_buffers(pa.string(), rows, [None, pa.py_buffer(offsets), pa.py_buffer(data)])
-
-
-_COLUMNS: dict[str, Callable[[Arrays], pa.Array]] = {
-    "stream": Arrays._name,
-    "topic": Arrays._name,
-    "segment": lambda arrays: arrays._same(arrays.facts.number),
-    "ledger_id": lambda arrays: arrays._same(arrays.ledger),
-    "entry_id": lambda arrays: arrays._same(arrays.entry),
-    "slot": lambda arrays: pa.array(arrays._slots()),
-    "dlsn": Arrays._dlsns,
-    "txid": lambda arrays: pa.array(arrays._txids()),
-    "sequence_id": Arrays._numbers,
-    "offset": Arrays._numbers,
-    "timestamp": Arrays._times,
-    "payload": lambda arrays: arrays.records.payloads,
-    "value": lambda arrays: arrays.records.payloads,
-    "partition": Arrays._zeros,
-    "timestampType": Arrays._zeros,
-}
-"""The other columns, of keys and times of their own, are null."""
+def _unless_restorable(payload: bytes) -> bytes | None:
+    """For offload: a kv1 payload, unless the other columns reproduce it."""
+    record = KeyedRecord.decode(payload)
+    return None if 0 <= (record.event_ms or 0) <= LATEST_MS and record.encode() == payload else payload

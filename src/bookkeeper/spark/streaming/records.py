@@ -20,9 +20,8 @@ timestamp the record's own, if it has one.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import chain, repeat
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Iterable, Iterator, Sequence
+from typing import TYPE_CHECKING
 
 import pyarrow as pa
 from pyspark.sql.types import (
@@ -37,24 +36,21 @@ from pyspark.sql.types import (
     TimestampType,
 )
 
-from ...streams.dlsn import DLSN
 from ...streams.errors import CorruptEntryError
-from ...streams.formats.entry import decode_entry
-from ...streams.formats.keyed import KeyedRecord
-from ...streams.formats.stored import StoredRecords
+from ...streams.formats.columns import HEADERS, decode_columns
 from ..errors import OptionError
 from ..pieces import Piece
-from ..rows import SMALL_BYTES, SMALL_ROWS, gathered
-from .record_arrays import take_records
-from .record_columns import LATEST_MS, Arrays, Columns
+from ..rows import gathered
+from .record_columns import Columns
 from .stream_options import StreamOptions, check_record_columns
 
 if TYPE_CHECKING:
     from .following import Facts
 
+DECODE_BYTES = 256 << 10
+
 _MOMENT = pa.timestamp("us", tz="UTC")
 _HEADER = StructType([StructField("key", StringType()), StructField("value", BinaryType())])
-_ARROW_HEADER = pa.struct([("key", pa.string()), ("value", pa.binary())])
 TYPES: dict[str, tuple[DataType, pa.DataType]] = {
     "stream": (StringType(), pa.string()),
     "segment": (LongType(), pa.int64()),
@@ -74,83 +70,8 @@ TYPES: dict[str, tuple[DataType, pa.DataType]] = {
     "partition": (IntegerType(), pa.int32()),
     "offset": (LongType(), pa.int64()),
     "timestampType": (IntegerType(), pa.int32()),
-    "headers": (ArrayType(_HEADER), pa.list_(pa.field("element", _ARROW_HEADER))),
+    "headers": (ArrayType(_HEADER), HEADERS),
 }
-OF_KEYED = frozenset(("payload", "value", "key", "headers", "timestamp", "event_time"))
-"""Columns that differ where the codec is kv1."""
-
-
-class Entry(NamedTuple):
-    """An entry of a segment, and those of its records that are wanted."""
-
-    facts: Facts
-    ledger: int
-    entry: int
-    stored: StoredRecords
-    keyed: Sequence[KeyedRecord] | None = None
-    """What the payloads mean; None: nothing, for the stream is raw, or nobody asks."""
-
-    def txids(self) -> Sequence[int]:
-        """Of records that were written before they got their place, that of the segment."""
-        txids, first = self.stored.txids, self.facts.first_txid
-        return txids if not txids or txids[0] >= first else [max(txid, first) for txid in txids]
-
-    def times(self, *, by_txid: bool = True) -> Iterable[int | None]:
-        """In microseconds: the records' own, or else the transaction ids, if those are milliseconds."""
-        own = (each.event_ms for each in self.keyed) if self.keyed is not None else repeat(None)
-        for txid, event_ms in zip(self.txids(), own, strict=False):
-            ms = txid if event_ms is None and by_txid else event_ms
-            yield ms * 1000 if ms is not None and 0 <= ms <= LATEST_MS else None
-
-    def values(self) -> Iterable[bytes | None]:
-        return self.stored.payloads if self.keyed is None else (each.value for each in self.keyed)
-
-    def raw_payloads(self) -> Iterable[bytes | None]:
-        """For offload: the payloads that cannot be restored from the other columns."""
-        assert self.keyed is not None
-        for payload, record in zip(self.stored.payloads, self.keyed, strict=True):
-            restorable = 0 <= (record.event_ms or 0) <= LATEST_MS and record.encode() == payload
-            yield None if restorable else payload
-
-    def keys(self) -> Iterable[bytes | None]:
-        return repeat(None, len(self.stored)) if self.keyed is None else (each.key for each in self.keyed)
-
-    def headers(self) -> Iterable[list[dict[str, object]] | None]:
-        """As Spark's Kafka source has them: null where there are none."""
-        for record in self.keyed or repeat(None, len(self.stored)):
-            some = record.headers if record is not None else ()
-            yield [{"key": name, "value": value} for name, value in some] or None
-
-    def sequence_ids(self) -> Iterable[int]:
-        return map((self.facts.sequence_id - 1).__add__, self.stored.positions)
-
-    def dlsns(self) -> Iterable[str]:
-        return (str(DLSN(self.facts.number, self.entry, slot)) for slot in self.stored.slots)
-
-
-def _same(value: Callable[[Entry], Any]) -> Callable[[Entry], Iterable[Any]]:
-    """One value for all records of an entry."""
-    return lambda entry: repeat(value(entry), len(entry.stored))
-
-
-_VALUES: dict[str, Callable[[Entry], Iterable[Any]]] = {
-    "stream": _same(lambda entry: entry.facts.stream),
-    "topic": _same(lambda entry: entry.facts.stream),
-    "segment": _same(lambda entry: entry.facts.number),
-    "ledger_id": _same(lambda entry: entry.ledger),
-    "entry_id": _same(lambda entry: entry.entry),
-    "slot": lambda entry: entry.stored.slots,
-    "dlsn": Entry.dlsns,
-    "txid": Entry.txids,
-    "sequence_id": Entry.sequence_ids,
-    "offset": Entry.sequence_ids,
-    "payload": Entry.values,
-    "value": Entry.values,
-    "raw_payload": Entry.raw_payloads,
-    "key": Entry.keys,
-    "headers": Entry.headers,
-}
-"""Of the records of an entry, by column; the other columns are the same everywhere."""
 
 
 def record_schema(columns: Iterable[str]) -> StructType:
@@ -182,8 +103,6 @@ class RecordBatches:
         self._max_bytes = options.reads.max_batch_bytes
         self._max_rows = options.reads.max_batch_rows
         self._moments = options.txid_as_timestamp
-        self._of_arrays = Columns()
-        self._looks_inside = bool(OF_KEYED.intersection(self._columns))
         self.schema = pa.schema([pa.field(name, TYPES[name][1]) for name in self._columns])
 
     def batches(self, pieces: Iterable[Piece]) -> Iterator[pa.RecordBatch]:
@@ -191,88 +110,28 @@ class RecordBatches:
         return gathered(self._parts(pieces), self._max_bytes, self._max_rows)
 
     def _parts(self, pieces: Iterable[Piece]) -> Iterator[tuple[pa.RecordBatch, int]]:
-        """Some records and their size: of an entry whose records are arrays by itself, of others together."""
-        entries: list[Entry] = []
-        size = rows = 0
-        for facts, ledger, entry, data in self._entries(pieces):
-            arrays = self._arrays(facts, ledger, entry, data)
-            if arrays is None:
-                entries.append(self._objects(facts, ledger, entry, bytes(data)))
-                size, rows = size + len(data), rows + len(entries[-1].stored)
-            if entries and (arrays is not None or size >= SMALL_BYTES or rows >= SMALL_ROWS):
-                yield self._made([self._values(name, entries, rows) for name in self._columns]), size
-                entries, size, rows = [], 0, 0
-            if arrays is not None and arrays.rows:
-                yield self._made([self._column(arrays, name) for name in self._columns]), len(data)
-        if entries:
-            yield self._made([self._values(name, entries, rows) for name in self._columns]), size
-
-    def _entries(self, pieces: Iterable[Piece]) -> Iterator[tuple[Facts, int, int, memoryview]]:
+        """Yield records and their size. Small entries are decoded together."""
         for piece in pieces:
-            run = piece.run
-            facts = self._facts[run.ledger_id]
+            run, size = piece.run, 0
+            entries: list[memoryview] = []
             for entry, data in enumerate(run.entries(), run.first):
-                yield facts, run.ledger_id, entry, data
+                entries.append(data)
+                size += len(data)
+                if size >= min(DECODE_BYTES, self._max_bytes) or entry == run.last:
+                    batch = self._decode(run.ledger_id, entry + 1 - len(entries), entries)
+                    if batch.num_rows:
+                        yield batch, size
+                    entries, size = [], 0
 
-    def _arrays(self, facts: Facts, ledger: int, entry: int, data: memoryview) -> Arrays | None:
-        """None: its records are to be looked at one by one."""
-        if facts.keyed and self._looks_inside:
-            return None
+    def _decode(self, ledger: int, first: int, entries: Sequence[memoryview]) -> pa.RecordBatch:
+        facts = self._facts[ledger]
         try:
-            records = take_records(data, enveloped=facts.enveloped)
+            columns = Columns(decode_columns(entries, first, enveloped=facts.enveloped), facts, ledger, self._moments)
+            arrays = [columns.column(name, TYPES[name][1]) for name in self._columns]
         except CorruptEntryError as error:
-            raise _located(error, facts, ledger, entry) from error
-        if records is None:
-            return None
-        first = facts.first[1] if entry == facts.first[0] else 0
-        stop = facts.stop[1] if facts.stop is not None and entry == facts.stop[0] else None
-        return Arrays(facts, ledger, entry, records.cut(first, stop), self._moments)
-
-    def _objects(self, facts: Facts, ledger: int, entry: int, data: bytes) -> Entry:
-        stored = _decode(facts, ledger, entry, data)
-        return Entry(facts, ledger, entry, stored, self._keyed(stored, facts, ledger, entry))
-
-    def _keyed(self, stored: StoredRecords, facts: Facts, ledger: int, entry: int) -> Sequence[KeyedRecord] | None:
-        if not (facts.keyed and self._looks_inside):
-            return None
-        try:
-            return list(map(KeyedRecord.decode, stored.payloads))
-        except CorruptEntryError as error:
-            raise _located(error, facts, ledger, entry) from error
-
-    def _column(self, arrays: Arrays, name: str) -> pa.Array:
-        return self._of_arrays.column(arrays, name, TYPES[name][1])
-
-    def _made(self, columns: Iterable[Any]) -> pa.RecordBatch:
-        kinds = zip(self._columns, columns, strict=True)
-        arrays = [c if isinstance(c, pa.Array) else pa.array(c, TYPES[name][1]) for name, c in kinds]
+            if len(entries) > 1:
+                for entry, data in enumerate(entries, first):  # find the damaged one
+                    self._decode(ledger, entry, [data])
+            where = f"stream {facts.stream}, segment {facts.number}, ledger {ledger}, entry {first}"
+            raise CorruptEntryError(f"{where}: {error}", error.offset) from error
         return pa.RecordBatch.from_arrays(arrays, schema=self.schema)
-
-    def _values(self, name: str, entries: list[Entry], rows: int) -> list[Any]:
-        if name == "timestamp":
-            return [moment for entry in entries for moment in entry.times(by_txid=self._moments)]
-        if name == "event_time":
-            return [moment for entry in entries for moment in entry.times(by_txid=False)]
-        value = _VALUES.get(name)
-        if value is None:  # partition, timestampType
-            return [0] * rows
-        return list(chain.from_iterable(map(value, entries)))
-
-
-def _decode(facts: Facts, ledger: int, entry: int, data: bytes) -> StoredRecords:
-    """The records of users; not those before the first that is wanted, or from where the read ends."""
-    try:
-        stored = decode_entry(data, enveloped=facts.enveloped)
-    except CorruptEntryError as error:
-        raise _located(error, facts, ledger, entry) from error
-    stored = stored.users(facts.first[1] if entry == facts.first[0] else 0)
-    if facts.stop is None or entry != facts.stop[0]:
-        return stored
-    stop = facts.stop[1]
-    return stored.where(slot < stop for slot in stored.slots)
-
-
-def _located(error: CorruptEntryError, facts: Facts, ledger: int, entry: int) -> CorruptEntryError:
-    """With the place in its text."""
-    where = f"stream {facts.stream}, segment {facts.number}, ledger {ledger}, entry {entry}"
-    return CorruptEntryError(f"{where}: {error}", error.offset)

@@ -135,10 +135,14 @@ class Resumed(NamedTuple):
     """Why that is not where it should; None: it is."""
 
 
+def was_recreated(log: Log, start: Place) -> bool:
+    holder = log.at(start.number if start.entry else start.number - 1)
+    return holder is not None and start.after is not None and holder.ledger_id != start.after
+
+
 def resume(log: Log, start: Place) -> Resumed:
     """Whether all that follows a place is still there."""
-    holder = log.at(start.number if start.entry else start.number - 1)
-    if holder is not None and start.after is not None and holder.ledger_id != start.after:
+    if was_recreated(log, start):
         return Resumed(log.earliest, f"it was deleted and recreated after the query reached {start}")
     top = log.spans[-1].number if log.spans else 0
     own = log.at(start.number)

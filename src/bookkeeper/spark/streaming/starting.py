@@ -39,8 +39,13 @@ class AtTxid(NamedTuple):
     txid: int
 
 
-Begin = str | tuple[int, int, int] | AtTxid
-"""`EARLIEST`, `LATEST`, segment, entry and slot, or a transaction id."""
+@dataclass(frozen=True, slots=True)
+class AtSequenceId:
+    number: int
+
+
+Begin = str | tuple[int, int, int] | AtTxid | AtSequenceId
+"""`EARLIEST`, `LATEST`, segment, entry and slot, a transaction id or a sequence id."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,6 +135,10 @@ def _begin(value: Any, kind: str) -> Begin:
         return LATEST if value == -1 else EARLIEST
     if kind != STREAMS:
         return (0, _place(value["e"] if isinstance(value, dict) else value), 0)
+    if isinstance(value, dict) and set(value) == {"0"}:  # Kafka's form, with the only partition
+        return _begin(value["0"], kind)
+    if isinstance(value, int) or (isinstance(value, str) and value.isdecimal()):
+        return AtSequenceId(_place(int(value) if isinstance(value, str) else value))
     if isinstance(value, dict) and {"l", "e"} <= set(value) <= {"l", "e", "o", "a"}:
         value = [value["l"], value["e"], value.get("o", 0)]
     elif isinstance(value, str):

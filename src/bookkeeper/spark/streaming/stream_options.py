@@ -9,6 +9,9 @@ import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
+from ...streams.errors import SchemaError
+from ...streams.rows.schema import StreamSchema
+from ...streams.rows.types import DataType, merge
 from ..errors import OptionError
 from ..options import STREAMS as STREAM_OPTIONS
 from ..options import TRIGGERS, ReadOptions
@@ -26,15 +29,41 @@ RECORD_COLUMNS = (
 )  # fmt: skip
 KAFKA_COLUMNS = ("key", "value", "topic", "partition", "offset", "timestamp", "timestampType")
 KEY, HEADERS = "key", "headers"
+NATIVE_COLUMNS = (*RECORD_COLUMNS, KEY, HEADERS)
 READ_FROM = ("auto", "ledger", "archive")
 
 NAMING = ("stream", "streams", "streampattern")
 """Options that name what is read; one of them makes it a read of streams."""
 
+_OF_STREAMS = ("rowmode", "includeheaders", "txidastimestamp", "readfrom", "waitforstream", "malformedrows", *BY_TIME)
 _OF_LEDGERS = (
     "ledgers", "path", "ledgersfrom", "ledgersto", "entriesfrom", "entriesto", "openledgers", "verify", "passwords",
 )  # fmt: skip
 """Options of reads of ledgers that make no sense for streams."""
+
+
+@dataclass(frozen=True, slots=True)
+class TypedRead:
+    """The columns of a read of typed streams."""
+
+    row: DataType
+    """Those that are decoded from the rows."""
+    names: tuple[str, ...]
+    """All of them in order, with record columns such as `_txid`."""
+
+    def check(self, stream: str, schema: StreamSchema | None) -> StreamSchema:
+        """Return a stream's schema. Raises `SchemaError` unless its rows can be read as these columns."""
+        if schema is None:
+            raise SchemaError(f"stream {stream} has no schema; read it separately, with rowMode=native")
+        try:
+            merge(schema.row, self.row, renames=True)
+        except SchemaError as error:
+            raise SchemaError(f"stream {stream}: {error}") from None
+        return schema
+
+    def check_names(self, stored: DataType) -> None:
+        """Raises `OptionError` for a column that no stream has."""
+        check_record_columns([name for name, _ in self.row.fields], tuple(name for name, _ in stored.fields))
 
 
 @dataclass(frozen=True)
@@ -67,15 +96,19 @@ class StreamOptions:
     """Which records are given."""
     wait_for_streams: float = 0.0
     """Seconds that streams which are named and not there yet are waited for."""
+    strict_rows: bool = True
+    """Whether a record that is not a valid row fails a typed read."""
+    typed: TypedRead | None = None
+    """If set, `columns` are the input of the row decoder."""
 
     @classmethod
-    def parse(cls, options: Mapping[str, str], *, streaming: bool) -> StreamOptions:
-        """Raises `OptionError` that says what is wrong with which option."""
+    def parse(cls, options: Mapping[str, str], *, streaming: bool | None) -> StreamOptions:
+        """`streaming`: None if not known yet. Raises `OptionError` that says what is wrong with which option."""
         given = {key.lower(): value for key, value in options.items()}
         of_streams = is_of_streams(options)
         own = {*STREAM_OPTIONS, *TRIGGERS, *(("columns", "where") if of_streams else ())}
         rest = {key: value for key, value in options.items() if key.lower() not in own}
-        if not streaming:
+        if streaming is False:
             _refuse(given, TRIGGERS, "valid only with readStream")
         if streaming:
             endings = [name for name in STREAM_OPTIONS if name.startswith("ending")]
@@ -86,11 +119,7 @@ class StreamOptions:
             pattern, names = _pattern(given), _names(given)
             columns, every = _columns(given)
         else:
-            _refuse(
-                given,
-                ("rowmode", "includeheaders", "txidastimestamp", "readfrom", "waitforstream", *BY_TIME),
-                "requires the stream option",
-            )
+            _refuse(given, _OF_STREAMS, "requires the stream option")
             reads = ReadOptions.parse(rest)
             pattern, names = None, _ledgers(reads)
             columns = every = reads.columns
@@ -114,6 +143,7 @@ class StreamOptions:
             _source_id(given, kind),
             Conditions.parse(given["where"]) if of_streams and "where" in given else EVERY,
             _wait(given),
+            choice(given, "malformedRows", ("fail", "null")) == "fail",
         )
 
     def reads_stream(self, name: str) -> bool:
@@ -123,6 +153,11 @@ class StreamOptions:
     def with_columns(self, columns: tuple[str, ...]) -> StreamOptions:
         """The same for other columns."""
         return replace(self, columns=columns)
+
+
+def row_mode(options: Mapping[str, str]) -> str:
+    given = {key.lower(): value for key, value in options.items()}
+    return choice(given, "rowMode", ("auto", "native", "kafka", "typed"))
 
 
 def columns_of(options: Mapping[str, str]) -> tuple[str, ...]:
@@ -230,7 +265,7 @@ def _ledgers(reads: ReadOptions) -> tuple[str, ...]:
 
 def _columns(given: Mapping[str, str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Those that are read, and those that a schema may name."""
-    if choice(given, "rowMode", ("native", "kafka")) == "kafka":
+    if row_mode(given) == "kafka":
         usual: tuple[str, ...]
         every: tuple[str, ...] = (*KAFKA_COLUMNS, HEADERS)
         usual = every if flag(given, "includeHeaders", False) else KAFKA_COLUMNS
@@ -238,7 +273,7 @@ def _columns(given: Mapping[str, str]) -> tuple[tuple[str, ...], tuple[str, ...]
         _refuse(
             given, ("includeheaders",), "requires rowMode=kafka; in native mode, list headers in the columns option"
         )
-        every, usual = (*RECORD_COLUMNS, KEY, HEADERS), RECORD_COLUMNS
+        every, usual = NATIVE_COLUMNS, RECORD_COLUMNS
     if "columns" not in given:
         return usual, every
     names = [name.strip() for name in given["columns"].split(",") if name.strip()]

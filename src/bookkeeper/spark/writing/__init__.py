@@ -9,5 +9,6 @@ appending     what a task does that must be quick: it appends to the streams, at
 merging       small ledgers of a batch become one, before that
 committing    what the driver does: all of them become segments, in one transaction
 fingerprint   what a batch was made from, out of the query's checkpoint
+replay        whether a batch is the one that was published under its number
 writers       what Spark calls
 """

@@ -33,8 +33,6 @@ log = logging.getLogger(__name__)
 class TaskAppender:
     """Appends the rows of one task; used as `TaskWriter` is."""
 
-    skips = False
-
     def __init__(
         self,
         namespace: Namespace,
@@ -105,6 +103,8 @@ class TaskAppender:
         await refuse_missing(self._namespace, stream, create=self._create)
         if self._create:
             await self._namespace.create(stream, exist_ok=True)
+        if (row := self._framing.types.get(stream)) is not None:
+            await self._namespace._add_schema(stream, row)
         if stream in self._framing.made:
             await self._make_keyed(stream)
         if len(self._open) >= self._most:

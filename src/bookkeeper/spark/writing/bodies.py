@@ -11,8 +11,10 @@ from collections.abc import Iterator
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
-import pyarrow.compute as pc
 
+from ...streams.formats import buffers
+from ...streams.formats.buffers import Int64s
+from ...streams.formats.columns import FIELDS
 from ...streams.formats.records import HEADER_SIZE, LARGEST_PAYLOAD
 from ...streams.publishing.drafts import UNSTAMPED
 
@@ -21,15 +23,11 @@ WORTH = 64 << 10
 
 _STEP = 1 << 16
 """From one position to the next, in the first field of a header."""
-_FIELDS = np.dtype([("meta", ">i8"), ("txid", ">i8"), ("length", ">i4")])
-
-Int64s = npt.NDArray[np.int64]
 
 
 def lengths_of(values: pa.BinaryArray) -> Int64s:
     """Of each payload."""
-    offsets = _offsets(values).astype(np.int64)
-    return offsets[1:] - offsets[:-1]
+    return np.diff(buffers.bounds_of(values))
 
 
 def are_worth_it(values: pa.BinaryArray) -> bool:
@@ -56,7 +54,7 @@ def bodies(values: pa.BinaryArray, first_position: int, wanted: int) -> Iterator
 
 def _body(values: pa.BinaryArray, first_position: int) -> memoryview:
     count, lengths = len(values), lengths_of(values)
-    heads = np.empty(count, _FIELDS)
+    heads = np.empty(count, FIELDS)
     heads["meta"] = np.arange(first_position, first_position + count) * _STEP
     heads["txid"] = UNSTAMPED
     heads["length"] = lengths
@@ -66,19 +64,10 @@ def _body(values: pa.BinaryArray, first_position: int) -> memoryview:
         rows[:, :HEADER_SIZE] = heads.view(np.uint8).reshape(count, HEADER_SIZE)
         rows[:, HEADER_SIZE:] = _data(values).reshape(count, length)
         return rows.ravel().data
-    bounds = np.arange(count + 1, dtype=np.int32) * np.int32(HEADER_SIZE)
-    headers = pa.Array.from_buffers(pa.binary(), count, [None, pa.py_buffer(bounds), pa.py_buffer(heads)])
-    joined = pc.binary_join_element_wise(headers, values, pa.scalar(b"", pa.binary()))
-    return _data(joined).data
-
-
-def _offsets(values: pa.BinaryArray) -> npt.NDArray[np.int32]:
-    found = np.frombuffer(values.buffers()[1] or b"\0\0\0\0", np.int32)
-    return found[values.offset : values.offset + len(values) + 1]
+    return _data(buffers.join([buffers.equal_parts(heads.view(np.uint8), count), values], count)).data
 
 
 def _data(values: pa.BinaryArray) -> npt.NDArray[np.uint8]:
     """The payloads, one behind the other."""
-    offsets = _offsets(values)
-    whole = np.frombuffer(values.buffers()[2] or b"", np.uint8)
-    return whole[offsets[0] : offsets[-1]]
+    offsets = buffers.bounds_of(values)
+    return buffers.data_of(values)[offsets[0] : offsets[-1]]

@@ -18,19 +18,25 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import pairwise
 from typing import NamedTuple
 
 from ...errors import BookKeeperError, NotOwnerError, ServiceUnavailable, StreamConflictError
+from ...streams.dlsn import DLSN
 from ...streams.errors import EpochConflictError, TxidOrderError
+from ...streams.names.naming import stream_name
 from ...streams.namespace import Namespace
 from ...streams.publishing.drafts import SegmentDraft
-from ...streams.publishing.marker import Decision, PublishKey, decide
+from ...streams.publishing.marker import Decision, PublishKey, State, decide
 from ...streams.publishing.staging import run_path, sink_path
+from ...streams.rows.types import DataType
 from ..errors import JobError
-from .framing import make_keyed
+from .framing import check_schema, make_keyed
 from .merging import Drafts, merge_small
+from .replay import Identity, difference
 from .sink_options import MergePolicy
 from .tasks import Batch, Written
 
@@ -92,11 +98,15 @@ async def commit(
     overwrite: bool = False,
     merge: MergePolicy = MERGED,
     timeout: float = 600.0,
+    skip: bool = False,
+    target: tuple[str, DataType | None] | None = None,
 ) -> None:
     """Publish what the tasks of a batch wrote; nothing happens if it is published already.
 
     - `overwrite`: truncate what the streams have that rows go to, at the same moment.
     - `merge`: which drafts are small, and become one.
+    - `skip`: if this epoch is published, take this batch for its replay without comparing them.
+    - `target`: the only stream of the write and its row type, which count even if there are no rows.
 
     Tries for `timeout` seconds. Raises `EpochConflictError`, `StagingLostError`, `EndOfStreamError`,
     `StreamNotFoundError`, `TxidOrderError`, `JobError`; and what is left of what may pass.
@@ -108,13 +118,13 @@ async def commit(
     check_order(drafts)
     if (run := _run_of(messages)) is not None:
         drafts = await merge_small(namespace, run, drafts, merge)
-    key = PublishKey(batch.sink, epoch, fingerprint, batch.query) if batch.counted else None
     runtime = namespace.client.context.runtime
     deadline = runtime.now() + timeout
     while True:
         try:
             left = max(deadline - runtime.now(), PAUSE)
-            how = _How(reset, create_streams, overwrite, left)
+            how = _How(reset, create_streams, overwrite, left, skip, target)
+            key = await _key(namespace, batch, fingerprint, messages, how) if batch.counted else None
             await _publish(namespace, drafts, key, messages, how)
             break
         except PASSING as error:
@@ -135,6 +145,41 @@ class _How(NamedTuple):
     create: bool
     overwrite: bool
     lock_timeout: float
+    skip: bool
+    target: tuple[str, DataType | None] | None
+
+
+async def _key(
+    namespace: Namespace, batch: Batch, fingerprint: str | None, messages: Sequence[Written | None], how: _How
+) -> PublishKey:
+    """Return the marker's own key for a replay, else a new one. Raises `EpochConflictError`."""
+    sums: Counter[str] = Counter()
+    for message in filter(None, messages):
+        sums.update(message.sums)
+    identity = Identity(fingerprint, sums, explicit=fingerprint is not None and batch.query is None)
+    key = PublishKey(batch.sink, batch.epoch, str(identity), batch.query)
+    marker = await namespace.last_published(batch.sink)
+    if marker is not None and marker.state is State.PUBLISHING:
+        await namespace._publisher().finish(batch.sink, how.lock_timeout)
+        marker = await namespace.last_published(batch.sink)
+    if marker is None or decide(marker, replace(key, fingerprint=None), reset=how.reset) is not Decision.DONE:
+        return key
+    why = None if how.skip else await difference(namespace, marker, identity)
+    if why is None:
+        log.warning("sink %s: skipping epoch %d, which is already published", batch.sink, batch.epoch)
+        return replace(key, fingerprint=marker.fingerprint)
+    if how.reset and batch.query is None:
+        return replace(key, fingerprint=f"{identity} reset={batch.run}")
+    if batch.query is None:
+        remedy = "Use a separate sinkId for each write, a higher epoch, or sinkIdReset=true"
+    elif marker.query is None:
+        remedy = "Set sinkIdReset=true to take the sink over"
+    else:
+        remedy = "If the checkpoint was restored, use the newest one, or a new sinkId, which may repeat rows"
+    raise EpochConflictError(
+        f"sink {batch.sink} has published epoch {batch.epoch} with other data: {why}. {remedy}. To discard this batch "
+        f"as a replay, set skipEpoch={batch.epoch}"
+    )
 
 
 async def _publish(
@@ -151,17 +196,53 @@ async def _publish(
                 f"sink {key.sink}: the marker of published epoch {key.epoch} changed during the write"
             )
         return
+    await _prepare_streams(namespace, drafts, messages, how)
+    if how.overwrite and key is not None and key.query is not None:
+        await _empty_stale_streams(namespace, drafts, key, how)
     if key is None and not drafts:
         return
-    for name in drafts if how.create else ():
-        await namespace.create(name, exist_ok=True)
-    for name in sorted({name for each in messages if each is not None for name in each.keyed}):
-        await make_keyed(namespace, name)
     run = _run_of(messages) if drafts else None
     done = await namespace.publish_segments(
         drafts, key, staging=run, reset=how.reset, supersede=how.overwrite, lock_timeout=how.lock_timeout
     )
     log.info("%s: %s", key or "a batch", "already published" if done.already else done.streams)
+
+
+async def _prepare_streams(namespace: Namespace, drafts: Drafts, messages: Sequence[Written | None], how: _How) -> None:
+    """Create the streams, and store their schemas and codecs before any row is visible."""
+    types = {name: row for each in filter(None, messages) for name, row in each.types.items()}
+    for name, row in (pair for each in filter(None, messages) for pair in each.types.items()):
+        if types[name] != row:
+            raise JobError(f"stream {name} would get both typed rows and values of rawColumn; use two streams")
+    if how.target is not None and how.target[1] is not None:
+        types.setdefault(*how.target)
+    for name, row in types.items():
+        await check_schema(namespace, name, row)
+    for name in (*drafts, *sorted(set(types) - set(drafts))) if how.create else ():
+        await namespace.create(name, exist_ok=True)
+    for name, row in types.items():
+        if row is not None:
+            await namespace._add_schema(name, row)
+    for name in sorted({name for each in filter(None, messages) for name in each.keyed}):
+        await make_keyed(namespace, name)
+
+
+async def _empty_stale_streams(namespace: Namespace, drafts: Drafts, key: PublishKey, how: _How) -> None:
+    """In complete mode, truncate the streams whose part of the result has become empty.
+
+    This precedes the publish, so a crash in between repeats it. The ends are read before the marker is checked, so a
+    stale driver cannot truncate a later batch.
+    """
+    marker = await namespace.last_published(key.sink)
+    names = set(marker.streams if marker is not None and marker.query == key.query else ())
+    if how.target is not None:
+        names = {stream_name(how.target[0])}
+    ends = {name: await namespace._last_segment(name) for name in sorted(names - set(map(stream_name, drafts)))}
+    if ends and decide(await namespace.last_published(key.sink), key, reset=how.reset) is Decision.PUBLISH:
+        for name, last in ends.items():
+            if last:
+                await namespace.recover(name, lock_timeout=how.lock_timeout)  # open segments cannot be truncated
+                await namespace.truncate(name, DLSN(last + 1, 0, 0))
 
 
 def _run_of(messages: Sequence[Written | None]) -> str | None:

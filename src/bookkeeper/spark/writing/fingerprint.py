@@ -4,18 +4,22 @@ Two batches of one number are the same if they read the same. If a checkpoint is
 counts on from there, and reads on: the next batches have numbers that were published already, made of other data.
 
 `<checkpoint>/offsets/<batch>` begins with a version and a header, which has the time; the lines behind them are the
-offsets of the sources.
+offsets of the sources. A file source's offset only numbers a list of files in `<checkpoint>/sources`, so a hash of that
+list is appended after a `+`.
 """
 
 from __future__ import annotations
 
 import hashlib
 import logging
+import re
 
 log = logging.getLogger(__name__)
 
 HEAD = 2
 """Lines before the offsets."""
+
+_FILE_OFFSET = re.compile(rb'(?:([\w-]+):)?\{"logOffset":(\d+)\}')
 
 
 def fingerprint_of(offsets: bytes) -> str | None:
@@ -27,17 +31,26 @@ def fingerprint_of(offsets: bytes) -> str | None:
 
 
 def read_fingerprint(checkpoint: str | None, batch: int) -> str | None:
-    """Of a batch; None: the checkpoint is not known here, or cannot be read. Then the number alone counts."""
+    """Of a batch; None: the checkpoint is not known here, or cannot be read. Then its rows identify it."""
     if checkpoint is None:
         return None
     import pyarrow as pa
     from pyarrow import fs
 
-    place = f"{checkpoint.rstrip('/')}/offsets/{batch}"
     try:
-        files, path = fs.FileSystem.from_uri(place) if ":" in place else (fs.LocalFileSystem(), place)
-        with files.open_input_stream(path) as stream:
-            return fingerprint_of(stream.read())
+        files, root = fs.FileSystem.from_uri(checkpoint) if ":" in checkpoint else (fs.LocalFileSystem(), checkpoint)
+        root = root.rstrip("/")
+        with files.open_input_stream(f"{root}/offsets/{batch}") as stream:
+            offsets = stream.read()
+        found = fingerprint_of(offsets)
+        for index, line in enumerate(offsets.split(b"\n")[HEAD:]):
+            if found is not None and (offset := _FILE_OFFSET.fullmatch(line)):
+                path = f"{root}/sources/{offset[1].decode() if offset[1] else index}/{int(offset[2])}"
+                with files.open_input_stream(
+                    path if files.get_file_info(path).is_file else f"{path}.compact"
+                ) as listed:
+                    found += "+" + hashlib.file_digest(listed, "sha256").hexdigest()[:32]
+        return found
     except (OSError, pa.ArrowException, ValueError) as error:
-        log.warning("batch %d has no fingerprint, because %s cannot be read: %s", batch, place, error)
+        log.info("batch %d is identified by its rows, because its checkpoint cannot be read: %s", batch, error)
         return None

@@ -14,8 +14,11 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import repeat
 
+from ...streams.errors import SchemaError
+from ...streams.formats.columns import join_keyed
 from ...streams.formats.keyed import Codec, encode_keyed
 from ...streams.namespace import Namespace
+from ...streams.rows.types import DataType
 from ..errors import OptionError
 from .shapes import Column, Fields
 
@@ -31,6 +34,8 @@ class Framing:
         self._codecs: dict[str, Codec] = {}
         self.made: set[str] = set()
         """New streams whose codec must be stored before they are read."""
+        self.types: dict[str, DataType | None] = {}
+        """The row type written to each stream; None for untyped records."""
 
     async def records(self, stream: str, given: Given) -> tuple[Sequence[bytes], Sequence[int] | None]:
         """What is appended, and the transaction ids. Raises `OptionError` for rows that the stream cannot have."""
@@ -41,7 +46,10 @@ class Framing:
         if not fields.values:
             return ()
         codec = self._codecs.get(stream)
+        if self.types.setdefault(stream, fields.row) != fields.row:
+            raise OptionError(f"stream {stream} would get both typed rows and values of rawColumn; use two streams")
         if codec is None:
+            await check_schema(self._namespace, stream, fields.row)
             codec = self._codecs[stream] = await self._codec(stream, fields)
         return framed(fields) if codec is Codec.KV1 else plain(stream, fields)
 
@@ -49,14 +57,17 @@ class Framing:
         codec = await self._namespace.codec(stream)
         if codec is Codec.KV1 or not fields.wants_keys:
             return codec
-        if await self._namespace.exists(stream) and (await self._namespace.info(stream)).segments:
+        if await self._namespace._last_segment(stream) and (await self._namespace.info(stream)).segments:
             return codec
         self.made.add(stream)
         return Codec.KV1
 
 
-def framed(fields: Fields) -> list[bytes]:
+def framed(fields: Fields) -> Sequence[bytes]:
     """Values with keys, headers and times."""
+    columns = (fields.values, fields.keys, fields.times)
+    if fields.headers is None and all(isinstance(each, Column | None) for each in columns):
+        return Column(join_keyed(*(each.array if isinstance(each, Column) else None for each in columns)))
     none, no_headers = repeat(None), repeat(())
     keys, headers, times = fields.keys or none, fields.headers or no_headers, fields.times or none
     return list(map(encode_keyed, fields.values, keys, headers, times))
@@ -69,6 +80,10 @@ def plain(stream: str, fields: Fields) -> Sequence[bytes]:
             f"stream {stream} has records without keys, but the rows have a key or headers: drop these "
             "columns, write to another stream, or set the codec kv1 with Namespace.set_policy"
         )
+    if fields.row is not None and fields.times is not None:
+        raise OptionError(
+            f"timestampColumn needs a keyed stream; convert it with `bookkeeper stream policy {stream} --codec kv1`"
+        )
     if isinstance(fields.values, Column) and not fields.values.array.null_count:
         return fields.values
     values = [value for value in fields.values if value is not None]
@@ -76,6 +91,17 @@ def plain(stream: str, fields: Fields) -> Sequence[bytes]:
         missing = len(fields.values) - len(values)
         raise OptionError(f"{missing} rows have null for {fields.column}: only keyed streams accept null values")
     return values
+
+
+async def check_schema(namespace: Namespace, stream: str, row: DataType | None) -> None:
+    """Raises `SchemaError` unless a stream accepts rows of this type, or for None, untyped records."""
+    if row is not None:
+        await namespace._evolved_schema(stream, row)
+    elif (schema := await namespace.schema(stream)) is not None:
+        raise SchemaError(
+            f"stream {stream} has typed rows with the columns {', '.join(schema.columns)}; write those columns with "
+            "rowMode=typed, or use another stream"
+        )
 
 
 async def make_keyed(namespace: Namespace, stream: str) -> None:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import pyarrow as pa
 
 from ...streams.formats.keyed import Headers
+from ...streams.rows.arrow import encode_rows
+from ...streams.rows.types import DataType
 from ..errors import OptionError
 from .sink_options import Layout
 
@@ -16,9 +18,9 @@ from .sink_options import Layout
 class Column(Sequence[Any]):
     """Values as Spark gives them: objects are made of them only if somebody asks."""
 
-    def __init__(self, array: pa.BinaryArray) -> None:
+    def __init__(self, array: pa.Array) -> None:
         self.array = array
-        self._objects: list[bytes | None] | None = None
+        self._objects: list[Any] | None = None
 
     def __len__(self) -> int:
         return len(self.array)
@@ -46,24 +48,34 @@ class Fields:
     """Milliseconds since 1970."""
     txids: Sequence[int] | None = None
     """Transaction ids. None: records get theirs when they are published."""
+    row: DataType | None = None
+    """The type of the rows that the values encode."""
 
     @property
     def wants_keys(self) -> bool:
         """Whether the rows have more than values."""
-        return self.keys is not None or self.headers is not None
+        return self.keys is not None or self.headers is not None or (self.row is not None and self.times is not None)
 
     def take(self, rows: Sequence[int]) -> Fields:
         """Some of them."""
 
         def some(column: Sequence[Any] | None) -> Any:
+            if isinstance(column, Column):
+                return Column(column.array.take(rows))
             return None if column is None else [column[row] for row in rows]
 
-        columns = (self.values, self.keys, self.headers, self.times, self.txids)
-        return Fields(self.column, *map(some, columns))
+        values, keys, headers, times, txids = map(some, (self.values, self.keys, self.headers, self.times, self.txids))
+        return Fields(self.column, values, keys, headers, times, txids, self.row)
 
 
 def rows_of(batch: pa.RecordBatch, columns: Layout, stream: str | None) -> list[tuple[str, Fields]]:
     """Records by stream. Raises `OptionError` for rows that go nowhere."""
+    if columns.row is not None and columns.payload is not None:
+        raw = batch.column(columns.payload)
+        return [
+            *rows_of(batch.filter(raw.is_null()), replace(columns, payload=None), stream),
+            *rows_of(batch.filter(raw.is_valid()), Layout(columns.payload, columns.stream), stream),
+        ]
     fields = _fields(batch, columns)
     if columns.stream is None:
         return [(stream or "", fields)]
@@ -77,21 +89,27 @@ def rows_of(batch: pa.RecordBatch, columns: Layout, stream: str | None) -> list[
 
 
 def _fields(batch: pa.RecordBatch, columns: Layout) -> Fields:
-    def bytes_of(name: str) -> list[bytes | None]:
-        return batch.column(name).cast(pa.binary()).to_pylist()  # type: ignore[no-any-return]
-
-    times = None
-    if columns.timestamp is not None:
-        moments = batch.column(columns.timestamp).cast(pa.timestamp("ms", tz="UTC"), safe=False)
-        times = moments.cast(pa.int64()).to_pylist()
+    times = Column(_millis(batch.column(columns.timestamp))) if columns.timestamp is not None else None
     return Fields(
-        columns.payload,
-        Column(batch.column(columns.payload).cast(pa.binary())),
-        bytes_of(columns.key) if columns.key is not None else None,
+        columns.payload or "row",
+        Column(_bytes(batch.column(columns.payload)) if columns.row is None else encode_rows(batch, columns.row)),
+        Column(_bytes(batch.column(columns.key))) if columns.key is not None else None,
         list(map(_headers, batch.column(columns.headers).to_pylist())) if columns.headers is not None else None,
         times,
         batch.column(columns.txid).to_pylist() if columns.txid is not None else None,
+        columns.row,
     )
+
+
+def _bytes(column: pa.Array) -> pa.Array:
+    """Numbers and dates become their text."""
+    if pa.types.is_primitive(column.type) or pa.types.is_decimal(column.type):
+        column = column.cast(pa.string())
+    return column.cast(pa.binary())
+
+
+def _millis(column: pa.Array) -> pa.Array:
+    return column.cast(pa.timestamp("ms", tz="UTC"), safe=False).cast(pa.int64())
 
 
 def _headers(given: Iterable[Mapping[str, Any]] | None) -> Headers:

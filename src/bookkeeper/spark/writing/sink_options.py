@@ -9,9 +9,21 @@ from enum import StrEnum
 from ...config import ClientConfiguration
 from ...errors import ConfigurationError
 from ...streams.formats.codec import Compression
+from ...streams.rows.types import DataType, struct_of
 from ..errors import OptionError
 from ..options import CATALOG, TABLES, client_setting, similar
 from ..values import choice, flag, number, seconds, size
+
+BYTES = ("binary", "string")
+INTEGERS = ("tinyint", "smallint", "int", "bigint")
+ROLES = {
+    "streamColumn": ("string",),
+    "keyColumn": (*BYTES, *INTEGERS, "boolean", "date", "decimal"),
+    "timestampColumn": ("timestamp", "timestamp_ntz", "date", "bigint"),
+    "txidColumn": INTEGERS,
+    "rawColumn": BYTES,
+}
+"""Options that name a column of typed rows, and the types that it may have."""
 
 NAMES = {
     name.lower(): name
@@ -31,15 +43,19 @@ NAMES = {
         "metadataTimeout",
         "checkpointLocation",
         "queryName",
+        "rowMode",
+        "omitColumns",
+        "fingerprint",
+        "skipEpoch",
+        *ROLES,
     )
 }
-OF_EXACTLY_ONCE = ("sinkId", "epoch", "sinkIdReset", "mergeTargetBytes", "mergeMaxBytes")
+OF_EXACTLY_ONCE = ("sinkId", "epoch", "sinkIdReset", "fingerprint", "skipEpoch", "mergeTargetBytes", "mergeMaxBytes")
 """Options without a meaning where tasks append."""
 
 PAYLOADS = ("payload", "value")
 TXID = "txid"
 TARGETS = ("stream", "topic")
-BYTES = ("binary", "string")
 TYPES = {
     **dict.fromkeys((*PAYLOADS, "key"), BYTES),
     **dict.fromkeys(TARGETS, ("string",)),
@@ -94,6 +110,14 @@ class SinkOptions:
     client: tuple[tuple[str, str], ...] = field(default=(), repr=False)
     merge: MergePolicy = MergePolicy()
     delivery: Delivery = Delivery.EXACTLY_ONCE
+    row_mode: str = "auto"
+    roles: tuple[tuple[str, str], ...] = ()
+    """Those of `ROLES` that are set, with their columns."""
+    omitted: tuple[str, ...] = ()
+    fingerprint: str | None = None
+    """The user's identifier of a batch write's input."""
+    skip_epoch: int | None = None
+    """An epoch that the user declares to be a replay, whatever its rows."""
 
     @classmethod
     def parse(cls, options: Mapping[str, str], *, streaming: bool) -> SinkOptions:
@@ -122,6 +146,11 @@ class SinkOptions:
             tuple(sorted(client.items())),
             _merge(given, compression),
             delivery,
+            _row_mode(given),
+            tuple((name, given[name.lower()]) for name in ROLES if name.lower() in given),
+            tuple(name.strip() for name in given.get("omitcolumns", "").split(",") if name.strip()),
+            given.get("fingerprint") or None,
+            number(given, "skipEpoch", None, least=0),
         )
         made.configuration()
         return made
@@ -132,6 +161,14 @@ class SinkOptions:
             return ClientConfiguration.from_mapping(dict(self.client), source="bk.*")
         except ConfigurationError as error:
             raise OptionError(str(error)) from error
+
+
+def _row_mode(given: Mapping[str, str]) -> str:
+    mode = choice(given, "rowMode", ("auto", "native", "typed"))
+    typed = [name for name in (*ROLES, "omitColumns") if name.lower() in given]
+    if typed and mode == "native":
+        raise OptionError(f"{typed[0]}: applies to typed rows, not to rowMode=native")
+    return "typed" if typed else mode
 
 
 def _delivery(given: Mapping[str, str]) -> Delivery:
@@ -150,6 +187,8 @@ def _identity(given: Mapping[str, str], *, streaming: bool) -> tuple[str | None,
         raise OptionError("epoch: valid only with df.write; a streaming query numbers its own batches")
     if not streaming and (epoch is None) != (sink_id is None):
         raise OptionError("sinkId and epoch must be set together; they make a batch write idempotent")
+    if "fingerprint" in given and epoch is None:
+        raise OptionError("fingerprint: valid only with df.write, sinkId and epoch")
     if sink_id is not None and not sink_id:
         raise OptionError("sinkId is empty")
     return sink_id, epoch
@@ -166,13 +205,42 @@ def _merge(given: Mapping[str, str], compression: Compression) -> MergePolicy:
 class Layout:
     """Which columns of the rows are what."""
 
-    payload: str
+    payload: str | None
+    """With `row`: the column whose values, unless null, are stored untyped instead of their rows."""
     stream: str | None
     """None: all rows go to the stream of the options."""
     key: str | None = None
     headers: str | None = None
     timestamp: str | None = None
     txid: str | None = None
+    row: DataType | None = None
+    """The stored columns of typed rows."""
+
+
+def is_typed(columns: Sequence[tuple[str, str]], options: SinkOptions) -> bool:
+    """Return whether columns, given as for `layout`, are ordinary ones and not the fields of a record."""
+    if options.row_mode != "auto":
+        return options.row_mode == "typed"
+    types = dict(columns)
+    known = {*TYPES, *(OF_KAFKA if "value" in types else ())}
+    return not (set(types) <= known and any(types.get(name) in BYTES for name in PAYLOADS))
+
+
+def typed_layout(columns: DataType, options: SinkOptions) -> Layout:
+    """Raises `OptionError`."""
+    types, roles = dict(columns.fields), dict(options.roles)
+    for option, name in (*options.roles, *(("omitColumns", name) for name in options.omitted)):
+        if name not in types:
+            raise OptionError(f"{option}: there is no column {name!r}; the columns are {', '.join(types)}")
+        if option in ROLES and types[name].name not in ROLES[option]:
+            raise OptionError(f"{option}: the column {name} is {types[name]}; cast it to {' or '.join(ROLES[option])}")
+    stream, key, timestamp, txid, raw = map(roles.get, ROLES)
+    if stream is None and options.stream is None:
+        raise OptionError("no target stream for typed rows: set the option stream or streamColumn")
+    row = struct_of(each for each in columns.fields if each[0] not in (stream, raw, *options.omitted))
+    if not row.fields:
+        raise OptionError("the rows have no columns to store")
+    return Layout(raw, stream, key, None, timestamp, txid, row)
 
 
 def layout(columns: Sequence[tuple[str, str]], options: SinkOptions) -> Layout:
@@ -185,12 +253,13 @@ def layout(columns: Sequence[tuple[str, str]], options: SinkOptions) -> Layout:
         what = f"{', '.join(others)} cannot be written" if others else "the columns do not match"
         raise OptionError(
             "rows need one column payload (or value) and may have stream (or topic), key, headers, "
-            f"timestamp, txid: {what}. Serialize other columns into the payload, for example with "
-            "to_json(struct(*))"
+            f"timestamp, txid: {what}. Set rowMode=typed to store the columns as they are"
         )
     for name, wanted in TYPES.items():
         if name in types and types[name] not in wanted:
-            raise OptionError(f"the column {name} is {types[name]}: cast it to {' or '.join(wanted)}")
+            raise OptionError(
+                f"the column {name} is {types[name]}: cast it to {' or '.join(wanted)}, or set rowMode=typed"
+            )
     if not targets and options.stream is None:
         raise OptionError("no target stream: set the stream option or add a stream column")
     optional = {name: name if name in types else None for name in ("key", "headers", "timestamp", TXID)}

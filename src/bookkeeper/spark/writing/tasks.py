@@ -11,15 +11,16 @@ waits for rows, and before it has written any: for a batch may take days, in tas
 first row when the others have long been done.
 
 A batch may be repeated because the driver died after it had published it. Then the marker of the sink says so, and the
-task drains its rows without writing them.
+task only hashes its rows, for the driver to compare (`replay`).
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from ...errors import BookKeeperError, StreamNotFoundError
@@ -27,14 +28,17 @@ from ...runtime.tasks import TaskScope
 from ...streams.errors import RecordTooLargeError, StagingLostError, TxidOrderError
 from ...streams.formats.codec import Compression
 from ...streams.formats.records import END_TXID
+from ...streams.names.naming import stream_name
 from ...streams.namespace import Namespace
 from ...streams.policy import WritePolicy
 from ...streams.publishing.marker import Marker, State
 from ...streams.publishing.staged import StagedSegment, Staging
 from ...streams.publishing.staging import run_path, sink_path
+from ...streams.rows.types import DataType
 from ..errors import OptionError
 from .bodies import are_worth_it, bodies
 from .framing import Framing, Given
+from .replay import row_sum
 from .shapes import Column
 
 log = logging.getLogger(__name__)
@@ -64,6 +68,8 @@ class Batch:
     query: str | None
     counted: bool
     """Whether the epoch counts: it is published once."""
+    reset: bool = False
+    """The option `sinkIdReset`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,11 +87,17 @@ class Written:
     """New streams, whose codec is to be kv1."""
     skipped: bool = False
     """Nothing was written, because the epoch is published."""
+    sums: Mapping[str, int] = field(default_factory=dict)
+    """For a counted batch, the `row_sum` of each stream."""
+    types: Mapping[str, DataType | None] = field(default_factory=dict)
+    """The row type of each stream; None for untyped records."""
 
 
 def is_published(marker: Marker | None, batch: Batch) -> bool:
     """Whether an epoch, or a later one, is published: the driver will say what that means."""
     if marker is None or not batch.counted or marker.state is not State.DONE:
+        return False
+    if batch.reset and (batch.query is None or batch.query != marker.query):
         return False
     same = marker.query == batch.query or marker.query is None or batch.query is None
     return same and marker.epoch >= batch.epoch
@@ -147,6 +159,7 @@ class TaskWriter:
         self._framing = Framing(namespace)
         self._open: dict[str, StagedSegment] = {}
         self._rows = 0
+        self._sums: Counter[str] = Counter()
         self.skips = False
         """Whether the batch is published already: its rows are not written then."""
 
@@ -162,13 +175,13 @@ class TaskWriter:
         Raises `RecordTooLargeError`, `TxidOrderError`, `OptionError` (too many streams), `StreamNotFoundError`,
         `StagingLostError` (the batch is over), and what the client raises. Then `abort` what was written.
         """
-        if self.skips:
-            return
         if self._lost is not None:
             raise self._lost
         for stream, records in rows:
             payloads, txids = await self._framing.records(stream, records)
-            if payloads:
+            if payloads and self._batch.counted:
+                self._sums[stream_name(stream)] += row_sum(payloads, txids)
+            if payloads and not self.skips:
                 await self._append(stream, payloads, txids)
 
     async def finish(self, partition: int) -> Written:
@@ -177,7 +190,9 @@ class TaskWriter:
         await self._tasks.close()
         path = self._staging.path if self._staging is not None else None
         keyed = sorted(self._framing.made)
-        return Written(self._batch, partition, path, drafts, self._rows, keyed, self.skips)
+        return Written(
+            self._batch, partition, path, drafts, self._rows, keyed, self.skips, self._sums, self._framing.types
+        )
 
     async def abort(self) -> None:
         """Delete what is not finished; the rest goes with the run."""
@@ -206,8 +221,8 @@ class TaskWriter:
         """The highest transaction id that is in the stream already."""
         if not await self._namespace.exists(stream):
             return 0
-        info = await self._namespace.info(stream)
-        return 0 if info.sealed else info.last_txid  # that it is sealed says who publishes
+        last = (await self._namespace._logs.load(stream)).max_txid.value
+        return 0 if last == END_TXID else last  # the publisher reports a sealed stream
 
     async def _begin(self, stream: str) -> StagedSegment:
         if len(self._open) >= self._max_ledgers:

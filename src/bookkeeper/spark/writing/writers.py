@@ -14,18 +14,20 @@ from contextlib import AbstractContextManager
 
 import pyarrow as pa
 from pyspark import TaskContext
-from pyspark.sql.datasource import DataSourceArrowWriter, DataSourceStreamArrowWriter, WriterCommitMessage
+from pyspark.sql.datasource import DataSourceArrowWriter, WriterCommitMessage
 from pyspark.sql.types import StructType
 
 from ...errors import BookKeeperError
 from ...streams.namespace import Namespace
+from ..compat import DataSourceStreamArrowWriter
 from ..errors import JobError, OptionError, plain_errors
 from ..session import Connected, namespace_session
+from ..typed import stored_type
 from .appending import TaskAppender
 from .committing import commit, end_runs
 from .fingerprint import read_fingerprint
 from .shapes import rows_of
-from .sink_options import Delivery, Layout, SinkOptions, layout
+from .sink_options import Delivery, Layout, SinkOptions, is_typed, layout, typed_layout
 from .tasks import UNCOUNTED, Batch, TaskWriter, Written
 
 log = logging.getLogger(__name__)
@@ -42,7 +44,8 @@ def plan(options: SinkOptions, schema: StructType, overwrite: bool = False) -> L
     """Raises `OptionError` for what cannot be written."""
     if overwrite and options.delivery is Delivery.AT_LEAST_ONCE:
         raise OptionError("delivery=at-least-once supports neither overwrite nor outputMode complete")
-    return layout([(field.name, field.dataType.simpleString()) for field in schema.fields], options)
+    columns = [(field.name, field.dataType.simpleString()) for field in schema.fields]
+    return typed_layout(stored_type(schema), options) if is_typed(columns, options) else layout(columns, options)
 
 
 def _connected(options: SinkOptions) -> AbstractContextManager[Connected[Namespace]]:
@@ -76,9 +79,8 @@ def _write(options: SinkOptions, columns: Layout, batch: Batch, rows: Iterator[p
         writer = _task(connected.client, options, batch)
         connected.run(writer.begin())
         try:
-            for some in rows:  # all of them, also if they are not written: else Spark gives the process up
-                if not writer.skips:
-                    connected.run(writer.add(rows_of(some, columns, options.stream)))
+            for some in rows:
+                connected.run(writer.add(rows_of(some, columns, options.stream)))
             return TaskMessage(connected.run(writer.finish(context.partitionId())))
         except BaseException:
             try:
@@ -100,6 +102,30 @@ def _is_done(options: SinkOptions, messages: Sequence[WriterCommitMessage | None
     return True
 
 
+async def _commit(
+    namespace: Namespace,
+    options: SinkOptions,
+    columns: Layout,
+    overwrite: bool,
+    epoch: int,
+    fingerprint: str | None,
+    told: list[Written | None],
+) -> None:
+    await commit(
+        namespace,
+        epoch,
+        told,
+        fingerprint=fingerprint,
+        reset=options.reset,
+        create_streams=options.create_streams,
+        overwrite=overwrite,
+        merge=options.merge,
+        timeout=options.commit_timeout,
+        skip=options.skip_epoch == epoch,
+        target=(options.stream, columns.row) if options.stream and columns.stream is None else None,
+    )
+
+
 class RecordWriter(DataSourceArrowWriter):
     """A batch write: all of it becomes visible at once."""
 
@@ -109,7 +135,9 @@ class RecordWriter(DataSourceArrowWriter):
         self._columns = columns
         self._overwrite = overwrite
         counted = options.epoch is not None
-        self._batch = Batch(options.sink_id or UNCOUNTED, options.epoch or 0, uuid.uuid4().hex, None, counted)
+        self._batch = Batch(
+            options.sink_id or UNCOUNTED, options.epoch or 0, uuid.uuid4().hex, None, counted, options.reset
+        )
 
     def write(self, iterator: Iterator[pa.RecordBatch]) -> WriterCommitMessage:
         """One task."""
@@ -123,18 +151,8 @@ class RecordWriter(DataSourceArrowWriter):
         with plain_errors(), _connected(options) as connected:
             if self._overwrite and not any(each is None or each.rows or each.skipped for each in told):
                 raise JobError("cannot overwrite a stream with no rows; use Namespace.truncate to empty it")
-            connected.run(
-                commit(
-                    connected.client,
-                    self._batch.epoch,
-                    told,
-                    reset=options.reset,
-                    create_streams=options.create_streams,
-                    overwrite=self._overwrite,
-                    merge=options.merge,
-                    timeout=options.commit_timeout,
-                )
-            )
+            epoch, fingerprint = self._batch.epoch, options.fingerprint
+            connected.run(_commit(connected.client, options, self._columns, self._overwrite, epoch, fingerprint, told))
 
     def abort(self, messages: list[WriterCommitMessage | None]) -> None:
         """Delete what was written and is not published."""
@@ -162,7 +180,9 @@ class QueryWriter(DataSourceStreamArrowWriter):
         with plain_errors():
             if query is None or epoch is None:
                 raise JobError("Spark did not pass the query id and batch id to the task")
-        batch = Batch(self._options.sink_id or query, int(epoch), self._run, query, counted=True)
+        batch = Batch(
+            self._options.sink_id or query, int(epoch), self._run, query, counted=True, reset=self._options.reset
+        )
         return _write(self._options, self._columns, batch, iterator)
 
     def commit(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: N803
@@ -170,18 +190,11 @@ class QueryWriter(DataSourceStreamArrowWriter):
         options = self._options
         if _is_done(options, messages):
             return
+        fingerprint = read_fingerprint(options.checkpoint, batchId)
         with plain_errors(), _connected(options) as connected:
             connected.run(
-                commit(
-                    connected.client,
-                    batchId,
-                    _told(messages),
-                    fingerprint=read_fingerprint(options.checkpoint, batchId),
-                    reset=options.reset,
-                    create_streams=options.create_streams,
-                    overwrite=self._overwrite,
-                    merge=options.merge,
-                    timeout=options.commit_timeout,
+                _commit(
+                    connected.client, options, self._columns, self._overwrite, batchId, fingerprint, _told(messages)
                 )
             )
 

@@ -77,15 +77,16 @@ class Decision(StrEnum):
 def decide(marker: Marker | None, key: PublishKey, *, reset: bool = False) -> Decision:
     """What is to be done for an epoch. Raises `EpochConflictError`: publishing it would lose or repeat something.
 
-    - `reset`: another query takes the sink over, and its epochs begin anew.
+    - `reset`: another query takes the sink over, and its epochs begin anew. Without a query, anything but a repeat of
+      the last publish is published.
     """
     if marker is None:
         return Decision.PUBLISH
     if marker.state is State.PUBLISHING:
         return Decision.FINISH_FIRST
+    if reset and (marker.query != key.query or (key.query is None and not _repeats(marker, key))):
+        return Decision.PUBLISH
     if _differ(marker.query, key.query):
-        if reset:
-            return Decision.PUBLISH
         raise EpochConflictError(
             f"sink {key.sink} belongs to query {marker.query}, this is {key.query}: reset it, or use another name"
         )
@@ -96,6 +97,10 @@ def decide(marker: Marker | None, key: PublishKey, *, reset: bool = False) -> De
     if _differ(marker.fingerprint, key.fingerprint):
         raise EpochConflictError(f"sink {key.sink} has published epoch {key.epoch} with other data")
     return Decision.DONE
+
+
+def _repeats(marker: Marker, key: PublishKey) -> bool:
+    return marker.epoch == key.epoch and key.fingerprint in (None, marker.fingerprint)
 
 
 def _differ(one: str | None, other: str | None) -> bool:

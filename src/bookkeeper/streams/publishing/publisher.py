@@ -41,7 +41,7 @@ from ...errors import (
 from ...metadata.tree import Create, Delete, Operation, RecordTree, Write
 from ...metadata.versions import Version
 from ...runtime.api import Runtime
-from ..errors import StagingLostError
+from ..errors import EpochConflictError, StagingLostError
 from ..ledgers import StreamLedgers
 from ..named_segments import NamedSegments
 from ..names.lock import LogLock
@@ -160,7 +160,12 @@ class Publisher:
             if decision is Decision.FINISH_FIRST and key is not None:
                 await self.finish(key.sink, lock_timeout)
                 continue
-            if decision is Decision.DONE and marker is not None:
+            if decision is Decision.DONE and marker is not None and key is not None:
+                if others := sorted(set(drafts) - set(marker.streams)):
+                    raise EpochConflictError(
+                        f"sink {key.sink} has published epoch {key.epoch} without stream {others[0]}; use a separate "
+                        "sink for each write"
+                    )
                 return Published(True, marker.streams)
             if attempt == 0:
                 await self._check_ledgers(drafts)

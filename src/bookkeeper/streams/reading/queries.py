@@ -18,7 +18,7 @@ from ..segments import SegmentStore
 from .cursor import numbered
 from .history import Catalog, History, visible_end
 from .reader import StreamReader
-from .records import KeyedBatch, Record, RecordBatch
+from .records import Record, batch_type
 from .search import decode_stored
 
 
@@ -34,7 +34,7 @@ async def last_record(store: SegmentStore, catalog: Catalog | None = None) -> Re
     """The last one that readers can see. Raises `StreamEmptyError`."""
     history = History(store, catalog)
     segments = await history.segments()
-    kind = KeyedBatch if await history.keyed() else RecordBatch
+    kind = batch_type(await history.keyed(), await history.schema())
     for segment in reversed(_left(segments)):
         if segment.completed and not segment.records:
             continue

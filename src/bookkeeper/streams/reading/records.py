@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import lru_cache
 from itertools import repeat
 from typing import Any, NamedTuple
 
 from ..dlsn import DLSN
-from ..errors import CorruptEntryError
+from ..errors import CorruptEntryError, SchemaError
 from ..formats.keyed import Headers, KeyedRecord
 from ..formats.segment import SegmentMetadata
 from ..formats.stored import StoredRecords
+from ..rows.schema import StreamSchema
 
 
 class Record(NamedTuple):
@@ -53,6 +55,26 @@ class Record(NamedTuple):
     def timestamp(self) -> int | None:
         """The timestamp passed to `append`, in milliseconds since 1970, or None."""
         return self._decoded().event_ms
+
+    @property
+    def schema(self) -> StreamSchema | None:
+        """The stream's schema, or None if it is not typed."""
+        return None
+
+    @property
+    def row(self) -> dict[str, Any] | None:
+        """The columns of a typed record, decoded on each access; None for a tombstone. Raises `SchemaError`."""
+        schema, value = self.schema, self.value
+        if schema is None:
+            raise SchemaError("the stream has no schema; use record.value")
+        try:
+            return None if value is None else schema.decode(value)
+        except SchemaError as error:
+            entry = f"{self.segment}/{self.entry}"
+            raise SchemaError(
+                f"record {entry}/{self.slot}: {error}; read its stored bytes with record.payload (--raw), or continue "
+                f"at {entry}/{self.slot + 1} (--from)"
+            ) from None
 
     def _decoded(self) -> KeyedRecord:
         return KeyedRecord(self.payload)
@@ -99,7 +121,8 @@ class RecordBatch(NamedTuple):
     def payloads(self) -> list[bytes]:
         return list(self.stored.payloads)
 
-    def _record_type(self) -> type[Record]:
+    @staticmethod
+    def _record_type() -> type[Record]:
         return Record
 
     def records(self) -> Iterator[Record]:
@@ -124,8 +147,31 @@ class KeyedBatch(RecordBatch):
 
     __slots__ = ()
 
-    def _record_type(self) -> type[Record]:
+    @staticmethod
+    def _record_type() -> type[Record]:
         return DecodedRecord
+
+
+@lru_cache(maxsize=256)
+def batch_type(keyed: bool, schema: StreamSchema | None) -> type[RecordBatch]:
+    """Return the class of a stream's batches. The schema is a class attribute, since records have fixed fields."""
+    batch, record = (KeyedBatch, DecodedRecord) if keyed else (RecordBatch, Record)
+    if schema is None:
+        return batch
+    typed = _subclass(record, schema=schema, __reduce__=lambda self: (_typed_record, (keyed, schema, *self)))
+    return _subclass(
+        batch,
+        _record_type=staticmethod(lambda: typed),
+        __reduce__=lambda self: (_typed_batch, (keyed, schema, *self)),
+    )
+
+
+def _typed_batch(keyed: bool, schema: StreamSchema, *fields: Any) -> RecordBatch:
+    return batch_type(keyed, schema)(*fields)
+
+
+def _typed_record(keyed: bool, schema: StreamSchema, *fields: Any) -> Record:
+    return batch_type(keyed, schema)._record_type()(*fields)
 
 
 class Origin:
@@ -144,7 +190,7 @@ class Origin:
         if kind not in self._batch_types:
             record_type = _subclass(batch._record_type())
             self._record_types.add(record_type)
-            self._batch_types[kind] = _subclass(kind, _record_type=lambda _: record_type)
+            self._batch_types[kind] = _subclass(kind, _record_type=staticmethod(lambda: record_type))
         return self._batch_types[kind](*batch)
 
     def owns(self, record: Record) -> bool:
@@ -152,4 +198,5 @@ class Origin:
 
 
 def _subclass(base: type, **methods: object) -> type[Any]:
-    return type(base.__name__, (base,), {"__slots__": (), "__reduce__": lambda self: (base, tuple(self)), **methods})
+    reduce = vars(base).get("__reduce__", lambda self: (base, tuple(self)))
+    return type(base.__name__, (base,), {"__slots__": (), "__reduce__": reduce, **methods})

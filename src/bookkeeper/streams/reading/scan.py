@@ -16,9 +16,10 @@ from ..dlsn import DLSN
 from ..errors import EndOfStreamError, TruncatedError
 from ..formats.records import END, END_TXID
 from ..formats.segment import SegmentMetadata, Truncation
+from ..rows.schema import StreamSchema
 from .cursor import Start, find_start, lacks_number, numbered, was_taken_back
 from .history import History, StillOpen, truncated
-from .records import KeyedBatch, RecordBatch
+from .records import RecordBatch, batch_type
 
 log = logging.getLogger(__name__)
 
@@ -45,6 +46,7 @@ class Scan:
         self._position = position
         self._min_txid = min_txid
         self._keyed: bool | None = None
+        self._schema: StreamSchema | None = None
         self._passed: set[tuple[int, bool]] = set()
         """Ledger id and completion of segments that were read without moving the position."""
         self._segments: Sequence[SegmentMetadata] = ()
@@ -71,9 +73,11 @@ class Scan:
             yield None
 
     async def _read(self, segment: SegmentMetadata, start: DLSN) -> AsyncGenerator[RecordBatch, None]:
+        if self._keyed is None or self._schema is not None:  # each segment may bring a new version
+            self._schema = await self._history.schema()
         if self._keyed is None:
             self._keyed = await self._history.keyed()
-        kind, until = KeyedBatch if self._keyed else RecordBatch, self._options.until
+        kind, until = batch_type(self._keyed, self._schema), self._options.until
         async with aclosing(self._history.entries(segment, start, tail=self._options.tail)) as entries:
             async for entry, stored in entries:
                 self._position = DLSN(segment.number, entry + 1, 0)

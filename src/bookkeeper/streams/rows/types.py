@@ -81,21 +81,24 @@ def map_of(key: DataType, value: DataType) -> DataType:
     return DataType("map", (("key", key), ("value", value)))
 
 
-def merge(stored: DataType, new: DataType, path: str = "") -> DataType:
-    """Return the type that holds the values of both. Raises `SchemaError`."""
+def merge(stored: DataType, new: DataType, path: str = "", *, renames: bool = False) -> DataType:
+    """Return the type that holds the values of both. Raises `SchemaError`.
+
+    - `renames`: allow a struct both to gain and to lack fields.
+    """
     if "void" in (stored.name, new.name):
         return new if stored.name == "void" else stored
     if replace(stored, fields=()) != replace(new, fields=()):
-        raise SchemaError(f"the column {path[:-1]} is stored as {stored}, not {new}; cast it, or use another stream")
+        raise SchemaError(f"the column {path[:-1]} is stored as {stored}, not {new}; use the stored type")
     known, given = dict(stored.fields), dict(new.fields)
     added, omitted = [name for name in given if name not in known], [name for name in known if name not in given]
-    if added and omitted:
+    if added and omitted and not renames:
         raise SchemaError(
             f"the rows add the column {path}{added[0]} and lack {path}{omitted[0]}, and columns cannot be renamed; "
             "include all stored columns when you add one, if only as nulls, or use another stream"
         )
     for name, kind in given.items():
-        known[name] = merge(known[name], kind, f"{path}{name}.") if name in known else kind
+        known[name] = merge(known[name], kind, f"{path}{name}.", renames=renames) if name in known else kind
     return replace(stored, fields=struct_of(known.items()).fields)
 
 

@@ -1,0 +1,143 @@
+"""Reads of typed streams: which columns a read has, and their decoding from the `payload` column.
+
+The columns are fixed when the DataFrame is loaded. The schema versions are looked up for each batch, after its
+segments, so they cover all its rows.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import replace
+from functools import partial, reduce
+
+import pyarrow as pa
+from pyspark.sql.types import StructField, StructType
+
+from ...errors import NamespaceNotBoundError
+from ...streams.errors import SchemaError
+from ...streams.rows.arrow import decode_rows
+from ...streams.rows.schema import StreamSchema
+from ...streams.rows.types import DataType, merge, struct_of
+from ..errors import OptionError
+from ..typed import spark_type, stored_type
+from .records import TYPES, adopt_record_schema, record_schema
+from .stream_options import NATIVE_COLUMNS, StreamOptions, TypedRead, check_record_columns, columns_of, row_mode
+
+METADATA = {f"_{name}": name for name in NATIVE_COLUMNS}
+"""The record's columns in a typed read. A stored column of the same name takes precedence."""
+_NEEDED = ("payload", "stream", "segment", "entry_id", "slot")
+
+Schemas = Mapping[str, StreamSchema | None]
+"""By stream. Streams with neither a schema nor records are left out: they can still become typed."""
+
+
+def stored_schemas(given: Mapping[str, str], *, wait: bool = False) -> Schemas:
+    """Look up the schemas of the streams that the options name. `wait`: honour `waitForStream`."""
+    if row_mode(given) in ("native", "kafka"):
+        return {}
+    options = StreamOptions.parse(_without_columns(given), streaming=None)
+    deadline = time.monotonic() + (options.wait_for_streams if wait else 0)
+    while len(found := _look_up(options)) < len(options.logs) and time.monotonic() < deadline:
+        time.sleep(options.min_poll)
+    return found
+
+
+def _look_up(options: StreamOptions) -> Schemas:
+    from ..session import namespace_session
+    from .looking import schemas_of
+
+    reads = options.reads
+    try:
+        with namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout) as connected:
+            return connected.run(schemas_of(connected.client, options))
+    except NamespaceNotBoundError:
+        return {}  # the read reports it
+
+
+def _without_columns(given: Mapping[str, str]) -> dict[str, str]:
+    return {key: value for key, value in given.items() if key.lower() != "columns"}
+
+
+def _common_row(schemas: Schemas) -> DataType | None:
+    """The columns of all streams; None unless there are some and all are typed."""
+    rows = [schema.row for schema in schemas.values() if schema is not None]
+    if not rows or len(rows) < len(schemas):
+        return None
+    try:
+        return reduce(partial(merge, renames=True), rows)
+    except SchemaError as error:
+        raise OptionError(f"the streams have conflicting schemas, so read them separately: {error}") from None
+
+
+def default_schema(given: Mapping[str, str], schemas: Schemas) -> StructType:
+    """Return the columns of a read without `.schema(...)`. Raises `OptionError`."""
+    row = _common_row(schemas)
+    if row is None and row_mode(given) == "typed":
+        untyped = next((name for name, schema in schemas.items() if schema is None), None)
+        raise OptionError(
+            f"rowMode=typed: stream {untyped} has no schema; read it with rowMode=native"
+            if untyped
+            else "rowMode=typed: no schema is stored yet; set waitForStream, or declare the columns with .schema(...)"
+        )
+    if row is None:
+        return record_schema(columns_of(given))
+    stored = {name: spark_type(kind) for name, kind in row.fields}
+    every = stored | {name: TYPES[native][0] for name, native in METADATA.items() if name not in stored}
+    listed = next((value for key, value in given.items() if key.lower() == "columns"), "*")
+    names = [name for part in map(str.strip, listed.split(",")) for name in (stored if part == "*" else [part])]
+    return StructType([StructField(name, every[name]) for name in check_record_columns(names, tuple(every))])
+
+
+def read_options(given: Mapping[str, str], schema: StructType, schemas: Schemas, *, streaming: bool) -> StreamOptions:
+    """Return the options of a read with these columns. Raises `OptionError`, `SchemaError`."""
+    mode, row, names = row_mode(given), _common_row(schemas), set(schema.names)
+    stored = dict(row.fields) if row is not None else {}
+    native = None in schemas.values() or (names <= set(NATIVE_COLUMNS) and not names <= set(stored))
+    if mode in ("native", "kafka") or (mode == "auto" and native):
+        return adopt_record_schema(StreamOptions.parse(given, streaming=streaming), schema)
+    declared = stored_type(schema)
+    metadata = {name: METADATA[name] for name in schema.names if name in METADATA and name not in stored}
+    for field, kind in zip(schema.fields, declared.children, strict=True):
+        expected = TYPES[metadata[field.name]][0] if field.name in metadata else spark_type(kind)
+        if not field.nullable or _without_comments(field.dataType.jsonValue()) != _without_comments(
+            expected.jsonValue()
+        ):
+            raise OptionError(f"declare the column {field.name} as {expected.simpleString()}, nullable at every level")
+    wanted = struct_of(field for field in declared.fields if field[0] not in metadata)
+    options = StreamOptions.parse(_without_columns(given), streaming=streaming)
+    typed = TypedRead(wanted, tuple(schema.names))
+    if row is not None:
+        typed.check_names(row)
+    for name, found in schemas.items():
+        typed.check(name, found)
+    return replace(options, typed=typed, columns=tuple(dict.fromkeys((*_NEEDED, *metadata.values()))))
+
+
+def _without_comments(kind: object) -> object:
+    if isinstance(kind, dict):
+        return {key: _without_comments(value) for key, value in kind.items() if key != "metadata"}
+    return list(map(_without_comments, kind)) if isinstance(kind, list) else kind
+
+
+def typed_batches(
+    batches: Iterable[pa.RecordBatch], typed: TypedRead, schema: StreamSchema, *, strict: bool
+) -> Iterator[pa.RecordBatch]:
+    """Turn batches of records into batches of rows. Raises `SchemaError`."""
+    stored = dict(typed.row.fields)
+    for batch in batches:
+        rows = _decoded(batch, typed.row, schema, strict) if stored else batch
+        columns = [rows.column(name) if name in stored else batch.column(METADATA[name]) for name in typed.names]
+        yield pa.RecordBatch.from_arrays(columns, names=list(typed.names))
+
+
+def _decoded(batch: pa.RecordBatch, row: DataType, schema: StreamSchema, strict: bool) -> pa.RecordBatch:
+    try:
+        return decode_rows(batch.column("payload"), schema, row, strict=strict)
+    except SchemaError as error:
+        if batch.num_rows == 1:
+            where = "stream {stream}, record {segment}/{entry_id}/{slot}".format_map(batch.to_pylist()[0])
+            raise SchemaError(f"{where}: {error}; set malformedRows=null to read such records as nulls") from None
+        for half in batch[: batch.num_rows // 2], batch[batch.num_rows // 2 :]:  # find the record
+            _decoded(half, row, schema, strict)
+        raise

@@ -1,0 +1,147 @@
+"""The user records of entries as columns (spec streams §5.2, §15.8). Needs numpy and pyarrow.
+
+Only the offsets of the records are found one by one, and not even those if all have one size. Headers and payloads are
+then gathered for all entries at once. `records` expands record sets and describes damage.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from struct import Struct
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow as pa
+
+from ..errors import CorruptEntryError
+from . import buffers
+from .buffers import Int64s, Mask
+from .entry import open_entry
+from .keyed import _KEY, _NO_VALUE, _TIME, MAGIC, KeyedRecord
+from .records import HEADER_SIZE, SET, decode_records, encode_record
+
+FIELDS = np.dtype([("meta", ">i8"), ("txid", ">i8"), ("length", ">i4")])
+HEADERS = pa.list_(pa.field("element", pa.struct([("key", pa.string()), ("value", pa.binary())])))
+MIN_UNIFORM = 64
+"""Below this many records, a loop is faster than the test for equal sizes."""
+
+_LENGTH = Struct(">16xI")
+
+
+class RecordColumns(NamedTuple):
+    entries: Int64s
+    slots: Int64s
+    positions: Int64s
+    txids: Int64s
+    payloads: pa.Array
+
+    def where(self, wanted: Mask) -> RecordColumns:
+        if wanted.all():
+            return self
+        payloads = self.payloads.take(buffers.wrap(np.flatnonzero(wanted)))
+        return RecordColumns(
+            self.entries[wanted], self.slots[wanted], self.positions[wanted], self.txids[wanted], payloads
+        )
+
+
+class KeyedColumns(NamedTuple):
+    values: pa.Array
+    keys: pa.Array
+    headers: pa.Array
+    """Null for a record without headers."""
+    times: pa.Array
+    """Milliseconds since 1970."""
+
+
+def decode_columns(entries: Sequence[bytes | memoryview], first: int, *, enveloped: bool) -> RecordColumns:
+    """Decode consecutive entries, starting with id `first`. Raises `CorruptEntryError`."""
+    bodies = [open_entry(entry) for entry in entries] if enveloped else entries
+    found = [_offsets(body) for body in bodies]
+    counts = np.fromiter(map(len, found), np.int64)
+    bases = buffers.offsets_of(np.fromiter(map(len, bodies), np.int64))[:-1]
+    data = np.frombuffer(bodies[0] if len(bodies) == 1 else b"".join(bodies), np.uint8)
+    starts = np.concatenate(found) + np.repeat(bases, counts)
+    fields = buffers.gather(data, starts, FIELDS)
+    meta = fields["meta"].astype(np.int64)
+    if (meta & SET).any():
+        return decode_columns([_without_sets(bytes(body)) for body in bodies], first, enveloped=False)
+    starts += HEADER_SIZE
+    return RecordColumns(
+        np.repeat(np.arange(first, first + len(bodies)), counts),
+        np.arange(len(starts)) - np.repeat(np.cumsum(counts) - counts, counts),
+        meta >> 16 & 0x7FFFFFFF,
+        fields["txid"].astype(np.int64),
+        buffers.slices(data, starts, starts + fields["length"]),
+    ).where(meta & 0xFFFF == 0)
+
+
+def _offsets(body: bytes | memoryview) -> Int64s | list[int]:
+    length_at, last = _LENGTH.unpack_from, len(body) - HEADER_SIZE
+    step = HEADER_SIZE + (length_at(body)[0] if last >= 0 else 0)
+    count, rest = divmod(len(body), step)
+    if not rest and count >= MIN_UNIFORM:
+        lengths = np.ndarray(count, FIELDS, body, strides=(step,))["length"]
+        if (lengths == step - HEADER_SIZE).all():
+            return np.arange(0, len(body), step)
+    starts, at = [], 0
+    while at <= last:
+        starts.append(at)
+        at += HEADER_SIZE + length_at(body, at)[0]
+    if at != len(body) or not starts:
+        decode_records(bytes(body))  # raises with the cause
+        raise CorruptEntryError("an entry has no records", 0)
+    return starts
+
+
+def _without_sets(body: bytes) -> bytes:
+    return b"".join(encode_record(each.payload, each.txid, each.position, each.flags) for each in decode_records(body))
+
+
+def split_keyed(payloads: pa.Array) -> KeyedColumns:
+    """Decode kv1 payloads. Raises `CorruptEntryError`."""
+    with suppress(ValueError, IndexError):
+        return _split_without_headers(payloads)
+    records = list(map(KeyedRecord.decode, payloads.to_pylist()))
+    return KeyedColumns(
+        pa.array([each.value for each in records], pa.binary()),
+        pa.array([each.key for each in records], pa.binary()),
+        pa.array([list(each.headers) or None for each in records], HEADERS),
+        pa.array([each.event_ms for each in records], pa.int64()),
+    )
+
+
+def _split_without_headers(payloads: pa.Array) -> KeyedColumns:
+    data, bounds = buffers.data_of(payloads), buffers.bounds_of(payloads)
+    heads, at, ends = buffers.gather(data, bounds[:-1], ">i4"), bounds[:-1] + 4, bounds[1:]
+    if (heads & ~(_KEY | _TIME | _NO_VALUE) != int.from_bytes(MAGIC) << 8).any():
+        raise ValueError("headers, or no kv1 framing")
+    timed, keyed, valued = heads & _TIME != 0, heads & _KEY != 0, heads & _NO_VALUE == 0
+    times = buffers.wrap(buffers.gather(data, at[timed], ">i8").astype(np.int64))
+    at += 8 * timed
+    lengths, starts = buffers.read_varints(data, at[keyed])
+    at[keyed] = starts + lengths.view(np.int64)
+    if (at != ends)[~valued].any():
+        raise ValueError("a tombstone has a value")
+    return KeyedColumns(
+        buffers.spread(buffers.slices(data, at[valued], ends[valued]), valued),
+        buffers.spread(buffers.slices(data, starts, at[keyed]), keyed),
+        pa.nulls(len(payloads), HEADERS),
+        buffers.spread(times, timed),
+    )
+
+
+def join_keyed(values: pa.Array, keys: pa.Array | None, times: pa.Array | None) -> pa.Array:
+    """Encode kv1 payloads without headers."""
+    flags, parts = ~buffers.validity(values) * _NO_VALUE, []
+    if times is not None:
+        timed = buffers.validity(times)
+        stored = buffers.unwrap(times, np.int64)[timed].astype(">i8")
+        parts.append(buffers.spread(buffers.equal_parts(stored.view(np.uint8), len(stored)), timed))
+        flags |= timed * _TIME
+    if keys is not None:
+        keyed = buffers.validity(keys)
+        lengths = np.diff(buffers.bounds_of(keys))[keyed].view(np.uint64)
+        parts += buffers.spread(buffers.write_varints(lengths), keyed), keys
+        flags |= keyed * _KEY
+    return buffers.join([MAGIC, buffers.equal_parts(flags.astype(np.uint8), len(values)), *parts, values], len(values))

@@ -1,0 +1,36 @@
+"""Runs the Spark sink's tasks and commit on a namespace, without Spark."""
+
+import uuid
+
+import pyarrow as pa
+from pyspark.sql.pandas.types import from_arrow_schema
+
+from bookkeeper.spark.writing import writers
+from bookkeeper.spark.writing.shapes import rows_of
+from bookkeeper.spark.writing.sink_options import Delivery, SinkOptions
+from bookkeeper.spark.writing.tasks import UNCOUNTED, Batch
+
+
+async def write(namespace, *partitions, query=None, overwrite=False, **given):
+    """Write one batch, by default to stream `a`. Each partition is a dictionary of columns."""
+    texts = {name: str(value) for name, value in given.items() if value is not None}
+    options = SinkOptions.parse({"uri": "unused", "stream": "a", **texts}, streaming=False)
+    counted = options.epoch is not None
+    batch = Batch(options.sink_id or UNCOUNTED, options.epoch or 0, uuid.uuid4().hex, query, counted, options.reset)
+    messages = []
+    for number, rows in enumerate(map(pa.record_batch, partitions)):
+        layout = writers.plan(options, from_arrow_schema(rows.schema), overwrite)
+        task = writers._task(namespace, options, batch)
+        await task.begin()
+        try:
+            await task.add(rows_of(rows, layout, options.stream))
+            messages.append(await task.finish(number))
+        finally:
+            await task.abort()
+    if options.delivery is Delivery.EXACTLY_ONCE:
+        await writers._commit(namespace, options, layout, overwrite, batch.epoch, options.fingerprint, messages)
+
+
+async def records(namespace, name="a"):
+    async with namespace.open_reader(name, tail=False) as reader:
+        return [record async for record in reader]

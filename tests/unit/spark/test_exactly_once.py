@@ -1,0 +1,206 @@
+"""The sink skips only true replays, and the source neither misses records nor reports false loss."""
+
+import asyncio
+from dataclasses import replace
+
+import pyarrow as pa
+import pytest
+
+from bookkeeper.runtime.real import RealRuntime
+from bookkeeper.spark.errors import StreamLossError
+from bookkeeper.spark.streaming.following import Follower
+from bookkeeper.spark.streaming.offsets import Offset
+from bookkeeper.spark.streaming.stream_options import StreamOptions
+from bookkeeper.spark.writing.fingerprint import read_fingerprint
+from bookkeeper.streams.dlsn import DLSN
+from bookkeeper.streams.errors import EpochConflictError
+from bookkeeper.streams.publishing.marker import PublishKey, encode_marker
+from bookkeeper.streams.publishing.staging import sink_path
+from tests.support.sink import records, write
+
+from .test_writing import namespace as namespace
+
+
+async def send(namespace, *partitions, epoch=0, **options):
+    """Each letter is a row."""
+    columns = [{"value": pa.array(list(letters), pa.string())} for letters in partitions]
+    await write(namespace, *columns, sinkId="job", epoch=epoch, **options)
+
+
+async def letters(namespace, name="a"):
+    return b"".join(record.payload for record in await records(namespace, name)).decode()
+
+
+@pytest.mark.parametrize("query", [None, "q"])
+async def test_without_a_known_input_the_rows_decide(namespace, query):
+    await send(namespace, "ab", "c", query=query)
+    await send(namespace, "cba", query=query)
+    for other in "abd", "ab", "abcc", "":
+        with pytest.raises(EpochConflictError, match="its rows were different"):
+            await send(namespace, other, query=query)
+    await send(namespace, "xyz", query=query, skipEpoch=0)
+    assert await letters(namespace) == "abc"
+
+
+@pytest.mark.parametrize("query", [None, "q"])
+async def test_a_known_input_decides_for_the_same_streams(namespace, query):
+    await send(namespace, "a", query=query, fingerprint="one")
+    await send(namespace, "b", query=query, fingerprint="one")
+    with pytest.raises(EpochConflictError, match="its input was different"):
+        await send(namespace, "a", query=query, fingerprint="two")
+    with pytest.raises(EpochConflictError, match="no rows for stream b"):
+        await send(namespace, "a", query=query, fingerprint="one", stream="b")
+    assert await letters(namespace) == "a"
+
+
+async def test_publish_segments_refuses_an_epoch_for_another_stream(namespace):
+    await send(namespace, "a")
+    staging = await namespace.stage("job", 0)
+    async with await staging.open_segment("b") as segment:
+        await segment.append_batch([b"x"])
+        with pytest.raises(EpochConflictError, match="without stream b"):
+            await namespace.publish_segments({"b": [await segment.finish()]}, PublishKey("job", 0), staging=staging)
+
+
+@pytest.mark.parametrize("since", ["", "x"])
+async def test_a_deleted_stream_does_not_count_as_written(namespace, since):
+    await send(namespace, "a")
+    await namespace.delete("a")
+    while namespace.client.context.runtime.wall_ms() == (await namespace.last_published("job")).time:
+        await asyncio.sleep(0.001)
+    if since:
+        await write(namespace, {"value": [since]})
+    with pytest.raises(EpochConflictError, match="stream a was deleted"):
+        await send(namespace, "a")
+    for _ in range(2):
+        await send(namespace, "a", sinkIdReset="true")
+    assert await letters(namespace) == since + "a"
+
+
+@pytest.mark.parametrize(("owner", "successor"), [(None, "q"), ("q", None), ("p", "q"), (None, None)])
+@pytest.mark.parametrize("epoch", [0, 5])
+async def test_a_reset_takes_the_sink_over_once(namespace, owner, successor, epoch):
+    await send(namespace, "a", query=owner, epoch=epoch)
+    with pytest.raises(EpochConflictError):
+        await send(namespace, "b", query=successor)
+    for _ in range(2):
+        await send(namespace, "b", query=successor, sinkIdReset="true")
+    assert await letters(namespace) == "ab"
+
+
+@pytest.mark.parametrize(("stored", "given"), [(None, None), ("offsets", "offsets+files")])
+async def test_markers_without_a_digest_are_compared_with_the_stream(namespace, stored, given):
+    await send(namespace, "ab", query="q")
+    marker = replace(await namespace.last_published("job"), fingerprint=stored)
+    await namespace._tree.write(sink_path("/ns", "job"), encode_marker(marker))
+    await send(namespace, "b", "a", query="q", fingerprint=given)
+    with pytest.raises(EpochConflictError, match="its rows were different"):
+        await send(namespace, "ac", query="q", fingerprint=given)
+    await send(namespace, "c", query="q", epoch=1)
+    assert await letters(namespace) == "abc"
+
+
+@pytest.mark.parametrize("name", ["9", "9.compact"])
+def test_the_fingerprint_of_a_file_source_covers_its_files(tmp_path, name):
+    (tmp_path / "offsets").mkdir()
+    (tmp_path / "sources/1").mkdir(parents=True)
+    (tmp_path / "offsets/3").write_text('v1\n{}\n-\n{"logOffset":9}')
+    found = [read_fingerprint(str(tmp_path), 3)]
+    for listed in "ab":
+        (tmp_path / "sources/1" / name).write_text(listed)
+        found.append(read_fingerprint(str(tmp_path), 3))
+    assert found[0] is None
+    assert len(set(found)) == 3
+
+
+async def test_complete_mode_empties_streams_without_rows(namespace):
+    for epoch, result in enumerate(["ab", "", "", "c"]):
+        for _ in range(2):
+            await send(namespace, result, query="q", overwrite=True, epoch=epoch)
+            assert await letters(namespace) == result
+    for epoch, names in enumerate([["b", "c"], ["c"]]):
+        await write(namespace, {"stream": names, "value": names}, query="r", overwrite=True, sinkId="r", epoch=epoch)
+    assert [await letters(namespace, name) for name in "abc"] == ["c", "", "c"]
+
+
+class Query:
+    """Plans the batches of successive runs with `availableNow`."""
+
+    def __init__(self, namespace, **options):
+        given = {"uri": "distributedlog-memory://x/ledgers?namespace=/ns", "startingOffsets": "earliest", **options}
+        self.namespace, self.options, self.offset = namespace, StreamOptions.parse(given, streaming=True), None
+
+    async def run(self):
+        """The letters of each batch."""
+        follower = Follower(self.namespace.client, self.namespace, self.options, RealRuntime())
+        await follower.fix_target()
+        self.offset, batches = self.offset or await follower.begin(), []
+        while (end := await follower.advance(self.offset, limited=True)) != self.offset:
+            batches.append("")
+            for work in await follower.work(self.offset, end):
+                for piece in work.ranges:
+                    facts = work.facts[piece.ledger_id]
+                    first, stop = (
+                        DLSN(facts.number, *facts.first),
+                        DLSN(facts.number, *facts.stop or (piece.last + 1, 0)),
+                    )
+                    found = await records(self.namespace, facts.stream)
+                    batches[-1] += "".join(each.payload.decode() for each in found if first <= each.position < stop)
+            self.offset = Offset.from_json(end.to_json())
+        return batches
+
+
+async def test_a_later_run_reads_a_new_stream_from_its_beginning(namespace):
+    await send(namespace, "a")
+    query = Query(namespace, streamPattern=".*", startingOffsets="latest")
+    assert await query.run() == [""]
+    await send(namespace, "xy", epoch=1, stream="b")
+    assert await query.run() == ["xy"]
+    assert await query.run() == []
+
+
+@pytest.mark.parametrize("delete", [False, True])
+@pytest.mark.parametrize("missed", [False, True])
+async def test_truncation_is_a_loss_only_if_a_record_was_missed(namespace, missed, delete):
+    query = Query(namespace, stream="a")
+    async with namespace.open_writer("a", create=True) as writer:
+        await writer.append(b"a")
+        await writer.flush()
+        assert await query.run() == ["a"]
+        if missed:
+            await writer.append(b"x")
+    await send(namespace, "b")
+    await namespace.truncate("a", DLSN(2, 0, 0), delete=delete)
+    if missed:
+        with pytest.raises(StreamLossError):
+            await query.run()
+    else:
+        assert await query.run() == ["b"]
+
+
+async def test_a_recreated_stream_of_the_same_length_is_read(namespace):
+    query = Query(namespace, stream="a", failOnDataLoss="false")
+    for epoch, letter in enumerate("ab"):
+        await send(namespace, letter, epoch=epoch)
+        assert await query.run() == [letter]
+        await namespace.delete("a")
+
+
+@pytest.mark.parametrize("limit", [1, 3, 12])
+async def test_the_record_limit_splits_entries(namespace, limit):
+    await send(namespace, "abcdefg", "hi", mergeTargetBytes=0)
+    async with namespace.open_writer("b", create=True) as writer:
+        await writer.append_batch([b"%d" % n for n in range(10)])
+        await writer.flush()
+        batches = await Query(namespace, streams="a,b", maxRecordsPerTrigger=str(limit)).run()
+    assert max(map(len, batches)) == limit
+    assert "".join(sorted("".join(batches), key=str.isdigit)) == "abcdefghi0123456789"
+
+
+@pytest.mark.parametrize("start", ["3", '{"a": 3}', '{"a": {"0": 3}}'])
+async def test_a_read_starts_at_a_sequence_id(namespace, start):
+    await send(namespace, "ab", "cde", mergeTargetBytes=0)
+    assert await Query(namespace, stream="a", startingOffsets=start).run() == ["de"]
+    await namespace.truncate("a", DLSN(2, 0, 2))
+    with pytest.raises(StreamLossError, match="sequence id 3 was truncated"):
+        await Query(namespace, stream="a", startingOffsets=start).run()
