@@ -16,12 +16,14 @@ latter.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise, takewhile
 
 from ...errors import BookieError, CorruptStorageError, LimboError, NoEntryError
 from ...runtime import Runtime, Workers
+from ..stats import OpStats
 from . import directory_jobs as jobs
 from .caches import Caches
 from .directory_jobs import DirectoryOptions, OpenLog
@@ -90,6 +92,11 @@ class DirectoryReads:
         )
         self.of_logs = 0
         """Reads that went to the entry logs."""
+        self.log_reads = OpStats()
+        """Latency of index lookups and entry log reads, per batch."""
+        self.read_ahead_sizes: Counter[int] = Counter()
+        """Read-ahead batches by the bit length of their number of entries."""
+        self.read_ahead_entries = 0
         self.on_damage: Callable[[int, int], None] = _no_listener
         """Called with ledger and entry when an entry log has something else where the entry should be."""
 
@@ -155,6 +162,8 @@ class DirectoryReads:
         records = await self._load(ledger_id, entry_id, count, min(limit, options.read_ahead_bytes))
         if records is None:
             raise self._absent(ledger_id, entry_id)
+        self.read_ahead_sizes[(records.entries - 1).bit_length()] += 1
+        self.read_ahead_entries += records.entries - 1
         return records.raw[fmt.SIZE_WORD : records.offsets[1]]
 
     async def _read_scattered(
@@ -170,7 +179,10 @@ class DirectoryReads:
         if ledger_id in self._deleted:
             missing.clear()
         self.of_logs += len(missing)
-        read = await self._scattered.read(ledger_id, missing, max_bytes) if missing else []
+        read: Sequence[Found] = ()
+        if missing:
+            with self.log_reads.timed(self._runtime.now):
+                read = await self._scattered.read(ledger_id, missing, max_bytes)
         found.update(zip(missing, read, strict=False))
         if None in read:
             await self._last_indexed(ledger_id)  # so that the next miss behind the end needs no look
@@ -298,20 +310,21 @@ class DirectoryReads:
         loading = _Loading(first, first + max_count, asyncio.get_running_loop().create_future())
         self._loading[ledger_id] = loading
         try:
-            found = await self._readers.submit(
-                jobs.read_cold,
-                self._locations,
-                self._writer,
-                self._open_logs,
-                self._runtime.files,
-                self._path,
-                ledger_id,
-                first,
-                max_count,
-                max_bytes,
-                _window(ledger, first),
-                ledger.data.rewritten,
-            )
+            with self.log_reads.timed(self._runtime.now):
+                found = await self._readers.submit(
+                    jobs.read_cold,
+                    self._locations,
+                    self._writer,
+                    self._open_logs,
+                    self._runtime.files,
+                    self._path,
+                    ledger_id,
+                    first,
+                    max_count,
+                    max_bytes,
+                    _window(ledger, first),
+                    ledger.data.rewritten,
+                )
             if found is None:
                 await self._last_indexed(ledger_id)  # so that the next miss behind the end needs no look
                 return None

@@ -93,6 +93,10 @@ class StorageIndex(ABC):
         """Whether `repair` or `sync` has work to do. Does not block."""
         return False
 
+    def estimate_count(self) -> int | None:
+        """The approximate number of indexed entries, or None if it is unknown. Does not block."""
+        return None
+
     def repair(self) -> None:  # noqa: B027 - optional
         """Rebuild the parts that lookups found damaged. The entry logs must hold no unsynced record."""
 

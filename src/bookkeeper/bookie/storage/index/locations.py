@@ -134,6 +134,10 @@ class LocationIndex:
         self.sync()
         return moved
 
+    def estimate_count(self) -> int | None:
+        """The approximate number of indexed entries, if the store knows it. Does not block."""
+        return self._store.estimate_count()
+
     def compact(self) -> None:
         """Rewrite the database's files without what is obsolete."""
         self._store.compact()
