@@ -28,7 +28,7 @@ from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from ...config import ENVIRONMENT_PREFIXES, ServerConfiguration, parse_properties
+from ...config import ENVIRONMENT_PREFIXES, ServerConfiguration, StoreSettings, parse_properties
 from ...errors import BookKeeperError, ConfigurationError
 from ...metadata import open_driver
 from ...metadata.api import MetadataDriver, Mode
@@ -165,7 +165,7 @@ class LocalCluster:
         values = _settings(first) if first.exists() else {}
         values |= ServerConfiguration.environment_values(self._environment())
         values |= {key: str(value) for key, value in self.settings.items()}
-        store = {key: value for key, value in values.items() if key.startswith("zk")}
+        store = {key: value for key, value in values.items() if key in StoreSettings.model_fields}
         return open_driver(self.uri, self.runtime, ServerConfiguration.from_mapping(store))
 
     def _take_lock(self) -> None:
