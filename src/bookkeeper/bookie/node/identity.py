@@ -75,9 +75,11 @@ def service_info(host: str, port: int, http_port: int | None = None) -> BookieSe
 def registration(config: ServerConfiguration, host: str, port: int, engine: str) -> BookieServiceInfo:
     """`service_info`, with what `doctor` and the console need to know about the bookie and its HTTP API."""
     properties = {"version": __version__, "ledgerStorage": engine}
-    if not config.httpServerEnabled:
-        return replace(service_info(host, port), properties=properties)
     http, rpc = service_info(host, port, config.httpServerPort).endpoints
+    if config.tlsProviderFactoryClass:
+        rpc = replace(rpc, extensions=("tls",))
+    if not config.httpServerEnabled:
+        return BookieServiceInfo((rpc,), properties)
     auth = ["bearer"] if config.httpServerAdminTokenPath or config.httpServerReadOnlyTokenPath else []
     if config.httpServerTlsEnable and config.httpServerTlsClientAuthentication:
         auth.append("tls")
