@@ -47,11 +47,13 @@ from .lost_files import emptied_directories, reconcile_indexes
 from .node import dirty
 from .node.cookies import Stamp, check_cookies
 from .node.directories import Directories
+from .node.disk_report import publish_reports
 from .node.exit_code import ExitCode
 from .node.identity import Identity, identify, registration
 from .node.mode import BookieState
-from .node.validate import validate, warn
-from .parts import Parts, build, listen_to_disks
+from .node.validate import check_user, validate, warn
+from .parts import Parts, build
+from .reclaim import SpaceReclaimer
 from .requests.connection import BookieConnection
 from .requests.service import RequestService, ServedConnection
 from .scrub.mender import Home, Mender
@@ -177,15 +179,17 @@ class Bookie:
             parts = await self._build()
             await self._listen(parts)
             self._look_at_disks(parts)
+            reclaimer = SpaceReclaimer(self._config, parts.disks, parts.journals, parts.checkpointer, parts.storage)
+            await reclaimer.drop_backups()
             await self._check_files()
             await parts.storage.open()
             self._life.enter(Phase.RECOVERING)
-            await self._recover(parts)
+            await self._recover(parts, reclaimer.replay_budget())
             await self._protect(parts)
             await parts.store_guard.start()
             parts.scope.spawn(parts.store_guard.run(), name="store guard")
             self._runtime.settle_memory()  # a bookie may have a million ledgers, and nobody waits for it yet
-            self._serve(parts)
+            self._serve(parts, reclaimer)
             self._life.enter(Phase.REGISTERING)
             await self._register(parts)
             self._life.enter(Phase.SERVING)
@@ -203,6 +207,7 @@ class Bookie:
         config, runtime, directories = self._config, self._runtime, self._directories
         validate(config)
         self._security = BookieSecurity(config)
+        check_user(config, runtime.user_name())
         directories.prepare(runtime.files, allow_shared_partition=config.allowMultipleDirsUnderSameDiskPartition)
         driver = self._given_driver
         if driver is None:
@@ -298,9 +303,9 @@ class Bookie:
     def _record_loss(self) -> None:
         dirty.record_loss(self._runtime.files, self._directories.ledger)
 
-    async def _recover(self, parts: Parts) -> None:
+    async def _recover(self, parts: Parts, budget: int) -> None:
         """Bring what only the journals hold into the storage, and begin the journals anew."""
-        replayer = RecordApplier(parts.storage)
+        replayer = RecordApplier(parts.storage, budget)
         for journal, root in zip(parts.journals, self._directories.journal, strict=True):
             replaced = self._stamp is not None and self._stamp.is_missing_in(root)
             damage = Damage(self._config.skipReplayJournalInvalidRecord or replaced, self._record_loss)
@@ -370,12 +375,14 @@ class Bookie:
             scrubber = Scrubber(self._runtime, self._config, home, mender)
             parts.scope.spawn(scrubber.run(), name="scrubber")
 
-    def _serve(self, parts: Parts) -> None:
+    def _serve(self, parts: Parts, reclaimer: SpaceReclaimer) -> None:
         """Answer requests from now on."""
         parts.state.restore()
         may_lose = self._may_lose() if self._config.dataIntegrityChecking else b""
         dirty.mark(self._runtime.files, self._directories.ledger, may_lose)
-        listen_to_disks(self._config, parts)
+        parts.disks.add_listener(parts.state.on_disks)
+        parts.scope.spawn(reclaimer.run(), name="space reclaimer")
+        parts.scope.spawn(publish_reports(self._runtime, parts.driver, self.bookie_id, parts.disks), name="disk report")
         parts.scope.spawn(parts.disks.run(), name="disk monitor")
         parts.service.start()
         parts.state.running = True

@@ -54,6 +54,10 @@ class Checkpointer:
         self._on_fatal = on_fatal
         self._one_at_a_time = asyncio.Lock()
         self._wanted = asyncio.Event()
+        self.blocked = False
+        """The last flush found no space."""
+        self.on_complete: Callable[[], None] = lambda: None
+        """Called after each background checkpoint."""
         self._timer: TimerHandle | None = None
         self._scope = TaskScope(runtime, "checkpointer", self._task_failed)
 
@@ -83,11 +87,14 @@ class Checkpointer:
             await self._wanted.wait()
             self._timer.cancel()
             self._wanted.clear()
+            was_blocked = self.blocked
             try:
                 await self._checkpoint(compact=True)
             except (NoWritableLedgerDirError, OSError) as error:  # no space; the next checkpoint tries again
-                log.error("checkpoint failed, will retry: %s", error)
+                log.log(logging.DEBUG if was_blocked else logging.ERROR, "checkpoint failed, will retry: %s", error)
                 self._on_disks_full()
+            else:
+                self.on_complete()
 
     def _task_failed(self, _: str, error: BaseException) -> None:
         self._on_fatal(error)
@@ -95,7 +102,12 @@ class Checkpointer:
     async def _checkpoint(self, compact: bool) -> None:
         async with self._one_at_a_time:
             marks = [journal.mark() for journal in self._journals]
-            await self._storage.flush()
+            try:
+                await self._storage.flush()
+            except (NoWritableLedgerDirError, OSError):
+                self.blocked = True
+                raise
+            self.blocked = False
             for journal, mark in zip(self._journals, marks, strict=True):
                 await self._complete(journal, mark, compact)
 

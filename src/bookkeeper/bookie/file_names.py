@@ -10,6 +10,7 @@ All data of a configured directory lies in its `current`:
     lastId                                the greatest id of an entry log
     ledgers, locations                    the databases of the index
     reserved-space                        see `storage.reserve`
+    journal-reserve                       see `journal.space`
     DIRTY, BOOKIE_STATUS, VERSION         see `node.dirty`, `node.status_file`, `node.cookies`
 
 Ids are lower-case hexadecimal without zeros in front.
@@ -34,6 +35,7 @@ INDEX_SUFFIX = ".idx"
 LAST_LOG_ID = "lastId"
 LEDGERS = "ledgers"
 LOCATIONS = "locations"
+JOURNAL_RESERVE = "journal-reserve"
 RESERVED_SPACE = "reserved-space"
 
 _MARK = "lastMark"

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from enum import IntEnum
 
+from ..bookie.node.disk_report import OTHER, DiskReport
 from ..types import is_loopback
 from .picture import Kind, Picture
 
@@ -173,7 +174,12 @@ def too_few(picture: Picture) -> Finding | None:
         return None
     what = f"only {_counted(len(picture.writable), 'writable bookie')}"
     if not picture.writable:
-        return Finding("no-bookies", Severity.DANGER, "no bookie is writable", _return_of(picture))
+        advice = (
+            "make the read-only bookies writable, or add bookies"
+            if picture.read_only and not picture.gone
+            else _return_of(picture)
+        )
+        return Finding("no-bookies", Severity.DANGER, "no bookie is writable", advice)
     return Finding(
         "too-few-bookies",
         Severity.WARNING,
@@ -243,11 +249,42 @@ def slow(picture: Picture) -> Finding | None:
     return Finding("slow-bookies", Severity.WARNING, f"slow to respond: {times}", "check their disks and load")
 
 
+def disk_full(picture: Picture) -> Finding | None:
+    found = [(bookie, disk) for bookie, disks in picture.disks.items() for disk in disks if disk.full]
+    if not found:
+        return None
+    remedies = dict.fromkeys(_disk_remedy(disk) for _, disk in found)
+    return Finding(
+        "disk-full",
+        Severity.WARNING,
+        "; ".join(_disk_contents(bookie, disk) for bookie, disk in found),
+        "; ".join([*remedies, "the bookie frees the space and becomes writable by itself"]),
+    )
+
+
+def _disk_contents(bookie: str, disk: DiskReport) -> str:
+    contents = ", ".join(f"{kind} {size >> 20:,} MB" for kind, size in disk.contents.items() if size >> 20)
+    return (
+        f"the {' and '.join(disk.kinds)} disk of {bookie} ({', '.join(disk.paths)}) is full, with "
+        f"{disk.free >> 20:,} of {disk.total >> 20:,} MB free" + (f": {contents}" if contents else "")
+    )
+
+
+def _disk_remedy(disk: DiskReport) -> str:
+    if 2 * disk.contents.get(OTHER, 0) > disk.total - disk.free:
+        return "remove files that are not the bookie's"
+    if disk.kinds == ["journal"]:
+        return "never delete journal files: they go once the ledger disks have space for their entries"
+    return "delete ledgers, or add a disk with `bookkeeper shell expand-storage`"
+
+
 def read_only(picture: Picture) -> Finding | None:
     if not picture.read_only:
         return None
     used = ", ".join(
-        f"{bookie} ({picture.bookies[bookie].used:.0%} of its disks used)" if bookie in picture.bookies else bookie
+        f"{bookie} ({picture.bookies[bookie].used:.0%} of its disks used)"
+        if bookie in picture.bookies and bookie not in picture.disks
+        else bookie
         for bookie in sorted(picture.read_only)
     )
     return Finding(
@@ -363,6 +400,7 @@ CHECKS: tuple[Callable[[Picture], Finding | None], ...] = (
     gone,
     strangers,
     slow,
+    disk_full,
     read_only,
     full,
     repair_off,

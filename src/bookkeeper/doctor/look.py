@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import aclosing, suppress
 
 from ..bookie.integrity.status import refilling_bookies
+from ..bookie.node.disk_report import read_reports
 from ..client.client import BookKeeper
 from ..errors import BKError, ClientClosedError, CorruptMetadata, NoSuchBookie, NotInitialized, SecurityError
 from ..metadata.api import MetadataDriver, Mode
@@ -42,6 +43,7 @@ async def look_at_cluster(runtime: Runtime, driver: MetadataDriver, client: Book
     picture.read_only = (await driver.discovery.list(Mode.READ_ONLY)).value
     picture.cookies = (await driver.discovery.list_all()).value
     picture.bookies = await _ask_bookies(runtime, client, picture.writable | picture.read_only)
+    picture.disks = await read_reports(driver, picture.bookies, picture.now_ms)
     picture.auditor = await driver.auditor.current()
     picture.repair_enabled = await driver.underreplication.is_enabled()
     with suppress(NotInitialized):  # no auditor has run yet

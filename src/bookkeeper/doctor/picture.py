@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from ..bookie.node.disk_report import DiskReport
 from ..metadata.api import BookieServiceInfo
 from ..metadata.restores import HoldStatus
 from ..types import BookieId
@@ -92,6 +93,8 @@ class Picture:
     """The registered ones."""
     services: dict[BookieId, BookieServiceInfo] = field(default_factory=dict)
     """What they published in their registrations."""
+    disks: dict[BookieId, list[DiskReport]] = field(default_factory=dict)
+    """Their disks that are full or almost full. Java bookies report none."""
     auditor: BookieId | None = None
     repair_enabled: bool = True
     delay: int = 0

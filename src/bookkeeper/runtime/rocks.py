@@ -21,6 +21,7 @@ of a list of keys, `flush`, `flush_wal`, `compact_range` and `close`, and nowher
 
 *No space.* RocksDB takes nothing more after a write that found no space. The caller is told `ENOSPC`; what it wrote
 since the last sync is visible, but not durable. The next write opens the database anew, which has what was synced.
+Opening writes files too. Without space for them the database is opened read-only, and the next write tries again.
 """
 
 from __future__ import annotations
@@ -223,16 +224,27 @@ class RocksStore(KeyValueStore):
             raise
 
     def _open(self) -> None:
+        self._remove_links()
+        try:
+            self._open_as(read_only=self._read_only)
+        except OSError as error:
+            if self._read_only or error.errno != errno.ENOSPC or not os.path.exists(f"{self._path}/CURRENT"):
+                raise
+            self._no_space = True
+            if self._db is None:
+                self._open_as(read_only=True)
+
+    def _open_as(self, *, read_only: bool) -> None:
         options = rocks_options(self._path, self._choices)
         if not self._read_only:
             options.set_wal_recovery_mode(self._recovery_mode())
-        access = AccessType.read_only() if self._read_only else AccessType.read_write()
+        access = AccessType.read_only() if read_only else AccessType.read_write()
         # Without naming the column family too, options persisted by an earlier opener win.
         with _as_os_error(self._path, corrupt=True):
             columns = {"default": options}
-            folder = self._links() if self._read_only else self._path
+            folder = self._links() if read_only else self._path
             self._db = Rdict(folder, options=options, column_families=columns, access_type=access)
-            if not self._read_only:
+            if not read_only:
                 _deny_others(self._path)
                 self._unflushed, self._unsynced, self._no_space = 0, True, False
                 self._sync(self._db)  # what was recovered is in tables: so the note is about the new log
@@ -356,6 +368,8 @@ class RocksStore(KeyValueStore):
             with self._change:
                 self._opening = False
                 self._change.notify_all()
+        if self._no_space:
+            raise OSError(errno.ENOSPC, "No space left to reopen the index for writing", self._path)
         log.info("%s: reopened after a write failed on a full disk", self._path)
 
     def iterate(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -455,8 +469,10 @@ class _as_os_error:  # noqa: N801 - used like a function
 
 def _raise_as_os_error(path: str, error: BaseException, corrupt: bool = False) -> None:
     """Return if it is none of the binding's."""
-    if type(error) is Exception or type(error) is DbClosedError:
+    if type(error) in (Exception, DbClosedError) or (type(error) is OSError and error.errno is None):
         text = str(error)
         if corrupt and "Corruption" in text:
             raise CorruptStorageError(f"{path}: {text}") from error
-        raise OSError(errno.ENOSPC if "No space left" in text else errno.EIO, text, path) from error
+        raise OSError(
+            errno.ENOSPC if "No space left" in text or "quota exceeded" in text else errno.EIO, text, path
+        ) from error

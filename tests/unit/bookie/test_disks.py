@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bookkeeper.bookie.node.compaction_switch import CompactionSwitch
 from bookkeeper.bookie.node.disks import DiskLimits, DiskVerdict, DiskWatch, entry_log_bytes, judge, sum_of_file_systems
 from bookkeeper.bookie.node.mode import BookieState
 from bookkeeper.config import ServerConfiguration
@@ -97,8 +94,6 @@ def test_a_journals_disk_is_full_when_little_is_left_of_it_and_back_with_twice_a
         step(disks, 93, 10)
         verdict = judge([disks], any_full)
         assert verdict.full is not None, "ledgers of the one cannot go to the other"
-        assert verdict.journal_full
-        assert not verdict.suspend_minor, "compaction writes no journal"
     assert step(disks, 91, 10).full is not None
     assert step(disks, 84, 10) == DiskVerdict()
 
@@ -120,8 +115,6 @@ def test_no_kind_of_directory_undoes_what_another_one_asks_for(
     together = judge(kinds, any_full)
     assert (together.full is None) == all(each.full is None for each in alone)
     assert together.high_priority_allowed == all(each.high_priority_allowed for each in alone)
-    assert together.suspend_minor == any(each.suspend_minor for each in alone)
-    assert together.suspend_major == any(each.suspend_major for each in alone)
 
 
 async def test_a_full_ledger_directory_keeps_the_bookie_read_only_while_index_directories_come_and_go() -> None:
@@ -168,30 +161,10 @@ def test_a_directory_above_the_threshold_is_never_writable(series: list[tuple[in
                 assert f"ledger{i}" not in disks.writable
 
 
-class Compaction:
-    """Notes what it is told."""
-
-    def __init__(self) -> None:
-        self.suspended = (False, False)
-
-    def suspend_compaction(self, *, minor: bool, major: bool) -> None:
-        self.suspended = (minor, major)
-
-
-def test_compaction_stops_as_disks_fill_up_and_comes_back() -> None:
-    storage: Any = Compaction()
-    switch = CompactionSwitch(ServerConfiguration(), storage)
+def test_unflushed_entries_count_against_the_free_space():
     disks = watch(1)
-    seen = []
-    for used in (10, 92, 96, 99, 94, 92, 80):
-        switch.on_disks(step(disks, used))
-        seen.append(storage.suspended)
-    nothing, major, both = (False, False), (False, True), (True, True)
-    assert seen == [nothing, major, both, both, both, major, nothing]
-
-
-def test_compaction_goes_on_if_that_is_forced() -> None:
-    storage: Any = Compaction()
-    switch = CompactionSwitch(ServerConfiguration(isForceGCAllowWhenNoSpace=True), storage)
-    switch.on_disks(step(watch(1), 99))
-    assert storage.suspended == (False, False)
+    disks.unflushed[0] = 49
+    assert step(disks, 40).full is None
+    assert step(disks, 50).full is not None
+    disks.unflushed.clear()
+    assert step(disks, 90).full is None

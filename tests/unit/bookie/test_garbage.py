@@ -185,7 +185,7 @@ async def test_compaction_stops_for_a_suspension_and_the_rate(tmp_path: Path) ->
         for ledger_id in (0, 1):
             storage.delete_ledger(ledger_id)
         garbage = collector(storage, tmp_path, majorCompactionThreshold=0.99)
-        garbage.suspend(minor=True, major=True)
+        garbage.minor.held = garbage.major.held = True
         garbage.force()
         await garbage.collect()
         await garbage.close()
@@ -406,6 +406,7 @@ async def test_no_exception_ends_garbage_collection(tmp_path: Path) -> None:
     """LV-8."""
     async with opened(tmp_path) as storage:
         ledgers = Ledgers(KeyError("a fault of a driver"))
+        ledgers.deleted = 0
         garbage = GarbageCollector(
             RealRuntime(),
             configuration(tmp_path, gcWaitTime=3_600_000),
@@ -523,7 +524,7 @@ def test_no_log_is_deleted_on_the_word_of_index_changes_that_were_lost() -> None
         directory = storage.directories[0]
         for log_id in await directory.closed_logs():
             with pytest.raises(OSError, match="No space"):
-                await garbage._compact(0, directory, log_id)
+                await directory.rewrite(directory.mover(log_id).next_batch())
         store._sync = sync
         for log_id in await directory.closed_logs():
             with contextlib.suppress(OSError):

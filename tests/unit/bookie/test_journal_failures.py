@@ -11,6 +11,7 @@ import pytest
 from bookkeeper.bookie.journal.file import JournalFile
 from bookkeeper.bookie.journal.format import SealHeader
 from bookkeeper.bookie.journal.journal import Journal
+from bookkeeper.bookie.journal.space import JournalSpace
 from bookkeeper.bookie.journal.telling import DONE_AT_ONCE
 from bookkeeper.errors import FatalBookieError
 from bookkeeper.simulation.world.disk import SimulatedFiles
@@ -104,7 +105,10 @@ def test_a_file_that_failed_once_fails_always() -> None:
     for fault, call in (("fail_next_sync", "sync"), ("fail_next_write", "write")):
         disk = new_disk(DIRECTORY)
         seal = SealHeader(5, 0, 0)
-        file = JournalFile(SimulatedFiles(disk), DIRECTORY, 6, seal, alignment=512, step=1 << 20, drop_cache=True)
+        space = JournalSpace(SimulatedFiles(disk), DIRECTORY, 0, lambda: None)
+        file = JournalFile(
+            SimulatedFiles(disk), DIRECTORY, 6, seal, alignment=512, step=1 << 20, drop_cache=True, space=space
+        )
         end = file.write([b"record"], 1)
         setattr(disk.faults, fault, True)
         with pytest.raises(OSError, match="simulated"):
@@ -144,7 +148,7 @@ def test_a_file_that_cannot_be_made_leaves_nothing_behind_and_the_error_tells_wh
     async def program(journal: Journal) -> None:
         await journal.replay(lambda _: None)
         box.disk.faults.full = True
-        with pytest.raises(OSError, match=rf"journal 0 in {DIRECTORY} has no space left: .* lower journalMaxBackups"):
+        with pytest.raises(OSError, match=rf"journal 0 in {DIRECTORY} has no space left.*: free some"):
             journal.start()
 
     with JournalMachine() as box:

@@ -57,7 +57,8 @@ def test_what_was_reserved_is_not_for_the_entry_logs(tmp_path: Path, disk: Small
     reserve = Reserve(disk, str(tmp_path), SIZE)
     reserve.restore()
     disk.free = SIZE + 10
-    reserve.leave_for_index(lambda: 1000)  # it is held: an append finds for itself that there is no space
+    with pytest.raises(OSError, match="except the reserve for the index"):
+        reserve.leave_for_index(lambda: 1000)
     reserve.release()
     with pytest.raises(OSError, match="except the reserve for the index"):
         reserve.leave_for_index(lambda: 1000)
@@ -82,5 +83,5 @@ def test_a_reserve_of_another_size_is_made_anew(tmp_path: Path, disk: SmallDisk)
 def test_nothing_is_reserved_when_that_is_switched_off(tmp_path: Path, disk: SmallDisk) -> None:
     reserve = Reserve(disk, str(tmp_path), 0)
     reserve.restore()
-    reserve.leave_for_index(lambda: 1 << 40)
+    reserve.leave_for_index(lambda: disk.free)
     assert not (tmp_path / RESERVED_SPACE).exists()

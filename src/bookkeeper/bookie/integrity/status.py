@@ -17,24 +17,24 @@ PREFIX = "refill-"
 
 
 async def announce_refill(driver: MetadataDriver, bookie_id: BookieId) -> None:
-    directory = await _directory(driver)
+    directory = await status_directory(driver)
     await driver.tree.make(directory)
     with suppress(RecordExists):
         await driver.tree.create(f"{directory}/{PREFIX}{bookie_id}", b"")
 
 
 async def withdraw_refill(driver: MetadataDriver, bookie_id: BookieId) -> None:
-    path = f"{await _directory(driver)}/{PREFIX}{bookie_id}"
+    path = f"{await status_directory(driver)}/{PREFIX}{bookie_id}"
     if (record := await driver.tree.get(path, fresh=True)) is not None:
         await driver.tree.delete(path, record.version)
 
 
 async def refilling_bookies(driver: MetadataDriver) -> list[BookieId]:
     """Bookies that have not finished a refill, running or not. Decommissioned ones are left out."""
-    listing = await driver.tree.children(await _directory(driver))
+    listing = await driver.tree.children(await status_directory(driver))
     names = frozenset(listing.names if listing else ())
     return sorted(bookie for bookie in (await driver.discovery.list_all()).value if f"{PREFIX}{bookie}" in names)
 
 
-async def _directory(driver: MetadataDriver) -> str:
+async def status_directory(driver: MetadataDriver) -> str:
     return f"{driver.restores.directory}/{quote(await driver.admin.instance_id() or 'none', safe='')}"

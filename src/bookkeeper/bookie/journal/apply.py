@@ -8,11 +8,15 @@ collected, and the id used again. Deletions are not journaled, so the key record
 ledger is forgotten, and the records that follow build the new one. Whichever of the two lives the storage had reached
 when the bookie went down, the last one is right in the end, as all its records come after its first key record. Only a
 record that a checksum vouches for may do that; a contradiction in a journal of Java's ends the start.
+
+Replay needs no disk space. When little is left, entries that the storage already holds are not written again. When none
+is left, the rest stays in the write cache, beyond its limit if necessary, until garbage collection makes space.
 """
 
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Awaitable
 from typing import Protocol
 
@@ -21,9 +25,6 @@ from ..storage.api import LedgerStorage
 from .format import EXPLICIT_LAC, FENCE, LEDGER_KEY
 
 log = logging.getLogger(__name__)
-
-ROOM_TIMEOUT_SECONDS = 600.0
-"""How long the storage may take to make room before the start is given up."""
 
 
 class JournalRecord(Protocol):
@@ -42,7 +43,10 @@ class JournalRecord(Protocol):
 class RecordApplier:
     """Applies journal records to a storage."""
 
-    def __init__(self, storage: LedgerStorage) -> None:
+    def __init__(self, storage: LedgerStorage, budget: float = math.inf) -> None:
+        """`budget`: bytes to add before checking each entry against the storage."""
+        self._budget = budget
+        self._full: set[str] = set()  # directories whose flush found no space
         self._storage = storage
         self.entries = 0
         self.skipped = 0
@@ -65,7 +69,8 @@ class RecordApplier:
             storage.set_explicit_lac(ledger_id, record.body)
         else:
             assert kind >= 0
-            if not storage.has_room(ledger_id, len(record.body), 1):
+            self._budget -= len(record.body)
+            if self._budget < 0 or not storage.has_room(ledger_id, len(record.body), 1):
                 return self._apply_when_there_is_room(record)
             self._add(record)
         return None
@@ -91,6 +96,13 @@ class RecordApplier:
         self.entries += 1
 
     async def _apply_when_there_is_room(self, record: JournalRecord) -> None:
-        if not await self._storage.wait_for_room(record.ledger_id, len(record.body), 1, ROOM_TIMEOUT_SECONDS):
-            raise FatalBookieError("journal replay timed out waiting for write cache space; check the ledger disks")
+        parts = self._storage.directories
+        part = parts[record.ledger_id % len(parts)]
+        if self._budget < 0 and await part.keep_stored(record.ledger_id, record.entry_id, record.body):
+            return
+        while part.path not in self._full and not part.has_room(len(record.body), 1):
+            if not await part.finish_flush():
+                log.warning("%s is full: keeping the replayed entries in memory", part.path)
+                self._full.add(part.path)
+                self._budget = -1
         self._add(record)

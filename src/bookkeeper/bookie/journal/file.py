@@ -16,6 +16,7 @@ from ...runtime import BackgroundSync, File, Files
 from ..file_names import journal_name
 from ..storage.packing import JOIN_BELOW
 from .format import SEALED_SINCE, SealHeader, encode_header, sealed_padding
+from .space import JournalSpace
 
 CACHE_BEHIND = 8 << 20
 """Bytes before the synced position that are left in the page cache, and the step in which older ones are dropped."""
@@ -51,6 +52,7 @@ class JournalFile:
         alignment: int,
         step: int,
         drop_cache: bool,
+        space: JournalSpace,
     ) -> None:
         self.journal_id = seal.journal_id
         self._version = version
@@ -59,11 +61,13 @@ class JournalFile:
         self._drop_cache = drop_cache
         self._dropped = 0  # bytes before this were dropped from the page cache
         self._error: BaseException | None = None
+        self._space = space
+        space.before_new_file()
         header = encode_header(version, seal)
         self._file: File = files.open(f"{directory}/{journal_name(seal.journal_id)}", "x+")
         try:
             self._file.pwrite(header, 0)
-            self._file.allocate(len(header), step - len(header))
+            self._allocated = space.allocate(self._file, 0, len(header), step)
             self._file.fsync()
             files.fsync_dir(directory)
         except BaseException:
@@ -71,7 +75,6 @@ class JournalFile:
             with contextlib.suppress(OSError):  # it takes space, and holds nothing
                 files.unlink(self._file.path)
             raise
-        self._allocated = step
         self.end = self.synced = len(header)
 
     def write(self, pieces: Sequence[bytes], count: int) -> int:
@@ -90,9 +93,7 @@ class JournalFile:
                 seal = b""
             end = start + size + len(seal)
             if end > self._allocated:
-                step = max(self._step, end - self._allocated)
-                self._file.allocate(self._allocated, step)
-                self._allocated += step
+                self._allocated += self._space.allocate(self._file, self._allocated, end - self._allocated, self._step)
             self._file.pwritev((*pieces, seal), start)
             self.end = end
             return end

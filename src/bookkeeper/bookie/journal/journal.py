@@ -45,6 +45,7 @@ from .last_mark import START, LogMark, MarkFiles
 from .replay import Apply, Damage, Seen, replay
 from .retention import Retention
 from .room import Room
+from .space import NEW_FILE_BYTES, JournalSpace
 from .telling import Done, Growth, Telling
 
 log = logging.getLogger(__name__)
@@ -104,7 +105,10 @@ class Journal:
         )
         longest_wait = 0.0 if config.journalFlushWhenQueueEmpty else config.journalMaxGroupWaitMSec / 2000
         self._departures = Departures(runtime, max(0.0, longest_wait), self._can_leave, self._leave)
-        self._lanes = Lanes(runtime, config, index, directory)
+        reserve = min(config.journalPreAllocSizeMB, config.dbStorage_reservedSpaceMb) << 20
+        self._space = JournalSpace(runtime.files, directory, reserve, lambda: self.retention.drop_backups())
+        self._roll_wanted: asyncio.Event | None = None  # set when the next file exists
+        self._lanes = Lanes(runtime, config, index, directory, self._space)
         self.retention = Retention(runtime.files, directory, marks, config.journalMaxBackups, self._lanes.trim)
         """Told when a checkpoint is complete."""
         self._telling = Telling(self._all_told)
@@ -163,6 +167,9 @@ class Journal:
         self._file = file
         self._mark = LogMark(file.journal_id, file.end)
         self.stats.files += 1
+        if self._roll_wanted is not None:
+            self._roll_wanted.set()
+            self._roll_wanted = None
 
     async def close(self) -> None:
         """Write, sync and complete what was appended, then close. After a failure: only close. Idempotent."""
@@ -284,6 +291,7 @@ class Journal:
     def _count_written(self, batch: Batch, end: int) -> None:
         self._lanes.writing = False
         self._lanes.rolling = end > self._config.journalMaxSizeMB << 20 or self._runtime.buggify("journal file is full")
+        self._lanes.rolling |= self._roll_wanted is not None
         stats = self.stats
         stats.batches += 1
         stats.full_batches += batch.full
@@ -291,7 +299,7 @@ class Journal:
         stats.bytes += batch.size
         if not batch.sync:
             self._count_adds(batch)
-        self.growth.written(batch.size)
+        self.growth.written(batch.size, scarce=self._space.scarce)
         self.room.empty(batch.size, batch.count)
 
     def _count_synced(self, batch: Batch, end: int) -> None:
@@ -369,10 +377,7 @@ class Journal:
         if not isinstance(error, OSError):
             return f"{path} failed: {error}"
         if error.errno in NO_SPACE:
-            return (
-                f"{path} has no space left: free some, or lower journalMaxBackups "
-                f"({self._config.journalMaxBackups} now); the next start deletes the oldest journals beyond it"
-            )
+            return f"{path} has no space left, even without its backups: free some, and restart the bookie"
         return f"{path} failed: {error.strerror or error}"
 
     def _cancel_timers(self) -> None:
@@ -382,6 +387,25 @@ class Journal:
             self._idle_sync = None
 
     # --- checkpoints ---
+
+    async def roll_if_larger(self, size: int, usable: int) -> None:
+        """Start a new file, so that a checkpoint can free this one. `usable`: free bytes on the disk.
+
+        Like an append, it never completes after a failure.
+        """
+        assert self._file is not None, "not started"
+        if self._file.end < size or usable + self._space.reserved < NEW_FILE_BYTES:
+            return
+        if self._error is None and self._drained is None:
+            rolled = self._roll_wanted = self._roll_wanted or asyncio.Event()
+            if not self._lanes.writing:
+                self._lanes.rolling = True
+                self._go_on()
+            await rolled.wait()
+
+    async def drop_backups(self) -> None:
+        """Delete all checkpointed files, whatever `journalMaxBackups` says. Raises `OSError`."""
+        await self._lanes.trim.submit(self.retention.drop_backups)
 
     def mark(self) -> LogMark:
         """Everything before it is synced (or was replayed). Take it before flushing the storage; give it back through

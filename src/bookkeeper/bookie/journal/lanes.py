@@ -27,6 +27,7 @@ from .file import JournalFile
 from .format import SealHeader
 from .gathering import Batch
 from .last_mark import LogMark
+from .space import JournalSpace
 
 REST_SECONDS = 1.0
 """For so long the loop writes nothing after a write that was more than a copy: a stall of it (`STALL_SECONDS`)."""
@@ -38,7 +39,10 @@ Completion = Callable[[Batch, int | None, BaseException | None], None]
 class Lanes:
     """See the module. `trim` is for checkpoints (`retention`); nothing else is done on it."""
 
-    def __init__(self, runtime: Runtime, config: ServerConfiguration, index: int, directory: str) -> None:
+    def __init__(
+        self, runtime: Runtime, config: ServerConfiguration, index: int, directory: str, space: JournalSpace
+    ) -> None:
+        self._space = space
         self._runtime = runtime
         self._files = runtime.files
         self._config = config
@@ -69,6 +73,7 @@ class Lanes:
             alignment=alignment,
             step=step - step % alignment,
             drop_cache=config.journalRemoveFromPageCache,
+            space=self._space,
         )
 
     def write_and_sync(self, file: JournalFile, batch: Batch, done: Completion) -> None:

@@ -103,6 +103,17 @@ class MarkFiles:
             log.error("all copies of the log mark are damaged: replaying the journals from the beginning")
         return max(found, default=FoundMark(START, checked=True))
 
+    def lowest(self) -> LogMark:
+        """The position that every copy has durably reached; `START` if one is missing or damaged."""
+        marks = []
+        for path in self._paths:
+            try:
+                marks.append(LogMark.decode(self._files.read_bytes(path)) or START)
+                self._files.fsync_dir(path.rpartition("/")[0])  # its rename may not be durable yet
+            except (CorruptStorageError, OSError):
+                return START
+        return min(marks)
+
     def write(self, mark: LogMark) -> bool:
         """Replace all copies; True if every one was. Raises `OSError` if none could be.
 

@@ -1,12 +1,14 @@
 """Which journal files may go: the mark that the ledger directories keep, and files before it (spec bookie-storage §4).
 
 The mark is written after the storage has made durable what the journal holds before it. Files are deleted only when
-every ledger directory has the mark; the marked one and `journalMaxBackups` before it are kept.
+every ledger directory has the mark; the marked one and `journalMaxBackups` before it are kept. The backups go
+too when their disk is short of space.
 """
 
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 
 from ...runtime import Files, Workers
 from ..file_names import journal_ids, journal_name
@@ -57,10 +59,22 @@ class Retention:
             self._everywhere = await self._lane.submit(self._marks.write, mark)
             self.persisted = mark
         if compact and self._everywhere:
-            await self._lane.submit(self._trim, self.persisted.journal_id)
+            await self._lane.submit(self._trim, self.persisted.journal_id, self._max_backups)
 
-    def _trim(self, marked: int) -> None:
+    def drop_backups(self) -> None:
+        """Delete the files that no copy of the mark needs. Blocks; safe on any thread. Raises `OSError`."""
+        ids = journal_ids(self._files.listdir(self._directory))
+        if len(ids) > 1:
+            mark = self._marks.lowest()
+            with suppress(FileNotFoundError):  # a newer checkpoint has deleted the marked file
+                if mark.journal_id in ids[1:] and (
+                    mark == self.persisted or believable(self._files, self._directory, mark)
+                ):
+                    self._trim(mark.journal_id, 0)
+
+    def _trim(self, marked: int, backups: int) -> None:
         old = [id_ for id_ in journal_ids(self._files.listdir(self._directory)) if id_ < marked]
-        for id_ in old[: max(0, len(old) - self._max_backups)]:
-            self._files.unlink(f"{self._directory}/{journal_name(id_)}")
-            log.info("deleted journal %s/%s", self._directory, journal_name(id_))
+        for id_ in old[: max(0, len(old) - backups)]:
+            with suppress(FileNotFoundError):  # `drop_backups` ran concurrently
+                self._files.unlink(f"{self._directory}/{journal_name(id_)}")
+                log.info("deleted journal %s/%s", self._directory, journal_name(id_))

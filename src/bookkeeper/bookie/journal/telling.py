@@ -63,6 +63,10 @@ class Telling:
                 self._all_told()
 
 
+SCARCE_STEP = 256 << 10
+"""Bytes between two disk checks when little space is left."""
+
+
 class Growth:
     """Tells after every so many bytes written that the disk has so much less room."""
 
@@ -75,8 +79,8 @@ class Growth:
         """Call `tell()` after every `step` bytes."""
         self._step, self._tell = step, tell
 
-    def written(self, size: int) -> None:
+    def written(self, size: int, *, scarce: bool = False) -> None:
         self._grown += size
-        if self._tell is not None and self._grown >= self._step:
+        if self._tell is not None and self._grown >= (SCARCE_STEP if scarce else self._step):
             self._grown = 0
             self._tell()

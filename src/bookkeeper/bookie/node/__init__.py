@@ -6,7 +6,7 @@ directories  where things lie, and what must hold before anything is opened
 cookies      do directories, configuration and metadata store belong together
 dirty        did the last run end orderly
 disks        how full they are, whether they are there, and what follows
-compaction_switch  stops compaction while disks fill up
+disk_report        tells `doctor` which disks are filling up
 mode         does it take writes, and how it is registered
 status_file  the mode kept over restarts
 exit_code    how the process ends

@@ -5,7 +5,7 @@ Theory of operation
 A `DiskWatch` is the memory for the directories of one kind: which of them are filled, almost full, or gone. `judge` is
 the decision: a pure function of what all watches say together, so that no kind can undo what another one asks for.
 `DiskMonitor` measures from time to time and hands each verdict to its listeners: the bookie's state (read-only and
-back), and the storage (compaction stops on a full disk). A verdict says how things stand, not what has changed, so a
+back), and `reclaim`, which frees what it can. A verdict says how things stand, not what has changed, so a
 listener that missed one is right again with the next.
 
 A directory is filled above `diskUsageThreshold` and almost full above `diskUsageWarnThreshold`. Filled directories come
@@ -15,7 +15,9 @@ back when they fall below the threshold; but when all were filled only after tot
 The journal's disk is measured by what it needs, not by shares: journals may fill a disk of their own nearly to its end,
 and stay there. It counts as filled with less than `minUsableSizeForJournalWrites` bytes left, and is free again with
 twice as much. A journal that runs into the end of its disk ends the bookie; one that stops before it does not. As it
-may fill that much between two measurements, it asks for one after every half of it.
+may fill that much between two measurements, it asks for one as it grows.
+
+Unflushed entries count against the free space, so that the bookie does not accept more than it can flush.
 
 A directory that cannot be used any more ends the bookie. It is gone when it or the cookie in it cannot be found, or
 when it lies on another file system than at the start: its disk is not mounted any more, and what is to be seen in its
@@ -28,6 +30,7 @@ import asyncio
 import contextlib
 import errno
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
@@ -38,6 +41,12 @@ from ..file_names import VERSION_FILE, current
 from .directories import Directories
 
 log = logging.getLogger(__name__)
+
+FULL_CHECK_SECONDS = 1.0
+"""The longest interval between measurements while a full disk keeps the bookie read-only."""
+
+SMALL_DISK_DIVISOR = 16
+"""The default of `minUsableSizeForJournalWrites` is at most the disk's size divided by this."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +60,8 @@ class DiskLimits:
     """Usable bytes that high-priority writes need on some disk."""
     least_bytes: int = 0
     """Usable bytes below which a directory is filled, whatever its share."""
+    scaled: bool = False
+    """Whether `least_bytes` shrinks on small disks, which could otherwise never become writable again."""
 
     @classmethod
     def of(cls, config: ServerConfiguration) -> DiskLimits:
@@ -65,14 +76,22 @@ class DiskLimits:
     @classmethod
     def of_journals(cls, config: ServerConfiguration) -> DiskLimits:
         least = journal_bytes(config)
-        return cls(1.0, 1.0, 1.0, least // 2, least)
+        return cls(1.0, 1.0, 1.0, least // 2, least, scaled=config.minUsableSizeForJournalWrites is None)
 
-    def is_full(self, usage: DiskUsage) -> bool:
-        return used_share(usage) > self.full or usage.usable < self.least_bytes
+    def least(self, usage: DiskUsage) -> int:
+        return min(self.least_bytes, usage.total // SMALL_DISK_DIVISOR) if self.scaled else self.least_bytes
 
-    def is_free_again(self, usage: DiskUsage) -> bool:
+    def slack(self, usage: DiskUsage, unflushed: int) -> int:
+        """Bytes that can still be accepted. Flushing may use half of the space above the threshold."""
+        return usage.usable - unflushed - self.least(usage) - int((1 - self.full) * usage.total / 2)
+
+    def is_full(self, usage: DiskUsage, unflushed: int) -> bool:
+        return used_share(usage) > self.full or self.slack(usage, unflushed) < 0
+
+    def is_free_again(self, usage: DiskUsage, unflushed: int) -> bool:
         """Whether a filled directory may come back."""
-        return used_share(usage) <= self.full and usage.usable >= 2 * self.least_bytes
+        margin = min(self.least_bytes, usage.total // (4 * SMALL_DISK_DIVISOR)) if self.scaled else self.least_bytes
+        return used_share(usage) <= self.full and self.slack(usage, unflushed) >= margin
 
     def is_almost_full(self, usage: DiskUsage) -> bool:
         return used_share(usage) > self.almost_full
@@ -113,6 +132,12 @@ class DiskWatch:
         """The last measurement of each directory that could be measured."""
         self.failed: dict[str, OSError] = {}
         """Why the others could not."""
+        self.unflushed: Counter[int] = Counter()
+        """Bytes that the storage has yet to write, by device."""
+
+    def slack(self, root: str) -> int:
+        usage = self.usage[root]
+        return self.limits.slack(usage, self.unflushed[usage.device])
 
     @property
     def writable(self) -> list[str]:
@@ -137,11 +162,12 @@ class DiskWatch:
         """Take a measurement of every directory."""
         self.usage = {root: usage for root, usage in measured.items() if isinstance(usage, DiskUsage)}
         self.failed = {root: error for root, error in measured.items() if isinstance(error, OSError)}
-        full = [root for root, usage in self.usage.items() if self.limits.is_full(usage)]
+        full = [root for root, usage in self.usage.items() if self.limits.is_full(usage, self.unflushed[usage.device])]
         self.filled.update(dict.fromkeys(full))
         if self.writable or self._total_share() < self.limits.low_water:
             for root in list(self.filled):
-                if root in self.usage and self.limits.is_free_again(self.usage[root]):
+                usage = self.usage.get(root)
+                if usage is not None and self.limits.is_free_again(usage, self.unflushed[usage.device]):
                     del self.filled[root]
 
     def _total_share(self) -> float:
@@ -159,11 +185,6 @@ class DiskVerdict:
     """Why normal writes must be refused; None: they need not."""
     high_priority_allowed: bool = True
     """Whether there is room for the writes of recovery nevertheless."""
-    suspend_minor: bool = False
-    suspend_major: bool = False
-    """No compaction of this kind: it writes before it frees."""
-    journal_full: bool = False
-    """A journal's disk is among the full ones: deleting old journals would help."""
 
 
 def judge(watches: Iterable[DiskWatch], any_full_is_read_only: bool) -> DiskVerdict:
@@ -175,21 +196,13 @@ def judge(watches: Iterable[DiskWatch], any_full_is_read_only: bool) -> DiskVerd
     failed: list[str] = []
     reasons: list[str] = []
     allowed = True
-    minor = major = journal_full = False
     for watch in watches:
         is_journal = watch.kind == "journal"
         failed += [f"{watch.kind} directory {root}: {_why(error)}" for root, error in watch.failed.items()]
         if watch.filled and (any_full_is_read_only or is_journal or not watch.writable):
             reasons += [f"{watch.kind} directory {root} is full{_how_full(watch, root)}" for root in watch.filled]
             allowed = allowed and watch.high_priority_allowed
-        if is_journal:
-            journal_full = bool(watch.filled)
-        else:
-            minor = minor or bool(watch.filled)
-            major = major or minor or bool(watch.almost_full)
-    return DiskVerdict(
-        "; ".join(failed) or None, "; ".join(reasons) or None, allowed, minor, minor or major, journal_full
-    )
+    return DiskVerdict("; ".join(failed) or None, "; ".join(reasons) or None, allowed)
 
 
 def _why(error: OSError) -> str:
@@ -201,9 +214,11 @@ def _how_full(watch: DiskWatch, root: str) -> str:
     if usage is None:
         return ""
     limits = watch.limits
+    unflushed = watch.unflushed[usage.device] >> 20
+    space = _room(usage) + (f", {unflushed} MB not flushed yet" if unflushed else "")
     if limits.least_bytes:
-        return f" ({_room(usage)}; minUsableSizeForJournalWrites is {limits.least_bytes >> 20} MB)"
-    return f" ({_room(usage)}; diskUsageThreshold is {limits.full:.1%})"
+        return f" ({space}; minUsableSizeForJournalWrites is {limits.least(usage) >> 20} MB)"
+    return f" ({space}; diskUsageThreshold is {limits.full:.1%})"
 
 
 def _room(usage: DiskUsage) -> str:
@@ -245,10 +260,15 @@ class DiskMonitor:
         self._any_full_is_read_only = config.readOnlyModeOnAnyDiskFullEnabled
         limits = DiskLimits.of(config)
         self.ledgers = DiskWatch("ledger", directories.ledger, limits)
-        self._watches = [self.ledgers]
+        self.watches = [self.ledgers]
         if directories.index != directories.ledger:
-            self._watches.append(DiskWatch("index", directories.index, limits))
-        self._watches.append(DiskWatch("journal", directories.journal, DiskLimits.of_journals(config)))
+            self.watches.append(DiskWatch("index", directories.index, limits))
+        self.journals = DiskWatch("journal", directories.journal, DiskLimits.of_journals(config))
+        self.watches.append(self.journals)
+        self.unflushed: Callable[[], Mapping[str, int]] = dict
+        """Bytes that the storage has yet to write, by `current` directory."""
+        self.flush_blocked: Callable[[], bool] = lambda: False
+        """While true, the ledger directories count as filled."""
         self._roots = directories.all
         self._devices: dict[str, int] = {}  # where each directory was when it was first seen
         self._entry_log_bytes = entry_log_bytes(config)
@@ -267,31 +287,39 @@ class DiskMonitor:
         """Measure for ever. Started once the bookie is up."""
         while True:
             self._wanted.clear()
-            await self.check()
+            full = (await self.check()).full
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._interval):
+                async with asyncio.timeout(min(self._interval, FULL_CHECK_SECONDS) if full else self._interval):
                     await self._wanted.wait()
 
     def look_soon(self) -> None:
         """Much has been written: measure at once."""
         self._wanted.set()
 
-    async def check(self) -> None:
+    async def check(self) -> DiskVerdict:
         """Measure once and tell the listeners."""
         verdict = self._take(await self._lane.submit(measure, self._runtime.files, self._roots))
         for listener in self._listeners:
             listener(verdict)
+        return verdict
 
     def _take(self, measured: dict[str, DiskUsage | OSError]) -> DiskVerdict:
         for root, usage in measured.items():
             if isinstance(usage, DiskUsage) and self._devices.setdefault(root, usage.device) != usage.device:
                 text = "its file system has changed since startup: is its disk mounted?"
                 measured[root] = FileNotFoundError(errno.ENOENT, text, current(root))
-        for watch in self._watches:
+        unflushed: Counter[int] = Counter()
+        by_path = self.unflushed()
+        for root, device in self._devices.items():
+            unflushed[device] += by_path.get(current(root), 0)
+        for watch in self.watches:
+            watch.unflushed = unflushed
             before = (list(watch.filled), watch.almost_full)
             watch.update({root: measured[root] for root in watch.roots})
+            if watch is self.ledgers and self.flush_blocked():
+                watch.no_space()
             self._tell(watch, *before)
-        return judge(self._watches, self._any_full_is_read_only)
+        return judge(self.watches, self._any_full_is_read_only)
 
     def _tell(self, watch: DiskWatch, filled: list[str], almost_full: list[str]) -> None:
         for root in watch.roots:

@@ -21,8 +21,12 @@ class Permits:
         self.used = 0
 
     def free(self, count: int = 1) -> bool:
-        """Whether so many more may start. What is asked for in one piece may overshoot the bound once."""
+        """Whether so many more may start."""
         return self._limit <= 0 or self.used + count <= self._limit
+
+    def available(self, wanted: int) -> int:
+        """How many of `wanted` may start now."""
+        return wanted if self.free(wanted) else max(0, self._limit - self.used)
 
     def acquire(self, count: int = 1) -> None:
         self.used += count

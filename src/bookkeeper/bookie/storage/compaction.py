@@ -166,6 +166,7 @@ class LogMover:
         locations: StorageIndex,
         known: frozenset[int],
         give_way: Callable[[], None],
+        start: int = fmt.HEADER_SIZE,
     ) -> None:
         """`known`: the ledgers that the index may have entries of; others are not looked up."""
         self._files = files
@@ -173,6 +174,7 @@ class LogMover:
         self._log_id = log_id
         self._locations = locations
         self._known = known
+        self._start = start
         self._give_way = give_way
         self._scan: LogScan | None = None
 
@@ -193,7 +195,7 @@ class LogMover:
         """
         if self._scan is None:
             self._scan = LogScan(self._files.open(self._path), self._log_id)
-            self._records = self._scan.records()
+            self._records = self._scan.records(self._start)
         batch: list[LiveEntry] = []
         size = 0
         while size < BATCH_BYTES and len(batch) < BATCH_ENTRIES:

@@ -33,18 +33,20 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
 
-from ...errors import FatalBookieError
+from ...errors import BookieError, FatalBookieError
 from ...runtime import NO_SPACE, Runtime, TaskScope, Workers
+from ...runtime.tracked import TrackedWorkers
 from ...runtime.waiting.wait_queue import OneByOne
 from . import directory_jobs as jobs
 from .caches import Caches, FlushPace
 from .compaction import LiveEntry, LogMover, count_pointers, holds_any, measure, measure_superseded
 from .directory_jobs import DirectoryOptions
 from .directory_reads import DirectoryReads
+from .entry_log.format import HEADER_SIZE
 from .entry_log.page_cache import PageCacheChoice
 from .index.api import StorageIndex
 from .index.ledger_data import ALL_ENTRIES
@@ -76,7 +78,8 @@ class DbDirectory:
         self._runtime = runtime
         self._options = options
         self._layout = layout
-        self._readers = readers
+        self._readers = TrackedWorkers(readers)
+        self._inherited = False  # replay relies on entries that an earlier process may not have synced
         self._lane = runtime.workers(f"db-storage-{name}")
         self._scope = TaskScope(runtime, f"db-storage-{name}")
         self._opened = False
@@ -186,7 +189,35 @@ class DbDirectory:
             return False
         return True
 
+    # --- replay on a full disk ---
+
+    async def finish_flush(self) -> bool:
+        """Wait for the flush of a full cache. False if it found no space. Raises `FatalBookieError`."""
+        await self._flush_swapped()
+        self._check_failure()
+        return self.caches.flushing is None
+
+    async def keep_stored(self, ledger_id: int, entry_id: int, entry: bytes) -> bool:
+        """Whether exactly this entry is stored already. If so, the next `flush` makes it durable like an add."""
+        last = self._index.get(ledger_id).last_indexed
+        try:
+            if (last is not None and entry_id > last) or await self.reads.read_entry(ledger_id, entry_id) != entry:
+                return False
+        except (BookieError, OSError):
+            return False
+        self._inherited = True
+        self._index.note_rewritten(ledger_id, entry_id, entry_id)  # a crash may have lost this note
+        return True
+
     # --- flushing ---
+
+    def unflushed_bytes(self) -> int:
+        """An upper bound on what a flush appends to the logs."""
+        return sum(cache.used for cache in self.caches.write_caches())
+
+    @property
+    def log_paths(self) -> Sequence[str]:
+        return self._layout.log_paths
 
     @property
     def dirty(self) -> bool:
@@ -209,6 +240,9 @@ class DbDirectory:
         """
         async with self._flush_lock:
             self._check_failure()
+            if self._inherited:
+                await self._change(jobs.sync_inherited, self._runtime.files)
+                self._inherited = False
             if self.caches.flushing is not None:  # swapped out by `has_room`, or left by a flush that failed
                 await self._write_out(self.caches.flushing)
             if self.caches.flushing is None and self.dirty:
@@ -217,6 +251,25 @@ class DbDirectory:
                 await self._write_out(self.caches.flushing)
             if self._locations.needs_checkpoint:
                 await self._change(jobs.checkpoint)
+
+    async def flush_deletions(self) -> None:
+        """Write only the deletions, when there is no space for the cached entries. Raises as `flush`."""
+        async with self._flush_lock:
+            deleted = dict(self._deleted)
+            changes = await self._index.take_changes()
+            written = {ledger_id: changes.pop(ledger_id) for ledger_id in deleted if ledger_id in changes}
+            self._index.put_back(changes)
+            try:
+                await self._change(jobs.flush, [], list(deleted), written, None)
+            except BaseException:
+                self._index.put_back(written)
+                raise
+            self._forget_deletions(deleted)
+
+    def _forget_deletions(self, written: Mapping[int, object]) -> None:
+        for ledger_id, token in written.items():
+            if self._deleted[ledger_id] is token:
+                del self._deleted[ledger_id]
 
     async def _flush_swapped(self) -> None:
         async with self._flush_lock:
@@ -253,9 +306,7 @@ class DbDirectory:
         await self._note_indexed(cache, buffers)
         self.caches.flushed()
         self.completed_flushes += 1
-        for ledger_id, token in deleted.items():
-            if self._deleted[ledger_id] is token:
-                del self._deleted[ledger_id]
+        self._forget_deletions(deleted)
         self._room.serve()
         cache.ledgers.clear()
         buffers += cache.dropped
@@ -342,6 +393,30 @@ class DbDirectory:
         """Record bytes per ledger in the logs sealed since the last call, as the writer counted them."""
         return await self._lane.submit(self._writer.take_sealed)
 
+    async def active_sizes(self) -> dict[int, int]:
+        """Record bytes per ledger in the log that is being written."""
+        return await self._lane.submit(self._writer.active_sizes)
+
+    async def close_log(self) -> None:
+        """Make the current log a closed one. Raises `FatalBookieError`."""
+        await self._change(jobs.close_log)
+
+    async def movable_bytes(self) -> int:
+        """How much `rewrite` can take before space is freed."""
+        return await self._lane.submit(self._reserve.movable)
+
+    def flushable_bytes(self) -> int:
+        """How much a flush can write. Blocks."""
+        return self._reserve.flushable()
+
+    async def restore_reserve(self) -> None:
+        await self._lane.submit(self._reserve.restore)
+
+    def is_sealed(self, log_id: int) -> bool:
+        """For a worker. Raises as `log_sizes`."""
+        with self._runtime.files.open(self.log_path(log_id)) as file:
+            return jobs.OpenLog.of(file).sealed
+
     def known_ledgers(self) -> frozenset[int]:
         """Ledgers of which the location index may have entries: also those deleted since the last flush."""
         return frozenset([*self._index.ledgers, *self._deleted])
@@ -360,8 +435,8 @@ class DbDirectory:
             runtime.files, self.log_path(log_id), log_id, self._locations, spans, runtime.give_way
         )
 
-    def mover(self, log_id: int) -> LogMover:
-        """Finds the live entries of a closed log."""
+    def mover(self, log_id: int, start: int = HEADER_SIZE) -> LogMover:
+        """Finds the live entries of a closed log, from the record at offset `start` on."""
         return LogMover(
             self._runtime.files,
             self.log_path(log_id),
@@ -369,6 +444,7 @@ class DbDirectory:
             self._locations,
             self.known_ledgers(),
             self._runtime.give_way,
+            start,
         )
 
     async def rewrite(self, batch: list[LiveEntry]) -> int:
@@ -396,16 +472,22 @@ class DbDirectory:
 
         None: all ledgers in it are deleted. Raises `OSError` if the index lost changes since; `FatalBookieError`.
         """
+        await self._shrink(jobs.remove_log, log_id, generation)
+
+    async def truncate_log(self, log_id: int, end: int, generation: int) -> None:
+        """Like `remove_log`, for the records from offset `end` on."""
+        await self._readers.drain()  # they may have looked up the old locations
+        await self._shrink(jobs.truncate_log, log_id, end, generation)
+
+    async def _shrink(self, job: Callable[..., None], log_id: int, *args: int | None) -> None:
         self._check_failure()
-        await self._lane.submit(
-            jobs.remove_log,
-            self._writer,
-            self._locations,
-            self._reserve,
-            self._runtime.files,
-            log_id,
-            generation,
-        )
+        try:
+            await self._lane.submit(
+                job, self._writer, self._locations, self._reserve, self._runtime.files, log_id, *args
+            )
+        except FatalBookieError as error:
+            self._has_failed(error)
+            raise
         self.reads.forget_log(log_id)
         self.caches.log_removed()
 

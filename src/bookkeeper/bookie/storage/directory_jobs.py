@@ -11,7 +11,7 @@ import logging
 from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from heapq import merge
 from itertools import accumulate, groupby, pairwise
@@ -118,7 +118,7 @@ def open_directory(runtime: Runtime, options: DirectoryOptions, layout: Layout) 
         files.makedirs(path)
         check_log_names(files, path)
     files.makedirs(layout.index_path)
-    reserve = Reserve(files, layout.index_path, options.reserved_space)
+    reserve = Reserve(files, layout.index_path, options.reserved_space, layout.log_paths, options.write_cache)
     reserve.release_if_low()
     locations = layout.open_index()
     try:
@@ -197,6 +197,29 @@ def checkpoint(
     locations.sync()
 
 
+def sync_inherited(
+    writer: EntryLogWriter, locations: StorageIndex, reserve: Reserve, _give_way: Callable[[], None], files: Files
+) -> None:
+    """Make durable what an earlier process wrote. Java may index entries before it syncs them. Raises as `flush`."""
+    reserve.require(0)
+    with _fatal("an entry log cannot be synced"):
+        for log_id in closed_logs(writer):
+            with files.open(writer.logs.path(log_id)) as file:
+                file.fdatasync()
+        for path in writer.logs.paths:
+            files.fsync_dir(path)
+    locations.sync()
+
+
+def close_log(
+    writer: EntryLogWriter, locations: StorageIndex, _reserve: Reserve, _give_way: Callable[[], None]
+) -> None:
+    """Close the current log so that it can be collected. Without space for its ledgers map it stays unsealed."""
+    with suppress(OSError), _indexing(writer, "closing the entry log failed"):
+        writer.roll()
+        _settle(writer, locations)
+
+
 def _log_bytes(buffers: list[tuple[int, LedgerBuffer]]) -> int:
     return sum(len(entry) + fmt.SIZE_WORD for _, _, entries in _pieces(buffers) for entry in entries)
 
@@ -214,7 +237,7 @@ def rewrite(
     Raises `OSError` if there was no space: then nothing counts as moved. Else `FatalBookieError`.
     """
     reserve.require(locations.growth(len(batch), (), {}))
-    reserve.leave_for_index(lambda: sum(len(item.entry) + fmt.SIZE_WORD for item in batch))
+    reserve.borrow(sum(len(item.entry) + fmt.SIZE_WORD for item in batch))
     pieces: list[Piece] = []
     for ledger_id, group in groupby(batch, key=attrgetter("ledger_id")):
         items = list(group)
@@ -338,15 +361,47 @@ def remove_log(
     """
     path = writer.logs.directory_of(log_id)
     if generation is not None:
-        reserve.require(0)
-        locations.sync()
-        if locations.generation != generation:
-            raise OSError(
-                errno.ENOSPC, "the index lost unsynced changes because the disk is full", f"{path}/{log_id:x}"
-            )
+        _confirm_index(locations, reserve, generation, f"{path}/{log_name(log_id)}")
     files.unlink(f"{path}/{log_name(log_id)}")
     files.fsync_dir(path)
     writer.forget(log_id)
+
+
+def truncate_log(
+    writer: EntryLogWriter,
+    locations: StorageIndex,
+    reserve: Reserve,
+    files: Files,
+    log_id: int,
+    end: int,
+    generation: int,
+) -> None:
+    """Cut a closed log at a record boundary beyond which the index had no entry. Raises as `remove_log`.
+
+    The seal goes first, so that the header never points beyond the end of the file.
+    """
+    assert log_id != writer.active_log
+    assert end >= fmt.HEADER_SIZE
+    path = writer.logs.path(log_id)
+    _confirm_index(locations, reserve, generation, path)
+    with files.open(path, "r+") as file:
+        file.pwrite(fmt.seal_fields(0, 0), fmt.SEAL_OFFSET)
+        file.fdatasync()
+        file.truncate(end)
+        file.fsync()
+
+
+def _confirm_index(locations: StorageIndex, reserve: Reserve, generation: int, path: str) -> None:
+    """Make durable what the index has shown since it had `generation`."""
+    reserve.require(0)
+    try:
+        locations.sync()
+    except OSError as error:
+        if error.errno in NO_SPACE:
+            raise
+        raise FatalBookieError(f"cannot sync the index of {path}: {error}") from error
+    if locations.generation != generation:
+        raise OSError(errno.ENOSPC, "the index lost unsynced changes because the disk is full", path)
 
 
 def release(buffers: list[tuple[int, LedgerBuffer]], give_way: Callable[[], None]) -> None:

@@ -23,6 +23,9 @@ with a flush, which makes that durable in the index. When that finds no space, w
 the logs go first that surely have records of deleted ledgers only: whatever the index says of those, no client asks for
 them again. Should a crash bring such a ledger back, the next pass deletes it once more.
 
+When disks fill up (`Pressure`), passes come every few seconds and compact at once, in steps that need almost no free
+space (`collection.stepwise`). The current log is closed when it is mostly garbage, since no write may come to fill it.
+
 Failures end the pass, or skip one log; the next pass tries again, whatever the failure was.
 """
 
@@ -36,11 +39,13 @@ from dataclasses import dataclass, field
 
 from ...config import ServerConfiguration
 from ...errors import BookKeeperError, CorruptStorageError
-from ...runtime import Runtime, TaskScope
+from ...runtime import NO_SPACE, Runtime, TaskScope
 from ...runtime.waiting.rate_limit import RateLimit
 from ..stats import OpStats
 from .collection.ledgers import LedgerCollector
-from .collection.times import IndexCompaction, LogCompaction
+from .collection.stepwise import empty_log
+from .collection.times import IndexCompaction, LogCompaction, Pressure
+from .compaction import LiveEntry
 from .db_directory import DbDirectory
 from .index.api import IndexDamagedError
 from .index.ledger_data import ALL_ENTRIES
@@ -49,6 +54,16 @@ log = logging.getLogger(__name__)
 
 BUCKETS = 10
 """Logs are compacted in tenths of their living share, emptiest first."""
+
+URGENT_SECONDS = 5.0
+URGENT_PAUSE_FACTOR = 10
+"""An urgent pass that freed nothing is followed by a pause this many times as long, to spare the metadata store."""
+
+READ_ONLY_THRESHOLD = 0.98
+"""The compaction threshold while the bookie is read-only for lack of space."""
+
+CLOSE_THRESHOLD, CLOSE_BYTES = 0.5, 1 << 20
+"""Without pressure, the current log is closed below this live share, if it has this much garbage."""
 
 
 @dataclass(slots=True)
@@ -67,6 +82,8 @@ class _LogUse:
     """Record bytes per ledger that the index no longer points at."""
     scanned_after: int = -1
     """Flushes that the directory had completed when `superseded` was measured."""
+    orphans_counted: bool = False
+    """Whether `superseded` includes the records that a crash or a failed flush left out of the index."""
 
     def count_living(self, sizes: dict[int, int]) -> None:
         self.living = sum(size - self.superseded.get(ledger_id, 0) for ledger_id, size in sizes.items())
@@ -107,6 +124,8 @@ class GarbageCollector:
         self._reclaimed = runtime.now()
         self._uses: list[dict[int, _LogUse]] = [{} for _ in directories]
         self._kept: list[dict[int, None]] = [{} for _ in directories]  # logs that cannot be read: reported once
+        self._pressure = Pressure.NONE
+        self._index_garbage: dict[str, None] = {}  # directories with deletions since their last urgent index compaction
         self.passes = OpStats()
         self.deleted_bytes = 0
         """Of records, in logs that were deleted as no ledger in them was left."""
@@ -119,6 +138,9 @@ class GarbageCollector:
         by_bytes = configuration.isThrottleByBytes
         by_entries = configuration.compactionRateByEntries
         self._by_bytes = by_bytes
+        self._default_rate = (
+            not by_bytes and by_entries is None and "compactionRate" not in configuration.model_fields_set
+        )
         self._rate = RateLimit(
             runtime,
             configuration.compactionRateByBytes
@@ -151,10 +173,10 @@ class GarbageCollector:
         uses = [use for each in self._uses for use in each.values()]
         return len(uses), sum(use.total for use in uses), sum(use.living for use in uses)
 
-    def suspend(self, *, minor: bool, major: bool) -> None:
-        """Switch the two compactions off (or on again), as when a disk is nearly full."""
-        self.minor.suspended = minor
-        self.major.suspended = major
+    def set_pressure(self, pressure: Pressure) -> None:
+        if pressure > self._pressure and pressure >= Pressure.URGENT:
+            self._wanted.set()
+        self._pressure = pressure
 
     def compact_indexes(self, paths: Collection[str]) -> None:
         """Make a pass now, and compact the location indexes of these directories with it."""
@@ -162,10 +184,15 @@ class GarbageCollector:
         self._wanted.set()
 
     async def _run(self) -> None:
+        urgent_pause = URGENT_SECONDS
         while True:
+            pause = self._configuration.gcWaitTime / 1000
+            if self._pressure >= Pressure.URGENT:
+                pause = min(pause, urgent_pause)
             with contextlib.suppress(TimeoutError):  # the usual case: it is time
-                await asyncio.wait_for(self._wanted.wait(), self._configuration.gcWaitTime / 1000)
+                await asyncio.wait_for(self._wanted.wait(), pause)
             self._wanted.clear()
+            began, before = self._runtime.now(), self._progress()
             try:
                 with self.passes.timed(self._runtime.now):
                     await self.collect()
@@ -173,15 +200,22 @@ class GarbageCollector:
                 log.warning("garbage collection failed, will retry in the next pass: %s", error)
             except Exception:
                 log.exception("garbage collection failed unexpectedly, will retry in the next pass")
+            wasted = self._runtime.now() - began if self._progress() == before else 0.0
+            urgent_pause = max(URGENT_SECONDS, URGENT_PAUSE_FACTOR * wasted)
+
+    def _progress(self) -> tuple[int, int, int]:
+        return self.deleted_bytes, self.compacted_bytes, 0 if self.ledgers is None else self.ledgers.deleted
 
     # --- a pass ---
 
     async def collect(self) -> None:
         """One pass. Raises `BookKeeperError`, `OSError`."""
-        forced = self._forced
+        forced, urgent = self._forced, self._pressure >= Pressure.URGENT
         try:
             await self._reclaim()
             await self._compact_logs(forced or (False, False))
+            if urgent:
+                await self._compact_urgently()
             await self.indexes.run(self._worker)
         finally:
             if self._forced is forced:
@@ -193,9 +227,23 @@ class GarbageCollector:
         if self.ledgers is not None:
             await self.ledgers.collect()
         for number, directory in enumerate(self._directories):
+            await self._close_wasteful_log(directory)
             if directory.has_deleted:
+                self._index_garbage[directory.path] = None
                 await self._drop_locations(number, directory)
             await self._clean_logs(number, directory)
+
+    async def _close_wasteful_log(self, directory: DbDirectory) -> None:
+        sizes, ledgers = await directory.active_sizes(), directory.index.ledgers
+        live = {i: size for i, size in sizes.items() if i in ledgers and not _was_dropped(directory, i)}
+        total, living = sum(sizes.values()), sum(live.values())
+        if self._pressure is Pressure.READ_ONLY:
+            surely_living = sum(size for i, size in live.items() if not ledgers[i].data.rewritten)
+            wasteful = surely_living < READ_ONLY_THRESHOLD * total
+        else:
+            wasteful = living < CLOSE_THRESHOLD * total and total - living >= CLOSE_BYTES
+        if wasteful:
+            await directory.close_log()
 
     async def _drop_locations(self, number: int, directory: DbDirectory) -> None:
         """Have the index forget the deleted ledgers, so that their logs can go."""
@@ -206,7 +254,9 @@ class GarbageCollector:
                 "%s: cannot flush before garbage collection, deleting unused logs first: %s", directory.path, error
             )
             await self._delete_dead_logs(number, directory)
-            await directory.flush()
+            await directory.flush_deletions()
+            with contextlib.suppress(OSError):  # compaction may have to come first
+                await directory.flush()
 
     async def _delete_dead_logs(self, number: int, directory: DbDirectory) -> None:
         """Delete closed logs that have nothing but records of deleted ledgers, though the index may still have them."""
@@ -291,24 +341,60 @@ class GarbageCollector:
         if kind is self.major:
             self.minor.last = kind.last
 
-    async def _compact_kind(self, kind: LogCompaction, now: float) -> None:
+    async def _compact_urgently(self) -> None:
+        """Compact without waiting for the interval, unless an operator has disabled or suspended it."""
+        kind = next((kind for kind in (self.major, self.minor) if kind.enabled and not kind.held), None)
+        if kind is not None:
+            kind.running = True
+            try:
+                await self._compact_kind(kind, self._runtime.now())
+                if kind is self.major:
+                    await self._compact_kind(kind, self._runtime.now(), last_resort=True)
+            finally:
+                kind.running = False
+        if self._pressure is Pressure.READ_ONLY:
+            self.indexes.want(self._index_garbage)
+            self._index_garbage = {}
+        for directory in self._directories:
+            await directory.restore_reserve()
+
+    async def _compact_kind(self, kind: LogCompaction, now: float, *, last_resort: bool = False) -> None:
+        """`last_resort`: up to `READ_ONLY_THRESHOLD`, until the bookie is writable."""
+        threshold = READ_ONLY_THRESHOLD if last_resort else kind.threshold
         end = now + kind.max_seconds if kind.max_seconds > 0 else None
         limit = self._configuration.logSizeLimit if self._configuration.useTargetEntryLogSizeForGc else None
         worked = False  # on the previous log
-        for number, directory in enumerate(self._directories):
+        free = [await directory.movable_bytes() for directory in self._directories]
+        for number, directory in sorted(enumerate(self._directories), key=lambda each: free[each[0]]):
             uses = self._uses[number]
             for _, log_id in sorted((int(use.live_share(limit) * BUCKETS), log_id) for log_id, use in uses.items()):
                 if self._runtime.now() - self._reclaimed > self._configuration.gcWaitTime / 1000 and worked:
                     await self._reclaim()
                 worked = False
-                if kind.stopped or (end is not None and self._runtime.now() > end):
+                if kind.held or (end is not None and self._runtime.now() > end):
                     break
+                if last_resort and self._pressure is not Pressure.READ_ONLY:
+                    return
                 use = uses.get(log_id)
-                if use is not None and use.live_share(limit) >= kind.threshold:
-                    worked = await self._find_superseded(directory, log_id, use, kind.threshold)
-                if use is not None and use.live_share(limit) < kind.threshold:
+                if use is not None and use.live_share(limit) >= threshold:
+                    worked = await self._find_superseded(directory, log_id, use, threshold)
+                    if last_resort and not use.orphans_counted:
+                        await self._find_orphans(directory, log_id, use)
+                if use is not None and use.live_share(limit) < threshold:
                     await self._compact(number, directory, log_id)
                     worked = True
+
+    async def _find_orphans(self, directory: DbDirectory, log_id: int, use: _LogUse) -> None:
+        """Only an unsealed log can have records that never reached the index."""
+        use.orphans_counted = True
+        try:
+            if not await self._worker.submit(directory.is_sealed, log_id):
+                sizes = use.ledgers or await self._worker.submit(directory.log_sizes, log_id)
+                spans = dict.fromkeys(sizes, ALL_ENTRIES)
+                use.superseded = await self._worker.submit(directory.superseded_sizes, log_id, spans)
+                use.count_living(sizes)
+        except (CorruptStorageError, OSError) as error:
+            log.warning("cannot scan %s for unused entries: %s", directory.log_path(log_id), error)
 
     async def _find_superseded(self, directory: DbDirectory, log_id: int, use: _LogUse, threshold: float) -> bool:
         """Scan a log if superseded copies may bring its living share below `threshold`. Returns whether it did."""
@@ -332,20 +418,35 @@ class GarbageCollector:
 
     async def _compact(self, number: int, directory: DbDirectory, log_id: int) -> None:
         """Move what lives in a log, then delete it."""
-        mover = directory.mover(log_id)
-        moved = 0
-        try:
-            while batch := await self._worker.submit(mover.next_batch):
+        uses, moved = self._uses[number], 0
+
+        async def move(batch: list[LiveEntry]) -> None:
+            nonlocal moved
+            if self._pressure is not Pressure.READ_ONLY or not self._default_rate:  # else it protects no writes
                 await self._rate.take(sum(len(item.entry) for item in batch) if self._by_bytes else len(batch))
-                moved += await directory.rewrite(batch)
+            moved += await directory.rewrite(batch)
+
+        stepwise = self._pressure >= Pressure.TIGHT or 2 * uses[log_id].living > await directory.movable_bytes()
+        try:
+            if not stepwise:
+                mover = directory.mover(log_id)
+                while batch := await self._worker.submit(mover.next_batch):
+                    await move(batch)
+                await self._prove_and_delete(number, directory, log_id)
+            elif await empty_log(directory, self._worker, log_id, move):
+                await self._delete(number, directory, log_id, None)
+            log.info("%s: %d entries moved", directory.log_path(log_id), moved)
         except IndexDamagedError as error:
             log.warning("%s is not compacted for now: %s", directory.log_path(log_id), error)
-            return
         except CorruptStorageError as error:
             self._keep(number, directory, log_id, str(error))
-            return
-        log.info("%s: %d entries moved", directory.log_path(log_id), moved)
-        await self._prove_and_delete(number, directory, log_id)
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                raise
+            log.warning("%s is not compacted for now: %s", directory.log_path(log_id), error)
+        finally:
+            if stepwise:
+                uses.pop(log_id, None)  # what is left is measured again
 
     async def _prove_and_delete(self, number: int, directory: DbDirectory, log_id: int) -> None:
         """Delete a log if it can be proved that nothing points into it."""

@@ -10,6 +10,9 @@ be deleted when less than that is free and the index has to be written. It is ma
 RocksDB does not take "no space" well (see `runtime.rocks`). So it is not asked to write while less is free than a write
 may need: the change waits, and the caller is told `ENOSPC`.
 
+Entry logs on another file system have a reserve of their own. Compaction may borrow most of it, because it frees at
+least what it writes. A flush may not.
+
 For the directory's lane.
 """
 
@@ -17,7 +20,7 @@ from __future__ import annotations
 
 import errno
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from ...runtime import Files
 from ..file_names import RESERVED_SPACE
@@ -37,8 +40,10 @@ LEAST_FREE = 512 << 10
 class Reserve:
     """The reserved space of one index directory."""
 
-    def __init__(self, files: Files, directory: str, size: int) -> None:
-        """`size`: bytes to keep; 0: none."""
+    def __init__(
+        self, files: Files, directory: str, size: int, log_paths: Sequence[str] = (), largest_flush: int = 0
+    ) -> None:
+        """`size`: bytes to keep; 0: none. `log_paths`: where the entry logs are, by default in `directory`."""
         self._files = files
         self._directory = directory
         self._path = f"{directory}/{RESERVED_SPACE}"
@@ -46,6 +51,12 @@ class Reserve:
         self._held = files.exists(self._path)
         if self._held and files.size(self._path) != self._size:  # of another setting, or cut off by a crash
             self.release()
+        self._largest_flush = largest_flush
+        device = files.disk_usage(directory).device
+        elsewhere = {files.disk_usage(path).device: path for path in log_paths}
+        shared = elsewhere.pop(device, None) is not None or not log_paths
+        self._others = [Reserve(files, path, size) for path in elsewhere.values()]
+        self._of_logs = [self, *self._others] if shared else self._others
 
     def require(self, size: int) -> None:
         """Return when `size` bytes can be written to the index, from the reserve if need be. Raises `OSError`."""
@@ -55,12 +66,33 @@ class Reserve:
                 raise OSError(errno.ENOSPC, "No space left for the index", self._directory)
 
     def leave_for_index(self, size: Callable[[], int]) -> None:
-        """Before so many bytes go to the entry logs: what was reserved is not for them. Raises `OSError`."""
-        if not self._held and self._size and self._free() < size() + self._size:
+        """Before a flush of so many bytes. One that failed halfway would leave garbage. Raises `OSError`."""
+        free = self.flushable()
+        if not 0 < self._largest_flush <= free and free < size():
             raise OSError(errno.ENOSPC, "No space left except the reserve for the index", self._directory)
+
+    def flushable(self) -> int:
+        """Bytes that a flush may write to the logs."""
+        return max(each._free() - (0 if each._held else each._size) for each in self._of_logs)
+
+    def movable(self) -> int:
+        """Bytes that compaction may write before it frees any."""
+        return max(each._borrowable() for each in self._of_logs)
+
+    def borrow(self, size: int) -> None:
+        """Before compaction writes so many bytes. Raises `OSError`."""
+        best = max(self._of_logs, key=Reserve._borrowable)
+        if best._borrowable() < size:
+            raise OSError(errno.ENOSPC, "No space left for compaction", best._directory)
+        best.require(size)
+
+    def _borrowable(self) -> int:
+        return self._free() + (self._size if self._held else 0) - self._size // 4 - LEAST_FREE
 
     def release_if_low(self) -> None:
         """Before the databases are opened, which writes an unknown amount."""
+        for other in self._others:
+            other.release_if_low()
         if self._free() < self._size:
             self.release()
 
@@ -73,6 +105,8 @@ class Reserve:
 
     def restore(self) -> None:
         """Make the file again if there is plenty of space."""
+        for other in self._others:
+            other.restore()
         if self._held or not self._size or self._free() < PLENTY * self._size:
             return
         try:

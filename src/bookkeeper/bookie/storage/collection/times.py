@@ -1,16 +1,29 @@
 """When entry logs and location indexes are compacted (spec bookie-storage §9).
 
-Minor and major compaction of logs differ in threshold and interval. Disks that fill up forbid them, and operators may.
+Minor and major compaction of logs differ in threshold and interval. Operators may suspend them.
 Indexes are compacted every `entryLocationCompactionInterval`, and when an operator asks for it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from enum import IntEnum
 from typing import Protocol
 
 from ....config import ServerConfiguration
 from ....runtime import Runtime, Workers
+
+
+class Pressure(IntEnum):
+    """How short of space the storage is. Each level includes the ones below it."""
+
+    NONE = 0
+    TIGHT = 1
+    """Compaction must free space as fast as it takes it."""
+    URGENT = 2
+    """Passes and compaction do not wait for their intervals."""
+    READ_ONLY = 3
+    """Writes wait for space: even a little garbage is worth a compaction."""
 
 
 class LogCompaction:
@@ -24,10 +37,8 @@ class LogCompaction:
         """Longest run; 0 or less: no limit."""
         self.enabled = self.interval > 0 and self.threshold > 0
         self.last = now
-        self.suspended = False
-        """The disks forbid it."""
         self.held = False
-        """An operator does."""
+        """Suspended by an operator."""
         self.running = False
         self.count = 0
         """Runs that have ended, in this process."""
@@ -44,12 +55,8 @@ class LogCompaction:
         longest = config.majorCompactionMaxTimeMillis / 1000
         return cls("major", config.majorCompactionThreshold, config.majorCompactionInterval, longest, now)
 
-    @property
-    def stopped(self) -> bool:
-        return self.suspended or self.held
-
     def due(self, now: float, forced: bool, allow_when_disabled: bool) -> bool:
-        if self.stopped:
+        if self.held:
             return False
         if forced and allow_when_disabled and 0 < self.threshold < 1:
             return True

@@ -104,6 +104,10 @@ class EntryLogWriter:
         """Whether `settle` would seal a log."""
         return bool(self._full)
 
+    def active_sizes(self) -> dict[int, int]:
+        """Record bytes per ledger in the current log."""
+        return dict(self._sizes)
+
     def skip_ids(self, last_id: int) -> None:
         """Give later logs an id above `last_id`."""
         self._last_id = max(self._last_id, last_id)

@@ -1,0 +1,144 @@
+"""Tells `doctor` which of a bookie's disks are filling up, and what occupies them.
+
+The wire protocol reports only the sum of the ledger disks. While a disk is almost full, the bookie therefore keeps the
+tree record `<RestoreStore.directory>/<instance id>/disks-<bookie id>`: a JSON object with `"v": 1`, `"time_ms"` and
+`"disks"`, a list of `DiskReport`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+from collections import Counter
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field
+
+from ...errors import MetadataError
+from ...metadata.api import MetadataDriver
+from ...runtime import Files, Runtime
+from ...types import BookieId
+from ..file_names import JOURNAL_RESERVE, JOURNAL_SUFFIX, RESERVED_SPACE, current, log_ids
+from ..integrity.status import status_directory
+from .disks import DiskMonitor
+
+log = logging.getLogger(__name__)
+
+PREFIX = "disks-"
+FORMAT = 1
+REFRESH_SECONDS = 60.0
+STALE_MS = 30 * 60_000
+"""An older record was left behind, for example before a move to a Java bookie."""
+
+ENTRY_LOGS, JOURNALS, INDEXES, RESERVED, OTHER = "entry logs", "journals", "indexes", "reserved", "other files"
+
+
+@dataclass(slots=True)
+class DiskReport:
+    """One file system. Sizes are in bytes."""
+
+    total: int
+    free: int
+    full: bool = False
+    kinds: list[str] = field(default_factory=list)
+    """Of the directories on it: "ledger", "index", "journal"."""
+    paths: list[str] = field(default_factory=list)
+    contents: dict[str, int] = field(default_factory=dict)
+
+
+async def read_reports(
+    driver: MetadataDriver, bookies: Collection[BookieId], now_ms: int
+) -> dict[BookieId, list[DiskReport]]:
+    """The current reports of these bookies. Raises `MetadataError`."""
+    directory = await status_directory(driver)
+    listing = await driver.tree.children(directory)
+    names = frozenset(listing.names if listing else ())
+    reports = {}
+    for bookie in sorted(bookies):
+        if f"{PREFIX}{bookie}" in names and (record := await driver.tree.get(f"{directory}/{PREFIX}{bookie}")):
+            with suppress(ValueError, KeyError, TypeError):
+                values = json.loads(record.data)
+                if values["v"] == FORMAT and now_ms - values["time_ms"] < STALE_MS:
+                    reports[bookie] = [DiskReport(**disk) for disk in values["disks"]]
+    return reports
+
+
+async def publish_reports(runtime: Runtime, driver: MetadataDriver, bookie_id: BookieId, disks: DiskMonitor) -> None:
+    """Keep this bookie's record up to date, until cancelled."""
+    checked = asyncio.Event()
+    disks.add_listener(lambda _: checked.set())
+    worker = runtime.workers("disk-report")
+    published, refresh_at = None, 0.0
+    try:
+        while True:
+            await checked.wait()
+            checked.clear()
+            reports = _filling_disks(disks)
+            state = [(report.paths, report.full, 100 * report.free // max(1, report.total)) for report in reports]
+            if state == published and not (reports and runtime.now() >= refresh_at):
+                continue
+            try:
+                for report in reports:
+                    report.contents = await worker.submit(_contents, runtime.files, report)
+                await _store(driver, bookie_id, reports, runtime.wall_ms())
+                published, refresh_at = state, runtime.now() + REFRESH_SECONDS
+            except (MetadataError, OSError) as error:
+                log.debug("cannot publish the disk report, will retry: %s", error)
+    finally:
+        await worker.close()
+
+
+def _filling_disks(disks: DiskMonitor) -> list[DiskReport]:
+    by_device: dict[int, DiskReport] = {}
+    filling = set()
+    for watch in disks.watches:
+        for root, usage in watch.usage.items():
+            report = by_device.setdefault(usage.device, DiskReport(usage.total, usage.usable))
+            report.kinds = sorted({*report.kinds, watch.kind})
+            report.paths = sorted({*report.paths, root})
+            report.full |= root in watch.filled
+            if report.full or disks.ledgers.limits.is_almost_full(usage):
+                filling.add(usage.device)
+    return [report for device, report in by_device.items() if device in filling]
+
+
+def _contents(files: Files, report: DiskReport) -> dict[str, int]:
+    sizes: Counter[str] = Counter()
+    for directory in map(current, report.paths):
+        for name in files.listdir(directory):
+            path = f"{directory}/{name}"
+            sizes[INDEXES if files.is_dir(path) else _category(name)] += _size(files, path)
+    sizes[OTHER] += report.total - report.free - sizes.total()
+    return {kind: size for kind, size in sizes.most_common() if size > 0}
+
+
+def _category(name: str) -> str:
+    if name in (RESERVED_SPACE, JOURNAL_RESERVE):
+        return RESERVED
+    if name.endswith(JOURNAL_SUFFIX):
+        return JOURNALS
+    return ENTRY_LOGS if log_ids(name) else OTHER
+
+
+def _size(files: Files, path: str) -> int:
+    try:
+        if files.is_dir(path):
+            return sum(_size(files, f"{path}/{name}") for name in files.listdir(path))
+        return files.size(path)
+    except FileNotFoundError:
+        return 0
+
+
+async def _store(driver: MetadataDriver, bookie_id: BookieId, reports: Sequence[DiskReport], now_ms: int) -> None:
+    directory = await status_directory(driver)
+    path = f"{directory}/{PREFIX}{bookie_id}"
+    record = await driver.tree.get(path, fresh=True)
+    data = json.dumps({"v": FORMAT, "time_ms": now_ms, "disks": [asdict(report) for report in reports]}).encode()
+    if record is not None and reports:
+        await driver.tree.write(path, data, record.version)
+    elif record is not None:
+        await driver.tree.delete(path, record.version)
+    elif reports:
+        await driver.tree.make(directory)
+        await driver.tree.create(path, data)

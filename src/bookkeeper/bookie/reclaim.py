@@ -1,0 +1,142 @@
+"""Frees space as disks fill up (spec bookie-server §1.9).
+
+After each disk check and checkpoint:
+
+- The less space is left, the sooner the next check and the next flush come.
+- A journal on a disk that is short of space starts a new file, and deletes the older ones once they are checkpointed.
+- Garbage collection becomes urgent while a disk with entry logs or indexes is full.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from ..config import ServerConfiguration
+from .checkpoint import Checkpointer
+from .file_names import current
+from .journal.journal import Journal
+from .journal.journals import Journals
+from .journal.telling import SCARCE_STEP
+from .node.disks import DiskMonitor, DiskVerdict, journal_bytes
+from .storage.api import LedgerStorage
+from .storage.collection.times import Pressure
+
+log = logging.getLogger(__name__)
+
+MIN_ROLL_BYTES = 1 << 20
+SLACK_DIVISOR = 4
+"""Unflushed entries, and a journal file on a disk that is short of space, may take the slack divided by this."""
+
+SHORT_FACTOR = 8
+"""A journal disk is short of space below this multiple of `minUsableSizeForJournalWrites`."""
+
+
+class SpaceReclaimer:
+    def __init__(
+        self,
+        config: ServerConfiguration,
+        disks: DiskMonitor,
+        journals: Journals,
+        checkpointer: Checkpointer,
+        storage: LedgerStorage,
+    ) -> None:
+        self._config = config
+        self._disks = disks
+        self._journals = dict(zip(disks.journals.roots, journals, strict=True))
+        self._checkpointer = checkpointer
+        self._storage = storage
+        self._wanted = asyncio.Event()
+        self._requested: dict[str, int] = {}  # the newest file of each journal for which a checkpoint was requested
+
+    async def drop_backups(self) -> None:
+        """Also for startup, before the storage is opened."""
+        for root, journal in self._journals.items():
+            if self._is_short(root):
+                try:
+                    await journal.drop_backups()
+                except OSError as error:
+                    log.warning("cannot delete old journals in %s: %s", root, error)
+
+    async def run(self) -> None:
+        """Runs until cancelled. Start it after the storage and before the disk monitor."""
+        self._disks.unflushed = self._unflushed
+        self._disks.flush_blocked = lambda: self._checkpointer.blocked
+        self._disks.add_listener(self._on_disks)
+        self._checkpointer.on_complete = self._wanted.set
+        while True:
+            await self._wanted.wait()
+            self._wanted.clear()
+            await self.drop_backups()
+            for root, journal in self._journals.items():
+                if self._is_short(root):
+                    await self._roll(root, journal)
+
+    def _on_disks(self, verdict: DiskVerdict) -> None:
+        if verdict.failed is not None:
+            return
+        disks = self._disks
+        slack = min(watch.slack(root) for watch in disks.watches for root in watch.writable or watch.roots)
+        step = max(SCARCE_STEP, min(journal_bytes(self._config) // 2, slack // (2 * SLACK_DIVISOR)))
+        for journal in self._journals.values():
+            journal.growth.watch(step, disks.look_soon)
+        if any(self._flush_is_due(root) for root in disks.ledgers.roots):
+            self._checkpointer.request()
+        assert self._storage.garbage_collector is not None
+        self._storage.garbage_collector.set_pressure(self._pressure(read_only=verdict.full is not None))
+        self._wanted.set()
+
+    def replay_budget(self) -> int:
+        """Bytes that replay may add without checking whether they are stored already."""
+        ledgers = self._disks.ledgers
+        if self._pressure(read_only=False) is not Pressure.NONE:
+            return 0
+        return min(map(ledgers.slack, ledgers.roots)) // SLACK_DIVISOR
+
+    def _pressure(self, *, read_only: bool) -> Pressure:
+        stores = [watch for watch in self._disks.watches if watch is not self._disks.journals]
+        if any(self._is_full(usage.device) for watch in stores for usage in watch.usage.values()):
+            return Pressure.READ_ONLY if read_only else Pressure.URGENT
+        if any(watch.almost_full for watch in stores):
+            return Pressure.URGENT if self._config.isForceGCAllowWhenNoSpace else Pressure.TIGHT
+        return Pressure.NONE
+
+    def _unflushed(self) -> dict[str, int]:
+        """A cache that can be flushed to several directories counts against the emptiest."""
+        free = {current(root): usage.usable for root, usage in self._disks.ledgers.usage.items()}
+        return {
+            max(part.log_paths, key=lambda path: free.get(path, 0)): part.unflushed_bytes()
+            for part in self._storage.directories
+        }
+
+    def _flush_is_due(self, root: str) -> bool:
+        ledgers = self._disks.ledgers
+        if self._checkpointer.blocked:
+            return all(ledgers.slack(each) > 0 for each in ledgers.roots)
+        return ledgers.unflushed[ledgers.usage[root].device] > max(0, ledgers.slack(root) // SLACK_DIVISOR)
+
+    def _is_full(self, device: int) -> bool:
+        return any(
+            usage.device == device and root in watch.filled
+            for watch in self._disks.watches
+            for root, usage in watch.usage.items()
+        )
+
+    def _is_short(self, root: str) -> bool:
+        watch = self._disks.journals
+        usage = watch.usage.get(root)
+        return usage is not None and (
+            self._is_full(usage.device)
+            or self._disks.ledgers.limits.is_almost_full(usage)
+            or usage.usable - watch.unflushed[usage.device] < SHORT_FACTOR * watch.limits.least(usage)
+        )
+
+    async def _roll(self, root: str, journal: Journal) -> None:
+        watch = self._disks.journals
+        usage = watch.usage[root]
+        allowed = 0 if self._is_full(usage.device) else watch.slack(root) // SLACK_DIVISOR
+        await journal.roll_if_larger(max(MIN_ROLL_BYTES, allowed), usage.usable)
+        newest = journal.mark().journal_id
+        if max(journal.retention.persisted.journal_id, self._requested.get(root, 0)) < newest:
+            self._requested[root] = newest
+            self._checkpointer.request()

@@ -1,0 +1,62 @@
+"""Real files on emulated small disks. RocksDB's files count as used space, but its writes are never refused."""
+
+import errno
+import os
+from pathlib import Path
+
+from bookkeeper.runtime import DiskUsage
+from bookkeeper.runtime.disk.files import RealFile, RealFiles
+from bookkeeper.runtime.real import RealRuntime
+from tests.support.bookie import bytes_of
+
+MB = 1 << 20
+
+
+class SmallDisks(RealFiles):
+    def __init__(self, capacities):
+        self.capacities = capacities
+        """Bytes, by mount point."""
+        self.foreign = dict.fromkeys(capacities, 0)
+
+    def fill(self, mount):
+        """Another program takes all free space."""
+        self.foreign[mount] += self.disk_usage(str(mount)).usable
+
+    def disk_usage(self, path):
+        for device, (mount, total) in enumerate(self.capacities.items()):
+            if f"{path}/".startswith(f"{mount}/"):
+                used = bytes_of(Path(folder, name) for folder, _, names in os.walk(mount) for name in names)
+                return DiskUsage(total, max(0, total - used - self.foreign[mount]), device)
+        return DiskUsage(1 << 40, 1 << 39, -1)
+
+    def open(self, path, mode="r"):
+        file = _LimitedFile(path, mode)
+        file.disks = self
+        return file
+
+
+class _LimitedFile(RealFile):
+    def _grow(self, end):
+        growth = end - self.size()
+        if growth > 0 and growth > self.disks.disk_usage(self.path).usable:
+            raise OSError(errno.ENOSPC, "No space left on device", self.path)
+
+    def pwrite(self, data, offset):
+        self._grow(offset + len(data))
+        super().pwrite(data, offset)
+
+    def pwritev(self, pieces, offset):
+        self._grow(offset + sum(map(len, pieces)))
+        return super().pwritev(pieces, offset)
+
+    write_through = pwritev
+
+    def allocate(self, offset, size):
+        self._grow(offset + size)
+        super().allocate(offset, size)
+
+
+def runtime_with_disks(capacities):
+    runtime = RealRuntime()
+    runtime.files = SmallDisks(capacities)
+    return runtime
