@@ -66,7 +66,7 @@ def build(
     def failed(error: BaseException) -> None:
         fail(ExitCode.BOOKIE_EXCEPTION, error)
 
-    storage = create_storage(runtime, config, [current(root) for root in directories.index])
+    storage = create_storage(runtime, config)
     storage.set_failure_listener(failed)
     disks = DiskMonitor(runtime, config, directories)
     state = BookieState(runtime, config, identity.bookie_id, directories.ledger, fail)

@@ -182,6 +182,16 @@ def draw(dice: random.Random, options: Options) -> Configuration:
     return _changed(dice, options, configuration)
 
 
+def draw_index_settings(dice: random.Random) -> dict[str, Any]:
+    """Limits of the Sorted and Interleaved engines, mostly small enough to force evictions and early flushes."""
+    return {
+        "pageSize": dice.choice((64, 1024, 8192)),
+        "pageLimit": dice.choice((1, 4, -1)),
+        "openFileLimit": dice.choice((1, 3, 20_000)),
+        "skipListSizeLimit": dice.choice((4 << 10, 64 << 20)),
+    }
+
+
 def _changed(dice: random.Random, options: Options, drawn: Configuration) -> Configuration:
     """The same run, if it is one of those with a harm of their own."""
     if options.losing or options.replacing:

@@ -3,6 +3,8 @@
 contents     what data is in the directories, and emptying them
 renaming     another id in the cookies, after the host got a name
 ledgers      the `ledgers` database built anew: from entry logs, journals and the metadata store
+conversion   from one storage engine to another
+regeneration index files rebuilt from the entry logs
 consistency  is every entry where the index says?
 
 The location index is built anew in `storage.index.rebuild`, as at a start that finds it damaged.

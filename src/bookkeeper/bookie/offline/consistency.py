@@ -6,6 +6,7 @@ The entries are looked at as the scrubber of a running bookie does it (`storage.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing
 from typing import Any, NamedTuple
 
 from ...config import ServerConfiguration
@@ -15,11 +16,13 @@ from ..file_names import LEDGERS, LOCATIONS, current
 from ..node.directories import Directories
 from ..storage.db_storage import directory_options, memory_budget
 from ..storage.directory_jobs import DirectoryOptions
+from ..storage.engines import SORTED, engine_on_disk
 from ..storage.entry_log.directories import LogDirectories
 from ..storage.examine import Damage, Judge, examine
 from ..storage.index import ledger_data
-from ..storage.index.api import StorageIndex
+from ..storage.index.api import IndexDamagedError, StorageIndex
 from ..storage.index.db import DbIndex
+from ..storage.interleaved import log_paths, open_file_index
 
 PART = 1024
 """Entries that are looked at together, at most."""
@@ -48,6 +51,15 @@ def options_of(runtime: Runtime, config: ServerConfiguration) -> DirectoryOption
     return directory_options(config, memory_budget(runtime, config), len(config.ledgerDirectories))
 
 
+def require_databases(runtime: Runtime, config: ServerConfiguration) -> None:
+    """Raise unless the commands for DbLedgerStorage apply to this bookie."""
+    if engine_on_disk(runtime.files, config) == SORTED:
+        raise BookieError(
+            "this bookie uses Sorted or Interleaved storage, not DbLedgerStorage: use `bookkeeper shell "
+            "localconsistencycheck` and `bookkeeper shell regenerate-interleaved-storage-index-file`"
+        )
+
+
 def index_roots(config: ServerConfiguration) -> list[tuple[str, str]]:
     """The `current` of each ledger directory and that of its index."""
     places = Directories.of(config)
@@ -72,6 +84,20 @@ def check_index(runtime: Runtime, index_path: str, on_record: Callable[[int], No
     return IndexRecords(ledgers, damaged)
 
 
+def check_storage(runtime: Runtime, config: ServerConfiguration, judge_of: Callable[[int], Judge]) -> Iterator[Looked]:
+    """Verify all indexed entries, whichever engine wrote them. A damaged index file is reported as entry -1. Blocks."""
+    if engine_on_disk(runtime.files, config) != SORTED:
+        for ledger_path, index_path in index_roots(config):
+            yield from check_entries(runtime, config, ledger_path, index_path, judge_of)
+        return
+    with closing(open_file_index(runtime, config, inspect=True)) as index:
+        for ledger_id in sorted(index.load()):
+            try:
+                yield from _ledger(runtime, index, log_paths(config), ledger_id, judge_of(ledger_id))
+            except IndexDamagedError as error:
+                yield Looked(ledger_id, 0, [Damage(-1, str(error))])
+
+
 def check_entries(
     runtime: Runtime, config: ServerConfiguration, ledger_path: str, index_path: str, judge_of: Callable[[int], Judge]
 ) -> Iterator[Looked]:
@@ -88,18 +114,18 @@ def check_entries(
         index = DbIndex(opened(runtime, index_path, LOCATIONS, options.locations), store)
         try:
             for ledger_id in ledgers:
-                yield from _ledger(runtime, index, ledger_path, ledger_id, judge_of(ledger_id))
+                yield from _ledger(runtime, index, [ledger_path], ledger_id, judge_of(ledger_id))
         finally:
             index.close()
     finally:
         store.close()
 
 
-def _ledger(runtime: Runtime, index: StorageIndex, path: str, ledger_id: int, judge: Judge) -> Iterator[Looked]:
+def _ledger(runtime: Runtime, index: StorageIndex, paths: list[str], ledger_id: int, judge: Judge) -> Iterator[Looked]:
     after: int | None = 0
     while after is not None:
         found = examine(
-            index, runtime.files, LogDirectories(runtime.files, [path]), runtime.give_way, ledger_id, after, PART, judge
+            index, runtime.files, LogDirectories(runtime.files, paths), runtime.give_way, ledger_id, after, PART, judge
         )
         yield Looked(ledger_id, found.entries, [*found.damage])
         after = found.after

@@ -1,65 +1,163 @@
-"""From `ledgerStorageClass` to a storage engine (spec bookie-server §5.4).
+"""Chooses the storage engine from the settings and the files on disk (spec bookie-server §5.4).
 
-Cookies do not say which engine wrote a directory, and an engine that is not the right one sees no data at all. So
-before one is opened, the index directories are looked over for another engine's files.
+Cookies do not record the engine. The wrong one sees no data, and its garbage collection then deletes the entry logs.
 """
 
 from __future__ import annotations
 
-import re
-from collections.abc import Sequence
+import logging
+from typing import NamedTuple
 
 from ...config import ServerConfiguration
 from ...errors import ConfigurationError
 from ...runtime import Files, Runtime
-from ..file_names import INDEX_SUFFIX
+from ..file_names import LEDGERS, LOCATIONS, current
 from .api import LedgerStorage
 from .db_storage import DbLedgerStorage
+from .index_files.catalog import CATALOG, find_catalog
+from .index_files.format import list_files
+from .interleaved import InterleavedLedgerStorage, SortedLedgerStorage, index_paths, is_index_lost, log_paths
 
-DB = "DbLedgerStorage"
-INTERLEAVED = "InterleavedLedgerStorage"
-SORTED = "SortedLedgerStorage"
-_NAMES = (DB, INTERLEAVED, SORTED)
+log = logging.getLogger(__name__)
 
-_BUCKET = re.compile(r"[0-9a-f]{1,2}")
+DB = DbLedgerStorage.name
+INTERLEAVED = InterleavedLedgerStorage.name
+SORTED = SortedLedgerStorage.name
+
+ENGINES: dict[str, type[DbLedgerStorage | InterleavedLedgerStorage]] = {
+    DB: DbLedgerStorage,
+    INTERLEAVED: InterleavedLedgerStorage,
+    SORTED: SortedLedgerStorage,
+}
+
+CONVERSION = "CONVERSION"
+"""A file in the first ledger directory while a conversion is unfinished (`offline.conversion`)."""
+
+DATABASES = (LEDGERS, LOCATIONS)
+EXPLICIT_LAC_JOURNAL = 6
+
+
+class EngineChoice(NamedTuple):
+    """Engines by class name, without the package."""
+
+    on_disk: str | None
+    """None if there is no index. Sorted and Interleaved have the same files, so the settings decide between them."""
+    chosen: str
+    java: str
+    """What a Java bookie would use with these settings."""
+    warning: str | None
+
+
+def java_class(name: str) -> str:
+    """The value of `ledgerStorageClass` that Java accepts too."""
+    return f"org.apache.bookkeeper.bookie.{'storage.ldb.' if name == DB else ''}{name}"
+
+
+def convert_command(target: str) -> str:
+    return f"`bookkeeper shell convert-to-{'db' if target == DB else 'interleaved'}-storage`"
+
+
+def choose_engine(files: Files, config: ServerConfiguration) -> EngineChoice:
+    """Changes nothing, and accepts missing directories. Blocks.
+
+    Raises `ConfigurationError` if the settings contradict the disk or each other.
+    """
+    java = _configured(config)
+    on_disk = engine_on_disk(files, config)
+    if on_disk == SORTED and java == INTERLEAVED:
+        on_disk = INTERLEAVED
+    if config.ledgerStorageClass is None:
+        chosen = on_disk or (java if _java_can_join(config) and unsupported_setting(config) is None else DB)
+    elif on_disk is None or on_disk == java:
+        chosen = java
+    else:
+        raise ConfigurationError(
+            f"ledgerStorageClass is {java}, which would not see the data: {', '.join(index_paths(config))} holds the "
+            f"index of {DB if on_disk == DB else f'{SORTED} or {INTERLEAVED}'}. Set "
+            f"ledgerStorageClass={java_class(on_disk)}, or run {convert_command(java)}"
+        )
+    if chosen != DB and (problem := unsupported_setting(config)):
+        conversion = f" after {convert_command(DB)}" if on_disk else ""
+        raise ConfigurationError(f"{problem}: change that, or set ledgerStorageClass={java_class(DB)}{conversion}")
+    warning = None
+    if chosen != java and _java_can_join(config):
+        warning = (
+            f"ledgerStorageClass is not set, and this bookie uses {chosen}. A Java bookie would use {java} and "
+            f"destroy the data. Add this line to the settings: ledgerStorageClass={java_class(chosen)}"
+        )
+    return EngineChoice(on_disk, chosen, java, warning)
+
+
+def engine_on_disk(files: Files, config: ServerConfiguration) -> str | None:
+    """`DB`, `SORTED` for index files, or None. Blocks. Raises `ConfigurationError` if there are both."""
+    for marker in (f"{path}/{CONVERSION}" for path in log_paths(config)):
+        if files.exists(marker):
+            raise ConfigurationError(
+                f"a conversion of the storage is unfinished ({marker}): run {convert_command(DB)} or "
+                f"{convert_command(SORTED)}, whichever engine this bookie should have"
+            )
+    paths = index_paths(config)
+    database = next((f"{path}/{name}" for path in paths for name in DATABASES if has_database(files, path, name)), None)
+    index_file = next((found for path in paths for _, found in list_files(files, path)), None)
+    if database and index_file:
+        raise ConfigurationError(
+            f"{database} belongs to {DB}, but {index_file} to {SORTED} or {INTERLEAVED}, so either engine would miss "
+            'data. If Java\'s conversion was interrupted, finish it with Java. Otherwise see "Files of two engines" '
+            "in docs/storage.md"
+        )
+    if database:
+        return DB
+    return SORTED if index_file or find_catalog(files, paths) else None
+
+
+def unsupported_setting(config: ServerConfiguration) -> str | None:
+    """Why index files cannot be used safely with these settings, if so."""
+    if not config.journalWriteData:
+        return f"journalWriteData=false needs {DB}, because index files cannot tell Java which entries a crash lost"
+    if config.fileInfoFormatVersionToWrite == 0 and config.journalFormatVersionToWrite >= EXPLICIT_LAC_JOURNAL:
+        return "fileInfoFormatVersionToWrite=0 cannot store the explicit LACs of journalFormatVersionToWrite=6"
+    return None
+
+
+def _configured(config: ServerConfiguration) -> str:
+    name = SORTED if config.ledgerStorageClass is None else config.ledgerStorageClass.rpartition(".")[2]
+    if name not in ENGINES:
+        raise ConfigurationError(
+            f"ledgerStorageClass={config.ledgerStorageClass} is unknown: known classes are {', '.join(ENGINES)}"
+        )
+    return INTERLEAVED if name == SORTED and not config.sortedLedgerStorageEnabled else name
+
+
+def _java_can_join(config: ServerConfiguration) -> bool:
+    if config.metadataServiceUri:
+        return not config.metadataServiceUri.lower().startswith(("sqlite", "memory"))
+    return bool(config.zkServers)
 
 
 def finds_ledgers_by_place(config: ServerConfiguration) -> bool:
     """Whether the engine finds a ledger's directory by its place in the list: then the lists must never change."""
-    return (config.ledgerStorageClass or DB).rpartition(".")[2] == DB
+    return (config.ledgerStorageClass or DB).endswith(DB)
 
 
-def create_storage(runtime: Runtime, config: ServerConfiguration, index_directories: Sequence[str]) -> LedgerStorage:
-    """The configured engine, not opened yet. `index_directories` are looked over for files of another one. Blocks.
-
-    Raises `ConfigurationError` for an unknown engine, one that is not available, and data of another one.
-    """
-    name = (config.ledgerStorageClass or DB).rpartition(".")[2]
-    if name not in _NAMES:
-        raise ConfigurationError(
-            f"ledgerStorageClass={config.ledgerStorageClass} is unknown: known classes are {', '.join(_NAMES)}"
-        )
-    if name != DB:
-        raise ConfigurationError(f"ledgerStorageClass={config.ledgerStorageClass} is not available: use {DB}")
-    for path in index_directories:
-        found = _index_file(runtime.files, path)
-        if found is not None:
-            raise ConfigurationError(
-                f"{found} was written by {INTERLEAVED} or {SORTED}, but ledgerStorageClass is "
-                f"{config.ledgerStorageClass}: {DB} would not see the data"
-            )
-    return DbLedgerStorage(runtime, config)
+def has_database(files: Files, index_path: str, name: str) -> bool:
+    return files.exists(f"{index_path}/{name}") or files.exists(f"{index_path}/{name}.ready")
 
 
-def _index_file(files: Files, path: str) -> str | None:
-    """An index file `xx/yy/<ledger>.idx` below `path`, if there is one."""
-    for first in files.listdir(path):
-        if not _BUCKET.fullmatch(first) or not files.is_dir(f"{path}/{first}"):
-            continue
-        for second in files.listdir(f"{path}/{first}"):
-            bucket = f"{path}/{first}/{second}"
-            if _BUCKET.fullmatch(second) and files.is_dir(bucket):
-                for name in files.listdir(bucket):
-                    if name.endswith(INDEX_SUFFIX):
-                        return f"{bucket}/{name}"
-    return None
+def lost_indexes(files: Files, config: ServerConfiguration, engine: str) -> list[str]:
+    """The configured index directories that lack what an earlier run of this engine leaves behind. Blocks."""
+    roots = config.indexDirectories or config.ledgerDirectories
+    if engine != DB:
+        return list(roots) if is_index_lost(files, config) else []
+    return [root for root in roots if not all(has_database(files, current(root), name) for name in DATABASES)]
+
+
+def create_storage(runtime: Runtime, config: ServerConfiguration) -> LedgerStorage:
+    """The chosen engine, not opened yet. Blocks. Raises `ConfigurationError`."""
+    choice = choose_engine(runtime.files, config)
+    reason = "ledgerStorageClass" if config.ledgerStorageClass else "found on disk" if choice.on_disk else "default"
+    log.info("storage engine: %s (%s)", choice.chosen, reason)
+    if choice.warning:
+        log.warning("%s", choice.warning)
+    if choice.on_disk == DB and (stale := find_catalog(runtime.files, index_paths(config))):
+        runtime.files.remove_tree(f"{stale}/{CATALOG}")  # Java's conversion leaves it, and might convert back
+    return ENGINES[DB](runtime, config)

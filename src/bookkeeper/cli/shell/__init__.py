@@ -42,7 +42,7 @@ from . import (
     trials,
     why,
 )
-from .offline import begin, checks, looks, mending
+from .offline import begin, checks, engines, looks, mending
 from .offline import renames as cookie_renames
 
 app = typer.Typer(
@@ -93,6 +93,9 @@ COMMANDS: dict[str, Callable[..., None]] = {
     "listfilesondisc": looks.listfilesondisc,
     "activeledgers": looks.activeledgers,
     "localconsistencycheck": checks.localconsistencycheck,
+    "convert-to-db-storage": engines.convert_to_db_storage,
+    "convert-to-interleaved-storage": engines.convert_to_interleaved_storage,
+    "regenerate-interleaved-storage-index-file": engines.regenerate_interleaved_storage_index_file,
     "check-db-ledgers-index": checks.check_db_ledgers_index,
     "rebuild-db-ledger-locations-index": mending.rebuild_db_ledger_locations_index,
     "rebuild-db-ledgers-index": mending.rebuild_db_ledgers_index,

@@ -13,6 +13,8 @@ from ...bookie.storage.entry_log import format as log_format
 from ...bookie.storage.index import ledger_data
 from ...bookie.storage.index.ledger_data import LedgerData
 from ...bookie.storage.index.locations import LocationIndex
+from ...bookie.storage.index_files import format as file_format
+from ...bookie.storage.index_files.catalog import find_catalog
 from ...errors import CorruptStorageError
 from ...runtime import Runtime
 from ..output import EXIT_USAGE, execute, fail
@@ -21,6 +23,7 @@ from .places import current_of, directories
 from .records import JsonLinesOption, KeysOption, json_line, key_text
 
 LOOKED_UP_AT_ONCE = 1000
+PAGE_SIZE = 8192
 
 
 def ledger(
@@ -36,7 +39,7 @@ def ledger(
     ] = None,
     directory: Annotated[
         Path | None,
-        typer.Option("--dir", "-dir", help="Search this directory, which contains `locations` and `ledgers`."),
+        typer.Option("--dir", "-dir", help="Search this index directory."),
     ] = None,
     as_json: JsonLinesOption = False,
 ) -> None:
@@ -53,13 +56,15 @@ def ledger(
 
     async def look(runtime: Runtime) -> None:
         found = False
+        in_files = _has_index_files(runtime, [str(current_of(root)) for root in roots])
+        read_data, read_locations = (_header, _slots) if in_files else (_ledger_data, _locations)
         for root in roots:
             path = current_of(root)
-            data = _ledger_data(runtime, path, ledger_id)
+            data = read_data(runtime, path, ledger_id)
             if meta and data is not None:
                 _print_ledger(ledger_id, data, show_keys, as_json)
             found = found or data is not None
-            for entry_id, location in _locations(runtime, path, ledger_id):
+            for entry_id, location in read_locations(runtime, path, ledger_id):
                 found = True
                 log_id, position = log_format.log_of(location), log_format.offset_of(location)
                 if as_json:
@@ -72,6 +77,29 @@ def ledger(
             fail(f"ledger {ledger_id} is not in the index in {', '.join(str(current_of(root)) for root in roots)}")
 
     execute(look)
+
+
+def _has_index_files(runtime: Runtime, paths: list[str]) -> bool:
+    files = runtime.files
+    if any(files.exists(f"{path}/{LEDGERS}") for path in paths):
+        return False
+    return find_catalog(files, paths) is not None or any(file_format.buckets(files, path) for path in paths)
+
+
+def _header(runtime: Runtime, path: Path, ledger_id: int) -> LedgerData | None:
+    name = file_format.path_of(str(path), ledger_id)
+    if not runtime.files.exists(name):
+        return None
+    with runtime.files.open(name) as file:
+        return file_format.decode_header(file.pread(file_format.HEADER_SIZE, 0))
+
+
+def _slots(runtime: Runtime, path: Path, ledger_id: int) -> Iterator[tuple[int, int]]:
+    name = file_format.path_of(str(path), ledger_id)
+    if runtime.files.exists(name):
+        with runtime.files.open(name) as file:
+            for number, page in file_format.read_pages(file, PAGE_SIZE):
+                yield from file_format.entries_of(number, page)
 
 
 def _ledger_data(runtime: Runtime, path: Path, ledger_id: int) -> LedgerData | None:

@@ -53,7 +53,7 @@ class StorageIndex(ABC):
     def apply(self, deleted: Sequence[int], located: Located, changes: Changes, give_way: Callable[[], None]) -> None:
         """Write one flush: drop the entries of `deleted`, add `located`, then store the attributes.
 
-        The entries must be durable in the logs. A call that deletes anything is durable at return.
+        The entries are sorted by ledger and id, and durable in the logs. A call that deletes is durable at return.
         """
 
     @abstractmethod

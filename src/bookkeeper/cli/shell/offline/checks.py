@@ -7,7 +7,7 @@ from typing import Annotated, Any
 
 import typer
 
-from ....bookie.offline.consistency import check_entries, check_index, index_roots
+from ....bookie.offline.consistency import check_index, check_storage, index_roots, require_databases
 from ....bookie.scrub.judging import ids_only, judge_of
 from ....bookie.storage.examine import Judge
 from ....config import ServerConfiguration
@@ -74,11 +74,10 @@ def _check_all(
     ledgers: set[int] = set()
     entries = 0
     damaged: list[dict[str, Any]] = []
-    for ledger_path, index_path in index_roots(config):
-        for part in check_entries(runtime, config, ledger_path, index_path, judge):
-            ledgers.add(part.ledger_id)
-            entries += part.entries
-            damaged += [{"ledger": part.ledger_id, "entry": each.entry_id, "what": each.what} for each in part.damage]
+    for part in check_storage(runtime, config, judge):
+        ledgers.add(part.ledger_id)
+        entries += part.entries
+        damaged += [{"ledger": part.ledger_id, "entry": each.entry_id, "what": each.what} for each in part.damage]
     return {"ledgers": len(ledgers), "entries": entries, "digests": bool(known), "damaged": damaged}
 
 
@@ -95,6 +94,7 @@ def check_db_ledgers_index(
             print(f"ledger {ledger_id}")
 
     async def check(runtime: Runtime) -> list[dict[str, Any]]:
+        require_databases(runtime, config)
         found = []
         for _, index_path in index_roots(config):
             index = check_index(runtime, index_path, on_record)

@@ -12,6 +12,7 @@ import typer
 from ....bookie.file_names import INDEX_SUFFIX, JOURNAL_SUFFIX, LEDGERS, LOCATIONS, LOG_SUFFIX, current, log_name
 from ....bookie.offline.contents import files_below
 from ....bookie.storage.compaction import measure
+from ....bookie.storage.index_files.catalog import CATALOG
 from ....errors import ConfigurationError, NoSuchLedger
 from ....metadata import configured_service_uri
 from ....runtime import Runtime
@@ -73,7 +74,7 @@ def _is_index(path: Path) -> bool:
 
 
 def _in_database(path: Path) -> bool:
-    return path.parent.name in (LEDGERS, LOCATIONS)
+    return path.parent.stem in (LEDGERS, LOCATIONS, CATALOG)
 
 
 def activeledgers(

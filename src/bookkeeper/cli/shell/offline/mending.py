@@ -10,7 +10,7 @@ import typer
 from ....bookie.file_names import LEDGERS
 from ....bookie.node.directories import Directories
 from ....bookie.offline import ledgers as ledgers_anew
-from ....bookie.offline.consistency import index_roots, opened, options_of
+from ....bookie.offline.consistency import index_roots, opened, options_of, require_databases
 from ....bookie.offline.ledgers import Found
 from ....bookie.storage.index import ledgers as ledger_index
 from ....bookie.storage.index.ledger_data import NEEDS_INTEGRITY_CHECK, LedgerData
@@ -52,6 +52,7 @@ def rebuild_db_ledger_locations_index(conf: ConfOption = None, as_json: JsonOpti
         return counts
 
     async def work(runtime: Runtime) -> dict[str, int]:
+        require_databases(runtime, config)
         async with place_of(runtime, config) as place:
             await place.check_stopped()
         return await _on_a_worker(runtime, rebuild)
@@ -90,6 +91,7 @@ def rebuild_db_ledgers_index(
         fail("nothing was changed")
 
     async def work(runtime: Runtime) -> dict[str, list[int]]:
+        require_databases(runtime, config)
         async with place_of(runtime, config) as place:
             await place.check_stopped()
             records = await place.ledgers(with_fenced=True)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import fcntl
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+import os
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -12,11 +13,12 @@ from ....bookie.file_names import LEDGERS, LOCATIONS, VERSION_FILE, current
 from ....bookie.integrity.duties import names
 from ....bookie.node.directories import Directories
 from ....bookie.node.identity import Identity, identify
+from ....bookie.storage.index_files.catalog import CATALOG
 from ....config import ServerConfiguration
 from ....errors import BookieError, CookieNotFound, CorruptMetadata, InvalidCookieError
 from ....metadata import configured_service_uri
 from ....metadata.api import MetadataDriver, Mode
-from ....metadata.formats.cookie import parse_cookie
+from ....metadata.formats.cookie import Cookie, parse_cookie
 from ....metadata.ledger_metadata import LedgerMetadata
 from ....metadata.walking import records
 from ....runtime import Runtime
@@ -51,8 +53,26 @@ class Place:
                         f"{name} is running: stop it first (a killed bookie stays registered for zkTimeout)"
                     )
         for root in self.directories.all:
-            for database in (LEDGERS, LOCATIONS):
+            for database in (LEDGERS, LOCATIONS, CATALOG):
                 _check_unlocked(Path(current(root), database))
+
+    def check_directories(self, runtime: Runtime) -> None:
+        """Raise unless the ledger and index directories are those of the cookies, in order, and all are mounted."""
+        config = self.config
+        expected = Cookie.build(
+            self.identity.bookie_id,
+            journal_dirs=config.journalDirectories,
+            ledger_dirs=config.ledgerDirectories,
+            index_dirs=config.indexDirectories,
+            instance_id=None,
+        )
+        for root in (*self.directories.ledger, *self.directories.index):
+            path = f"{current(root)}/{VERSION_FILE}"
+            if not runtime.files.exists(path):
+                raise InvalidCookieError(f"there is no cookie {path}: check the settings and the disk's mount")
+            cookie = parse_cookie(runtime.files.read_bytes(path))
+            if (cookie.ledger_dirs, cookie.index_dirs) != (expected.ledger_dirs, expected.index_dirs):
+                raise InvalidCookieError(f"list ledgerDirectories and indexDirectories as in {path}, in that order")
 
     async def check_removal(self, runtime: Runtime, *, of_cookie: bool) -> None:
         """Check before files, and with `of_cookie` the store's cookie, are removed.
@@ -85,6 +105,21 @@ class Place:
             if names(record, self.identity.bookie_id) or (with_fenced and record.state is not LedgerState.OPEN):
                 found[ledger_id] = record
         return found
+
+
+@contextmanager
+def exclusive(config: ServerConfiguration) -> Iterator[None]:
+    """Keep a second command away from the bookie's files."""
+    path = current(config.ledgerDirectories[0])
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise BookieError(f"another command is changing {path}: wait until it has finished") from None
+        yield
+    finally:
+        os.close(descriptor)
 
 
 def _check_unlocked(database: Path) -> None:

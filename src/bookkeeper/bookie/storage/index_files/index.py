@@ -1,0 +1,204 @@
+"""The `StorageIndex` of the Interleaved and Sorted engines.
+
+A flush writes index pages without syncing them, because a sync per ledger and flush would not scale. They are synced at
+a checkpoint, and before an entry log is sealed or deleted.
+"""
+
+from __future__ import annotations
+
+import logging
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from typing import TypeVar
+
+from ....runtime import NO_SPACE
+from ..index import ledger_data
+from ..index.api import IndexDamagedError, StorageIndex
+from ..index.ledger_data import LedgerData
+from ..index.ledgers import Changes
+from ..index.locations import KEY_SIZE, Located, Move
+from ..packing import CHUNK
+from . import format as fmt
+from . import startup
+from .pages import IndexFile
+from .repair import repair
+from .table import FileTable
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+FILE_OVERHEAD = 4096
+"""Disk space of a new file without pages."""
+
+
+class FileIndex(StorageIndex):
+    """With `inspect`, damage is reported but not repaired."""
+
+    def __init__(self, table: FileTable, *, trust_catalog: bool, inspect: bool = False) -> None:
+        self.table = table
+        self._trust_catalog = trust_catalog
+        self._inspect = inspect
+
+    def load(self) -> dict[int, LedgerData]:
+        self.table.options.logs.sizes()  # refuses ambiguous log ids
+        doubtful = startup.load(self.table, trust_catalog=self._trust_catalog)
+        if not self._inspect:
+            self.table.damaged.update(doubtful)
+            try:
+                self.repair()
+            except OSError as error:
+                if error.errno not in NO_SPACE:
+                    raise
+                log.error("cannot rebuild index files, will retry at the next checkpoint: %s", error)
+        self.table.count_entries()
+        return {ledger_id: ledger_data.decode(state.attributes) for ledger_id, state in self.table.ledgers.items()}
+
+    # --- lookups ---
+
+    def _read(self, ledger_id: int, read: Callable[..., T], *args: object) -> T | None:
+        """Call `read` on the ledger's verified file; None if it has no file."""
+        table = self.table
+        with table.lock(ledger_id):
+            index = None if ledger_id in table.damaged else table.open(ledger_id)
+            result = None if index is None else read(index, *args)
+            if index is not None and not index.intact:
+                table.mark_damaged(ledger_id, "changed on disk")
+            if ledger_id in table.damaged:
+                raise IndexDamagedError(
+                    f"index file {table.path(ledger_id)} is damaged; a running bookie rebuilds it by itself, or run "
+                    f"`bookkeeper shell regenerate-interleaved-storage-index-file -l {ledger_id}` on a stopped one"
+                )
+            return result
+
+    def verify_all(self) -> None:
+        """Verify every file now instead of on first use, and repair the damaged ones."""
+        for ledger_id in self.table.ledgers:
+            with self.table.lock(ledger_id):
+                self.table.open(ledger_id)
+        self.repair()
+
+    def require_complete(self, ledger_id: int) -> None:
+        """Raise `IndexDamagedError` if an empty slot of this ledger may be a lost entry."""
+        if ledger_id in self.table.incomplete:
+            raise IndexDamagedError(
+                f"the index file and entry logs of ledger {ledger_id} are both damaged, so entries are missing here: "
+                f"re-replicate it with `bookkeeper shell recover --ledger {ledger_id} BOOKIE`"
+            )
+
+    def get_many(self, keys: Sequence[tuple[int, int]]) -> list[int]:
+        wanted: dict[int, list[int]] = defaultdict(list)
+        for ledger_id, entry_id in keys:
+            wanted[ledger_id].append(entry_id)
+        found = {}
+        for ledger_id, entry_ids in wanted.items():
+            locations = self._read(ledger_id, IndexFile.read, entry_ids) or [0] * len(entry_ids)
+            if 0 in locations:
+                self.require_complete(ledger_id)
+            found[ledger_id] = iter(locations)
+        return [next(found[ledger_id]) for ledger_id, _ in keys]
+
+    def last(self, ledger_id: int) -> tuple[int, int] | None:
+        def read(index: IndexFile) -> tuple[int, int] | None:
+            summary = self.table.ledgers[ledger_id].summary
+            return (summary.last, index.read([summary.last])[0]) if summary and summary.entries else None
+
+        found = self._read(ledger_id, read)
+        if found is None or not found[1]:
+            self.require_complete(ledger_id)
+        return found
+
+    def places(self, ledger_id: int, first: int) -> Iterator[tuple[int, int]]:
+        per_page = self.table.options.page_size // fmt.SLOT
+        number = self._read(ledger_id, IndexFile.next_page, first // per_page)
+        while number is not None:
+            page = self._read(ledger_id, IndexFile.page, number) or b""
+            yield from (place for place in fmt.entries_of(number, page) if place[0] >= first)
+            number = self._read(ledger_id, IndexFile.next_page, number + 1)
+
+    def all(self) -> Iterator[tuple[int, int, int]]:
+        for ledger_id in sorted(self.table.ledgers):
+            for entry_id, location in self.places(ledger_id, 0):
+                yield ledger_id, entry_id, location
+
+    # --- changes ---
+
+    def growth(self, entries: int, deleted: Sequence[int], changes: Changes) -> int:
+        new_files = sum(value is not None and each not in self.table.ledgers for each, value in changes.items())
+        pages = entries * fmt.SLOT + min(entries, new_files) * self.table.options.page_size
+        return super().growth(0, deleted, changes) + pages + new_files * FILE_OVERHEAD
+
+    def apply(self, deleted: Sequence[int], located: Located, changes: Changes, give_way: Callable[[], None]) -> None:
+        table = self.table
+        removed = {ledger_id for ledger_id, value in changes.items() if value is None}
+        table.remove([ledger_id for ledger_id in sorted(removed) if ledger_id in table.ledgers])
+        table.clear([ledger_id for ledger_id in deleted if ledger_id in table.ledgers])
+        for ledger_id, value in changes.items():
+            if value is not None:
+                table.set_attributes(ledger_id, value)
+        table.allow_overwrites(
+            ledger_id for ledger_id, entry_ids, _ in _runs(located, give_way) if self._covers(ledger_id, entry_ids[0])
+        )
+        for ledger_id, entry_ids, locations in _runs(located, give_way):
+            if ledger_id in table.ledgers:  # otherwise it was deleted before its first flush
+                table.write(ledger_id, entry_ids, locations)
+        if deleted:
+            self.sync()
+
+    def _covers(self, ledger_id: int, entry_id: int) -> bool:
+        state = self.table.ledgers.get(ledger_id)
+        return state is not None and state.summary is not None and entry_id <= state.summary.last
+
+    def move(self, moves: Sequence[Move], give_way: Callable[[], None]) -> int:
+        by_ledger: dict[int, list[Move]] = defaultdict(list)
+        for move in sorted(moves):
+            by_ledger[move[0]].append(move)
+        self.table.allow_overwrites(by_ledger)
+        moved = 0
+        for ledger_id, wanted in by_ledger.items():
+            try:
+                current = self.get_many([move[:2] for move in wanted])
+            except IndexDamagedError:
+                continue  # the old log stays
+            valid = [move for move, location in zip(wanted, current, strict=True) if location == move[2]]
+            if valid:
+                self.table.write(ledger_id, [move[1] for move in valid], [move[3] for move in valid])
+            moved += len(valid)
+            give_way()
+        return moved
+
+    @property
+    def needs_checkpoint(self) -> bool:
+        return bool(self.table.pending or self.table.damaged)
+
+    def estimate_count(self) -> int:
+        return self.table.entry_count
+
+    def repair(self) -> None:
+        repair(self.table, lambda path: log.debug("reading %s", path))
+
+    def sync(self) -> None:
+        self.table.sync()
+
+    def read_flags(self) -> int:
+        return self.table.catalog.read_flags()
+
+    def write_flags(self, flags: int) -> None:
+        self.table.catalog.write_flags(flags)
+
+    def close(self) -> None:
+        self.table.close()
+
+
+def _runs(located: Located, give_way: Callable[[], None]) -> Iterator[tuple[int, Sequence[int], Sequence[int]]]:
+    """Split a flush, which is sorted by ledger and entry, into (ledger id, entry ids, locations)."""
+    for base in range(0, len(located.locations), CHUNK):
+        keys = fmt.decode_slots(located.keys[base * KEY_SIZE : (base + CHUNK) * KEY_SIZE])
+        ledger_ids, entry_ids = keys[::2], keys[1::2]
+        start = 0
+        while start < len(ledger_ids):
+            end = bisect_right(ledger_ids, ledger_ids[start], start)
+            yield ledger_ids[start], entry_ids[start:end], located.locations[base + start : base + end]
+            start = end
+        give_way()

@@ -1,0 +1,164 @@
+"""One open index file, read and written in pages through a shared, write-through cache.
+
+Opening a file reads it once and keeps a CRC of each page. A page that is read again later must match it.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left
+from collections import OrderedDict
+from collections.abc import Iterator, Sequence
+from struct import Struct
+from typing import Generic, TypeVar
+from zlib import crc32
+
+from ....runtime import File
+from ....runtime.locks import Lock
+from ..packing import big_endian
+from . import format as fmt
+from .catalog import Summary
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+_LOCATION = Struct(">q")
+
+
+class LruCache(Generic[K, V]):
+    """A thread-safe map that evicts the least recently used item above `limit`."""
+
+    def __init__(self, limit: int) -> None:
+        assert limit > 0
+        self._limit = limit
+        self._items: OrderedDict[K, V] = OrderedDict()
+        self._lock = Lock()
+
+    def __len__(self) -> int:
+        return len(self._items)
+
+    def get(self, key: K) -> V | None:
+        with self._lock:
+            value = self._items.get(key)
+            if value is not None:
+                self._items.move_to_end(key)
+            return value
+
+    def put(self, key: K, value: V) -> None:
+        with self._lock:
+            self._items[key] = value
+            self._items.move_to_end(key)
+            if len(self._items) > self._limit:
+                self._items.popitem(last=False)
+
+    def discard(self, key: K) -> None:
+        with self._lock:
+            self._items.pop(key, None)
+
+    def clear(self) -> None:
+        with self._lock:
+            self._items.clear()
+
+
+PageCache = LruCache[tuple[int, int], bytes]
+"""Pages by ledger id and page number."""
+
+
+class IndexFile:
+    """The slots of one ledger. For one thread at a time. The descriptor closes with the last reference."""
+
+    __slots__ = ("_cache", "_crcs", "_ledger_id", "_page_size", "checksum", "file", "intact")
+
+    def __init__(self, file: File, ledger_id: int, page_size: int, cache: PageCache) -> None:
+        self.file = file
+        self._ledger_id = ledger_id
+        self._page_size = page_size
+        self._cache = cache
+        self._crcs: dict[int, int] = {}  # only of pages that have an entry
+        for number, page in fmt.read_pages(file, page_size):
+            self._crcs[number] = _crc(number, page)
+            cache.discard((ledger_id, number))
+        self.checksum = sum(self._crcs.values())
+        self.intact = True
+        """False once a page has changed on disk unexpectedly."""
+
+    def next_page(self, first: int) -> int | None:
+        """The first page from number `first` on that has an entry."""
+        return first if first in self._crcs else min((each for each in self._crcs if each > first), default=None)
+
+    def page(self, number: int) -> bytes:
+        size = self._page_size
+        if number not in self._crcs:
+            return bytes(size)
+        page = self._cache.get((self._ledger_id, number))
+        if page is None:
+            page = self.file.pread(size, fmt.HEADER_SIZE + number * size).ljust(size, b"\0")
+            if _crc(number, page) == self._crcs[number]:
+                self._cache.put((self._ledger_id, number), page)
+            else:
+                self.intact = False
+        return page
+
+    def places(self) -> Iterator[tuple[int, int]]:
+        for number in sorted(self._crcs):
+            yield from fmt.entries_of(number, self.page(number))
+
+    def read(self, entry_ids: Sequence[int]) -> list[int]:
+        locations = []
+        current, page = None, b""
+        for entry_id in entry_ids:
+            number, offset = divmod(entry_id * fmt.SLOT, self._page_size)
+            if number != current:
+                current, page = number, self.page(number)
+            locations.append(_LOCATION.unpack_from(page, offset)[0])
+        return locations
+
+    def write(self, entry_ids: Sequence[int], locations: Sequence[int]) -> int:
+        """Set slots, given by strictly ascending id. Returns how many were empty. After an error, reopen the file."""
+        per_page = self._page_size // fmt.SLOT
+        start = filled = 0
+        while start < len(entry_ids):
+            number, slot = divmod(entry_ids[start], per_page)
+            end = bisect_left(entry_ids, (number + 1) * per_page, start)
+            slots = fmt.decode_slots(self.page(number))
+            if entry_ids[end - 1] - entry_ids[start] == end - start - 1:
+                filled += slots[slot : slot + end - start].count(0)
+                slots[slot : slot + end - start] = array("q", locations[start:end])
+            else:
+                for entry_id, location in zip(entry_ids[start:end], locations[start:end], strict=True):
+                    filled += not slots[entry_id % per_page]
+                    slots[entry_id % per_page] = location
+            self._store(number, big_endian(slots))
+            start = end
+        return filled
+
+    def _store(self, number: int, page: bytes) -> None:
+        self.file.pwrite(page, fmt.HEADER_SIZE + number * self._page_size)
+        self.checksum -= self._crcs.pop(number, 0)
+        if page != bytes(len(page)):
+            self._crcs[number] = _crc(number, page)
+            self.checksum += self._crcs[number]
+            self._cache.put((self._ledger_id, number), page)
+
+    @property
+    def used_size(self) -> int:
+        """The offset after the last page that has an entry. Java seeks the last entry only in a file's last page."""
+        return fmt.HEADER_SIZE + (max(self._crcs, default=-1) + 1) * self._page_size
+
+    def summarize(self, up_to: int | None = None) -> Summary:
+        """The summary that the file would have without the entries above `up_to`."""
+        size = self._page_size
+        last, entries, checksum = -1, 0, 0
+        for number in sorted(self._crcs):
+            keep = size if up_to is None else max(0, (up_to + 1) * fmt.SLOT - number * size)
+            used = self.page(number)[:keep].rstrip(b"\0")
+            if used:
+                page = used.ljust(size, b"\0")
+                last = (number * size + len(used) - 1) // fmt.SLOT
+                entries += fmt.count_entries(page)
+                checksum += _crc(number, page)
+        return Summary(last, entries, checksum)
+
+
+def _crc(number: int, page: bytes) -> int:
+    return crc32(page, number & 0xFFFFFFFF)

@@ -1,0 +1,98 @@
+"""Reconciles the index files with the catalog at startup. Only headers are read; slots are verified on first use.
+
+If this implementation ran last, the catalog is authoritative: whatever is newer is also in the journal. If Java ran
+last, it has changed and deleted files without updating the catalog, so the files are.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from dataclasses import replace
+
+from ....errors import CorruptStorageError
+from ....runtime import Files
+from ..index import ledger_data
+from ..index.ledger_data import LedgerData
+from . import format as fmt
+from .catalog import EMPTY, Record
+from .table import FileState, FileTable
+
+log = logging.getLogger(__name__)
+
+
+def load(table: FileTable, *, trust_catalog: bool) -> list[int]:
+    """Fill the table; needs no disk space. Returns Java's files without slots, which may have been truncated."""
+    files = table.runtime.files
+    records = table.catalog.load()
+    empty = []
+    for ledger_id, directory in _find_files(files, table.options.directories).items():
+        with files.open(fmt.path_of(directory, ledger_id)) as file:
+            size, raw = file.size(), file.pread(fmt.HEADER_SIZE, 0)
+        try:
+            header = fmt.decode_header(raw)
+        except CorruptStorageError as error:
+            log.warning("%s: %s", file.path, error)
+            header = None
+        record = records.pop(ledger_id, None)
+        data = _from_catalog(record, header) if trust_catalog else _from_header(record, header)
+        summary = (record.summary if record else EMPTY) if trust_catalog else None
+        state = table.ledgers[ledger_id] = FileState(ledger_data.encode(data), summary, directory)
+        if raw != fmt.encode_header(data, table.options.header_version):
+            table.set_attributes(ledger_id, state.attributes)
+        if not trust_catalog:
+            table.pending.add(ledger_id)
+        elif record is None or record.attributes != state.attributes:
+            table.mark_created(ledger_id)
+        if record is not None and record.damaged:
+            table.mark_damaged(ledger_id, "is incomplete")
+        elif _is_truncated(state, size, table.options.page_size) or (summary is None and header is None):
+            table.mark_damaged(ledger_id, "is truncated or overwritten")
+        elif summary is None and size == fmt.HEADER_SIZE:
+            empty.append(ledger_id)
+    for ledger_id, record in records.items():
+        table.pending.add(ledger_id)
+        if trust_catalog:
+            table.ledgers[ledger_id] = FileState(record.attributes, record.summary)
+            table.mark_damaged(ledger_id, "is missing")
+    return empty
+
+
+def _is_truncated(state: FileState, size: int, page_size: int) -> bool:
+    if state.summary is None:
+        return size < fmt.HEADER_SIZE or (size - fmt.HEADER_SIZE) % page_size != 0
+    return max(0, size - fmt.HEADER_SIZE) < (state.summary.last + 1) * fmt.SLOT
+
+
+def _from_catalog(record: Record | None, header: LedgerData | None) -> LedgerData:
+    if record is None:  # created after the last checkpoint: replay supplies the key and the fence
+        return header or LedgerData()
+    data = ledger_data.decode(record.attributes)
+    return replace(data, fenced=True) if header is not None and header.fenced else data
+
+
+def _from_header(record: Record | None, header: LedgerData | None) -> LedgerData:
+    known = LedgerData() if record is None else ledger_data.decode(record.attributes)
+    if header is None:
+        return replace(known, fenced=True)  # it may have been
+    return replace(header, limbo=known.limbo, rewritten=known.rewritten)
+
+
+def _find_files(files: Files, directories: Sequence[str]) -> dict[int, str]:
+    """The directory of each ledger's file. Finishes Java's interrupted relocations (spec bookie-storage §7.5)."""
+    found: dict[int, str] = {}
+    copies = []
+    for directory in directories:
+        for ledger_id, path in fmt.list_files(files, directory):
+            if path.endswith(fmt.RELOCATED):
+                copies.append((ledger_id, directory, path))
+            else:
+                found.setdefault(ledger_id, directory)
+    for ledger_id, directory, path in copies:
+        if ledger_id in found:
+            files.unlink(path)
+        else:
+            files.rename(path, fmt.path_of(directory, ledger_id))
+            found[ledger_id] = directory
+        files.fsync_dir(path.rpartition("/")[0])
+    return found

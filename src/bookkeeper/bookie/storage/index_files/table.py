@@ -1,0 +1,340 @@
+"""The index files of all ledgers: opening, verifying, writing and syncing them.
+
+Write order. The catalog must never claim more than a crash would leave in a file:
+
+- Appended slots and headers are written, synced at the next checkpoint, and only then recorded in the catalog.
+- Before slots are overwritten, the catalog's checksum is withdrawn (`allow_overwrites`).
+- Before a file is emptied or removed, its record is.
+
+Threads. One thread makes all changes; any thread may look up. Both hold the ledger's lock while they use its file. No
+lock is held during a sync. An evicted file needs no sync, because `sync` opens it again.
+"""
+
+from __future__ import annotations
+
+import logging
+from bisect import bisect_right
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from ....errors import FatalBookieError
+from ....runtime import File, Runtime
+from ....runtime.locks import Lock
+from ..entry_log import format as log_format
+from ..entry_log.directories import LogDirectories, emptiest
+from ..index import ledger_data
+from . import format as fmt
+from .catalog import EMPTY, Catalog, Record, Summary
+from .pages import IndexFile, LruCache, PageCache
+
+log = logging.getLogger(__name__)
+
+LOCKS = 61
+
+
+class IndexOptions(NamedTuple):
+    """The directories and limits of the index."""
+
+    directories: Sequence[str]
+    logs: LogDirectories
+    page_size: int
+    page_limit: int
+    open_file_limit: int
+    header_version: int
+
+
+@dataclass(slots=True)
+class FileState:
+    """What is in memory for every ledger, whether or not its file is open."""
+
+    attributes: bytes
+    summary: Summary | None
+    directory: str | None = None
+    """None while there is no file."""
+    header_stale: bool = False
+    unsynced: bool = False
+
+
+class FileTable:
+    """All calls block."""
+
+    def __init__(self, runtime: Runtime, options: IndexOptions, catalog: Catalog) -> None:
+        self.runtime = runtime
+        self.options = options
+        self.catalog = catalog
+        self.ledgers: dict[int, FileState] = {}
+        self.pending: set[int] = set()
+        """Ledgers that the next `sync` must visit."""
+        self.damaged: set[int] = set()
+        """Ledgers that await repair. None of their slots can be trusted."""
+        self.incomplete: set[int] = set()
+        """Ledgers that a repair could not restore fully. Their empty slots prove nothing."""
+        self.damage_count = 0
+        self.entry_count = 0
+        """As of the last sync. Files from Java count once they have been opened."""
+        self.open_files: LruCache[int, IndexFile] = LruCache(options.open_file_limit)
+        self.pages: PageCache = LruCache(options.page_limit)
+        self._locks = [Lock() for _ in range(LOCKS)]
+        self._unsynced_directories: set[str] = set()
+        self._unchecked: set[int] = set()  # ledgers whose checksum was withdrawn since the last sync
+        self._failure: OSError | None = None
+
+    def lock(self, ledger_id: int) -> Lock:
+        return self._locks[ledger_id % LOCKS]
+
+    def path(self, ledger_id: int) -> str:
+        return fmt.path_of(self.ledgers[ledger_id].directory or self.options.directories[0], ledger_id)
+
+    def record(self, ledger_id: int) -> Record:
+        state = self.ledgers[ledger_id]
+        return Record(state.attributes, state.summary, self._is_unsound(ledger_id))
+
+    def _is_unsound(self, ledger_id: int) -> bool:
+        return ledger_id in self.damaged or ledger_id in self.incomplete
+
+    def mark_damaged(self, ledger_id: int, reason: str) -> None:
+        if ledger_id not in self.damaged:
+            log.error("index file %s %s and must be rebuilt from the entry logs", self.path(ledger_id), reason)
+            self.damaged.add(ledger_id)
+            self.damage_count += 1
+
+    def mark_unsynced(self, ledger_id: int) -> None:
+        self.ledgers[ledger_id].unsynced = True
+        self.pending.add(ledger_id)
+
+    def mark_created(self, ledger_id: int) -> None:
+        """The file's name, and those of its two parents, may not be durable."""
+        self.mark_unsynced(ledger_id)
+        self._unsynced_directories.update(self.path(ledger_id).rsplit("/", levels)[0] for levels in (1, 2, 3))
+
+    # --- opening: the caller holds the ledger's lock ---
+
+    def open(self, ledger_id: int) -> IndexFile | None:
+        """The ledger's file, if it has one. A file that fails verification is returned and marked as damaged."""
+        index = self.open_files.get(ledger_id)
+        if index is None and (file := self._open_raw(ledger_id)) is not None:
+            index = IndexFile(file, ledger_id, self.options.page_size, self.pages)
+            if ledger_id not in self.damaged:
+                if self._verify(ledger_id, index):
+                    self.incomplete.discard(ledger_id)
+                elif ledger_id not in self.incomplete:
+                    self.mark_damaged(ledger_id, "does not hold what was written")
+            self.open_files.put(ledger_id, index)
+        return index
+
+    def open_or_create(self, ledger_id: int) -> IndexFile:
+        index = self.open(ledger_id)
+        if index is None:
+            index = IndexFile(self._create(ledger_id), ledger_id, self.options.page_size, self.pages)
+            self.open_files.put(ledger_id, index)
+        return index
+
+    def _open_raw(self, ledger_id: int) -> File | None:
+        state = self.ledgers.get(ledger_id)
+        if state is None or state.directory is None:
+            return None
+        try:
+            return self.runtime.files.open(self.path(ledger_id), "r+")
+        except FileNotFoundError:
+            self.mark_damaged(ledger_id, "is missing")
+            self.open_files.discard(ledger_id)
+            state.directory = None
+            return None
+
+    def _create(self, ledger_id: int) -> File:
+        files, state = self.runtime.files, self.ledgers[ledger_id]
+        directory = emptiest(files, self.options.directories, ledger_id)
+        path = fmt.path_of(directory, ledger_id)
+        if not files.is_dir(directory):
+            raise FileNotFoundError(f"the index directory {directory} is missing: is its disk mounted?")
+        files.makedirs(path.rpartition("/")[0])
+        file = files.open(path, "w+")
+        try:
+            self._write_header(state, file)
+        except OSError:
+            files.unlink(path)
+            raise
+        state.directory = directory
+        self.mark_created(ledger_id)
+        return file
+
+    def _write_header(self, state: FileState, file: File) -> None:
+        file.pwrite(fmt.encode_header(ledger_data.decode(state.attributes), self.options.header_version), 0)
+        state.header_stale = False
+
+    def _verify(self, ledger_id: int, index: IndexFile) -> bool:
+        """Check a file against its summary, and adopt what an earlier process wrote after its last checkpoint."""
+        state = self.ledgers[ledger_id]
+        expected = state.summary
+        if expected is not None and expected.checksum == index.checksum:
+            return True
+        actual = index.summarize()
+        if expected is None:
+            if ledger_id in self.incomplete or index.file.size() > index.used_size:
+                return False  # Java never writes an empty page
+        else:
+            known = index.summarize(expected.last)
+            if known.entries < expected.entries or expected.checksum not in (None, known.checksum):
+                return False
+            highest = actual.last, index.read([actual.last])[0]
+            if actual.last > expected.last and self.misplaced(ledger_id, [highest]):
+                return False
+        state.summary = actual
+        self.mark_unsynced(ledger_id)
+        return True
+
+    def misplaced(self, ledger_id: int, places: Iterable[tuple[int, int]]) -> list[int]:
+        """The ids among (entry id, location) whose location does not hold that entry."""
+        wrong = []
+        current, file = None, None
+        for entry_id, location in places:
+            if log_format.log_of(location) != current:
+                current, file = log_format.log_of(location), None
+                with suppress(FileNotFoundError):
+                    file = self.runtime.files.open(self.options.logs.path(current))
+            ids = b"" if file is None else file.pread(log_format.MIN_ENTRY_SIZE, log_format.offset_of(location))
+            if ids != ledger_id.to_bytes(8) + entry_id.to_bytes(8):
+                wrong.append(entry_id)
+        return wrong
+
+    # --- changes ---
+
+    def set_attributes(self, ledger_id: int, attributes: bytes) -> None:
+        """Create or update a ledger. Its header is written by `sync` at the latest."""
+        state = self.ledgers.setdefault(ledger_id, FileState(attributes, EMPTY))
+        state.attributes, state.header_stale = attributes, True
+        self.mark_unsynced(ledger_id)
+
+    def allow_overwrites(self, ledger_ids: Iterable[int]) -> None:
+        """Withdraw checksums until the next `sync`: a crash may leave any mix of old and new slots."""
+        withdrawn = {}
+        for ledger_id in ledger_ids:
+            if ledger_id not in self._unchecked and (record := self.catalog.get(ledger_id)) and record.summary:
+                withdrawn[ledger_id] = record._replace(summary=record.summary._replace(checksum=None))
+        self.pending.update(withdrawn)
+        self.catalog.write(withdrawn)
+        self._unchecked.update(withdrawn)
+
+    def write(self, ledger_id: int, entry_ids: Sequence[int], locations: Sequence[int]) -> None:
+        """Set slots, given by strictly ascending id. A damaged file accepts them too."""
+        assert 0 <= entry_ids[0] <= entry_ids[-1] <= fmt.MAX_ENTRY_ID
+        with self.lock(ledger_id):
+            index, state = self.open_or_create(ledger_id), self.ledgers[ledger_id]
+            before = state.summary
+            self.mark_unsynced(ledger_id)
+            try:
+                filled = index.write(entry_ids, locations)
+            except OSError:
+                self.open_files.discard(ledger_id)
+                if before is not None and entry_ids[0] <= before.last:
+                    state.summary = before._replace(checksum=None)
+                raise
+            finally:
+                if not index.intact:
+                    self.mark_damaged(ledger_id, "changed on disk")
+            if before is None:
+                return
+            checksum: int | None = index.checksum
+            if self._is_unsound(ledger_id):  # an empty slot up to `last` may be a lost entry, which is counted already
+                filled, checksum = len(entry_ids) - bisect_right(entry_ids, before.last), None
+                self.open_files.discard(ledger_id)  # verify again: it may be complete now
+            state.summary = Summary(max(before.last, entry_ids[-1]), before.entries + filled, checksum)
+
+    def clear(self, ledger_ids: Collection[int]) -> None:
+        """Drop all entries of these ledgers, but keep their headers: a fence must survive a crash at any point."""
+        stored = {ledger_id: self.catalog.get(ledger_id) for ledger_id in ledger_ids}
+        self.catalog.write({ledger_id: Record(old.attributes, EMPTY) for ledger_id, old in stored.items() if old})
+        for ledger_id in ledger_ids:
+            with self.lock(ledger_id):
+                if (file := self._open_raw(ledger_id)) is not None:
+                    file.truncate(fmt.HEADER_SIZE)
+                self.ledgers[ledger_id].summary = EMPTY
+                self._forget(ledger_id)
+                self.pending.add(ledger_id)
+            if file is not None:
+                self._sync(file)  # or a crash could mix old slots with new ones
+
+    def remove(self, ledger_ids: Collection[int]) -> None:
+        """Delete ledgers; durable after `sync`."""
+        self.catalog.write(dict.fromkeys(ledger_ids))
+        for ledger_id in ledger_ids:
+            with self.lock(ledger_id):
+                with suppress(FileNotFoundError):
+                    self.runtime.files.unlink(self.path(ledger_id))
+                    self._unsynced_directories.add(self.path(ledger_id).rpartition("/")[0])
+                del self.ledgers[ledger_id]
+                self.pending.add(ledger_id)
+                self._forget(ledger_id)
+
+    def _forget(self, ledger_id: int) -> None:
+        self.open_files.discard(ledger_id)
+        self.damaged.discard(ledger_id)
+        self.incomplete.discard(ledger_id)
+
+    # --- durability ---
+
+    def sync(self) -> None:
+        """Write changed headers, sync the files and their names, then record them in the catalog."""
+        if self._failure is not None:
+            raise FatalBookieError(f"cannot sync the index: {self._failure}")
+        ledger_ids = sorted(self.pending)
+        self.pending.difference_update(ledger_ids)
+        self._unchecked.clear()
+        try:
+            for ledger_id in ledger_ids:
+                self._start_writeback(ledger_id)
+            records = {ledger_id: self._sync_ledger(ledger_id) for ledger_id in ledger_ids}
+            for directory in sorted(self._unsynced_directories):
+                self._sync(directory)
+            self._unsynced_directories.clear()
+            self.catalog.write(records)
+        except BaseException:
+            self.pending.update(ledger_ids)
+            raise
+        if ledger_ids:
+            self.count_entries()
+
+    def count_entries(self) -> None:
+        self.entry_count = sum(state.summary.entries for state in self.ledgers.values() if state.summary)
+
+    def _start_writeback(self, ledger_id: int) -> None:
+        """Queue all files for the disk before waiting for the first."""
+        state = self.ledgers.get(ledger_id)
+        if state is not None and state.unsynced:
+            with self.lock(ledger_id):
+                file = self._open_raw(ledger_id) or self._create(ledger_id)
+                if state.header_stale:
+                    self._write_header(state, file)
+            with file:
+                file.start_writeback(0, 0)
+
+    def _sync_ledger(self, ledger_id: int) -> Record | None:
+        state = self.ledgers.get(ledger_id)
+        if state is None:
+            return None
+        with self.lock(ledger_id):
+            file = self._open_raw(ledger_id) if state.unsynced else None
+            record, state.unsynced = self.record(ledger_id), False
+            self.pending.discard(ledger_id)
+        if file is not None:
+            with file:
+                self._sync(file)
+        return record
+
+    def _sync(self, target: File | str) -> None:
+        """Sync a file or directory. A failure is permanent, because a retry could report success for dropped pages."""
+        try:
+            if isinstance(target, str):
+                self.runtime.files.fsync_dir(target)
+            else:
+                target.fdatasync()
+        except OSError as error:
+            self._failure = error
+            raise FatalBookieError(f"cannot sync the index: {error}") from error
+
+    def close(self) -> None:
+        self.open_files.clear()
+        self.pages.clear()
+        self.catalog.close()

@@ -1,0 +1,158 @@
+"""InterleavedLedgerStorage and SortedLedgerStorage: an index file per ledger (spec bookie-storage §7).
+
+The two have the same files. Both buffer and sort entries here, because appending them one by one would be slow in
+Python; they differ only in the setting that sizes the buffer. All ledger directories form one pool of entry logs.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Sequence
+from dataclasses import replace
+
+from ...config import ServerConfiguration
+from ...runtime import Files, Runtime
+from ..file_names import current, mark_name
+from .api import LedgerStorage
+from .compaction import measure
+from .db_storage import directory_options, memory_budget
+from .directory_jobs import DirectoryOptions, Layout
+from .entry_log import format as log_format
+from .entry_log.directories import LogDirectories
+from .index import ledger_data
+from .index.api import IndexDamagedError
+from .index_files.catalog import Catalog, find_catalog
+from .index_files.format import MAX_ENTRY_ID, buckets
+from .index_files.index import FileIndex
+from .index_files.repair import Progress, repair
+from .index_files.table import FileState, FileTable, IndexOptions
+
+JAVA_MARK_SIZE = 16
+"""Java rewrites `lastMark` at every start, without our checksum. So its size shows which implementation ran last."""
+
+PAGE_CACHE_SHARE = 10
+DESCRIPTOR_SHARE = 4
+"""Index files get a quarter of the descriptors that connections cannot take."""
+
+
+class InterleavedLedgerStorage(LedgerStorage):
+    """Entries in shared entry logs, their locations and the ledgers' attributes in index files."""
+
+    name = "InterleavedLedgerStorage"
+
+    def __init__(self, runtime: Runtime, configuration: ServerConfiguration) -> None:
+        indexes = index_paths(configuration)
+        home = find_catalog(runtime.files, indexes) or indexes[0]
+        layout = Layout(log_paths(configuration), home, lambda: open_file_index(runtime, configuration))
+        super().__init__(runtime, configuration, self._options(runtime, configuration), [layout])
+
+    def _options(self, runtime: Runtime, config: ServerConfiguration) -> DirectoryOptions:
+        return directory_options(config, memory_budget(runtime, config), 1)
+
+    def add_entries(self, ledger_id: int, entry_ids: Sequence[int], entries: Sequence[bytes]) -> None:
+        self._check_ids(entry_ids)
+        super().add_entries(ledger_id, entry_ids, entries)
+
+    def add_mixed(self, ledger_ids: Sequence[int], entry_ids: Sequence[int], entries: Sequence[bytes]) -> None:
+        self._check_ids(entry_ids)
+        super().add_mixed(ledger_ids, entry_ids, entries)
+
+    def _check_ids(self, entry_ids: Sequence[int]) -> None:
+        """Refuse an entry before it is acknowledged: a flush that cannot index it would stop the bookie."""
+        if entry_ids and max(entry_ids) > MAX_ENTRY_ID:
+            raise OSError(
+                errno.EFBIG, f"{self.name} holds entry ids below 2^40, not {max(entry_ids)}: use DbLedgerStorage"
+            )
+
+
+class SortedLedgerStorage(InterleavedLedgerStorage):
+    """Java's default engine."""
+
+    name = "SortedLedgerStorage"
+
+    def _options(self, runtime: Runtime, config: ServerConfiguration) -> DirectoryOptions:
+        options = super()._options(runtime, config)
+        return replace(options, write_cache=min(options.write_cache, 2 * config.skipListSizeLimit))
+
+
+def log_paths(config: ServerConfiguration) -> list[str]:
+    return [current(root) for root in config.ledgerDirectories]
+
+
+def index_paths(config: ServerConfiguration) -> list[str]:
+    return [current(root) for root in config.indexDirectories or config.ledgerDirectories]
+
+
+def open_file_index(runtime: Runtime, config: ServerConfiguration, *, inspect: bool = False) -> FileIndex:
+    """Open the index; call `load` next. With `inspect`, loading creates no catalog and repairs nothing. Blocks."""
+    files = runtime.files
+    default_pages = max(1, memory_budget(runtime, config) // PAGE_CACHE_SHARE // config.pageSize)
+    options = IndexOptions(
+        directories=index_paths(config),
+        logs=LogDirectories(files, log_paths(config)),
+        page_size=config.pageSize,
+        page_limit=config.pageLimit if config.pageLimit > 0 else default_pages,
+        open_file_limit=_open_file_limit(config, runtime.open_files_limit()),
+        header_version=config.fileInfoFormatVersionToWrite,
+    )
+    for directory in () if inspect else options.directories:
+        files.makedirs(directory)
+    after_java = any(len(mark) == JAVA_MARK_SIZE for mark in _marks(files, config))
+    catalog = Catalog(runtime, options.directories, config.pageSize, create=not inspect)
+    table = FileTable(runtime, options, catalog)
+    return FileIndex(table, trust_catalog=catalog.existed and not after_java, inspect=inspect)
+
+
+def _open_file_limit(config: ServerConfiguration, descriptors: int) -> int:
+    reserved = config.reservedFileDescriptors or min(descriptors // 2, 1024)  # as in `sharing.admission`
+    available = max(1, max(reserved, descriptors - config.maxConnections) // DESCRIPTOR_SHARE)
+    return min(config.openFileLimit, available) if config.openFileLimit > 0 else available
+
+
+def _marks(files: Files, config: ServerConfiguration) -> list[bytes]:
+    journals = len(config.journalDirectories)
+    paths = [f"{path}/{mark_name(number, journals)}" for path in log_paths(config) for number in range(journals)]
+    return [files.read_bytes(path) for path in paths if files.exists(path)]
+
+
+def is_index_lost(files: Files, config: ServerConfiguration) -> bool:
+    """Whether the index lacks what an earlier run must have left. Blocks.
+
+    We always leave a catalog. Java leaves subdirectories once a checkpoint has covered an entry.
+    """
+    indexes, marks = index_paths(config), _marks(files, config)
+    if find_catalog(files, indexes) is not None:
+        return False
+    if any(len(mark) > JAVA_MARK_SIZE for mark in marks):
+        return True
+    if not any(map(any, marks)) or any(buckets(files, path) for path in indexes):
+        return False
+    return any(size > log_format.HEADER_SIZE for size in LogDirectories(files, log_paths(config)).sizes().values())
+
+
+def reconcile(runtime: Runtime, config: ServerConfiguration, progress: Progress) -> None:
+    """Make the index agree with the entry logs after files were lost. The caller puts all ledgers in limbo.
+
+    A missing catalog is not created here, so an interrupted call starts again. Blocks.
+    """
+    index = open_file_index(runtime, config, inspect=True)
+    try:
+        index.load()
+        table = index.table
+        logs = table.options.logs.sizes()
+        if not table.catalog.existed:
+            fenced = ledger_data.encode(ledger_data.LedgerData(fenced=True))
+            for log_id in (log_id for log_id, size in logs.items() if size > log_format.HEADER_SIZE):
+                for ledger_id in measure(runtime.files, table.options.logs.path(log_id), log_id, runtime.give_way):
+                    table.ledgers.setdefault(ledger_id, FileState(fenced, None))
+            table.damaged.update(table.ledgers)
+        for ledger_id in table.ledgers:
+            try:
+                if any(log_format.log_of(location) not in logs for _, location in index.places(ledger_id, 0)):
+                    table.mark_damaged(ledger_id, "points into a missing entry log")
+            except IndexDamagedError:
+                continue  # marked already
+        repair(table, progress, accept_loss=True)
+        index.sync()
+    finally:
+        index.close()

@@ -1,0 +1,162 @@
+"""Commands that convert a stopped bookie to another storage engine, and rebuild its index files."""
+
+from __future__ import annotations
+
+import base64
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from typing import Annotated, TypeVar
+
+import typer
+
+from ....bookie.offline.conversion import convert
+from ....bookie.offline.regeneration import count_records, regenerate
+from ....bookie.storage.engines import DB, SORTED, java_class
+from ....bookie.storage.index_files.repair import Progress
+from ....errors import BookieError, NoSuchLedger
+from ....protocol.digest import master_key
+from ....runtime import Runtime
+from ...options import JsonOption
+from ...output import EXIT_USAGE, counted, entries_text, execute, fail, print_json, remark
+from ...settings import ConfOption
+from ..places import configured, configured_for_removal
+from .place import Place, announce_files, exclusive, place_of
+
+T = TypeVar("T")
+
+PROGRESS_SECONDS = 2.0
+
+
+def convert_to_db_storage(conf: ConfOption = None, as_json: JsonOption = False) -> None:
+    """Convert a stopped bookie from Sorted or Interleaved storage to DbLedgerStorage.
+
+    With several ledger directories, entries are copied to the directory that their ledger maps to, which needs free
+    space. If the command is interrupted, run it again.
+    """
+    _convert(conf, DB, as_json)
+
+
+def convert_to_interleaved_storage(conf: ConfOption = None, as_json: JsonOption = False) -> None:
+    """Convert a stopped bookie from DbLedgerStorage to the index files of Sorted and Interleaved storage.
+
+    The old databases are kept as `ledgers.backup` and `locations.backup`. If the command is interrupted, run it again.
+    """
+    _convert(conf, SORTED, as_json)
+
+
+def _convert(conf: Path | None, target: str, as_json: bool) -> None:
+    config = configured_for_removal(conf)
+    announce_files(config, "the storage index")
+
+    async def work(runtime: Runtime) -> tuple[int, int] | None:
+        async with place_of(runtime, config) as place:
+            await place.check_stopped()
+            place.check_directories(runtime)
+        with exclusive(config):
+            return await _with_progress(runtime, lambda progress: convert(runtime, config, target, progress))
+
+    converted = execute(work)
+    ledgers, entries = converted or (0, 0)
+    if as_json:
+        print_json({"ledgerStorageClass": java_class(target), "ledgers": ledgers, "entries": entries})
+        return
+    if converted:
+        print(f"Converted {counted(ledgers, 'ledger')} with {entries_text(entries)}")
+    print(f"The directories are ready for ledgerStorageClass={java_class(target)}")
+    print("Put that line in the bookie's settings before you start it")
+
+
+async def _with_progress(runtime: Runtime, work: Callable[[Progress], T]) -> T:
+    """Run `work` on a thread. After Ctrl-C, its next progress report raises."""
+    interrupted, due = False, runtime.now()
+
+    def progress(step: str) -> None:
+        nonlocal due
+        if interrupted:
+            raise InterruptedError("interrupted")
+        if runtime.now() >= due:
+            due = runtime.now() + PROGRESS_SECONDS
+            remark(step)
+
+    workers = runtime.workers("index")
+    try:
+        return await workers.submit(work, progress)
+    finally:
+        interrupted = True
+        await workers.close()
+
+
+LedgerIdsOption = Annotated[
+    list[str], typer.Option("--ledgerIds", "-ledgerIds", "-l", help="Ledger ids, separated by commas.")
+]
+PasswordOption = Annotated[
+    str | None, typer.Option("--password", "-password", "-p", help="Ledger password. Default: from the metadata.")
+]
+Base64Option = Annotated[str | None, typer.Option("--b64password", "-b64password", "-b", help="The same, in base64.")]
+DryRunOption = Annotated[
+    bool, typer.Option("--dryRun", "-dryRun", "--dry-run", "-d", help="Only count the ledgers' records in the logs.")
+]
+
+
+def regenerate_interleaved_storage_index_file(
+    ledger_ids: LedgerIdsOption,
+    conf: ConfOption = None,
+    password: PasswordOption = None,
+    b64password: Base64Option = None,
+    dry_run: DryRunOption = False,
+    as_json: JsonOption = False,
+) -> None:
+    """Rebuild index files of a stopped bookie with Sorted or Interleaved storage from its entry logs.
+
+    A bookie repairs the damage that it can detect by itself. Use this for files that were damaged or deleted under a
+    Java bookie. A ledger whose fenced flag is lost is fenced. If the command is interrupted, run it again.
+    """
+    ids, given = _parse_ids(ledger_ids), _parse_password(password, b64password)
+    config = configured(conf)
+
+    async def work(runtime: Runtime) -> dict[int, int]:
+        async with place_of(runtime, config) as place:
+            await place.check_stopped()
+            place.check_directories(runtime)
+            keys = {ledger_id: await _master_key(place, ledger_id, given) for ledger_id in ids}
+        tool = count_records if dry_run else regenerate
+        with exclusive(config):
+            return await _with_progress(runtime, lambda progress: tool(runtime, config, keys, progress))
+
+    counts = execute(work)
+    if as_json:
+        print_json({"dry_run": dry_run, "entries": {str(ledger_id): count for ledger_id, count in counts.items()}})
+        return
+    for ledger_id, count in counts.items():
+        print(f"ledger {ledger_id}: {'found' if dry_run else 'indexed'} {entries_text(count)}")
+
+
+def _parse_ids(values: list[str]) -> list[int]:
+    words = [word.strip() for value in values for word in value.split(",")]
+    if not all(word.isdecimal() and len(word) < 20 and int(word) < 1 << 63 for word in words):
+        fail(f"--ledgerIds takes decimal ledger ids separated by commas, not {','.join(values)!r}", EXIT_USAGE)
+    return list(map(int, words))
+
+
+def _parse_password(password: str | None, b64password: str | None) -> bytes | None:
+    if b64password is None:
+        return None if password is None else os.fsencode(password)
+    if password is not None:
+        fail("pass either --password or --b64password", EXIT_USAGE)
+    try:
+        return base64.b64decode(b64password, validate=True)
+    except ValueError:
+        fail("--b64password is not valid base64", EXIT_USAGE)
+
+
+async def _master_key(place: Place, ledger_id: int, given: bytes | None) -> bytes:
+    """A wrong key would make recovery of the ledger fail. Without one, the bookie adopts the next key it gets."""
+    stored = None
+    with suppress(NoSuchLedger):
+        stored = (await place.driver.ledgers.read(ledger_id)).value.password
+    if None not in (given, stored) and given != stored:
+        raise BookieError(f"the password is not that of ledger {ledger_id}: omit it to use the ledger's metadata")
+    password = stored if given is None else given
+    return b"" if password is None else master_key(password)
