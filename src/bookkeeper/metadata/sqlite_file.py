@@ -163,6 +163,9 @@ class SqliteFile:
                 "if the file was lost, run `bookkeeper metadata restore FILE`; "
                 "for a new cluster, run `bookkeeper shell initnewcluster`"
             )
+        if create:
+            with contextlib.suppress(OSError):  # the file holds ledger passwords; SQLite reports any real problem
+                os.close(os.open(self.path, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o660))
         try:
             db = sqlite3.connect(
                 self.path, timeout=busy_timeout_ms / 1000, isolation_level=None, check_same_thread=False
@@ -205,6 +208,7 @@ class SqliteFile:
                 "use a local file system"
             )
         db.execute("PRAGMA synchronous=FULL")
+        db.execute("PRAGMA fullfsync=ON")  # on macOS, fsync does not flush the drive's cache
         db.setlimit(sqlite3.SQLITE_LIMIT_LENGTH, LARGEST_RECORD)
         db.execute("BEGIN IMMEDIATE")
         found = db.execute("PRAGMA user_version").fetchone()[0]
