@@ -3,7 +3,7 @@
 The seed fixes the order of the scenarios and their random choices. Timing is real, so runs are similar, not identical.
 
 proxy, disks, process, launcher   fault injection
-ensemble, cluster                 three ZooKeeper servers, four bookies with autorecovery, two client processes
+ensemble, etcd, cluster           three ZooKeeper or etcd servers, four bookies with autorecovery, two client processes
 workload, history, checker        what clients write, what was acknowledged, and whether it is still there
 faults, procedures                the scenarios
 campaign                          draws scenarios and checks after each

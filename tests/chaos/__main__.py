@@ -32,10 +32,19 @@ def main():
     parser.add_argument("--minutes", type=float, default=10, help="start no further step after this time")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--revert", choices=reverts.REVERTS, help="disable a safeguard; the campaign must then fail")
+    parser.add_argument("--store", choices=campaign.STORES, default="zookeeper")
     options = parser.parse_args()
+    if options.store == "etcd" and not (shutil.which("etcd") and shutil.which("etcdctl")):
+        parser.error("--store etcd needs etcd and etcdctl on PATH")
+    if options.store != "etcd" and any(set(each) & set(campaign.ETCD_ONLY) for each in options.steps):
+        parser.error("this scenario needs --store etcd")
 
     for name in list(os.environ):  # no setting of the caller may point a command at another cluster
-        if name.startswith("BK_") or name in ("BOOKIE_CONF", "BOOKKEEPER_URI", "BOOKKEEPER_NAMESPACE"):
+        if name.startswith(("BK_", "ETCD_", "ETCDCTL_")) or name in (
+            "BOOKIE_CONF",
+            "BOOKKEEPER_URI",
+            "BOOKKEEPER_NAMESPACE",
+        ):
             del os.environ[name]
     os.environ[reverts.VARIABLE] = options.revert or ""
     reverts.apply()
@@ -44,9 +53,10 @@ def main():
     print(f"seed {options.seed}, logs in {root} (kept on failure)", flush=True)
     if campaign.UNAVAILABLE:
         print(f"skipped without root and loop devices: {', '.join(campaign.UNAVAILABLE)}")
-    steps = options.steps or campaign.schedule(options.seed)
+    steps = options.steps or campaign.schedule(options.seed, options.store)
+    seconds = math.inf if options.steps else options.minutes * 60
     try:
-        print(uvloop.run(campaign.run(root, options.seed, steps, math.inf if options.steps else options.minutes * 60)))
+        print(uvloop.run(campaign.run(root, options.seed, steps, seconds, options.store)))
     except Violation as violation:
         print(f"DATA LOSS: {violation}")
         return 1

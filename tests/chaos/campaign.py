@@ -4,10 +4,13 @@ import asyncio
 import random
 import time
 
-from . import disks, faults, procedures
+from . import disks, etcd, faults, procedures
 from .cluster import Cluster
+from .ensemble import Ensemble
 
-BACKGROUND = (faults.lagging_follower, faults.leader_loss, faults.reset_connections, faults.pause_zookeeper_server)
+STORES = {"zookeeper": Ensemble, "etcd": etcd.EtcdEnsemble}
+
+BACKGROUND = (faults.lagging_follower, faults.leader_loss, faults.reset_connections, faults.pause_store_server)
 """Faults that also run concurrently with a scenario of `COMBINABLE`."""
 
 COMBINABLE = (
@@ -37,7 +40,7 @@ EXCLUSIVE = (
     faults.power_loss,
     faults.sync_error,
     faults.sync_stall,
-    faults.zookeeper_outage,
+    faults.store_outage,
     procedures.rolling_restart,
     procedures.rebuild_indexes,
     procedures.back_up_and_restore,
@@ -45,23 +48,27 @@ EXCLUSIVE = (
     procedures.wrong_commands,
 )
 
-SCENARIOS = {each.__name__: each for each in FIRST + BACKGROUND + COMBINABLE + EXCLUSIVE}
+ETCD_ONLY = (etcd.compact_behind_watchers,)
+
+SCENARIOS = {each.__name__: each for each in FIRST + BACKGROUND + COMBINABLE + EXCLUSIVE + ETCD_ONLY}
 UNAVAILABLE = {"ext4": (), "tmpfs": ("power_loss",), "directory": ("power_loss", "full_disk")}[disks.KIND]
 STEP_SECONDS = 900
 
 
-def schedule(seed):
+def schedule(seed, store="zookeeper"):
     """Endless steps, each a list of scenarios that run concurrently. Every round has each scenario once."""
     rng = random.Random(seed)
-    rest = [each for name, each in SCENARIOS.items() if each not in FIRST and name not in UNAVAILABLE]
+    rest = [each for name, each in SCENARIOS.items() if each not in FIRST + ETCD_ONLY and name not in UNAVAILABLE]
     while True:
+        if store == "etcd":
+            yield list(ETCD_ONLY)
         for scenario in rng.sample(FIRST, len(FIRST)) + rng.sample(rest, len(rest)):
             yield [scenario, rng.choice(BACKGROUND)] if scenario in COMBINABLE and rng.random() < 0.6 else [scenario]
 
 
-async def run(root, seed, steps, seconds):
+async def run(root, seed, steps, seconds, store="zookeeper"):
     """Returns a summary. Raises `Violation` if data is lost, and other errors if the cluster does not recover."""
-    cluster, rng, count = Cluster(root), random.Random(seed), 0
+    cluster, rng, count = Cluster(root, STORES[store]), random.Random(seed), 0
     try:
         await cluster.start(rng)
         started = time.monotonic()

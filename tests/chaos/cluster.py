@@ -99,18 +99,18 @@ class Client(Process):
 
 
 class Cluster:
-    def __init__(self, root):
+    def __init__(self, root, ensemble=Ensemble):
         self.root = root
-        self.zookeeper = Ensemble(root)
+        self.store = ensemble(root)
         self.history = History(root / "history.jsonl")
-        self.checker = Checker(self.zookeeper.uri, self.history)
-        self.bookies = [Bookie(root, number, self.zookeeper) for number in range(1, 5)]
-        self.clients = [Client(root, protocol, self.zookeeper, self.history) for protocol in ("v2", "v3")]
+        self.checker = Checker(self.store.uri, self.history)
+        self.bookies = [Bookie(root, number, self.store) for number in range(1, 5)]
+        self.clients = [Client(root, protocol, self.store, self.history) for protocol in ("v2", "v3")]
         self._commands = itertools.count()
         (root / "commands").mkdir()
 
     async def start(self, rng):
-        await asyncio.gather(self.zookeeper.start(), *(disk.create() for each in self.bookies for disk in each.disks))
+        await asyncio.gather(self.store.start(), *(disk.create() for each in self.bookies for disk in each.disks))
         await self.run("shell", "initnewcluster")
         await self.start_bookies()
         async with self.connect() as client, bookkeeper.open_namespace(NAMESPACE, client=client, create=True):
@@ -120,7 +120,7 @@ class Cluster:
         await self.settle()
 
     async def close(self):
-        await asyncio.gather(*(each.kill() for each in self.clients + self.bookies), self.zookeeper.stop())
+        await asyncio.gather(*(each.kill() for each in self.clients + self.bookies), self.store.stop())
         await asyncio.gather(*(disk.unmount() for each in self.bookies for disk in each.disks))
 
     async def start_bookies(self):
@@ -137,7 +137,7 @@ class Cluster:
             each.start(rng)
 
     def connect(self):
-        return bookkeeper.connect(self.zookeeper.uri)
+        return bookkeeper.connect(self.store.uri)
 
     @contextlib.asynccontextmanager
     async def wide_ledgers(self, count, write_quorum, ack_quorum):
@@ -157,7 +157,7 @@ class Cluster:
     async def attempt(self, *words):
         """Run a `bookkeeper` command; returns its exit code and output."""
         command = Process(self.root / "commands" / f"{next(self._commands)}-{words[0]}-{words[1]}.log")
-        command.spawn(*LAUNCHER, *words, BOOKKEEPER_URI=self.zookeeper.uri)
+        command.spawn(*LAUNCHER, *words, BOOKKEEPER_URI=self.store.uri)
         try:
             return await command.exit_code(), command.output()
         finally:
@@ -191,7 +191,7 @@ class Cluster:
 
     async def settle(self):
         """Wait until all bookies are writable and the clients make progress."""
-        await self.zookeeper.start()
+        await self.store.start()
         async with self.connect() as client:
 
             async def writable():

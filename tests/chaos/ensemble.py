@@ -60,18 +60,26 @@ class Server(Process):
 
 
 class Ensemble:
+    scheme, server_class, data_directory = "zk", Server, "version-2"
+
     def __init__(self, root):
-        self.servers = [Server(root, number) for number in (1, 2, 3)]
+        self.servers = [self.server_class(root, number) for number in (1, 2, 3)]
         for server in self.servers:
             server.configure(self.servers)
-        self.uri = f"zk://{';'.join(server.address for server in self.servers)}/ledgers"
+        self.uri = self.uri_of(*self.servers)
         self._proxies = [link for server in self.servers for link in server.links]
+
+    def uri_of(self, *servers):
+        return f"{self.scheme}://{';'.join(f'127.0.0.1:{server.port}' for server in servers)}/ledgers"
+
+    def namespace_at(self, server, path):
+        return f"distributedlog://{server.address}{path}"
 
     def route(self):
         """Separate proxies to the servers, to cut off one process; and the URI that leads through them."""
         proxies = [Proxy(free_port(), ("127.0.0.1", server.port)) for server in self.servers]
         self._proxies += proxies
-        return proxies, f"zk://{';'.join(f'127.0.0.1:{proxy.port}' for proxy in proxies)}/ledgers"
+        return proxies, self.uri_of(*proxies)
 
     async def start(self):
         """Start the servers that are not running, and wait until all have joined."""
@@ -92,14 +100,14 @@ class Ensemble:
         async def matching():
             return [server for server in self.servers if await server.has_role(role)]
 
-        return await until(matching, f"a ZooKeeper {role}")
+        return await until(matching, f"a {role}")
 
     async def snapshot(self):
         """Copy the data directories, as a volume snapshot would."""
-        await self._copy("version-2", "snapshot")
+        await self._copy(self.data_directory, "snapshot")
 
     async def roll_back(self):
-        await self._copy("snapshot", "version-2")
+        await self._copy("snapshot", self.data_directory)
 
     async def _copy(self, source, target):
         await self.stop()

@@ -1,4 +1,4 @@
-"""Faults of processes, networks, disks and ZooKeeper. Each scenario ends with its fault removed."""
+"""Faults of processes, networks, disks and the metadata store. Each scenario ends with its fault removed."""
 
 import asyncio
 import contextlib
@@ -104,7 +104,7 @@ async def step_clock(cluster, rng):
 
 
 async def partition(cluster, rng):
-    """Cuts off one or two bookies, or cuts a process off from ZooKeeper; in one direction or both."""
+    """Cuts off one or two bookies, or cuts a process off from the store; in one direction or both."""
     bookies = [each.proxy for each in rng.sample(cluster.bookies, rng.randint(1, 2))]
     for proxies in (bookies, rng.choice(cluster.bookies + cluster.clients).route):
         directions = rng.choice([[REQUESTS], [RESPONSES], [REQUESTS, RESPONSES]])
@@ -197,24 +197,24 @@ async def sync_stall(cluster, rng):
         bookie.trigger.unlink()
 
 
-# --- ZooKeeper ---
+# --- metadata store ---
 
 
 async def lagging_follower(cluster, rng):
-    with rng.choice(await cluster.zookeeper.with_role("follower")).lagging():
+    with rng.choice(await cluster.store.with_role("follower")).lagging():
         await asyncio.sleep(rng.uniform(2, 8))
 
 
 async def take_over_during_lag(cluster, rng):
     """A standby sees a new segment through the leader, and looks up its ledger on a follower that lags."""
-    leader = rng.choice(await cluster.zookeeper.with_role("leader"))
-    follower = rng.choice(await cluster.zookeeper.with_role("follower"))
+    leader = rng.choice(await cluster.store.with_role("leader"))
+    follower = rng.choice(await cluster.store.with_role("follower"))
     name = f"take-over-{uuid.uuid4().hex[:8]}"
     async with (
-        bookkeeper.connect(f"zk://{leader.address}/ledgers") as current,
-        bookkeeper.connect(f"zk://{follower.address}/ledgers") as behind,
+        bookkeeper.connect(cluster.store.uri_of(leader)) as current,
+        bookkeeper.connect(cluster.store.uri_of(follower)) as behind,
         bookkeeper.open_namespace(NAMESPACE, client=current) as owner,
-        bookkeeper.open_namespace(f"distributedlog://{leader.address}{NAMESPACE}", client=behind) as standby,
+        bookkeeper.open_namespace(cluster.store.namespace_at(leader, NAMESPACE), client=behind) as standby,
     ):
 
         async def write(namespace):
@@ -231,17 +231,17 @@ async def take_over_during_lag(cluster, rng):
 
 
 async def leader_loss(cluster, rng):
-    await rng.choice(await cluster.zookeeper.with_role("leader")).kill()
+    await rng.choice(await cluster.store.with_role("leader")).kill()
     await asyncio.sleep(rng.uniform(1, 6))
-    await cluster.zookeeper.start()
+    await cluster.store.start()
 
 
-async def pause_zookeeper_server(cluster, rng):
-    with rng.choice(cluster.zookeeper.servers).paused():
+async def pause_store_server(cluster, rng):
+    with rng.choice(cluster.store.servers).paused():
         await asyncio.sleep(rng.uniform(3, 15))
 
 
-async def zookeeper_outage(cluster, rng):
-    await cluster.zookeeper.stop()
+async def store_outage(cluster, rng):
+    await cluster.store.stop()
     await asyncio.sleep(rng.uniform(2, 25))
-    await cluster.zookeeper.start()
+    await cluster.store.start()

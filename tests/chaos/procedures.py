@@ -82,7 +82,7 @@ async def back_up_and_restore(cluster, rng):
     async with cluster.clients_stopped(rng):
         await cluster.stop_bookies()
         await cluster.run("metadata", "backup", backup)
-        await asyncio.to_thread(cluster.zookeeper.delete_all, "/ledgers", NAMESPACE)
+        await asyncio.to_thread(cluster.store.delete_all, "/ledgers", NAMESPACE)
         await cluster.run("metadata", "restore", backup)
         await cluster.start_bookies()
         await cluster.run("metadata", "resume-gc", "--force")
@@ -105,10 +105,10 @@ async def _rolled_back(cluster, rng):
     """ZooKeeper is restored to its state before the block, from a copy of its own files."""
     async with cluster.clients_stopped(rng):
         await cluster.repaired()
-        await cluster.zookeeper.snapshot()
+        await cluster.store.snapshot()
         yield
         await cluster.stop_bookies()
-        await cluster.zookeeper.roll_back()
+        await cluster.store.roll_back()
         await cluster.start_bookies()
         _, report = await cluster.attempt("doctor", "--json")
         if "metadata-restored" in report:
@@ -118,13 +118,13 @@ async def _rolled_back(cluster, rng):
 async def reinitialise_metadata(cluster, rng):
     """The root is deleted under running bookies, and a set-up job creates a new cluster in its place."""
     async with _rolled_back(cluster, rng):
-        await asyncio.to_thread(cluster.zookeeper.delete_all, "/ledgers")
+        await asyncio.to_thread(cluster.store.delete_all, "/ledgers")
         code, _ = await cluster.attempt("shell", "initnewcluster")
         if code != 0:  # a bookie has recreated part of the root; this time the job gets there first
             with contextlib.ExitStack() as stack:
                 for bookie in cluster.bookies:
                     stack.enter_context(bookie.paused())
-                await asyncio.to_thread(cluster.zookeeper.delete_all, "/ledgers")
+                await asyncio.to_thread(cluster.store.delete_all, "/ledgers")
                 await cluster.run("shell", "initnewcluster")
         await asyncio.sleep(COLLECTION_SECONDS)
         assert any(each.running for each in cluster.bookies), "no bookie stayed up to collect garbage"

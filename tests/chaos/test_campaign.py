@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+from tests.support.programs import require
+
 from .process import REPOSITORY
 
 pytestmark = [pytest.mark.long, pytest.mark.zookeeper]
@@ -61,7 +63,13 @@ def test_emptied_bookies():
 
 def test_zookeeper_faults():
     """RT-19."""
-    survives("leader_loss", "zookeeper_outage", "pause_zookeeper_server", "take_over_during_lag")
+    survives("leader_loss", "store_outage", "pause_store_server", "take_over_during_lag")
+
+
+def test_etcd_faults():
+    require("etcd")
+    steps = ("compact_behind_watchers", "leader_loss+kill_bookies", "pause_store_server", "take_over_during_lag")
+    survives("--store", "etcd", *steps)
 
 
 def test_maintenance():
