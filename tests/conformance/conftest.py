@@ -22,10 +22,13 @@ LONG_ON = {
 }
 """Slow tests, and the stores on which only `make test-long` runs them."""
 
+LONG_ON_ETCD = ("test_streams.py", "test_stream_namespaces.py", "test_stream_retention.py")
+"""These use the store only through the tree, whose own tests always run."""
+
 
 def pytest_itemcollected(item):
-    stores = LONG_ON.get(item.originalname)
-    if stores and item.callspec.params["new_store"] in stores:
+    store = item.callspec.params.get("new_store") if hasattr(item, "callspec") else None
+    if store in LONG_ON.get(item.originalname, ()) or (store == ETCD and item.path.name in LONG_ON_ETCD):
         item.add_marker(pytest.mark.long)
 
 

@@ -194,9 +194,7 @@ def _tls(conf: Mapping[str, Any]) -> TlsContext | None:
     from ...security.tls import TlsContext, TlsOptions
 
     options = TlsOptions(key_store=key, certificate=certificate, trust_store=authority, refresh_seconds=1)
-    context = TlsContext(options, server=False)
-    context.current()
-    return context
+    return TlsContext(options, server=False)
 
 
 def _credentials(conf: Mapping[str, Any]) -> Fields | None:
