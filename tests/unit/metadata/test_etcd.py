@@ -182,6 +182,21 @@ async def test_a_delayed_commit_cannot_resurrect_a_ledger(store):
     assert await listed(driver) == []
 
 
+async def test_a_read_after_a_cancelled_write_shows_its_final_outcome(store):
+    driver, seen = await store.open(), []
+
+    async def give_up(_):
+        creating.cancel()
+        await asyncio.wait([creating])
+        seen.append(await driver.tree.get("/cancelled"))
+
+    intercept(driver, give_up)
+    creating = asyncio.create_task(driver.tree.create("/cancelled"))
+    await until(lambda: seen)
+    await driver.tree.create("/next")
+    assert seen == [await driver.tree.get("/cancelled")]
+
+
 async def test_an_expired_lease_fails_only_the_call_that_needs_it(store):
     driver = await store.open()
     await driver.tree.make("/locks")

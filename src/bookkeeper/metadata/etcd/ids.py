@@ -132,7 +132,7 @@ class EtcdIds(LedgerIds):
             elif version < FIRST_ID:
                 out_of_reach = ledger_id
         if out_of_reach:
-            log.warning("Java's id generator for etcd cannot skip to ledger %d; see docs/etcd.md", out_of_reach)
+            log.warning("Java clients, if any, could reuse ledger ids such as %d; see docs/etcd.md", out_of_reach)
         while behind := [bucket for bucket, target in targets.items() if versions.get(bucket, 0) < target]:
             write = partial(self._update, "buckets/", dict.fromkeys(behind[:100], b""))
             await concurrently(write() for _ in range(BUCKET_WRITES_IN_FLIGHT))

@@ -84,6 +84,7 @@ class EtcdStore(RecordStore):
         self._watches = Watches(connection, layout, runtime, lambda changes: self.on_changes(changes))
         self._topic_revisions: dict[Topic, tuple[tuple[int, int], int]] = {}
         self._fence = self._new_fence()
+        self._committing = False
         self._unsettled: bytes | None = None
         self._fencing = asyncio.Lock()
 
@@ -135,6 +136,10 @@ class EtcdStore(RecordStore):
                 return await future
             except _Conflict:
                 await asyncio.sleep(CONFLICT_BACKOFF.jittered(conflicts, self._random))
+            except asyncio.CancelledError:
+                if write and self._committing:  # the caller's next read must not overtake this commit
+                    self._unsettled = self._fence
+                raise
         raise ServiceUnavailable("other clients keep changing the same etcd keys")
 
     async def _serve(self, queue: _Queue, write: bool) -> None:
@@ -199,7 +204,7 @@ class EtcdStore(RecordStore):
         return (commit, included, deferred) if loaded else None
 
     async def _commit(self, commit: Commit, revision: int, calls: list[_Call]) -> None:
-        fence = self._fence
+        fence, self._committing = self._fence, True
         try:
             response = await self.connection.call(TXN, commit.request(revision, fence), write=True)
         except MetadataError as error:
@@ -208,6 +213,8 @@ class EtcdStore(RecordStore):
             for call in calls:
                 call.fail(_Conflict() if isinstance(error, SessionLost) and not call.leased else copy_of(error))
             return
+        finally:
+            self._committing = False
         succeeded, committed = response.succeeded, response.header.revision
         for call in calls:
             if not succeeded:
