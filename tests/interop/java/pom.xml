@@ -52,4 +52,17 @@
       <version>1.1.10.7</version>
     </dependency>
   </dependencies>
+  <profiles>
+    <!-- Selected by PEER_ETCD=1, which has its own jar directory. The driver's shaded jetcd is not published. -->
+    <profile>
+      <id>etcd</id>
+      <dependencies>
+        <dependency>
+          <groupId>io.etcd</groupId>
+          <artifactId>jetcd-core</artifactId>
+          <version>0.7.7</version>
+        </dependency>
+      </dependencies>
+    </profile>
+  </profiles>
 </project>
