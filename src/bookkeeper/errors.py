@@ -142,7 +142,7 @@ class AccessError(BKError):
 
 
 class UnauthorizedError(AccessError):
-    """Wrong password, or the connection is not authenticated."""
+    """Wrong ledger password, or the bookie requires TLS or authentication."""
 
     code = -102
 

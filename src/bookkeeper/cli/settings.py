@@ -21,6 +21,7 @@ from ..config import ClientConfiguration, ServerConfiguration, StoreSettings
 from ..errors import ConfigurationError
 from ..metadata.uri import configured_service_uri, parse_service_uri
 from ..properties import Properties, read_text
+from ..security import jaas
 from .output import EXIT_USAGE, fail, remark
 
 ADDRESS_KEYS = ("metadataServiceUri", "zkServers", "zkLedgersRootPath")
@@ -125,7 +126,8 @@ class ClusterOptions:
         """The client settings that were given, as text for other processes: with secrets, without the address."""
         self.client_settings()
         keys = ClientConfiguration.model_fields.keys() - set(ADDRESS_KEYS)
-        return {key: value for key, value in self.sources.values.items() if key in keys and value}
+        values = {key: value for key, value in self.sources.values.items() if key in keys and value}
+        return jaas.settings_in(os.environ) | values  # executors do not inherit BOOKIE_EXTRA_OPTS
 
     def address(self) -> str:
         """The metadata service URI."""
