@@ -15,9 +15,8 @@ from .journal.journal import Journal
 from .journal.journals import Journals
 from .journal.last_mark import MarkFiles
 from .ledgers import LedgerTable
-from .node.compaction_switch import CompactionSwitch
 from .node.directories import Directories
-from .node.disks import DiskMonitor, DiskVerdict, journal_bytes
+from .node.disks import DiskMonitor, journal_bytes
 from .node.exit_code import ExitCode
 from .node.identity import Identity
 from .node.mode import BookieState
@@ -111,18 +110,3 @@ def build_journals(
         journal.growth.watch(journal_bytes(config) // 2, disks.look_soon)
         journals.append(journal)
     return Journals(journals)
-
-
-def listen_to_disks(config: ServerConfiguration, parts: Parts) -> None:
-    """What follows from each look at the disks from now on: the mode, compaction, room for journals."""
-
-    def make_room_for_journals(verdict: DiskVerdict) -> None:
-        if verdict.journal_full:
-            parts.checkpointer.request()
-
-    for listener in (
-        parts.state.on_disks,
-        CompactionSwitch(config, parts.storage).on_disks,
-        make_room_for_journals,
-    ):
-        parts.disks.add_listener(listener)

@@ -123,11 +123,6 @@ class LedgerStorage:
         """To force a pass or suspend compaction; None before `start`."""
         return self._collector
 
-    def suspend_compaction(self, *, minor: bool, major: bool) -> None:
-        """Switch the two compactions off (or on again), as when a disk is nearly full. After `start`."""
-        assert self._collector is not None, "not started"
-        self._collector.suspend(minor=minor, major=major)
-
     async def close(self) -> None:
         """Stop background work, flush, close everything. Idempotent."""
         if self._closed:
