@@ -19,9 +19,6 @@ from collections.abc import Mapping
 from pydantic import BaseModel
 
 REFUSED: Mapping[str, str] = {
-    "permittedStartupUsers": (
-        "the startup user is not checked: remove the line and set the user in your service manager"
-    ),
     "httpServerTlsEnable": (
         "the HTTP server has no TLS yet: remove the line and bind httpServerHost to an address behind a TLS proxy"
     ),

@@ -74,7 +74,7 @@ class AddPath:
         return (
             self.storage.has_room(run.ledger_id, size + self.left_for_others(caller), count)
             and self.journals.of(run.ledger_id).room.has(size)
-            and (self.permits.free() or bool(run.flags & _RECOVERY_ADD))
+            and (self.permits.free(count) or bool(run.flags & _RECOVERY_ADD))
         )
 
     def has_room_for_all(self, caller: Caller, runs: Sequence[AddRun]) -> bool:

@@ -1,13 +1,14 @@
 """What a connection has received and cannot serve yet: frames, adds and reads that wait for their turn, room, a permit.
 
 Each kind waits in its own line, in the order in which it came. The socket is not read while one of them is not empty,
-so none has more than one socket read.
+so none has more than one socket read. Adds beyond `maxPendingAddRequestsPerThread` are rejected instead of held.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any
 
 from ...protocol import messages as m
@@ -70,7 +71,7 @@ class Backlog:
 class HeldAdds:
     """Adds, and WRITE_LAC among them, that wait for room."""
 
-    __slots__ = ("_account", "_ask", "_at_work", "_caller", "_service", "_waiting", "_waits")
+    __slots__ = ("_account", "_ask", "_at_work", "_caller", "_count", "_service", "_waiting", "_waits")
 
     def __init__(self, service: RequestService, caller: Caller, account: Account, ask: Ask, waits: Waits) -> None:
         self._service = service
@@ -79,10 +80,16 @@ class HeldAdds:
         self._ask = ask
         self._waits = waits
         self._at_work = False
+        self._count = 0  # adds in `_waiting`
         self._waiting: deque[AddRun | Reply[m.WriteLacRequest]] = deque()
 
     def hold(self, waiting: AddRun | Reply[m.WriteLacRequest]) -> None:
         """Serve it when there is room, behind those that wait already."""
+        if isinstance(waiting, AddRun):
+            waiting = self._reject_excess(waiting)
+            if not waiting.entries:
+                return
+            self._count += len(waiting.entries)
         self._waiting.append(waiting)
         self._account.add(_size_of(waiting))
         if not self._at_work:
@@ -91,8 +98,30 @@ class HeldAdds:
             self._service.stats.ADD_ENTRY_BLOCKED += 1
             self._service.spawn(self._work_off(), name="adds that wait for room")
 
+    def _reject_excess(self, run: AddRun) -> AddRun:
+        """Returns the part of a run that may wait. Recovery adds always may."""
+        service = self._service
+        limit = service.config.maxPendingAddRequestsPerThread
+        if limit <= 0 or self._count + len(run.entries) <= limit or run.flags & m.Flags.RECOVERY_ADD:
+            return run
+        kept, excess = _split(run, max(0, limit - self._count))
+        AddBatch(service.adds, self._caller, service.runtime.now()).refuse(excess, Status.ETOOMANYREQUESTS)
+        return kept
+
+    def _first(self) -> AddRun | Reply[m.WriteLacRequest]:
+        """The next to serve. A run is split if only some of its adds can get a permit."""
+        first = self._waiting[0]
+        if isinstance(first, AddRun):
+            permits = self._service.adds.permits.available(len(first.entries))
+            if 0 < permits < len(first.entries):
+                first, self._waiting[0] = _split(first, permits)
+                self._waiting.appendleft(first)
+                self._account.add(REQUEST_COST)
+        return first
+
     def drop(self) -> None:
         """Forget them all. The account is closed."""
+        self._count = 0
         self._waiting.clear()
 
     async def _work_off(self) -> None:
@@ -111,8 +140,10 @@ class HeldAdds:
                 else:
                     has_room = await adds.wait_for_room(self._caller, first)
                 batch = AddBatch(adds, self._caller, self._service.runtime.now())
-                while held and self._serve(batch, held[0], has_room):
-                    self._account.add(-_size_of(held.popleft()))
+                while held and self._serve(batch, self._first(), has_room):
+                    served = held.popleft()
+                    self._count -= len(served.entries) if isinstance(served, AddRun) else 0
+                    self._account.add(-_size_of(served))
                     if self._caller.must_spare:
                         break
                 batch.submit()
@@ -169,6 +200,14 @@ class HeldReads:
             self._at_work = False
             self._service.stats.READ_ENTRY_BLOCKED -= 1
             self._waits(False)
+
+
+def _split(run: AddRun, count: int) -> tuple[AddRun, AddRun]:
+    head, tail = (
+        replace(run, entry_ids=run.entry_ids[part], entries=run.entries[part], txn_tokens=run.txn_tokens[part])
+        for part in (slice(count), slice(count, None))
+    )
+    return head, tail
 
 
 def _size_of(waiting: AddRun | Reply[m.WriteLacRequest]) -> int:

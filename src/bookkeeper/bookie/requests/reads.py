@@ -144,7 +144,7 @@ class ReadPath:
         work = Work(partial(self._answer_together, caller, run, self._runtime.now()), count)
         if (
             count < 2
-            or not self.permits.free()
+            or not self.permits.free(count)
             or not caller.may_ask_more()
             or not caller.queues.submit(run.ledger_id, work)
         ):
