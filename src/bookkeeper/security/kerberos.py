@@ -68,7 +68,7 @@ class KerberosLogin:
 
 
 def _host_name(host: str) -> str:
-    """Service principals contain host names, so an address is looked up, as in Java."""
+    """Service principals usually contain host names, so an address is looked up."""
     try:
         ipaddress.ip_address(host)
         return socket.getnameinfo((host, 0), 0)[0]
@@ -89,18 +89,31 @@ class GssapiClient:
         self._context: Any = None
         self.complete = False
 
+    def _initiate(self) -> bytes:
+        """Try the host as given in the client's realm, as Java's bookie client does, and then its canonical name."""
+        credentials = self._login.initiator()
+        realm = str(credentials.name).rpartition("@")[2]
+        kinds, flags = gssapi.NameType, gssapi.RequirementFlag
+
+        def attempt(name: str, kind: Any) -> bytes:
+            self._context = gssapi.SecurityContext(
+                name=gssapi.Name(name, kind),
+                creds=credentials,
+                usage="initiate",
+                mech=gssapi.MechType.kerberos,
+                flags=flags.mutual_authentication | flags.out_of_sequence_detection | flags.integrity,
+            )
+            return _step(self._context, None)
+
+        try:
+            return attempt(f"{self._service}/{self._host.lower()}@{realm}", kinds.kerberos_principal)
+        except gssapi.exceptions.GSSError:
+            return attempt(f"{self._service}@{_host_name(self._host)}", kinds.hostbased_service)
+
     def step(self, token: bytes) -> bytes:
         with _translated():
             if self._context is None:
-                flags = gssapi.RequirementFlag
-                self._context = gssapi.SecurityContext(
-                    name=gssapi.Name(f"{self._service}@{_host_name(self._host)}", gssapi.NameType.hostbased_service),
-                    creds=self._login.initiator(),
-                    usage="initiate",
-                    mech=gssapi.MechType.kerberos,
-                    flags=flags.mutual_authentication | flags.out_of_sequence_detection | flags.integrity,
-                )
-                return _step(self._context, None)
+                return self._initiate()
             if not self._context.complete:
                 return _step(self._context, token)
             offer = self._context.unwrap(token).message

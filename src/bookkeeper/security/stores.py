@@ -119,8 +119,10 @@ def load_identity(path: str, password: str | None, certificate_path: str | None 
             raise ValueError("it contains no private key")
         if certificate_path and (b"-----BEGIN " in data or not chain):
             with _parsing(certificate_path, "certificate file") as text:
-                if not (chain := _pem_certificates(text)):
+                if not (separate := _pem_certificates(text)):
                     raise ValueError("it contains no PEM certificate")
+            if not chain or separate[0].public_key() == key.public_key():  # else it belongs to the other key store
+                chain = separate
         if not chain:
             raise ValueError("it contains no certificate: append the chain, or set the certificate path")
         if chain[0].public_key() != key.public_key():

@@ -46,6 +46,7 @@ def test_pem_and_pkcs12_hold_the_same_identity(pki, tmp_path):
     for path in (issued.combined, issued.pkcs12, str(encrypted)):
         found = TlsOptions(key_store=path, key_store_password_path=issued.password_file).identity()
         assert (found.key, found.chain) == (plain.key, plain.chain)
+    assert load_identity(issued.combined, None, pki.issue("b").certificate).chain == plain.chain
     for arguments, problem in [
         ((issued.pkcs12, "wrong"), "password is wrong"),
         ((str(encrypted), "wrong"), "(?i)password|decrypt"),

@@ -5,6 +5,7 @@ from __future__ import annotations
 from ...bookie.scrub.scrubber import wanted
 from ...config import ServerConfiguration
 from ...runtime import Runtime
+from ...security.settings import ClientSecurity
 
 
 async def check_clients(runtime: Runtime, config: ServerConfiguration) -> None:
@@ -12,6 +13,7 @@ async def check_clients(runtime: Runtime, config: ServerConfiguration) -> None:
     if config.autoRecoveryDaemonEnabled or config.dataIntegrityChecking:
         from ...client.placement.placement import check_placement
 
+        ClientSecurity(config.system_client_settings())
         await check_placement(runtime, config.client_settings())
     elif wanted(config):
         config.client_settings()
