@@ -231,6 +231,7 @@ class LocalCluster:
             **LOOPBACK,
             "journalDirectories": bookie.directory / "journal",
             "ledgerDirectories": bookie.directory / "ledgers",
+            "ledgerStorageClass": "org.apache.bookkeeper.bookie.storage.ldb.DbLedgerStorage",
             "dbStorage_writeCacheMaxSizeMb": 64,
             "dbStorage_readAheadCacheMaxSizeMb": 32,
             "dbStorage_rocksDB_blockCacheSize": 8 << 20,
