@@ -208,8 +208,8 @@ class LocalCluster:
                 before = _settings(bookie.configuration).get("metadataServiceUri", self.uri)
                 if before.partition(":")[0] != self.uri.partition(":")[0]:
                     raise ConfigurationError(
-                        f"the cluster in {self.directory} has its metadata in {before}: pass --zookeeper only if the "
-                        "cluster was created with it"
+                        f"the cluster in {self.directory} has its metadata in {before}: pass --zookeeper or --etcd "
+                        "exactly as when the cluster was created"
                     )
 
     def _configure(self, bookie: BookieProcess) -> None:

@@ -14,6 +14,7 @@ from typing import Annotated
 import typer
 
 from ...errors import ConfigurationError
+from ...metadata.etcd.local_server import LocalEtcd
 from ...spark.launch import require_java, require_packages
 from ...version import install_hint
 from ..jobs import cli_errors
@@ -47,6 +48,7 @@ def localbookie(
     tls: Annotated[
         bool, typer.Option("--tls", help="Require mutual TLS with generated certificates, and print client settings.")
     ] = False,
+    etcd: Annotated[bool, typer.Option("--etcd", help="Use a real etcd server (needs etcd on PATH).")] = False,
 ) -> None:
     """Run a cluster of bookies on this machine until it is stopped.
 
@@ -70,18 +72,15 @@ def localbookie(
                 require_packages()
                 require_java()
         made = LocalSpark(chosen.absolute() / "spark", spark) if spark else None
-        execute(
-            lambda runtime: _local(
-                lambda uri: LocalCluster(runtime, chosen, count, port_base, uri, settings), chosen, zookeeper, made
-            )
-        )
+        store = _store(chosen, zookeeper, etcd)
+        execute(lambda rt: _local(lambda uri: LocalCluster(rt, chosen, count, port_base, uri, settings), store, made))
 
 
 async def _local(
-    make: Callable[[str], LocalCluster], directory: Path, zookeeper: bool, spark: LocalSpark | None
+    make: Callable[[str], LocalCluster], store: contextlib.AbstractAsyncContextManager[str], spark: LocalSpark | None
 ) -> None:
     with stoppable(signal.SIGHUP) as stop:
-        async with _store(directory, zookeeper) as uri, contextlib.AsyncExitStack() as stack:
+        async with store as uri, contextlib.AsyncExitStack() as stack:
             cluster = make(uri)
             if not await _started(cluster.start(), stop, stack, cluster.stop):
                 return
@@ -112,8 +111,17 @@ async def _started(
 
 
 @contextlib.asynccontextmanager
-async def _store(directory: Path, zookeeper: bool) -> AsyncIterator[str]:
+async def _store(directory: Path, zookeeper: bool, etcd: bool) -> AsyncIterator[str]:
     """The address of the metadata store; "" for the embedded one."""
+    if etcd:
+        if zookeeper:
+            raise ConfigurationError("pass either --zookeeper or --etcd")
+        server = LocalEtcd(directory / "etcd")
+        try:
+            yield await server.start()
+        finally:
+            await server.stop()
+        return
     if not zookeeper:
         yield ""
         return
