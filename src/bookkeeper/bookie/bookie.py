@@ -289,7 +289,7 @@ class Bookie:
     async def _check_files(self) -> None:
         """Record a loss of files before anything creates them again."""
         runtime, directories = self._runtime, self._directories
-        emptied = emptied_directories(runtime.files, directories)
+        emptied = emptied_directories(runtime.files, self._config, directories)
         if emptied:
             log.info("no data from an earlier run in %s: checking all ledgers before serving", ", ".join(emptied))
             self._record_loss()

@@ -1,8 +1,8 @@
 """Detects at startup that a bookie's files are missing, whatever its cookies say.
 
 Operators can delete, generate and copy cookies, so a valid cookie does not prove that the data is there. A bookie that
-has served has a journal in each journal directory, a mark or a DIRTY marker in each ledger directory, and both
-databases in each index directory. If one is missing, the bookie is new or has lost data. It cannot tell which, and
+has served has a journal in each journal directory, a mark or a DIRTY marker in each ledger directory, and an
+index. If one is missing, the bookie is new or has lost data. It cannot tell which, and
 treats both alike (`integrity`).
 
 Opening the storage and the journals creates these files again. The finding is therefore made durable first
@@ -18,19 +18,20 @@ from ..runtime import Files, Runtime
 from .file_names import LEDGERS, LOCATIONS, VERSION_FILE, current, journal_ids
 from .node.directories import Directories
 from .offline import ledgers as offline_ledgers
+from .storage import interleaved
 from .storage.db_storage import directory_options, memory_budget
+from .storage.engines import DB, choose_engine, has_database, lost_indexes
 from .storage.entry_log.writer import list_logs
 from .storage.index.rebuild import rebuild_locations
 
 log = logging.getLogger(__name__)
 
 
-def emptied_directories(files: Files, directories: Directories) -> list[str]:
+def emptied_directories(files: Files, config: ServerConfiguration, directories: Directories) -> list[str]:
     """The configured directories that lack files which every earlier run leaves behind. Blocks."""
     emptied = [root for root in directories.journal if not journal_ids(files.listdir(current(root)))]
     emptied += [root for root in directories.ledger if _is_blank(files, current(root))]
-    for name in (LEDGERS, LOCATIONS):
-        emptied += [root for root in directories.index if not _has_database(files, current(root), name)]
+    emptied += lost_indexes(files, config, choose_engine(files, config).chosen)
     return list(dict.fromkeys(emptied))
 
 
@@ -41,9 +42,12 @@ def reconcile_indexes(runtime: Runtime, config: ServerConfiguration, directories
     logs would list entries that the bookie has to copy back. Raises `CorruptStorageError`, `OSError`.
     """
     files = runtime.files
+    if choose_engine(files, config).chosen != DB:
+        interleaved.reconcile(runtime, config, lambda path: log.info("reading %s", path))
+        return
     options = directory_options(config, memory_budget(runtime, config), len(directories.ledger))
     for logs, index in zip(map(current, directories.ledger), map(current, directories.index), strict=True):
-        has_ledgers, has_locations = (_has_database(files, index, name) for name in (LEDGERS, LOCATIONS))
+        has_ledgers, has_locations = (has_database(files, index, name) for name in (LEDGERS, LOCATIONS))
         if not list_logs(files, logs):
             if has_locations:
                 rebuild_locations(runtime, index, logs, options.locations, ())
@@ -58,7 +62,3 @@ def reconcile_indexes(runtime: Runtime, config: ServerConfiguration, directories
 
 def _is_blank(files: Files, path: str) -> bool:
     return all(name == VERSION_FILE or name.endswith(".tmp") for name in files.listdir(path))
-
-
-def _has_database(files: Files, index: str, name: str) -> bool:
-    return files.exists(f"{index}/{name}") or files.exists(f"{index}/{name}.ready")

@@ -28,7 +28,7 @@ from ...metadata.formats.cookie import (
 from ...runtime import Files
 from ...types import BookieId
 from ..file_names import VERSION_FILE, current
-from ..storage.engines import finds_ledgers_by_place
+from ..storage.engines import DB, choose_engine
 from .directories import Directories
 from .identity import Identity
 
@@ -92,7 +92,7 @@ async def check_cookies(
         stored,
         facts,
         allow_expansion=config.allowStorageExpansion,
-        fixed_places=finds_ledgers_by_place(config),
+        fixed_places=choose_engine(files, config).chosen == DB,
     )
     await _carry_out(files, driver, identity.bookie_id, directories, decision)
     return None
