@@ -11,6 +11,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
+import os
 import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
@@ -82,6 +83,8 @@ def measure_java(uri: str, arguments: argparse.Namespace) -> list[dict[str, floa
 
     from .compare.clients import client
 
+    if uri.startswith("etcd"):
+        os.environ["PEER_ETCD"] = "1"  # puts the etcd driver on Java's class path
     peer.set_up()
     options = {
         "uri": uri.replace("zk://", "zk+hierarchical://"),

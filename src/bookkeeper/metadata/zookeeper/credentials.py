@@ -47,12 +47,12 @@ class Credentials:
 
         self.auth: list[tuple[str, str]] = []
         """Scheme and credentials of each `auth` request."""
-        if auth := _secret(values, "zkAuth"):
+        if auth := _secret(values, "zkAuth", "zkAuthPath"):
             scheme, colon, credentials = auth.partition(":")
             if not (scheme and colon):
                 raise ConfigurationError("zkAuth must be `scheme:credentials`, e.g. digest:user:password")
             self.auth.append((scheme, credentials))
-        if acl_id := _secret(values, "zkAclId"):
+        if acl_id := _secret(values, "zkAclId", "zkAclIdPath"):
             self.auth.append(("digest", f"{acl_id}:{acl_id}"))
         self.has_acl_id = bool(acl_id)
 
@@ -90,10 +90,10 @@ def _flag(values: Mapping[str, Any], key: str, default: bool) -> bool:
     return text == "true"
 
 
-def _secret(values: Mapping[str, Any], key: str) -> str | None:
-    found = secret(values.get(key), values.get(f"{key}Path"))
+def _secret(values: Mapping[str, Any], key: str, path_key: str) -> str | None:
+    found = secret(values.get(key), values.get(path_key))
     if found == "":
-        raise ConfigurationError(f"{key}Path: the file {values[f'{key}Path']} is empty")
+        raise ConfigurationError(f"{path_key}: the file {values[path_key]} is empty")
     return found
 
 

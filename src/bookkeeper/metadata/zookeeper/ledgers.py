@@ -43,7 +43,7 @@ from ..walking import concurrently
 from .layout import ZooKeeperLayout
 from .paths import Tree
 from .session.batching import Batch, Batcher
-from .session.client import BadVersion, NodeExists, NoNode, Refused, Stat, ZooKeeper
+from .session.client import BadVersion, NodeExists, NoNode, Refused, Stat, ZooKeeper, driver_closed
 from .session.watching import Pacer, Subscription
 
 log = logging.getLogger(__name__)
@@ -67,9 +67,7 @@ class ZooKeeperLedgers:
         before_recovery: Callable[[int], Awaitable[None]],
         tasks: TaskScope,
     ) -> None:
-        self._pruning: Batcher[str] = Batcher(
-            tasks, self._prune_all, lambda: ServiceUnavailable("the metadata driver is closed", maybe_applied=True)
-        )
+        self._pruning: Batcher[str] = Batcher(tasks, self._prune_all, driver_closed)
         self._before_recovery = before_recovery
         self._zk = zk
         self._root = zk.root

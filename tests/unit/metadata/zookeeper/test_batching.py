@@ -79,6 +79,13 @@ async def test_without_retries_every_member_of_a_lost_batch_may_be_applied(clust
     assert all(error.maybe_applied for error in await each(lambda n: driver.ledgers.create(n, ledger(n))))
 
 
+async def test_concurrent_creates_make_their_directory_once(driver):
+    ids, before = [5, *range(10_000, 10_100)][::-1], driver.zk._kazoo._connection._xid
+    assert not failures(await each(lambda n: driver.ledgers.create(n, ledger(n)), ids))
+    assert driver.zk._kazoo._connection._xid - before < 10
+    assert not failures(await each(driver.ledgers.read, ids))
+
+
 async def test_one_of_several_writes_to_a_ledger_wins(driver):
     results = await each(lambda n: driver.ledgers.write(0, ledger(0).close(n, n), 0))
     [winner] = set(IDS) - set(failures(results))
@@ -111,12 +118,14 @@ async def test_a_batch_deletes_nothing_in_another_cluster_although_the_watch_is_
     assert not failures(await each((await cluster.open()).ledgers.read))
 
 
-async def test_a_cancelled_member_is_not_sent(driver):
+@pytest.mark.parametrize("count", [1, len(IDS)])
+async def test_a_cancelled_member_is_not_sent(driver, count):
     tasks = [asyncio.create_task(driver.ledgers.create(n, ledger(n))) for n in IDS]
     await asyncio.sleep(0)
-    tasks[0].cancel()
+    for task in tasks[:count]:
+        task.cancel()
     await asyncio.wait(tasks)
-    assert failures(await each(driver.ledgers.read)) == {1: NoSuchLedger}
+    assert failures(await each(driver.ledgers.read)) == dict.fromkeys(IDS[:count], NoSuchLedger)
 
 
 async def test_closing_fails_the_members_of_a_batch(driver):

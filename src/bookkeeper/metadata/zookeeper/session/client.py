@@ -63,7 +63,7 @@ from ...identity import ClusterMismatch, ClusterPin
 from ...tree import Create, Delete, Operation, Write
 from ..credentials import Credentials
 from ..settings import ZooKeeperSettings
-from .batching import Batcher
+from .batching import Batch, Batcher, waiting
 from .doubt import Doubt
 from .handshake import KAZOO_LOG, AuthenticatedConnection
 from .in_flight import InFlight
@@ -269,6 +269,7 @@ class ZooKeeper:
         self._lane = self._runtime.workers("zookeeper")
         self._tasks = TaskScope(self._runtime, "zookeeper")
         self._multi = Multi(self._tasks, self._send, self._settings.max_packet - REQUEST_OVERHEAD)
+        self._missing_parents: Batcher[str] = Batcher(self._tasks, self._create_parents, driver_closed)
         self._shared_sync = self._shared(self._catch_up)
         self._shared_instance = self._shared(partial(self._read_instance, sync=False))
         self._shared_fresh_instance = self._shared(partial(self._read_instance, sync=True))
@@ -299,9 +300,9 @@ class ZooKeeper:
     def _rejected(self, server: str, cause: str) -> None:
         """TLS or authentication failed. `open` stops waiting once it has failed with every server."""
         self._rejections[server] = cause
-        waiting = self._connecting
-        if waiting is not None and not waiting.expired() and len(self._rejections) >= len(self._kazoo.hosts):
-            waiting.reschedule(self._loop.time())
+        deadline = self._connecting
+        if deadline is not None and not deadline.expired() and len(self._rejections) >= len(self._kazoo.hosts):
+            deadline.reschedule(self._loop.time())
 
     def _why_down(self) -> str:
         return "; ".join(f"{server}: {cause}" for server, cause in self._rejections.items()) or "the connection is down"
@@ -550,7 +551,17 @@ class ZooKeeper:
                 raise NodeExists(path, unknown or error.after_unknown) from None
             except NoNode as error:
                 unknown = unknown or error.after_unknown
-                await self.create_with_parents(path.rpartition("/")[0], exist_ok=True)
+                await self._missing_parents.submit(path.rpartition("/")[0])
+
+    async def _create_parents(self, batch: Batch[str]) -> None:
+        """Create each directory once, however many concurrent creates found it missing."""
+        for path in dict.fromkeys(batch.values()):
+            try:
+                await self.ensure(path)
+            except MetadataError as error:
+                for future, wanted in waiting(batch).items():
+                    if wanted == path:
+                        future.set_exception(error)
 
     async def set(self, path: str, data: bytes, version: int = ANY_VERSION) -> Stat:
         """Write; returns the new stat. Raises `BadVersion`, `NoNode`."""
@@ -868,6 +879,10 @@ class ZooKeeper:
         floor = min(ceiling, RETRY_FLOOR_SECONDS * 2 ** min(attempt - 1, 10))
         await asyncio.sleep(floor)
         return float(ceiling - floor)
+
+
+def driver_closed() -> ServiceUnavailable:
+    return ServiceUnavailable("the metadata driver is closed", maybe_applied=True)
 
 
 def _is_normal(path: str) -> bool:

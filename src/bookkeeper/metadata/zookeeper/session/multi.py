@@ -4,7 +4,8 @@ Batching covers a single attempt. If the response is lost, every member gets tha
 out what happened, as it does for a request that was sent alone.
 
 A `multi` that the server refuses has changed nothing. Even the error of the refused member proves nothing, because an
-earlier member that was rolled back may have caused it. All members are therefore sent again alone.
+earlier member that was rolled back may have caused it. All members are therefore sent again alone. The exception is
+a first member whose parent is missing, which settles the creates of its siblings too.
 """
 
 from __future__ import annotations
@@ -14,7 +15,9 @@ from typing import Any
 
 from kazoo import exceptions as kz
 from kazoo.protocol.serialization import (
+    Create,
     GetData,
+    Sync,
     Transaction,
     int_struct,
     multiheader_struct,
@@ -24,6 +27,7 @@ from kazoo.protocol.serialization import (
 from kazoo.protocol.states import ZnodeStat
 
 from ....runtime.tasks import TaskScope
+from ...tree import parent_of
 from .batching import Batch, Batcher, waiting
 
 MAX_BATCH_BYTES = 128 << 10
@@ -68,12 +72,18 @@ class Multi:
         def request() -> Any:
             nonlocal batch
             batch = waiting(batch)  # a cancelled change must not follow its caller's later requests
-            return Transaction(list(batch.values()))
+            return Transaction(list(batch.values())) if batch else Sync("/")  # never an empty transaction
 
         if len(batch) > 1:
             results = await self._send(request)
+            if not batch:
+                return None
             if not any(isinstance(result, Exception) for result in results):
                 _resolve(batch, results)
+            elif isinstance(results[0], kz.NoNodeError) and isinstance(first := next(iter(batch.values())), Create):
+                for future, member in waiting(batch).items():
+                    if isinstance(member, Create) and parent_of(member.path) == parent_of(first.path):
+                        future.set_exception(kz.NoNodeError())
         return ALONE
 
     async def _read(self, batch: Batch[Any]) -> object:
