@@ -421,3 +421,16 @@ async def test_a_stream_of_20000_segments_opens_and_renames(stage: Stage) -> Non
     await namespace.rename("old", "a")
     (position,) = await write(namespace, 7, 1)
     assert (position.segment, await namespace.count("a"), await read(namespace, position)) == (20_001, 20_001, [7])
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+async def test_a_stream_grows_to_50000_segments_with_default_settings(stage: Stage) -> None:
+    namespace = await stage.open()
+    await namespace.create("a")
+    (first,) = await write(namespace, 6, 1)
+    await add_segments(namespace, "a", 50_000)
+    (last,) = await write(namespace, 7, 1)
+    assert len((await namespace._tree.children(f"{namespace.path}/a/<default>/ledgers")).names) < 30_000
+    assert ((await namespace.first("a")).position, await namespace.count("a")) == (first, 50_002)
+    assert await read(namespace, last) == [7]

@@ -31,7 +31,8 @@ from tests.interop.support.streams import (
     Streams,
     Writer,
 )
-from tests.support.long_streams import add_segments
+from tests.support.long_streams import add_segments, publish_batch
+from tests.support.scale import FULL
 from tests.support.waiting import until
 
 AREA = "Streams"
@@ -500,3 +501,20 @@ async def test_java_continues_a_stream_whose_records_have_all_expired(java: Java
     seen = expect(await writer.write(some(3, 4)), some(3, 4), 3)
     await writer.close()
     await both_read(java, ours, log, seen)
+
+
+async def test_java_refuses_a_paged_stream_until_its_pages_are_deleted(java, ours, monkeypatch):
+    monkeypatch.setattr("bookkeeper.streams.named_segments.paging_threshold", lambda tree: 5)
+    monkeypatch.setattr("bookkeeper.streams.retention.paging.PAGE_SEGMENTS", 4)
+    monkeypatch.setattr("bookkeeper.streams.retention.paging.UNPAGED", 1)
+    log = await new_log(ours)
+    for number in range(1, 7):
+        await publish_batch(ours.namespace, log, number)
+    for use in (java.segments, java.writer):
+        with pytest.raises(Refused, match="needs a newer client"):
+            await use(log)
+    if FULL:  # waits for the Java driver's timeout
+        with pytest.raises(LeftWaiting):
+            await java.follow(log, Position(1, 0, 0), 1)
+    await ours.namespace.truncate(log, "5/0/0", delete=True)
+    assert [each.payload for each in (await java.read(log)).records] == [b"5", b"6"]

@@ -159,3 +159,29 @@ async def test_a_damaged_page_is_an_error(ns, damage):
     await ns._tree.commit([Delete(path), Create(path, data)])
     with pytest.raises((StreamMetadataError, StreamStateError), match="page"):
         await read(ns)
+
+
+async def test_a_sink_reads_only_the_newest_segment(ns, monkeypatch):
+    await publish(ns, 1, 11)
+    read_records, seen = segments.SegmentList._read, set()
+    monkeypatch.setattr(
+        segments.SegmentList, "_read", lambda self, names: seen.update(names) or read_records(self, names)
+    )
+    await publish(ns, 12, 12)
+    assert seen == {f"logrecs_{11:018d}"}
+
+
+@pytest.mark.long
+@pytest.mark.timeout(3600)
+async def test_a_sink_publishes_50000_batches(ns, monkeypatch):
+    """Pages have their real size. Paging starts early, because each batch lists all unpaged segments."""
+    monkeypatch.undo()
+    monkeypatch.setattr(segments, "ZOOKEEPER_SEGMENTS", 500)
+    await publish(ns, 1, 10)
+    async with ns.open_reader("a", subscriber="slow") as reader:
+        await reader.read(1)
+        await reader.ack()
+    for first in range(11, 50_000, 10):
+        await publish(ns, first, first + 9)
+        assert len(await names(ns)) <= 650
+    assert await read(ns, subscriber="slow") == list(range(2, 50_001))
