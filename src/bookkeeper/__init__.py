@@ -85,6 +85,7 @@ if TYPE_CHECKING:
         EpochConflictError,
         IdleReaderError,
         RecordTooLargeError,
+        SchemaError,
         SegmentLimitError,
         StagingLostError,
         StreamClosedError,
@@ -111,6 +112,7 @@ if TYPE_CHECKING:
     from .streams.retention.maintenance import Maintained
     from .streams.retention.policies import StreamPolicy
     from .streams.retention.truncation import Retained
+    from .streams.rows.schema import StreamSchema
     from .streams.writer import StreamWriter
     from .types import BookieId, DigestType, LedgerState, WriteFlag
     from .version import __version__
@@ -190,6 +192,7 @@ _PUBLIC = {
         "EndOfStreamError",
         "IdleReaderError",
         "EpochConflictError",
+        "SchemaError",
         "RecordTooLargeError",
         "SegmentLimitError",
         "StagingLostError",
@@ -201,6 +204,7 @@ _PUBLIC = {
     ),
     "streams.formats.codec": ("Compression",),
     "streams.formats.keyed": ("Codec", "KeyedRecord"),
+    "streams.rows.schema": ("StreamSchema",),
     "streams.ledgers": ("Replication",),
     "streams.namespace": (
         "Namespace",
@@ -324,6 +328,7 @@ __all__ = [
     "RetentionMode",
     "RetentionPolicy",
     "SecurityError",
+    "SchemaError",
     "SegmentDraft",
     "ServerConfiguration",
     "StagedSegment",
@@ -338,6 +343,7 @@ __all__ = [
     "StreamNotFoundError",
     "StreamPolicy",
     "StreamReader",
+    "StreamSchema",
     "StreamStateError",
     "StreamWriter",
     "Subscriptions",
