@@ -56,6 +56,7 @@ COMMANDS = {
     "shell": CommandPlace(
         "shell", "app", "Administer clusters and inspect a bookie's files, as with BookKeeper's admin shell."
     ),
+    "config": CommandPlace("configuration.command", "app", "Check a bookie's settings."),
     "doctor": CommandPlace("doctor.command", "doctor", "Diagnose a cluster and suggest remedies. Read-only."),
     "ledger": CommandPlace("ledger", "app", "Create, append to, read, follow, inspect, list and delete ledgers."),
     "stream": CommandPlace(

@@ -76,15 +76,19 @@ class Sources:
 
     def load(self, **overrides: Any) -> ServerConfiguration:
         """The settings, with the `overrides` that are not None on top."""
+        try:
+            return self.resolve(**overrides)
+        except ConfigurationError as error:
+            fail(str(error), self._exit_code)
+
+    def resolve(self, **overrides: Any) -> ServerConfiguration:
+        """Like `load`, but raises `ConfigurationError`."""
         values = self.values | {key: value for key, value in overrides.items() if value is not None}
         if not values.get("metadataServiceUri") and not values.get("zkServers"):
             overrides["metadataServiceUri"] = os.environ.get("BOOKKEEPER_URI", "")
         quiet, self._checked = self._checked, True  # warn about unknown keys only once
         source = str(self.path or "environment")
-        try:
-            return ServerConfiguration.from_properties(self.properties, overrides, source, quiet=quiet)
-        except ConfigurationError as error:
-            fail(str(error), self._exit_code)
+        return ServerConfiguration.from_properties(self.properties, overrides, source, quiet=quiet)
 
 
 def bookie_settings(conf: Path | None, exit_code: int, **overrides: Any) -> ServerConfiguration:

@@ -1,0 +1,166 @@
+"""What a bookie would do with its settings and directories. Reads local files only."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from logging.handlers import BufferingHandler
+
+from ...bookie.file_names import VERSION_FILE, current
+from ...bookie.node.directories import Directories
+from ...bookie.node.identity import identify
+from ...bookie.node.validate import validate, warn
+from ...bookie.storage.engines import choose_engine
+from ...config import IGNORED_KEYS, ClientConfiguration, ServerConfiguration, StoreSettings, is_secret
+from ...errors import BookKeeperError, ConfigurationError
+from ...metadata import open_driver
+from ...metadata.formats.cookie import Cookie, parse_cookie, verify
+from ...metadata.uri import configured_service_uri, parse_service_uri
+from ...promises import WITHOUT_EFFECT, as_written
+from ...runtime import Runtime
+from ...security.settings import BookieSecurity
+from ..output import text_of
+from ..reference import descriptions
+from ..settings import Sources
+from .readings import check_data_is_not_elsewhere, differences_from_java, has_cookie, likely_mistakes
+from .startup import check_clients
+
+ALWAYS_SHOWN = ("bookiePort", "journalDirectories", "ledgerDirectories")
+_CLASS_KEY = re.compile("(Storage|Resolver|Provider|ProviderFactory)Class$|^ensemblePlacementPolicy$")
+_PROTECTION = re.compile("tls|sasl|auth|acl|token|^etcd", re.IGNORECASE)
+
+
+@dataclass(frozen=True)
+class Value:
+    value: str
+    source: str
+
+
+@dataclass
+class Report:
+    settings: dict[str, Value] = field(default_factory=dict)
+    bookie_id: str | None = None
+    engine_on_disk: str | None = None
+    engine: str | None = None
+    java_engine: str | None = None
+    ignored: list[str] = field(default_factory=list)
+    """Java settings that have no effect here."""
+    ignored_by_java: list[str] = field(default_factory=list)
+    errors: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+    java_obstacles: list[str] = field(default_factory=list)
+
+    @contextmanager
+    def step(self) -> Iterator[None]:
+        """Collect the error and the logged warnings of one check, so that the others still run."""
+        handler, logger = BufferingHandler(capacity=1 << 20), logging.getLogger("bookkeeper")
+        handler.setLevel(logging.WARNING)
+        logger.addHandler(handler)
+        try:
+            yield
+        except (BookKeeperError, OSError) as error:
+            if text_of(error) not in self.errors:
+                self.errors.append(text_of(error))
+        finally:
+            logger.removeHandler(handler)
+            self.warnings += [text for record in handler.buffer if (text := record.getMessage()) not in self.warnings]
+
+
+async def examine(runtime: Runtime, sources: Sources, *, defaults: bool) -> Report:
+    """Run the checks of a bookie's startup. `defaults`: list the settings that were not given too."""
+    report = Report(warnings=list(likely_mistakes(sources)), java_obstacles=list(differences_from_java(sources)))
+    with report.step():
+        config = sources.resolve()
+        report.settings = _values(sources, config, defaults=defaults)
+    if report.errors:
+        return report
+    report.ignored = [key for key, value in sources.values.items() if value and key in IGNORED_KEYS | WITHOUT_EFFECT]
+    with report.step():
+        validate(config)
+        warn(config)
+    with report.step():
+        BookieSecurity(config)
+    with report.step():
+        await check_clients(runtime, config)
+    with report.step():
+        check_data_is_not_elsewhere(sources, config, {})
+    with report.step():
+        report.bookie_id = (await identify(runtime, config)).bookie_id
+        _check_directories(runtime, config, report)
+    with report.step():
+        choice = choose_engine(runtime.files, config)
+        report.engine_on_disk, report.engine, report.java_engine = choice.on_disk, choice.chosen, choice.java
+        report.java_obstacles += filter(None, [choice.warning])
+    with report.step():
+        open_driver(configured_service_uri(config), runtime, config)  # checks the address and the extra; no connection
+        _compare_with_java(sources, config, report)
+    return report
+
+
+def _values(sources: Sources, config: ServerConfiguration, *, defaults: bool) -> dict[str, Value]:
+    values = {}
+    for key, value in sorted((config.client_settings().model_dump() | config.model_dump()).items()):
+        given = "journalDirectory" if key == "journalDirectories" and not sources.values.get(key) else key
+        if sources.values.get(given):
+            source = sources.properties.origin(given)
+        elif key == "metadataServiceUri" and value:
+            source = "BOOKKEEPER_URI"
+        elif defaults or key in ALWAYS_SHOWN:
+            source = "default"
+        else:
+            continue
+        values[key] = Value("" if value is None else "(hidden)" if is_secret(key) else as_written(value), source)
+    return values
+
+
+def _check_directories(runtime: Runtime, config: ServerConfiguration, report: Report) -> None:
+    assert report.bookie_id is not None
+    roots = Directories.of(config).all
+    for root in roots:
+        existing = os.path.abspath(current(root))
+        while not os.path.exists(existing):
+            existing = os.path.dirname(existing)
+        if not os.path.isdir(existing) or not os.access(existing, os.R_OK | os.W_OK | os.X_OK):
+            raise ConfigurationError(f"{existing} is not a directory that this user can write: check path and owner")
+        if runtime.files.exists(path := f"{current(root)}/{VERSION_FILE}"):
+            found = parse_cookie(runtime.files.read_bytes(path))
+            expected = Cookie.build(
+                report.bookie_id,
+                journal_dirs=config.journalDirectories,
+                ledger_dirs=config.ledgerDirectories,
+                index_dirs=config.indexDirectories,
+                instance_id=found.instance_id,
+            )
+            verify(expected, found, superset=config.allowStorageExpansion)
+        elif has_cookie(root):
+            report.java_obstacles.append(f"{root} is used with --instances: give each instance its own file")
+    unused = [root for root in roots if not has_cookie(root)]
+    if len(unused) == len(roots):
+        report.warnings.append("the directories hold no data: this would start as a new bookie")
+    elif unused and not (config.allowStorageExpansion or config.dataIntegrityStampMissingCookies):
+        raise ConfigurationError(f"no cookie in {', '.join(unused)}: check that the disk is mounted")
+
+
+def _compare_with_java(sources: Sources, config: ServerConfiguration, report: Report) -> None:
+    described = descriptions(StoreSettings) | descriptions(ClientConfiguration) | descriptions(ServerConfiguration)
+    given = {key: value for key, value in sources.values.items() if value and key in described}
+    report.ignored_by_java = [key for key in given if "Not a Java key" in " ".join(described[key].split())]
+    obstacles = report.java_obstacles
+    scheme = parse_service_uri(configured_service_uri(config)).scheme
+    if scheme not in ("zk", "etcd"):
+        obstacles.append(f"Java cannot use a {scheme} metadata store: move to ZooKeeper by backup and restore")
+    if scheme == "etcd" and config.autoRecoveryDaemonEnabled:
+        obstacles.append("Java has no autorecovery on etcd: remove autoRecoveryDaemonEnabled from its file")
+    if protections := [key for key in report.ignored_by_java if _PROTECTION.search(key)]:
+        obstacles.append(f"Java ignores the security settings {', '.join(protections)}: secure it another way")
+    for key, value in given.items():
+        if _CLASS_KEY.search(key) and (":" in value or "." not in value):
+            obstacles.append(f"{key}={value}: Java needs the full name of a Java class")
+        elif key == "dbStorage_directIOEntryLogger" and value.lower() == "auto":
+            obstacles.append(f"{key}=auto: Java needs true or false")
+    if "ledgerStorageClass" in given and given["ledgerStorageClass"] != sources.file.get("ledgerStorageClass"):
+        report.warnings.append("only a variable sets ledgerStorageClass: make sure that it reaches Java's file too")

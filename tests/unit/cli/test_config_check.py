@@ -1,0 +1,79 @@
+"""`bookkeeper config check`."""
+
+import json
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from bookkeeper.cli.app import app
+from bookkeeper.metadata.formats.cookie import Cookie, encode_cookie
+
+BASE = "zkServers=127.0.0.1:1\njournalDirectory=j\nledgerDirectories=l\nbookieId=b1\nallowLoopback=true\n"
+BASE += "advertisedAddress=127.0.0.1\n"
+DB = "ledgerStorageClass=org.apache.bookkeeper.bookie.storage.ldb.DbLedgerStorage\n"
+
+
+@pytest.fixture(autouse=True)
+def directories(tmp_path, monkeypatch):
+    """The directories of a bookie with DbLedgerStorage."""
+    monkeypatch.chdir(tmp_path)
+    cookie = encode_cookie(Cookie.build("b1", journal_dirs=["j"], ledger_dirs=["l"], index_dirs=None, instance_id="i"))
+    for name in ("j/current/VERSION", "l/current/VERSION", "l/current/locations/CURRENT", "l/current/ledgers/CURRENT"):
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_bytes(cookie)
+
+
+def check(text, *options):
+    Path("bk.conf").write_text(text + "\n" + BASE)
+    before = {path: path.stat().st_mtime_ns for path in Path().rglob("*")}
+    result = CliRunner().invoke(app, ["config", "check", "--conf", "bk.conf", *options], catch_exceptions=False)
+    assert {path: path.stat().st_mtime_ns for path in Path().rglob("*")} == before
+    return result
+
+
+def test_values_sources_and_unsupported_settings(monkeypatch):
+    monkeypatch.setenv("PULSAR_PREFIX_zkTimeout", "0x1000")
+    report = json.loads(check(DB + "serverNumIOThreads=4\nbookiePorts=1\nmaxLongPolls=9", "--json").stdout)
+    assert report["settings"]["zkTimeout"] == {"value": "4096", "source": "PULSAR_PREFIX_zkTimeout"}
+    assert report["settings"]["journalDirectories"] == {"value": "j", "source": "bk.conf, line 6"}
+    assert (report["ignored"], report["ignored_by_java"]) == (["serverNumIOThreads"], ["maxLongPolls"])
+    assert report["warnings"] == ["bk.conf, line 3: unknown setting bookiePorts is ignored; did you mean bookiePort?"]
+    assert (report["engine_on_disk"], report["valid"], report["safe_for_java"]) == ("DbLedgerStorage", True, True)
+
+
+@pytest.mark.parametrize(
+    ("text", "obstacle"),
+    [
+        ("", DB.strip()),
+        ("ledgerStorageClass=DbLedgerStorage", "full name"),
+        ("\ufeff" + DB, "byte order mark"),
+        (DB + "metadataServiceUri=sqlite:///absent/meta.db", "sqlite metadata store"),
+        (DB + "metadataServiceUri=zk://127.0.0.1:1,127.0.0.1:2/ledgers", "first comma"),
+        (DB + "zkAuth=digest:user:hunter2", "ignores the security settings zkAuth"),
+    ],
+)
+def test_going_back_is_unsafe(text, obstacle):
+    result = check(text, "--all")
+    assert (result.exit_code, check(text, "--java").exit_code) == (0, 1)
+    assert obstacle in result.stdout.partition("NOT safe")[2]
+    assert "hunter2" not in result.output
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("ledgerStorageClass=org.apache.bookkeeper.bookie.SortedLedgerStorage", "DbLedgerStorage"),
+        ("bookieId=other", "other"),
+        ("bookiePort=x", "line 1"),
+        ("journalAlignmentSize=7", "512"),
+        ("journalDirectories=bk.conf/j", "not a directory"),
+        ("metadataServiceUri=metadata-store:oxia://127.0.0.1:1/x", "oxia"),
+        ("autoRecoveryDaemonEnabled=true\nreppDnsResolverClass=com.example.Racks", "reppDnsResolverClass"),
+    ],
+)
+def test_errors(text, cause):
+    result = check(text, "--json")
+    report = json.loads(result.stdout)
+    assert (result.exit_code, report["valid"], report["safe_for_java"]) == (1, False, False)
+    assert cause in report["errors"][0]
