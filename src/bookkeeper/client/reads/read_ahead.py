@@ -17,13 +17,14 @@ Theory of operation
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
 from typing import Generic, TypeVar
 
 from ...errors import BKError
 from ...runtime import Runtime
 from .ledger_reads import LedgerReads
+from .prefetch import Prefetcher
 
 CHUNKS_AHEAD = 4
 """A range is read in chunks, and so many of them at a time."""
@@ -70,20 +71,18 @@ class ReadAhead(Generic[T]):
 
     async def entries(self, first: int, last: int) -> AsyncGenerator[T, None]:
         """The entries in order. Raises the error of the first that cannot be read, in its place."""
-        chunks: deque[tuple[asyncio.Task[Chunk[T]], int]] = deque()  # with the last entry of each; without gaps
         next_id = first  # behind all chunks
-        try:
-            while next_id <= last or chunks:
-                begun = False
-                while next_id <= last and (not chunks or (len(chunks) < CHUNKS_AHEAD and self._reads.entry_size)):
-                    end = min(last, next_id + self._count(next_id) - 1)
-                    chunks.append((self._start(next_id, end), end))
-                    next_id = end + 1
-                    begun = True
-                if begun:
-                    await _requests_have_left()
-                entries, error = await chunks[0][0]
-                _, end = chunks.popleft()
+
+        def plan(in_flight: int) -> tuple[int, int] | None:
+            nonlocal next_id
+            if next_id > last or in_flight >= (CHUNKS_AHEAD if self._reads.entry_size else 1):
+                return None
+            start, next_id = next_id, min(last + 1, next_id + self._count(next_id))
+            return start, next_id - 1
+
+        async with aclosing(Prefetcher(plan, lambda chunk: self._start(*chunk))) as chunks:
+            async for (_, end), reading in chunks:
+                entries, error = await reading
                 for entry in entries:
                     yield entry
                 if error is not None:
@@ -92,15 +91,9 @@ class ReadAhead(Generic[T]):
                 if rest > end:
                     continue
                 if chunks:
-                    chunks.appendleft((self._start(rest, end), end))
+                    chunks.resume((rest, end))
                 else:
                     next_id = rest
-        finally:
-            tasks = [task for task, _ in chunks]
-            for task in tasks:
-                task.cancel()
-            if tasks:
-                await asyncio.wait(tasks)
 
     def _count(self, first: int) -> int:
         """How many entries make the chunk that begins with `first`."""
@@ -113,9 +106,3 @@ class ReadAhead(Generic[T]):
 
     async def _read(self, first: int, last: int) -> Chunk[T]:
         return await self._read_chunk(first, last, self._share)
-
-
-async def _requests_have_left() -> None:
-    """Of tasks that were just begun: they run in one turn of the loop, and connections write in the next."""
-    for _ in range(2):
-        await asyncio.sleep(0)
