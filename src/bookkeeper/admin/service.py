@@ -23,6 +23,7 @@ from .api.recovery import Background, RecoveryEndpoints
 from .api.this_bookie import ThisBookieEndpoints
 from .http.messages import Handler
 from .http.routes import Routes
+from .http.security import secured_server
 from .http.server import AdminServer
 from .metrics.page import Metrics
 
@@ -33,18 +34,18 @@ log = logging.getLogger(__name__)
 async def serving(
     runtime: Runtime, config: ServerConfiguration, bookie: Bookie | None
 ) -> AsyncIterator[Callable[[AutoRecovery], None]]:
-    """Answer what the settings ask for, as long as the body runs. Raises `OSError`.
+    """Answer what the settings ask for, as long as the body runs. Raises `OSError`, `ConfigurationError`.
 
     Gives who is to be told when this process takes part in autorecovery.
     """
     metrics = Metrics(runtime, config, bookie)
     async with AsyncExitStack() as held:
-        metrics.stalls.start()
-        held.callback(metrics.stalls.stop)
+        metrics.start()
+        held.push_async_callback(metrics.close)
         if config.httpServerEnabled:
-            hosts = [runtime.hostname(), config.httpServerHost, config.advertisedAddress or "localhost"]
-            hosts += config.httpServerAllowedHosts.split(",")
-            server = AdminServer(runtime, Routes(_api(runtime, config, metrics, bookie, held), hosts))
+            server = secured_server(
+                runtime, config, config.httpServerHost, _api(runtime, config, metrics, bookie, held)
+            )
             held.push_async_callback(server.close)
             await server.start(config.httpServerHost, config.httpServerPort)
         elif config.statsProviderClass and config.prometheusStatsHttpEnable:
@@ -66,6 +67,7 @@ def _api(
     held.push_async_callback(background.close)
     found: dict[str, Handler] = {
         "/metrics": metrics.endpoint("GET"),
+        "/api/v1/autorecovery/is_ready": metrics.autorecovery_probe,
         **BookieEndpoints(config, access).handlers(),
         **LedgerEndpoints(access).handlers(),
         **RecoveryEndpoints(access, background).handlers(),

@@ -355,7 +355,7 @@ async def test_metrics_of_a_bookie_with_autorecovery(api: Served) -> None:
     assert "replication_replication_worker_rereplicate" in found
     assert found["process_resident_memory_bytes"].samples[0].value > 1 << 20
     before = found["event_loop_stalls"].samples[0].value
-    time.sleep(0.1)  # noqa: ASYNC251 - a standstill of the loop
+    time.sleep(0.6)  # noqa: ASYNC251 - a standstill of the loop
 
     async def noticed() -> bool:
         return bool((await families())["event_loop_stalls"].samples[0].value > before)

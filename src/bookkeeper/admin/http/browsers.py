@@ -14,6 +14,15 @@ from urllib.parse import urlsplit
 from .messages import Request
 
 
+def is_cross_site(request: Request) -> bool:
+    """Whether another site caused this request, also through a link or an image, which send no `Origin`."""
+    headers = request.headers
+    if "sec-fetch-site" in headers:  # sent only to HTTPS and loopback addresses
+        return headers["sec-fetch-site"] not in ("none", "same-origin")
+    referrer = headers.get("referer", "").partition("://")[2].partition("/")[0]
+    return bool(referrer) and referrer.lower() != headers.get("host", "").lower()
+
+
 def refusal(request: Request, allowed_hosts: Collection[str]) -> str:
     """Why a browser's request is refused; empty if it is accepted. `allowed_hosts` are in lower case."""
     host, origin = request.headers.get("host", "").lower(), request.headers.get("origin")

@@ -135,7 +135,8 @@ class AdminConnection(asyncio.Protocol):
         except BadBodyError as error:
             reply = text(str(error), 400)
         else:
-            reply = await self._answer(replace(request, headers=headers, peer=self._peer))
+            certified = self._transport is not None and bool(self._transport.get_extra_info("peercert"))
+            reply = await self._answer(replace(request, headers=headers, peer=self._peer, has_certificate=certified))
         self._send(reply, with_body=method != "HEAD")
         await self._writable.wait()
         self.serving = None
@@ -156,7 +157,7 @@ class AdminConnection(asyncio.Protocol):
         self.close()
 
     def _send(self, reply: Reply, *, with_body: bool = True) -> None:
-        headers = [("content-length", str(len(reply.body))), ("x-content-type-options", "nosniff")]
+        headers = [("content-length", str(len(reply.body))), ("x-content-type-options", "nosniff"), *reply.headers]
         if reply.content_type is not None:
             headers.append(("content-type", reply.content_type))
         if reply.allow is not None:

@@ -39,6 +39,8 @@ class Request:
     """By lower-case name."""
     peer: str = ""
     """The client's address."""
+    has_certificate: bool = False
+    """Whether the client presented a trusted certificate."""
 
     def integer(self, name: str, default: int = 0, *, minimum: int = 0) -> int:
         """A decimal parameter that fits a signed 64-bit integer. Raises `BadBodyError`."""
@@ -92,6 +94,7 @@ class Reply:
     content_type: str | None = None
     allow: str | None = None
     """Methods, for 405."""
+    headers: tuple[tuple[str, str], ...] = ()
 
 
 Handler = Callable[[Request], Awaitable[Reply]]

@@ -10,12 +10,16 @@ import logging
 from collections.abc import Collection, Mapping
 
 from ...errors import NoSuchLedger, NoSuchLedgerOnMetadataError
-from .browsers import refusal
+from .auth import Authenticator
+from .browsers import is_cross_site, refusal
 from .messages import BadBodyError, Handler, Reply, Request, text
 
 log = logging.getLogger(__name__)
 
 METHODS = ("DELETE", "POST", "GET", "PUT")
+
+PROBES = frozenset({"/heartbeat", "/api/v1/bookie/is_ready", "/api/v1/bookie/state", "/api/v1/autorecovery/is_ready"})
+WRITING_GETS = frozenset({"/api/v1/bookie/sanity"})
 
 NOT_FOUND = Reply(
     404, b"<html><body><h1>Resource not found</h1></body></html>", content_type="text/html; charset=utf-8"
@@ -26,8 +30,17 @@ FAILED = text("Internal Server Error", 500)
 class Routes:
     """Endpoints by path."""
 
-    def __init__(self, handlers: Mapping[str, Handler], allowed_hosts: Collection[str] = ()) -> None:
-        """`allowed_hosts`: names that browsers may use, besides `localhost` and IP addresses."""
+    def __init__(
+        self,
+        handlers: Mapping[str, Handler],
+        allowed_hosts: Collection[str] = (),
+        authenticator: Authenticator | None = None,
+        public: Collection[str] = PROBES,
+    ) -> None:
+        """`allowed_hosts`: names that browsers may use, besides `localhost` and IP addresses. `public`: paths that need
+        no credentials."""
+        self._authenticator = authenticator
+        self._public = public
         self._allowed_hosts = {name.strip().lower() for name in allowed_hosts}
         self._handlers = handlers
 
@@ -45,9 +58,19 @@ class Routes:
             log.info("%s %s %.300r from %s: %d", request.method, request.path, details, request.peer, reply.status)
         return reply
 
-    async def _call(self, handler: Handler, request: Request) -> Reply:
+    def _refusal(self, request: Request) -> Reply | None:
+        writes = request.method != "GET" or request.path in WRITING_GETS
         if request.path.startswith("/api/") and (reason := refusal(request, self._allowed_hosts)):
             return text(reason, 403)
+        if request.path in WRITING_GETS and is_cross_site(request):
+            return text("cross-origin requests are not allowed", 403)
+        if self._authenticator is None or (request.path in self._public and not writes):
+            return None
+        return self._authenticator.refusal(request, needs_admin=writes)
+
+    async def _call(self, handler: Handler, request: Request) -> Reply:
+        if (refused := self._refusal(request)) is not None:
+            return refused
         try:
             return await handler(request)
         except BadBodyError as error:

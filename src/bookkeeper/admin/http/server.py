@@ -13,8 +13,10 @@ from typing import Any
 
 from ...runtime import Runtime, ServiceListener, TaskScope
 from ...runtime.tasks import guarded
+from ...security.tls import TlsContext
 from .connection import AdminConnection
 from .routes import Routes
+from .tls import TlsStarter
 
 log = logging.getLogger(__name__)
 
@@ -28,19 +30,20 @@ QUIET_LOOKS = 4
 class AdminServer:
     """Listens, from `start` to `close`."""
 
-    def __init__(self, runtime: Runtime, routes: Routes) -> None:
+    def __init__(self, runtime: Runtime, routes: Routes, tls: TlsContext | None = None) -> None:
+        self._tls = tls
         self._runtime = runtime
         self._routes = routes
         self._scope = TaskScope(runtime, "http")
         self._listener: ServiceListener | None = None
-        self._connections: dict[AdminConnection, None] = {}
+        self._connections: dict[AdminConnection, TlsStarter | None] = {}
 
     @property
     def port(self) -> int:
         assert self._listener is not None, "not started"
         return self._listener.port
 
-    async def start(self, host: str, port: int) -> None:
+    async def start(self, host: str, port: int, remedy: str = "set another port, or httpServerEnabled=false") -> None:
         """Raises `OSError`, with what to do."""
         address = None if host in ("", "0.0.0.0") else host
         try:
@@ -48,26 +51,25 @@ class AdminServer:
         except OSError as error:
             raise OSError(
                 error.errno,
-                f"cannot listen for HTTP on {host}:{port} ({error.strerror or error}): set another port, or "
-                "httpServerEnabled=false",
+                f"cannot listen for HTTP on {host}:{port} ({error.strerror or error}): {remedy}",
             ) from error
         self._scope.spawn(self._look_again(), name="looks")
-        log.info("HTTP API listening on %s:%d", host, self.port)
+        log.info("%s API listening on %s:%d", "HTTPS" if self._tls else "HTTP", host, self.port)
 
     async def close(self) -> None:
         """Idempotent."""
         if self._listener is not None:
             await self._listener.close()
-        for connection in list(self._connections):
-            connection.close()
+        for connection, starter in list(self._connections.items()):
+            (starter or connection).close()
         await self._scope.close()
 
     def _connected(self) -> asyncio.Protocol:
         if len(self._connections) >= MOST_CONNECTIONS:
             return _Refused()
         connection = AdminConnection(self._routes.answer, self._spawn, self._ended)
-        self._connections[connection] = None
-        return connection
+        starter = self._connections[connection] = TlsStarter(connection, self._tls) if self._tls else None
+        return starter or connection
 
     def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         return self._scope.spawn(work, name="request")
@@ -83,10 +85,12 @@ class AdminServer:
 
     def look(self) -> None:
         """Close what has been silent for `QUIET_LOOKS`."""
-        for connection in list(self._connections):
+        for connection, starter in list(self._connections.items()):
             connection.quiet_ticks += 1
             if connection.serving is None and connection.quiet_ticks > QUIET_LOOKS:
                 connection.expire()
+                if starter is not None:
+                    starter.close()
 
 
 class _Refused(asyncio.Protocol):

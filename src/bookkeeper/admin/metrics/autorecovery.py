@@ -19,7 +19,12 @@ def autorecovery_metrics(autorecovery: AutoRecovery, out: Exposition, *, embedde
     if auditor is None:
         return
     _counted(auditor.stats, f"{prefix}auditor_", out)
-    for report in (auditor.replicas, auditor.placement):
+    for report, runs in (
+        (auditor.replicas, auditor.stats.REPLICAS_CHECK_TIME),
+        (auditor.placement, auditor.stats.PLACEMENT_POLICY_CHECK_TIME),
+    ):
+        if not runs.succeeded:
+            continue
         for name, value in vars_of(report).items():
             if name.startswith("NUM_") and isinstance(value, int):
                 out.gauge(f"{prefix}auditor_{name}", value)

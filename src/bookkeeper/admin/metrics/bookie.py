@@ -2,29 +2,35 @@
 
 from __future__ import annotations
 
+from ...autorecovery.stats import ValueStats
 from ...bookie.bookie import Bookie
 from ...bookie.node.disks import used_share
+from ...bookie.node.mode import STATUS_UNREGISTERED
+from ...bookie.storage.api import LedgerStorage
 from ...bookie.storage.db_directory import DbDirectory
-from ...bookie.storage.db_storage import DbLedgerStorage
 from ...bookie.storage.garbage import GarbageCollector
+from ...version import __version__
 from .exposition import Exposition
 
 SERVER = "bookkeeper_server"
 
 
-def bookie_metrics(bookie: Bookie, out: Exposition) -> None:
-    """Of a bookie that serves."""
+def bookie_metrics(bookie: Bookie, out: Exposition, *, expired: bool = False) -> None:
+    """`expired`: the metadata store has been unreachable for longer than the session timeout."""
+    registered = bookie.serving and not expired
+    out.gauge("bookie_SERVER_STATUS", bookie.state.server_status if registered else STATUS_UNREGISTERED)
+    if not bookie.serving:
+        return
     parts = bookie.parts
-    out.gauge("bookie_SERVER_STATUS", parts.state.server_status)
+    out.gauge("bookie_info", 1, {"bookie": bookie.bookie_id, "engine": parts.storage.name, "version": __version__})
     _requests(bookie, out)
     _journals(bookie, out)
     _disks(bookie, out)
     storage = parts.storage
-    if isinstance(storage, DbLedgerStorage):
-        for directory in storage.directories:
-            _directory(directory, out)
-        if storage.garbage_collector is not None:
-            _garbage(storage.garbage_collector, storage, out)
+    for directory in storage.directories:
+        _directory(directory, out)
+    if storage.garbage_collector is not None:
+        _garbage(storage.garbage_collector, storage, out)
     scrubber = parts.stats.scrubber
     out.latency("scrubber_runTime", scrubber.runTime)
     out.counter("scrubber_detectedScrubErrors", scrubber.detectedScrubErrors)
@@ -70,7 +76,8 @@ def _journals(bookie: Bookie, out: Exposition) -> None:
     for journal in bookie.journals:
         labels = {"journalIndex": str(journal.index)}
         stats, room = journal.stats, journal.room
-        out.latency("bookie_journal_JOURNAL_ADD_ENTRY", bookie.stats.ADD_ENTRY, labels)
+        out.latency("bookie_journal_JOURNAL_ADD_ENTRY", stats.add, labels)
+        out.counter("bookie_journal_JOURNAL_FORCE_WRITE_QUEUE_SIZE", journal.unsynced_batches, labels)
         out.latency("bookie_journal_JOURNAL_SYNC", stats.sync, labels)
         out.counter("bookie_journal_JOURNAL_WRITE_BYTES", stats.bytes, labels)
         out.counter("bookie_journal_JOURNAL_QUEUE_SIZE", room.records, labels)
@@ -87,6 +94,12 @@ def _disks(bookie: Bookie, out: Exposition) -> None:
     out.gauge("bookie_ledger_writable_dirs", len(watch.writable))
     for root, usage in watch.usage.items():
         out.gauge(f"bookie_ledger_dir_{root.replace('/', '_')}_usage", round(used_share(usage) * 100, 3))
+    for watch in bookie.parts.disks.watches:
+        for root, usage in watch.usage.items():
+            labels = {"kind": watch.kind, "dir": root}
+            out.gauge("bookie_disk_total_bytes", usage.total, labels)
+            out.gauge("bookie_disk_usable_bytes", usage.usable, labels)
+            out.gauge("bookie_disk_full", root in watch.filled, labels)
 
 
 def _directory(directory: DbDirectory, out: Exposition) -> None:
@@ -103,9 +116,17 @@ def _directory(directory: DbDirectory, out: Exposition) -> None:
     out.counter("bookie_write_cache_misses", caches.hits + caches.misses, labels)
     out.counter("bookie_read_cache_hits", caches.hits, labels)
     out.counter("bookie_read_cache_misses", caches.misses, labels)
+    reads = directory.reads
+    if (entries := directory.locations.estimate_count()) is not None:
+        out.gauge("bookie_entries_count", entries, labels)
+    out.latency("bookie_read_entry", reads.log_reads, labels)
+    ahead = ValueStats()
+    ahead.buckets, ahead.total = reads.read_ahead_sizes, reads.read_ahead_entries
+    ahead.count = ahead.buckets.total()
+    out.values("bookie_readahead_batch_count", ahead, labels)
 
 
-def _garbage(collector: GarbageCollector, storage: DbLedgerStorage, out: Exposition) -> None:
+def _garbage(collector: GarbageCollector, storage: LedgerStorage, out: Exposition) -> None:
     out.counter("bookie_MAJOR_COMPACTION_TOTAL", collector.major.count)
     out.counter("bookie_MINOR_COMPACTION_TOTAL", collector.minor.count)
     out.counter("bookie_ENTRY_LOCATION_COMPACTION_TOTAL", collector.indexes.count)

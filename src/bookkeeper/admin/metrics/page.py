@@ -5,13 +5,16 @@ from __future__ import annotations
 from ...autorecovery.daemon import AutoRecovery
 from ...bookie.bookie import Bookie
 from ...config import ServerConfiguration
-from ...runtime import Runtime
+from ...metadata.api import MetadataDriver
+from ...runtime import Runtime, TaskScope
 from ..http.messages import Handler, Reply, Request, text
 from .autorecovery import autorecovery_metrics
 from .bookie import bookie_metrics
+from .cluster import ClusterGauges
 from .exposition import Exposition, Windows
 from .loop import LoopStalls
 from .process import process_metrics
+from .store import StoreMonitor
 
 METRICS = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -29,6 +32,36 @@ class Metrics:
         """While this process takes part in it."""
         self.stalls = LoopStalls(runtime)
         """Counted while somebody has started it."""
+        self._tasks = TaskScope(runtime, "metrics")
+        self._cluster = ClusterGauges(runtime, self._tasks)
+        self._repair_store = StoreMonitor(runtime, self._repair_driver)
+        self._store = self._repair_store if bookie is None else StoreMonitor(runtime, self._bookie_driver)
+
+    def start(self) -> None:
+        self.stalls.start()
+        self._tasks.spawn(self._repair_store.run(), name="autorecovery's session")
+        if self._bookie is not None:
+            self._tasks.spawn(self._store.run(), name="bookie's session")
+
+    async def close(self) -> None:
+        self.stalls.stop()
+        await self._tasks.close()
+
+    def _bookie_driver(self) -> MetadataDriver | None:
+        return self._bookie.metadata if self._bookie is not None and self._bookie.serving else None
+
+    def _repair_driver(self) -> MetadataDriver | None:
+        return self.autorecovery.driver if self.autorecovery is not None and self.autorecovery.running else None
+
+    def _auditor_driver(self) -> MetadataDriver | None:
+        elected = self.autorecovery is not None and self.autorecovery.auditor is not None
+        return self._repair_driver() if elected and self._repair_store.connected else None
+
+    async def autorecovery_probe(self, _request: Request) -> Reply:
+        if self._repair_store.connected:
+            return text("OK")
+        reason = "cannot reach the metadata store" if self._repair_driver() else "is not running in this process"
+        return text(f"autorecovery {reason}", 503)
 
     def autorecovery_begins(self, autorecovery: AutoRecovery) -> None:
         self.autorecovery = autorecovery
@@ -36,8 +69,11 @@ class Metrics:
     def page(self) -> str:
         """As Prometheus reads it."""
         out = Exposition(self._windows)
-        if self._bookie is not None and self._bookie.serving:
-            bookie_metrics(self._bookie, out)
+        if self._bookie is not None:
+            # An unreachable store cannot report that the registration has expired.
+            bookie_metrics(self._bookie, out, expired=self._store.outage_seconds * 1000 > self._config.zkTimeout)
+        if self._bookie is None or self._bookie.serving:
+            self._health(out)
         if self.autorecovery is not None:
             autorecovery_metrics(self.autorecovery, out, embedded=self._bookie is not None)
         self.stalls.tell(out)
@@ -45,12 +81,24 @@ class Metrics:
             process_metrics(self._runtime.files, self._started_ms, out)
         return out.page()
 
+    def _health(self, out: Exposition) -> None:
+        out.gauge("metadata_session_connected", self._store.connected)
+        out.counter("metadata_session_outages_total", self._store.outages)
+        if self._config.autoRecoveryDaemonEnabled or self.autorecovery is not None:
+            out.gauge("autorecovery_up", self._repair_store.connected)
+            out.gauge("autorecovery_is_auditor", self._auditor_driver() is not None)
+            self._cluster.export(out)
+
     def endpoint(self, *methods: str) -> Handler:
         """For these methods."""
 
         async def answer(request: Request) -> Reply:
             if request.method not in methods:
                 return text(f"{request.method} is forbidden. Should be GET method", 403)
+            if (driver := self._auditor_driver()) is not None:
+                await self._cluster.refresh(driver)
+            else:
+                self._cluster.clear()
             return Reply(200, self.page().encode(), METRICS)
 
         return answer

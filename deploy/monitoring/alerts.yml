@@ -1,0 +1,131 @@
+# Alerts for BookKeeper; see docs/monitoring.md. Test changes with `promtool test rules alerts_test.yml`.
+groups:
+  - name: bookkeeper
+    rules:
+      - alert: BookKeeperProcessDown
+        expr: up{job=~"bookkeeper.*"} == 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} cannot be scraped"
+          description: "Check the process, and the token and certificates of Prometheus."
+
+      - alert: BookKeeperBookieDown
+        expr: max by (job) (cluster_bookies{state="down"}) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Bookies down: {{ $value }}"
+          description: "`bookkeeper doctor` names them. Restart or decommission them."
+
+      - alert: BookKeeperTooFewWritableBookies
+        expr: max by (job) (cluster_bookies{state="writable"}) < 3
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Writable bookies: {{ $value }}"
+          description: "Ledgers with ensemble size 3 cannot be created. Start bookies or free disk space."
+
+      - alert: BookKeeperMetadataStoreUnreachable
+        expr: metadata_session_connected == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} cannot reach the metadata store"
+          description: "Check the store and the network. Ledgers cannot be created, closed or repaired without it."
+
+      - alert: BookKeeperBookieNotRegistered
+        expr: bookie_SERVER_STATUS == -1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is running but not registered"
+          description: "It is still starting, or its session has expired. See its log."
+
+      - alert: BookKeeperBookieReadOnly
+        expr: bookie_SERVER_STATUS == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is read-only"
+          description: "A disk is full, or an operator set this mode. Run `bookkeeper doctor`."
+
+      - alert: BookKeeperDiskNearlyFull
+        expr: bookie_disk_usable_bytes / bookie_disk_total_bytes < 0.15 unless bookie_disk_full == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.dir }} on {{ $labels.instance }} has less than 15% free"
+          description: "Delete ledgers, or add disk space or bookies."
+
+      - alert: BookKeeperDiskFull
+        expr: bookie_disk_full == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.dir }} on {{ $labels.instance }} is full"
+          description: "Free or add disk space. Do not delete the bookie's files by hand."
+
+      - alert: BookKeeperAutorecoveryDown
+        expr: autorecovery_up == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Autorecovery on {{ $labels.instance }} is not working"
+          description: "It is enabled, but cannot start or has no metadata session. See its log."
+
+      - alert: BookKeeperNoAuditor
+        expr: count by (job) (metadata_session_connected == 1) unless on (job) autorecovery_is_auditor == 1
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "No auditor, so lost bookies are not detected"
+          description: "Run `bookkeeper autorecovery`, and scrape it in the same job as the bookies."
+
+      - alert: BookKeeperRepairDisabled
+        expr: min by (job) (cluster_repair_enabled) == 0
+        for: 60m
+        labels: {severity: warning}
+        annotations:
+          summary: "Autorecovery has been disabled for an hour"
+          description: "Run `bookkeeper shell autorecovery -enable` after maintenance."
+
+      - alert: BookKeeperUnderReplicatedLedgers
+        expr: max by (job) (cluster_underreplicated_ledgers) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Ledgers waiting for repair: {{ $value }}"
+          description: "Do not stop further bookies. `bookkeeper console` shows the progress."
+
+      - alert: BookKeeperRepairOverdue
+        expr: max by (job) (cluster_underreplicated_oldest_seconds) > 3600
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "A ledger has waited for repair for over an hour"
+          description: "Repair needs a spare writable bookie and a readable replica. Run `bookkeeper doctor`."
+
+      - alert: BookKeeperEntriesWithoutReplica
+        expr: max by (job) ({__name__=~"(replication_)?auditor_NUM_LEDGERS_HAVING_NO_REPLICA_OF_AN_ENTRY"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Ledgers with an entry that no bookie reports: {{ $value }}"
+          description: "Restart the lost bookies with their disks, and see the auditor's log."
+
+      - alert: BookKeeperCorruptionNotRepaired
+        expr: increase(scrubber_entriesNotRepaired[1h]) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} could not repair corrupt entries"
+          description: "Its log names them. Check its disk and the other replicas."
+
+      - alert: BookKeeperSlowJournal
+        expr: max by (job, instance) (bookie_journal_JOURNAL_SYNC{success="true", quantile="0.99"}) > 250
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The p99 of journal syncs on {{ $labels.instance }} exceeds 250 ms"
+          description: "Check the journal's disk for faults and competing I/O."

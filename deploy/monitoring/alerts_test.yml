@@ -1,0 +1,234 @@
+# Each fault starts at minute 15. Its alert is silent before that and during the `for` period, and then fires.
+rule_files:
+  - alerts.yml
+
+tests:
+  - interval: 1m
+    input_series:
+      - series: up{job="bookkeeper",instance="b1"}
+        values: 1+0x14 0+0x2
+    alert_rule_test:
+      - {alertname: BookKeeperProcessDown, eval_time: 15m, exp_alerts: []}
+      - alertname: BookKeeperProcessDown
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bookkeeper, instance: b1}
+            exp_annotations:
+              summary: "b1 cannot be scraped"
+              description: "Check the process, and the token and certificates of Prometheus."
+
+  - interval: 1m
+    input_series:
+      - series: cluster_bookies{job="bookkeeper",instance="b1",state="down"}
+        values: 0+0x14 2+0x2
+    alert_rule_test:
+      - {alertname: BookKeeperBookieDown, eval_time: 15m, exp_alerts: []}
+      - alertname: BookKeeperBookieDown
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bookkeeper}
+            exp_annotations:
+              summary: "Bookies down: 2"
+              description: "`bookkeeper doctor` names them. Restart or decommission them."
+
+  - interval: 1m
+    input_series:
+      - series: cluster_bookies{job="bookkeeper",instance="b1",state="writable"}
+        values: 3+0x14 2+0x3
+    alert_rule_test:
+      - {alertname: BookKeeperTooFewWritableBookies, eval_time: 16m, exp_alerts: []}
+      - alertname: BookKeeperTooFewWritableBookies
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: bookkeeper}
+            exp_annotations:
+              summary: "Writable bookies: 2"
+              description: "Ledgers with ensemble size 3 cannot be created. Start bookies or free disk space."
+
+  - interval: 1m
+    input_series:
+      - series: metadata_session_connected{job="bookkeeper",instance="b1"}
+        values: 1+0x14 0+0x2
+    alert_rule_test:
+      - {alertname: BookKeeperMetadataStoreUnreachable, eval_time: 15m, exp_alerts: []}
+      - alertname: BookKeeperMetadataStoreUnreachable
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: bookkeeper, instance: b1}
+            exp_annotations:
+              summary: "b1 cannot reach the metadata store"
+              description: "Check the store and the network. Ledgers cannot be created, closed or repaired without it."
+
+  - interval: 1m
+    input_series:
+      - series: bookie_SERVER_STATUS{job="bookkeeper",instance="b1"}
+        values: 0+0x14 -1+0x6
+    alert_rule_test:
+      - {alertname: BookKeeperBookieNotRegistered, eval_time: 19m, exp_alerts: []}
+      - alertname: BookKeeperBookieNotRegistered
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bookkeeper, instance: b1}
+            exp_annotations:
+              summary: "b1 is running but not registered"
+              description: "It is still starting, or its session has expired. See its log."
+
+  - interval: 1m
+    input_series:
+      - series: bookie_SERVER_STATUS{job="bookkeeper",instance="b1"}
+        values: 1+0x14 0+0x6
+    alert_rule_test:
+      - {alertname: BookKeeperBookieReadOnly, eval_time: 19m, exp_alerts: []}
+      - alertname: BookKeeperBookieReadOnly
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bookkeeper, instance: b1}
+            exp_annotations:
+              summary: "b1 is read-only"
+              description: "A disk is full, or an operator set this mode. Run `bookkeeper doctor`."
+
+  - interval: 1m
+    input_series:
+      - series: bookie_disk_usable_bytes{job="bookkeeper",instance="b1",kind="ledger",dir="/data"}
+        values: 20+0x14 10+0x11
+      - series: bookie_disk_total_bytes{job="bookkeeper",instance="b1",kind="ledger",dir="/data"}
+        values: 100+0x14 100+0x11
+      - series: bookie_disk_full{job="bookkeeper",instance="b1",kind="ledger",dir="/data"}
+        values: 0+0x14 0+0x11
+    alert_rule_test:
+      - {alertname: BookKeeperDiskNearlyFull, eval_time: 24m, exp_alerts: []}
+      - alertname: BookKeeperDiskNearlyFull
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bookkeeper, instance: b1, kind: ledger, dir: /data}
+            exp_annotations:
+              summary: "/data on b1 has less than 15% free"
+              description: "Delete ledgers, or add disk space or bookies."
+
+  - interval: 1m
+    input_series:
+      - series: bookie_disk_full{job="bookkeeper",instance="b1",kind="ledger",dir="/data"}
+        values: 0+0x14 1+0x2
+    alert_rule_test:
+      - {alertname: BookKeeperDiskFull, eval_time: 15m, exp_alerts: []}
+      - alertname: BookKeeperDiskFull
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: bookkeeper, instance: b1, kind: ledger, dir: /data}
+            exp_annotations:
+              summary: "/data on b1 is full"
+              description: "Free or add disk space. Do not delete the bookie's files by hand."
+
+  - interval: 1m
+    input_series:
+      - series: autorecovery_up{job="bookkeeper",instance="b1"}
+        values: 1+0x14 0+0x6
+    alert_rule_test:
+      - {alertname: BookKeeperAutorecoveryDown, eval_time: 19m, exp_alerts: []}
+      - alertname: BookKeeperAutorecoveryDown
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bookkeeper, instance: b1}
+            exp_annotations:
+              summary: "Autorecovery on b1 is not working"
+              description: "It is enabled, but cannot start or has no metadata session. See its log."
+
+  - interval: 1m
+    input_series:
+      - series: metadata_session_connected{job="bookkeeper",instance="b1"}
+        values: 1+0x14 1+0x6
+      - series: autorecovery_is_auditor{job="bookkeeper",instance="b1"}
+        values: 1+0x14 0+0x6
+    alert_rule_test:
+      - {alertname: BookKeeperNoAuditor, eval_time: 19m, exp_alerts: []}
+      - alertname: BookKeeperNoAuditor
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: bookkeeper}
+            exp_annotations:
+              summary: "No auditor, so lost bookies are not detected"
+              description: "Run `bookkeeper autorecovery`, and scrape it in the same job as the bookies."
+
+  - interval: 1m
+    input_series:
+      - series: cluster_repair_enabled{job="bookkeeper",instance="b1"}
+        values: 1+0x14 0+0x61
+    alert_rule_test:
+      - {alertname: BookKeeperRepairDisabled, eval_time: 74m, exp_alerts: []}
+      - alertname: BookKeeperRepairDisabled
+        eval_time: 75m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bookkeeper}
+            exp_annotations:
+              summary: "Autorecovery has been disabled for an hour"
+              description: "Run `bookkeeper shell autorecovery -enable` after maintenance."
+
+  - interval: 1m
+    input_series:
+      - series: cluster_underreplicated_ledgers{job="bookkeeper",instance="b1"}
+        values: 0+0x14 2+0x11
+    alert_rule_test:
+      - {alertname: BookKeeperUnderReplicatedLedgers, eval_time: 24m, exp_alerts: []}
+      - alertname: BookKeeperUnderReplicatedLedgers
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bookkeeper}
+            exp_annotations:
+              summary: "Ledgers waiting for repair: 2"
+              description: "Do not stop further bookies. `bookkeeper console` shows the progress."
+
+  - interval: 1m
+    input_series:
+      - series: cluster_underreplicated_oldest_seconds{job="bookkeeper",instance="b1"}
+        values: 600+0x14 4000+0x6
+    alert_rule_test:
+      - {alertname: BookKeeperRepairOverdue, eval_time: 19m, exp_alerts: []}
+      - alertname: BookKeeperRepairOverdue
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: bookkeeper}
+            exp_annotations:
+              summary: "A ledger has waited for repair for over an hour"
+              description: "Repair needs a spare writable bookie and a readable replica. Run `bookkeeper doctor`."
+
+  - interval: 1m
+    input_series:
+      - series: replication_auditor_NUM_LEDGERS_HAVING_NO_REPLICA_OF_AN_ENTRY{job="bookkeeper",instance="b1"}
+        values: 0+0x14 2+0x2
+    alert_rule_test:
+      - {alertname: BookKeeperEntriesWithoutReplica, eval_time: 15m, exp_alerts: []}
+      - alertname: BookKeeperEntriesWithoutReplica
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: bookkeeper}
+            exp_annotations:
+              summary: "Ledgers with an entry that no bookie reports: 2"
+              description: "Restart the lost bookies with their disks, and see the auditor's log."
+
+  - interval: 1m
+    input_series:
+      - series: scrubber_entriesNotRepaired{job="bookkeeper",instance="b1"}
+        values: 0+0x14 2+0x2
+    alert_rule_test:
+      - {alertname: BookKeeperCorruptionNotRepaired, eval_time: 15m, exp_alerts: []}
+      - alertname: BookKeeperCorruptionNotRepaired
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: critical, job: bookkeeper, instance: b1}
+            exp_annotations:
+              summary: "b1 could not repair corrupt entries"
+              description: "Its log names them. Check its disk and the other replicas."
+
+  - interval: 1m
+    input_series:
+      - series: bookie_journal_JOURNAL_SYNC{job="bookkeeper",instance="b1",success="true",quantile="0.99"}
+        values: 5+0x14 400+0x11
+    alert_rule_test:
+      - {alertname: BookKeeperSlowJournal, eval_time: 24m, exp_alerts: []}
+      - alertname: BookKeeperSlowJournal
+        eval_time: 25m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: bookkeeper, instance: b1}
+            exp_annotations:
+              summary: "The p99 of journal syncs on b1 exceeds 250 ms"
+              description: "Check the journal's disk for faults and competing I/O."

@@ -1,0 +1,17 @@
+# Use one job per cluster for its bookies and autorecovery processes. The alerts and
+# the dashboard expect the job's name to start with "bookkeeper".
+global:
+  scrape_interval: 15s
+  evaluation_interval: 15s
+
+rule_files:
+  - alerts.yml
+
+scrape_configs:
+  - job_name: bookkeeper
+    static_configs:
+      - targets: ["bookie1:8080", "bookie2:8080", "bookie3:8080"]
+    # For a secured HTTP API:
+    # authorization: {credentials_file: /etc/prometheus/bookkeeper.token}
+    # scheme: https
+    # tls_config: {ca_file: ca.pem, cert_file: prometheus.pem, key_file: prometheus.key}

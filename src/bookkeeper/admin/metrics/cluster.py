@@ -1,0 +1,74 @@
+"""Cluster-wide gauges, which the elected auditor's process reads from the metadata store.
+
+Scrapes trigger the reading, so an unmonitored process does no work. Listing a long queue is slow, so it continues
+in the background and takes at most a fifth of the time. After a failure the gauges are omitted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+
+from ...doctor.look import look_at_marks
+from ...doctor.picture import Picture
+from ...errors import BookKeeperError
+from ...metadata.api import MetadataDriver, Mode
+from ...runtime import Runtime, TaskScope
+from .exposition import Exposition
+
+log = logging.getLogger(__name__)
+
+WAIT_SECONDS = 1.0
+"""How long a scrape waits before it uses the previous values."""
+MIN_PAUSE_SECONDS = 1.0
+PAUSE_FACTOR = 4
+
+
+class ClusterGauges:
+    """Bookie counts and the repair queue."""
+
+    def __init__(self, runtime: Runtime, tasks: TaskScope) -> None:
+        self._runtime = runtime
+        self._tasks = tasks
+        self._reading: asyncio.Task[None] | None = None
+        self._due = -math.inf
+        self._picture: Picture | None = None
+
+    async def refresh(self, driver: MetadataDriver) -> None:
+        if (self._reading is None or self._reading.done()) and self._runtime.now() >= self._due:
+            self._reading = self._tasks.spawn(self._read(driver), name="cluster gauges")
+            await asyncio.wait([self._reading], timeout=WAIT_SECONDS)
+
+    def clear(self) -> None:
+        """Discard the values: this process is not the auditor, or has lost the store."""
+        if self._reading is not None:
+            self._reading.cancel()
+        self._picture, self._due = None, -math.inf
+
+    async def _read(self, driver: MetadataDriver) -> None:
+        started, picture = self._runtime.now(), Picture()
+        try:
+            await look_at_marks(driver, picture)
+            picture.read_only = (await driver.discovery.list(Mode.READ_ONLY)).value
+            picture.writable = (await driver.discovery.list(Mode.WRITABLE)).value - picture.read_only
+            picture.cookies = (await driver.discovery.list_all()).value
+            picture.repair_enabled = await driver.underreplication.is_enabled()
+        except BookKeeperError as error:
+            log.warning("cannot read the cluster's metrics: %s", error)
+            self._picture = None
+        else:
+            now = self._runtime.now()
+            self._picture, self._due = picture, now + max(MIN_PAUSE_SECONDS, PAUSE_FACTOR * (now - started))
+
+    def export(self, out: Exposition) -> None:
+        picture = self._picture
+        if picture is None:
+            return
+        for state, ids in (("writable", picture.writable), ("read_only", picture.read_only), ("down", picture.gone)):
+            out.gauge("cluster_bookies", len(ids), {"state": state})
+        out.gauge("cluster_repair_enabled", picture.repair_enabled)
+        out.gauge("cluster_underreplicated_ledgers", picture.marked.count)
+        if picture.oldest_mark_ms is not None:
+            age = max(0, self._runtime.wall_ms() - picture.oldest_mark_ms) / 1000
+            out.gauge("cluster_underreplicated_oldest_seconds", age)
