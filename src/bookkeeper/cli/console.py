@@ -1,0 +1,63 @@
+"""The command `console`."""
+
+from __future__ import annotations
+
+import logging
+import signal
+from typing import Annotated
+
+import typer
+
+from ..console.service import ConsoleOptions, serve_console
+from ..metadata.tree import check_path
+from ..metadata.uri import parse_service_uri
+from ..runtime import Runtime
+from ..streams.names.address import parse_namespace
+from . import output
+from .options import grouped
+from .session import stoppable
+from .settings import ClusterOptions
+
+DEFAULTS = ConsoleOptions()
+
+
+@grouped
+def console(
+    cluster: ClusterOptions,
+    host: Annotated[str, typer.Option(help="Listen address; 0.0.0.0 is all interfaces.")] = DEFAULTS.host,
+    port: Annotated[int, typer.Option(min=0, max=65535, help="Port; 0 picks a free one.")] = DEFAULTS.port,
+    namespace: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--namespace",
+            "-N",
+            envvar="BOOKKEEPER_NAMESPACE",
+            help="Stream namespace to show, as a path or an address. Repeatable. Default: /streams.",
+        ),
+    ] = None,
+    interval: Annotated[int, typer.Option(min=1, max=60, help="Seconds between refreshes.")] = int(DEFAULTS.interval),
+) -> None:
+    """Serve a read-only web console for a cluster.
+
+    Shows findings, repair progress, traffic, bookies, ledgers and streams. Tokens and TLS come from the httpServer*
+    settings, as for the HTTP API. Ctrl-C or SIGTERM stops it.
+    """
+    output.set_up_logging(False)
+    logging.getLogger("kazoo").setLevel(logging.CRITICAL)
+    if not host:  # usually an unset shell variable
+        output.fail("--host is empty: pass an address, or omit the option", output.EXIT_USAGE)
+    uri = cluster.address()
+    cluster.client_settings()
+    config = cluster.settings()
+    options = ConsoleOptions(host, port, namespace or DEFAULTS.namespaces, interval)
+
+    async def main(runtime: Runtime) -> None:
+        parse_service_uri(uri)
+        for where in options.namespaces:
+            (check_path if where.startswith("/") else parse_namespace)(where)
+        with stoppable(signal.SIGHUP) as stop:
+            async with serve_console(runtime, config, options) as url:
+                output.console.print(f"console={url}", markup=False, soft_wrap=True)
+                await stop.asked.wait()
+
+    output.execute(main)

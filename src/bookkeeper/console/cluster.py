@@ -1,0 +1,120 @@
+"""The Cluster and Bookies views. They use only what the monitor has read, so they also work during an outage."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+
+from ..doctor.findings import Finding, Severity, examine
+from ..metadata import configured_service_uri
+from ..types import BookieId
+from ..version import __version__
+from .monitor import BookieMetrics, Monitor
+from .traffic import combine
+
+
+def status(monitor: Monitor) -> dict[str, Any]:
+    """What the header of every view shows."""
+    picture, scan = monitor.picture, monitor.scan
+    worst = max((finding.severity for finding in findings(monitor)), default=Severity.NOTE)
+    complete = scan.finished is not None and monitor.marks is not None
+    return {
+        "store": re.sub(r"//[^/]*@", "//", configured_service_uri(monitor.config)),
+        "version": __version__,
+        "interval": monitor.interval,
+        "health": worst.name.lower() if worst > Severity.NOTE else "healthy" if complete else "checking",
+        "store_error": monitor.store_error,
+        "age": None if picture is None else max(0, monitor.runtime.wall_ms() - picture.now_ms) / 1000,
+        "scanned": scan.ledgers.count,
+        "scan_age": None if scan.finished is None else monitor.runtime.now() - scan.finished,
+        "scan_outdated": scan.available != monitor.available,
+    }
+
+
+def findings(monitor: Monitor) -> list[Finding]:
+    """Those of `doctor` and those that only the console can see, the worst first."""
+    found = list(_own_findings(monitor))
+    if monitor.picture is not None:
+        picture = replace(monitor.picture, ledgers=monitor.scan.ledgers)
+        if monitor.marks is not None:
+            picture.marked, picture.oldest_mark_ms = monitor.marks.marked, monitor.marks.oldest_mark_ms
+        found += examine(picture)
+    return sorted(found, key=lambda finding: -finding.severity)
+
+
+def _own_findings(monitor: Monitor) -> Iterator[Finding]:
+    if monitor.store_error:
+        yield Finding(
+            "store-unreachable",
+            Severity.DANGER,
+            f"cannot read the metadata store: {monitor.store_error}",
+            "check the store and the network, then run `bookkeeper doctor`. Without the store, ledgers cannot be "
+            "created, closed or repaired",
+        )
+        return
+    for name, reason in monitor.errors.items():
+        yield Finding("incomplete", Severity.WARNING, f"cannot read the {name}: {reason}", "run `bookkeeper doctor`")
+    for name, gauge, what in (
+        ("session-lost", "metadata_session_connected", "no connection to the metadata store from"),
+        ("autorecovery-down", "autorecovery_up", "autorecovery is enabled but not running on"),
+    ):
+        bookies = [key for key, each in monitor.metrics.items() if each.sample and each.sample.gauges.get(gauge) == 0]
+        if bookies:
+            yield Finding(name, Severity.WARNING, f"{what} {', '.join(bookies)}", "see the logs of these bookies")
+
+
+def overview(monitor: Monitor) -> dict[str, Any]:
+    picture, marks, scan = monitor.picture, monitor.marks, monitor.scan
+    repair = None
+    if picture is not None and marks is not None:
+        repair = {
+            "enabled": picture.repair_enabled,
+            "auditor": picture.auditor,
+            "delay": picture.delay,
+            "marked": marks.marked.count,
+            "peak": monitor.peak_marks,
+            "oldest_ms": marks.oldest_mark_ms,
+        }
+    return {
+        "findings": [
+            {"name": each.name, "severity": each.severity.name.lower(), "what": each.what, "advice": each.advice}
+            for each in findings(monitor)
+        ],
+        "ledgers": {
+            "count": scan.ledgers.count,
+            "open": scan.ledgers.open.count,
+            "problems": scan.index.count(("health", "problem")),
+        },
+        "repair": repair,
+        "history": list(monitor.history),
+        **bookies(monitor),
+    }
+
+
+def bookies(monitor: Monitor) -> dict[str, Any]:
+    known = monitor.picture.cookies | monitor.available if monitor.picture else frozenset()
+    return {"bookies": [_bookie(monitor, bookie) for bookie in sorted(known)]}
+
+
+def _bookie(monitor: Monitor, bookie: BookieId) -> dict[str, Any]:
+    picture = monitor.picture
+    assert picture is not None
+    seen, metrics = picture.bookies.get(bookie), monitor.metrics.get(bookie, BookieMetrics())
+    properties = monitor.services[bookie].properties if bookie in monitor.services else {}
+    disks = metrics.sample.disks if metrics.sample else {}
+    return {
+        "id": bookie,
+        "state": monitor.state(bookie),
+        "auditor": bookie == picture.auditor,
+        "refilling": bookie in picture.refilling,
+        "rack": monitor.racks.get(bookie),
+        "engine": properties.get("ledgerStorage"),
+        "version": properties.get("version"),
+        "space": {"total": seen.total, "free": seen.free} if seen and seen.total else None,
+        "disks": [{"kind": kind, "path": path, **usage} for (kind, path), usage in disks.items()],
+        "ledgers": monitor.scan.index.count(("bookie", bookie)),
+        "traffic": combine([metrics.rates]),
+        "metrics_error": metrics.error,
+    }

@@ -1,0 +1,113 @@
+"""The console's HTTP server: static files, which are public, and JSON, which needs the HTTP API's credentials."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from functools import partial
+from importlib.resources import files
+from typing import Any
+
+from ..admin.http.messages import JSON, BadBodyError, Handler, Reply, Request
+from ..admin.http.security import secured_server
+from ..config import ServerConfiguration
+from ..errors import BookKeeperError, InvalidStreamNameError, NamespaceNotBoundError, NoSuchLedger, StreamNotFoundError
+from ..runtime import Runtime
+from . import cluster, ledgers
+from .monitor import Monitor
+from .streams import Streams
+
+REQUEST_TIMEOUT_SECONDS = 25.0
+
+STATIC = {
+    "/": ("index.html", "text/html"),
+    "/style.css": ("style.css", "text/css"),
+    "/icon.svg": ("icon.svg", "image/svg+xml"),
+    **{f"/{name}.js": (f"{name}.js", "text/javascript") for name in ("app", "chart", "dom", "views")},
+}
+HEADERS = (
+    (
+        "content-security-policy",
+        "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; "
+        "require-trusted-types-for 'script'",
+    ),
+    ("cache-control", "no-store"),
+    ("referrer-policy", "no-referrer"),
+)
+READ_ONLY = Reply(405, b"the console is read-only\n", allow="GET")
+
+View = Callable[[Request], Awaitable[dict[str, Any]]]
+
+
+@dataclass(frozen=True, slots=True)
+class ConsoleOptions:
+    """See `bookkeeper console --help`."""
+
+    host: str = "127.0.0.1"
+    port: int = 8090
+    namespaces: Sequence[str] = ("/streams",)
+    interval: float = 5.0
+
+
+@asynccontextmanager
+async def serve_console(runtime: Runtime, config: ServerConfiguration, options: ConsoleOptions) -> AsyncIterator[str]:
+    """Serve the console and yield its URL. The cluster may be down. Raises `OSError`, `ConfigurationError`."""
+    monitor = Monitor(runtime, config, options.interval)
+    streams = Streams(monitor, options.namespaces)
+    public = {"/heartbeat": _constant(Reply(200, b"OK\n"))}
+    for path, (name, kind) in STATIC.items():
+        content = (files(__package__) / "static" / name).read_bytes()
+        public[path] = _constant(Reply(200, content, f"{kind}; charset=utf-8", headers=HEADERS))
+    api = {f"/api/{name}": partial(_respond, monitor, view) for name, view in _views(monitor, streams).items()}
+    server = secured_server(runtime, config, options.host, {**public, **api}, public)
+    async with AsyncExitStack() as held:
+        for part in (monitor, streams, server):
+            held.push_async_callback(part.close)
+        await server.start(options.host, options.port, remedy="choose another --host or --port")
+        monitor.start()
+        host = runtime.hostname() if options.host in ("", "0.0.0.0", "::") else options.host
+        scheme = "https" if config.httpServerTlsEnable else "http"
+        yield f"{scheme}://{f'[{host}]' if ':' in host else host}:{server.port}/"
+
+
+def _views(monitor: Monitor, streams: Streams) -> dict[str, View]:
+    async def overview(_request: Request) -> dict[str, Any]:
+        return cluster.overview(monitor)
+
+    async def bookies(_request: Request) -> dict[str, Any]:
+        return cluster.bookies(monitor)
+
+    return {
+        "cluster": overview,
+        "bookies": bookies,
+        "ledgers": partial(ledgers.search, monitor),
+        "ledger": partial(ledgers.detail, monitor),
+        "streams": streams.search,
+        "stream": streams.detail,
+    }
+
+
+def _constant(reply: Reply) -> Handler:
+    async def respond(request: Request) -> Reply:
+        return reply if request.method == "GET" else READ_ONLY
+
+    return respond
+
+
+async def _respond(monitor: Monitor, view: View, request: Request) -> Reply:
+    if request.method != "GET":
+        return READ_ONLY
+    monitor.requested_at = monitor.runtime.now()
+    try:
+        async with asyncio.timeout(REQUEST_TIMEOUT_SECONDS):
+            code, body = 200, await view(request)
+    except (BadBodyError, InvalidStreamNameError) as error:
+        code, body = 400, {"error": str(error)}
+    except (NoSuchLedger, StreamNotFoundError, NamespaceNotBoundError) as error:
+        code, body = 404, {"error": str(error)}
+    except (BookKeeperError, OSError) as error:
+        code, body = 503, {"error": str(error) or "the metadata store did not respond in time"}
+    return Reply(code, json.dumps({"status": cluster.status(monitor), **body}).encode(), JSON, headers=HEADERS)

@@ -1,0 +1,80 @@
+// Elements and formats. Strings become text nodes only; the content security policy forbids parsing them as HTML.
+
+export const NONE = "–";
+
+// Control characters and direction overrides could hide or reorder text.
+const INVISIBLE = /[\0-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]/g;
+const visible = (text) => text.replace(INVISIBLE, (c) => `\\u${c.charCodeAt(0).toString(16).padStart(4, "0")}`);
+
+export function fill(element, ...children) {
+  const present = children.flat(Infinity).filter((child) => child != null && child !== false);
+  element.replaceChildren(...present.map((child) => (child instanceof Node ? child : visible(String(child)))));
+  return element;
+}
+
+export function attributes(element, values) {
+  for (const [name, value] of Object.entries(values)) element.setAttribute(name, value);
+  return element;
+}
+
+// h("div.card.wide", child, ...)
+export function h(selector, ...children) {
+  const [tag, ...classes] = selector.split(".");
+  const element = document.createElement(tag);
+  element.className = classes.join(" ");
+  return fill(element, children);
+}
+
+export function address(view, parameters = {}) {
+  const query = new URLSearchParams(Object.entries(parameters).filter(([, value]) => value)).toString();
+  return `#${view}${query && "?"}${query}`;
+}
+
+const TONES = {
+  good: ["healthy", "ok", "writable", "enabled"],
+  warning: ["warning", "read-only", "under-replicated", "last-copy", "disabled", "refilling"],
+  danger: ["danger", "down", "unresponsive", "unreadable", "unrecoverable", "corrupt-metadata", "full", "offline"],
+  accent: ["open", "in_recovery", "auditor", "writing"],
+};
+const toneOf = (state) => Object.keys(TONES).find((tone) => TONES[tone].includes(state)) ?? "";
+
+export const badge = (state, label = state.replace("_", " ")) => h(`span.badge.${toneOf(state)}`, label);
+export const link = (label, view, parameters) => attributes(h("a", label), { href: address(view, parameters) });
+export const muted = (...children) => h("span.muted", children);
+export const empty = (...children) => h("p.empty", children);
+export const card = (title, note, ...children) =>
+  h("section.card", h("div.row.spread", h("h2", title), h("small.muted", note)), children);
+export const tile = (label, value, note, tone = "") =>
+  h("div.card", muted(label), h(`strong.${tone}`, value), h("small.muted", note));
+
+export function meter(fraction, tone) {
+  const bar = h(`div.${tone}`);
+  bar.style.width = `${100 * fraction}%`;
+  return h("div.meter", bar);
+}
+
+// Columns are [title, row => content, optional class].
+export function table(rows, columns, ifEmpty = "None") {
+  if (!rows.length) return empty(ifEmpty);
+  const head = h("tr", columns.map(([title, , kind = ""]) => h(`th.${kind}`, title)));
+  const body = rows.map((row) => h("tr", columns.map(([, cell, kind = ""]) => h(`td.${kind}`, cell(row) ?? NONE))));
+  return h("div.scroll", h("table", h("thead", head), h("tbody", body)));
+}
+
+const optional = (format) => (value) => (value == null ? NONE : format(value));
+const digits = (value) => Number(value.toPrecision(3));
+
+export const number = optional((value) => value.toLocaleString("en-US"));
+export const counted = (value, noun) => `${number(value)} ${noun}${value === 1 ? "" : "s"}`;
+export const compact = optional(new Intl.NumberFormat("en-US", { notation: "compact", maximumSignificantDigits: 3 }).format);
+export const latency = optional((ms) => (ms >= 1000 ? `${digits(ms / 1000)} s` : `${digits(ms)} ms`));
+export const date = optional((ms) => new Date(ms).toLocaleString("sv-SE")); // ISO order, local time
+export const clock = (ms) => new Date(ms).toLocaleTimeString("en-GB");
+export const bytes = optional((value) => {
+  const power = Math.min(5, Math.max(0, Math.floor(Math.log10(value) / 3)));
+  return `${digits(value / 1000 ** power)} ${["B", "kB", "MB", "GB", "TB", "PB"][power]}`;
+});
+export const duration = optional((seconds) => {
+  const [size, unit] = [[86400, "days"], [3600, "h"], [60, "min"]].find(([size]) => seconds >= 2 * size) ?? [1, "s"];
+  return `${Math.round(seconds / size)} ${unit}`;
+});

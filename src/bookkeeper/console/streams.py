@@ -1,0 +1,202 @@
+"""The Streams view. It takes no lock, fences no writer and moves no subscriber.
+
+Lag and records need bookies. They fail separately, so that a stream's metadata is shown while its bookies are down.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Awaitable, Sequence
+from contextlib import AsyncExitStack, aclosing
+from typing import Any
+
+from ..admin.http.messages import BadBodyError, Request
+from ..errors import BookKeeperError, NamespaceNotBoundError
+from ..metadata.walking import concurrently
+from ..runtime import TaskScope
+from ..streams.dlsn import DLSN
+from ..streams.errors import CorruptEntryError, StreamEmptyError
+from ..streams.formats.segment import SegmentMetadata
+from ..streams.namespace import Namespace, StreamInfo
+from ..streams.opening import open_namespace
+from ..streams.reading.records import Record
+from ..streams.reading.starts import EARLIEST, SequenceId
+from .monitor import Monitor
+from .previews import preview
+
+PAGE_SIZE = 25
+LATEST_RECORDS = 10
+MAX_SUBSCRIBERS = 100
+PART_TIMEOUT_SECONDS = 8.0
+LISTING_PAUSE_FACTOR = 20
+"""A listing of stream names is reused for this multiple of its duration."""
+MAX_LISTING_AGE_SECONDS = 120.0
+
+
+class Streams:
+    """The configured namespaces. A request cannot name any other."""
+
+    def __init__(self, monitor: Monitor, namespaces: Sequence[str]) -> None:
+        self._monitor = monitor
+        self._allowed = namespaces
+        self._held = AsyncExitStack()
+        self._opening = asyncio.Lock()
+        self._opened: dict[str, Namespace] = {}
+        self._tasks = TaskScope(monitor.runtime, "stream names", lambda *_: None)  # requests report the errors
+        self._listings: dict[Namespace, asyncio.Task[tuple[float, list[str]]]] = {}
+
+    async def close(self) -> None:
+        await self._tasks.close()
+        await self._held.aclose()
+
+    async def search(self, request: Request) -> dict[str, Any]:
+        """By name. `q` is a part of the name."""
+        try:
+            namespace = await self._namespace(request)
+        except NamespaceNotBoundError:
+            return {"namespaces": self._allowed, "streams": [], "next": None}
+        query = request.parameters.get("q", "").strip().lower()
+        names = [name for name in await self._names(namespace) if query in name.lower()]
+        names = names[bisect_left(names, request.parameters.get("start", "")) :]
+        return {
+            "namespaces": self._allowed,
+            "streams": await concurrently(_row(namespace, name) for name in names[:PAGE_SIZE]),
+            "next": names[PAGE_SIZE] if len(names) > PAGE_SIZE else None,
+        }
+
+    async def detail(self, request: Request) -> dict[str, Any]:
+        namespace, name = await self._namespace(request), request.parameters.get("name", "")
+        info = await namespace.info(name)
+        live = {segment.ledger_id for segment in info.segments}
+        copies = {copy.segment.ledger_id: copy.segment for copy in info.offloaded}
+        segments = [*(copy for ledger_id, copy in copies.items() if ledger_id not in live), *info.segments][::-1]
+        start = request.integer("start")
+        subscribers, latest = await asyncio.gather(
+            _part(_subscribers(namespace, name), 2 * PART_TIMEOUT_SECONDS), _part(_latest(namespace, name))
+        )
+        return {
+            **_summary(info),
+            "segments": [
+                _segment(segment, segment.ledger_id in live, segment.ledger_id in copies)
+                for segment in segments[start : start + PAGE_SIZE]
+            ],
+            "next": str(start + PAGE_SIZE) if len(segments) > start + PAGE_SIZE else None,
+            "subscribers": subscribers,
+            "latest": latest,
+        }
+
+    async def _namespace(self, request: Request) -> Namespace:
+        where = request.parameters.get("namespace") or self._allowed[0]
+        if where not in self._allowed:
+            raise BadBodyError("unknown namespace; add it to the console with --namespace")
+        _, client = await self._monitor.connection()
+        async with self._opening:
+            if where not in self._opened:
+                config, runtime = self._monitor.config.client_settings(), self._monitor.runtime
+                opening = open_namespace(where, client=client, config=config, runtime=runtime)
+                self._opened[where] = await self._held.enter_async_context(opening)
+        return self._opened[where]
+
+    async def _names(self, namespace: Namespace) -> list[str]:
+        """A long listing outlives the request that started it."""
+        now = self._monitor.runtime.now
+
+        async def listing() -> tuple[float, list[str]]:
+            started = now()
+            names = sorted([name async for name in namespace.list(recursive=True)])
+            return now() + min(MAX_LISTING_AGE_SECONDS, LISTING_PAUSE_FACTOR * (now() - started)), names
+
+        task = self._listings.get(namespace)
+        if task is None or (task.done() and (task.exception() or task.result()[0] < now())):
+            task = self._listings[namespace] = self._tasks.spawn(listing(), name=namespace.path)
+        return (await asyncio.shield(task))[1]
+
+
+async def _part(work: Awaitable[Any], timeout: float | None = None) -> dict[str, Any]:
+    """A value or an error."""
+    try:
+        async with asyncio.timeout(timeout or PART_TIMEOUT_SECONDS):
+            return {"value": await work}
+    except (BookKeeperError, OSError) as error:
+        return {"error": str(error) or "the request timed out"}
+
+
+async def _row(namespace: Namespace, name: str) -> dict[str, Any]:
+    try:
+        summary = _summary(await namespace.info(name))
+    except BookKeeperError as error:
+        return {"name": name, "error": str(error)}
+    return {**summary, "lag": await _part(_largest_lag(namespace, name))}
+
+
+def _summary(info: StreamInfo) -> dict[str, Any]:
+    return {
+        "name": info.name,
+        "owner": info.owner,
+        "sealed": info.sealed,
+        "open": bool(info.segments) and not info.segments[-1].completed,
+        "records": info.records,
+        "segment_count": len(info.segments),
+        "offloaded_count": len(info.offloaded),
+    }
+
+
+def _segment(segment: SegmentMetadata, live: bool, offloaded: bool) -> dict[str, Any]:
+    return {
+        "number": segment.number,
+        "ledger": str(segment.ledger_id) if live else None,
+        "offloaded": offloaded,
+        "truncation": segment.truncation.name.lower(),
+        "records": segment.records if segment.completed else None,
+        "completed_ms": segment.completed_ms if segment.completed else None,
+    }
+
+
+async def _positions(namespace: Namespace, name: str) -> list[tuple[DLSN, str]]:
+    """The subscribers, the slowest first."""
+    return sorted((at or EARLIEST, who) for who, at in (await namespace.subscriptions(name).list()).items())
+
+
+async def _largest_lag(namespace: Namespace, name: str) -> int | None:
+    positions = await _positions(namespace, name)
+    return await namespace.count(name, positions[0][0]) if positions else None
+
+
+async def _subscribers(namespace: Namespace, name: str) -> dict[str, Any]:
+    async def describe(position: DLSN, subscriber: str) -> dict[str, Any]:
+        return {"name": subscriber, "position": _text(position), "lag": await _part(namespace.count(name, position))}
+
+    positions = await _positions(namespace, name)
+    slowest = await concurrently(describe(*each) for each in positions[:MAX_SUBSCRIBERS])
+    return {"count": len(positions), "slowest": slowest}
+
+
+async def _latest(namespace: Namespace, name: str) -> list[dict[str, Any]]:
+    """The last records, newest first."""
+    try:
+        last = await namespace.last(name)
+    except StreamEmptyError:
+        return []
+    start: DLSN | SequenceId = DLSN(last.segment, max(0, last.entry - LATEST_RECORDS), 0)
+    if last.sequence_id >= 0:
+        start = SequenceId(max(0, last.sequence_id - LATEST_RECORDS + 1))
+    found: deque[Record] = deque(maxlen=LATEST_RECORDS)
+    opening = namespace.open_reader(name, start, until=last.position.next(), tail=False, skip_truncated=True)
+    async with opening as reader, aclosing(reader.batches()) as batches:
+        async for batch in batches:
+            found.extend(batch.records())
+    return [_record(record) for record in reversed(found)]
+
+
+def _record(record: Record) -> dict[str, Any]:
+    try:
+        key, value = record.key, record.value
+    except CorruptEntryError:  # a plain record in a keyed stream
+        key, value = None, record.payload
+    return {"position": _text(record.position), "txid": str(record.txid), "key": preview(key), "value": preview(value)}
+
+
+def _text(position: DLSN) -> str:
+    return "/".join(map(str, position))
