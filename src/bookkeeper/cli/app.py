@@ -58,6 +58,7 @@ COMMANDS = {
     ),
     "config": CommandPlace("configuration.command", "app", "Check a bookie's settings."),
     "doctor": CommandPlace("doctor.command", "doctor", "Diagnose a cluster and suggest remedies. Read-only."),
+    "console": CommandPlace("console", "console", "Serve a read-only web console for a cluster."),
     "ledger": CommandPlace("ledger", "app", "Create, append to, read, follow, inspect, list and delete ledgers."),
     "stream": CommandPlace(
         "stream", "app", "Create, append to, read, follow, inspect, truncate and delete streams (unbounded logs)."
