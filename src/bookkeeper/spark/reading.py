@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import dropwhile
@@ -26,6 +25,7 @@ from itertools import dropwhile
 from ..client.client import BookKeeper
 from ..client.reads.columns import PackedRun, take_run
 from ..client.reads.ledger_reads import ENTRY_OVERHEAD
+from ..client.reads.prefetch import Prefetcher
 from ..client.reads.replicas import Replicas
 from ..client.reads.scan import LedgerScan
 from ..errors import BookieRequestError, ClientClosedError, NoSuchLedgerError, NoSuchLedgerOnMetadataError
@@ -129,15 +129,14 @@ class RangeReader:
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
         """All entries of the ranges. Raises `ReplicaError` for one that cannot be read."""
-        chunks = self._chunks()
-        under_way: deque[tuple[EntryRange, asyncio.Task[tuple[int, Piece | None]]]] = deque()
+        planned = self._chunks()
+
+        def plan(in_flight: int) -> EntryRange | None:
+            return next(planned, None) if in_flight < self._options.read_concurrency else None
+
+        chunks = Prefetcher(plan, lambda chunk: asyncio.ensure_future(self._read(chunk)))
         try:
-            while True:
-                while len(under_way) < self._options.read_concurrency and (chunk := next(chunks, None)) is not None:
-                    under_way.append((chunk, asyncio.ensure_future(self._read(chunk))))
-                if not under_way:
-                    return
-                chunk, reading = under_way[0]
+            async for chunk, reading in chunks:
                 try:
                     done, piece = await reading
                 except NoSuchLedgerOnMetadataError:
@@ -145,16 +144,15 @@ class RangeReader:
                         raise
                     self.unread = self._from(chunk)
                     return
-                under_way.popleft()
                 if done < chunk.last:
-                    rest = chunk._replace(first=done + 1)
-                    under_way.appendleft((rest, asyncio.ensure_future(self._read(rest))))
+                    chunks.resume(chunk._replace(first=done + 1))
                 if piece is not None:
                     self._tally.entries += piece.run.rows
                     self._tally.bytes += piece.run.payload_bytes
                     yield piece
         finally:
-            left = [*(reading for _, reading in under_way), *self._ledgers.values()]
+            await chunks.aclose()
+            left = list(self._ledgers.values())
             for task in left:
                 task.cancel()
             if left:
