@@ -17,6 +17,19 @@ STEP = 50_000
 TOTALS = ("count(*)", "sum(length(value))", "sum(crc32(cast(value as binary)))")
 """What a counting sink computes: it has to look at every byte."""
 
+TYPED = {
+    "id bigint": "id",
+    "at timestamp": "timestamp_millis(1700000000000 + id)",  # to_json would lose microseconds
+    "price decimal(12,2)": "cast(id % 100000 / 100 as decimal(12,2))",
+    "score double": "id / 7",
+    "coupon string": "if(id % 3 = 0, concat('C', id % 1000), null)",
+    "sizes array<int>": "array(int(id % 50), int(id % 7))",
+    "note string": "cast(substring(value, 51) as string)",
+}
+"""Typed columns with about as much data as the value they are computed from."""
+TYPED_SCHEMA = ", ".join(TYPED)
+TYPED_TOTALS = ("count(*)", "sum(octet_length(note))", "sum(hash(*))")
+
 Totals = tuple[int, int, int]
 
 
@@ -28,7 +41,11 @@ def values(first: int, last: int, size: int) -> list[bytes]:
 
 def totals(frame: DataFrame) -> Totals:
     """What some rows add up to; one pass over all of them."""
-    count, size, checksum = frame.selectExpr(*TOTALS).first() or (0, 0, 0)
+    count, size, checksum = frame.selectExpr(*(TOTALS if "value" in frame.columns else TYPED_TOTALS)).first() or (
+        0,
+        0,
+        0,
+    )
     return count, size or 0, checksum or 0
 
 
@@ -67,3 +84,8 @@ class Input:
     def frame(self, spark: SparkSession) -> DataFrame:
         """The rows, a partition for each file."""
         return spark.read.parquet(str(self.path))
+
+    def typed(self, spark: SparkSession) -> DataFrame:
+        """The rows with the columns `TYPED`."""
+        numbered = self.frame(spark).selectExpr("value", "bigint(string(substring(value, 1, 10))) as id")
+        return numbered.selectExpr(*(f"{value} as `{column.split()[0]}`" for column, value in TYPED.items()))

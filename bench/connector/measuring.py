@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -12,7 +12,7 @@ from typing import Any
 from pyspark.sql import DataFrame, SparkSession
 
 from .. import processor_time
-from .data import Input, Totals, added, totals
+from .data import TYPED_SCHEMA, Input, Totals, added, totals
 from .systems import System
 
 SETTLED_WITHIN = 30.0
@@ -39,6 +39,30 @@ def read(spark: SparkSession, system: System, rows: Input, name: str, checkpoint
     if found != rows.totals:
         raise RuntimeError(f"read {found}, and not {rows.totals}")
     return took
+
+
+def untyped(spark: SparkSession, system: System, rows: Input, name: str, checkpoint: Path) -> dict[str, float]:
+    """Seconds to write and to read opaque values."""
+    wrote = write(spark, system, rows, name)
+    settle()
+    return {"sink": wrote, "source": read(spark, system, rows, name, checkpoint)}
+
+
+def typed(spark: SparkSession, system: System, rows: Input, name: str, checkpoint: Path) -> dict[str, float]:
+    """Seconds to write and to read typed rows. A hash of all columns must match."""
+    frame = rows.typed(spark)
+    expected, started = totals(frame), time.perf_counter()
+    system.write_typed(frame, name)
+    wrote = time.perf_counter() - started
+    settle()
+    started = time.perf_counter()
+    found = drained(system.follow_typed(spark, name, TYPED_SCHEMA), checkpoint)
+    if found != expected:
+        raise RuntimeError(f"read {found}, expected {expected}")
+    return {"typed sink": wrote, "typed source": time.perf_counter() - started}
+
+
+KINDS = {"untyped": untyped, "typed": typed}
 
 
 def settle() -> None:
@@ -68,17 +92,21 @@ def drained(frame: DataFrame, checkpoint: Path) -> Totals:
 
 
 def round_of(
-    spark: SparkSession, system: System, warm: Input, inputs: list[Input], directory: Path, rounds: int
+    spark: SparkSession,
+    system: System,
+    warm: Input,
+    inputs: list[Input],
+    directory: Path,
+    rounds: int,
+    kinds: Sequence[str],
 ) -> Iterator[tuple[str, int, float]]:
     """What was done (`sink` or `source`), the size of a row, and rows a second; so many times each.
 
     Everything is done with `warm` before: Java's compiler and Python's workers are warm then.
     """
     for number, rows in enumerate([warm, *inputs * rounds]):
-        name = next(_NAMES)
-        wrote = write(spark, system, rows, name)
-        settle()
-        took = read(spark, system, rows, name, directory / "checkpoints" / name)
-        if number:
-            yield "sink", rows.size, rows.count / wrote
-            yield "source", rows.size, rows.count / took
+        for kind in kinds:
+            name = next(_NAMES)
+            for what, took in KINDS[kind](spark, system, rows, name, directory / "checkpoints" / name).items():
+                if number:
+                    yield what, rows.size, rows.count / took

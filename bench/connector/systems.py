@@ -28,6 +28,7 @@ TASKS = 2
 OURS, SYNCED, UNSYNCED, PARQUET, JSON = "ours", "Kafka, synced", "Kafka, not synced", "Parquet", "JSON lines"
 
 PRODUCER = {"kafka.acks": "all", "kafka.linger.ms": "5", "kafka.batch.size": "1000000"}
+READER = {"rowMode": "kafka", "minPartitions": str(TASKS)}
 CONSUMER = {"kafka.max.poll.records": "20000", "kafka.fetch.min.bytes": "100000", "minPartitions": str(TASKS)}
 
 
@@ -46,6 +47,18 @@ class System:
         """All rows, in one go."""
         frame.write.format(self.format).options(**self.written(name)).mode("append").save()
 
+    def write_typed(self, frame: DataFrame, name: str) -> None:
+        """Write rows with ordinary columns; Kafka gets them as JSON."""
+        self.write(frame.selectExpr("to_json(struct(*)) as value") if self.format == "kafka" else frame, name)
+
+    def follow_typed(self, spark: SparkSession, name: str, schema: str) -> DataFrame:
+        """Read the columns that `write_typed` has written."""
+        if self.format == "kafka":
+            parsed = self.follow(spark, name).selectExpr(f"from_json(cast(value as string), '{schema}') as parsed")
+            return parsed.select("parsed.*")
+        reader = spark.readStream.format(self.format).options(**self.followed(name))
+        return (reader.option("rowMode", "typed") if self.schema is None else reader.schema(schema)).load()
+
     def follow(self, spark: SparkSession, name: str) -> DataFrame:
         """What was written, as a streaming query reads it."""
         reader = spark.readStream.format(self.format).options(**self.followed(name))
@@ -62,7 +75,7 @@ def _ours(directory: Path) -> Iterator[System]:
         yield System(
             "bookkeeper",
             lambda name: {**common, "stream": name, "sinkId": name, "epoch": "0"},
-            lambda name: {**common, "stream": name, "rowMode": "kafka", "startingOffsets": "earliest"},
+            lambda name: {**common, "stream": name, **READER, "startingOffsets": "earliest"},
         )
 
 
