@@ -10,11 +10,13 @@ import pytest
 from pyspark.errors import PySparkException
 from typer.testing import CliRunner
 
+import bookkeeper.sync
 from bookkeeper.cli.app import app
 from bookkeeper.spark.compat import HAS_ADMISSION_CONTROL
 from bookkeeper.spark.typed import spark_type
+from bookkeeper.streams.errors import SchemaError
 from bookkeeper.streams.rows.types import SCALARS, DataType, struct_of
-from tests.support.typed_rows import exact, random_struct, random_value, to_batch
+from tests.support.typed_rows import exact, random_struct, random_value, row_type, to_batch
 
 from .test_streams import Streams
 
@@ -63,7 +65,8 @@ def test_random_rows_are_exact_in_spark_python_and_java(spark, streams, seed):
     kind = struct_of([*((f"a {each}", DataType(each)) for each in SCALARS), *nested, *random_struct(rng).fields])
     rows = [random_value(rng, kind) for _ in range(200)]
     table = pa.Table.from_batches([to_batch(kind, rows)])
-    write(spark.createDataFrame(table, spark_type(kind)), streams, name)
+    # createDataFrame would cast the table, which Arrow gets wrong for nested void columns
+    write(spark.range(0, 1, 1, 1).mapInArrow(lambda _: iter(table.to_batches()), spark_type(kind)), streams, name)
     assert exact(stored_rows(streams, name)) == exact(rows)
     frame = load(spark.read, streams, name)
     assert frame.schema == spark_type(kind)
@@ -85,7 +88,7 @@ def test_a_column_is_added_and_a_type_change_is_refused(spark, streams):
     frame = load(spark.read, streams, "orders", columns="rate,_key,_sequence_id")
     assert frame.collect() == [(None, b"7", 0), (Decimal("1.5"), None, 1)]
 
-    printed = CliRunner().invoke(app, ["stream", "read", "orders", "--json", "-n", "1", "--uri", streams.where])
+    printed = CliRunner().invoke(app, ["stream", "read", "orders", "--json", "-n", "1", "--namespace", streams.where])
     line = json.loads(printed.stdout)
     assert (line["key"], line["timestamp"]) == ("7", 1709528767123)
     at = "2024-03-04T05:06:07.123456+00:00"
@@ -141,3 +144,28 @@ def test_the_streaming_source_reads_rows_or_names_the_version(spark, streams, tm
     follow()
     assert batches[3:] == [[(250, "new")]]
     assert load(spark.read.schema("id long"), streams, "ids", where="sequence_id = 5").collect() == [(5,)]
+
+
+@pytest.mark.long
+def test_sql_inserts_into_a_view(spark, streams):
+    write(spark.range(0), streams, "inserted")
+    spark.sql(f"create temporary view inserted using bookkeeper options (uri '{streams.where}', stream 'inserted')")
+    spark.sql("insert into inserted values (5)")
+    assert stored_rows(streams, "inserted") == [{"id": 5}]
+
+
+def test_the_blocking_api_and_the_cli_keep_a_stream_typed(streams):
+    streams.do(lambda namespace: namespace.create("sync"))
+    streams.do(lambda namespace: namespace._add_schema("sync", row_type(id="int")))
+    with bookkeeper.sync.open_namespace(streams.where) as namespace, namespace.open_writer("sync") as writer:
+        for name in "append", "append_nowait", "append_soon", "append_batch", "append_many":
+            with pytest.raises(SchemaError):
+                getattr(writer, name)([b"x"] if name in ("append_batch", "append_many") else b"x")
+        writer.append(namespace.schema("sync").encode({"id": 1}))
+
+    def command(*words, **options):
+        return CliRunner().invoke(app, ["stream", *words, "sync", "--namespace", streams.where], **options)
+
+    assert command("append", input="text\n").exit_code
+    assert command("read").stdout == '{"id": 1}\n'
+    assert json.loads(command("info", "--json").stdout)["columns"] == {"id": "int"}

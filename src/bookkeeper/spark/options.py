@@ -15,6 +15,7 @@ from typing import Any
 
 from ..config import ClientConfiguration
 from ..errors import ConfigurationError, UnauthorizedError
+from ..security.secret_files import read_secret
 from ..types import MAX_LEDGER_ID
 from .errors import OptionError
 from .values import choice, flag, number, seconds, size
@@ -33,6 +34,7 @@ NAMES = {
         "where",
         "columns",
         "password",
+        "passwordFile",
         "passwords",
         "openLedgers",
         "verify",
@@ -166,6 +168,8 @@ class ReadOptions:
     """Settings of the client."""
     as_admin: bool = False
     """Use the password that the metadata name, as tools do that look after a cluster."""
+    password_file: str | None = None
+    """Replaces `password`. Each process reads it when needed, so that the secret is in no plan or task."""
 
     @classmethod
     def parse(cls, options: Mapping[str, str]) -> ReadOptions:
@@ -181,7 +185,7 @@ class ReadOptions:
             raise OptionError("entriesTo is less than entriesFrom: nothing would be read")
         if "where" in given:
             values["where"] = Where.parse(given["where"])
-        values |= _passwords(given)
+        values |= _passwords(given) | {"password_file": given.get("passwordfile")}
         values["open_ledgers"] = choice(given, "openLedgers", OPEN_POLICIES)
         values["verify_all"] = choice(given, "verify", ("one", "all")) == "all"
         values["fail_on_data_loss"] = flag(given, "failOnDataLoss", True)
@@ -217,7 +221,9 @@ class ReadOptions:
         """A ledger's password; `stored` is what its metadata say. Raises `UnauthorizedError` for a wrong one."""
         if self.as_admin and stored is not None:
             return stored
-        given = next((password for some, password in self.passwords if some.names(ledger_id)), self.password)
+        given = next((password for some, password in self.passwords if some.names(ledger_id)), None)
+        if given is None:
+            given = self.password if self.password_file is None else read_secret(self.password_file).encode()
         if stored is not None and stored != given:  # the oldest records have none: then the digests tell
             raise UnauthorizedError("the password is wrong", ledger_id=ledger_id)
         return given
@@ -303,6 +309,8 @@ def _uri(given: Mapping[str, str]) -> str:
 
 def _passwords(given: Mapping[str, str]) -> dict[str, Any]:
     """Which ledgers have which password. Raises `OptionError`, which shows none."""
+    if "password" in given and "passwordfile" in given:
+        raise OptionError("set either password or passwordFile")
     password = given.get("password", "").encode()
     text = given.get("passwords", "given").strip()
     if not text.startswith("{"):

@@ -535,6 +535,8 @@ class StreamWriter(Blocking):
     ) -> DLSN:
         """Append a record, wait for its acknowledgement, and return its position."""
         data = checked_record(payload, key, headers, timestamp, self._writer._keyed)
+        if self._writer._schema is not None:
+            self._writer._checked_row(data)
         return self._write(_RecordPost(self._queue, [data], checked_txid(txid)), Deadline(timeout)).first
 
     def append_batch(
@@ -548,6 +550,8 @@ class StreamWriter(Blocking):
     ) -> Positions:
         """Append consecutive records, wait until all are acknowledged, and return their positions."""
         copied, wanted = checked_batch(payloads, txid, txids, as_sets)
+        if self._writer._schema is not None:
+            copied = list(map(self._writer._checked_row, copied))
         if not copied:
             return Positions(())
         return self._write(_RecordPost(self._queue, copied, wanted, as_sets=as_sets), Deadline(timeout))
@@ -593,7 +597,8 @@ class StreamWriter(Blocking):
         count = 0
         last: Post | None = None
         new_post, deadline = partial(_RecordPost, self._queue), partial(Deadline, timeout)
-        for post in self._queue.post_all(payloads, checked_payload, new_post, deadline):
+        checked = checked_payload if self._writer._schema is None else self._writer._checked_row
+        for post in self._queue.post_all(payloads, checked, new_post, deadline):
             count += 0 if last is None else last.entries  # final only once the next post exists
             last = post
         return count if last is None else count + len(self._outcome(last, deadline()))
@@ -629,6 +634,8 @@ class StreamWriter(Blocking):
         self._queue.unreported.clear()
 
     def _single(self, data: bytes, txid: int | None) -> Post:
+        if self._writer._schema is not None:
+            self._writer._checked_row(data)
         post = _RecordPost(self._queue, data, checked_txid(txid))
         post.cancellable = False
         post.future.set_running_or_notify_cancel()

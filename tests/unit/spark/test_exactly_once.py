@@ -10,6 +10,7 @@ from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.spark.errors import StreamLossError
 from bookkeeper.spark.streaming.following import Follower
 from bookkeeper.spark.streaming.offsets import Offset
+from bookkeeper.spark.streaming.spans import Log, Span, resume
 from bookkeeper.spark.streaming.stream_options import StreamOptions
 from bookkeeper.spark.writing.fingerprint import read_fingerprint
 from bookkeeper.streams.dlsn import DLSN
@@ -204,3 +205,11 @@ async def test_a_read_starts_at_a_sequence_id(namespace, start):
     await namespace.truncate("a", DLSN(2, 0, 2))
     with pytest.raises(StreamLossError, match="sequence id 3 was truncated"):
         await Query(namespace, stream="a", startingOffsets=start).run()
+
+
+@pytest.mark.parametrize("number", [1, 2])
+def test_recreation_is_detected_within_the_first_entry(number):
+    log = Log("a", [Span(number, 7, end=1)])
+    place = log.place(number, 0, 100)
+    assert resume(log, place).lost is None
+    assert "recreated" in resume(Log("a", [Span(1, 8, end=1), Span(2, 9, end=1)]), place).lost

@@ -164,3 +164,10 @@ print(*(name for name in sys.modules if name.startswith(("bookkeeper.client.clie
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.strip() == ""
+
+
+def test_a_password_file_keeps_the_secret_out_of_tasks(tmp_path):
+    (tmp_path / "password").write_text("hunter2\n")
+    sent = pickle.dumps(ReadOptions.parse({"uri": "x", "ledgers": "5", "passwordFile": str(tmp_path / "password")}))
+    assert b"hunter2" not in sent
+    assert pickle.loads(sent).password_for(b"hunter2", 5) == b"hunter2"

@@ -20,7 +20,6 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from ...streams.formats.segment import SegmentMetadata
 from ...types import MAX_LEDGER_ID
@@ -91,6 +90,8 @@ def moment(text: str) -> int:
 
 def _holds(column: pa.Array, bounds: Bounds) -> pa.Array:
     """For each value whether it fits; null does not."""
+    import pyarrow.compute as pc  # slow to import, and planners do not need it
+
     if pa.types.is_timestamp(column.type):
         column = pc.divide(column.cast(pa.int64()), 1000)
     held = pc.and_(pc.greater_equal(column, bounds.least), pc.less_equal(column, bounds.greatest))

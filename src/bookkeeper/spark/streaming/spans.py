@@ -98,7 +98,10 @@ class Log:
 
     def place(self, number: int, entry: int, slot: int = 0) -> Place:
         """A place in this log."""
-        return Place(number, entry, slot, self._ledger_before(number, entry))
+        after = self._ledger_before(number, entry)
+        if after is None and slot:  # within the log's first entry, only its own ledger identifies it
+            after = self._ledger_before(number, 1)
+        return Place(number, entry, slot, after)
 
     def behind(self, span: Span, entry: int) -> Place:
         """The place before an entry of a span; behind its last one that of the next span, which will come."""
@@ -136,7 +139,7 @@ class Resumed(NamedTuple):
 
 
 def was_recreated(log: Log, start: Place) -> bool:
-    holder = log.at(start.number if start.entry else start.number - 1)
+    holder = log.at(start.number if start.entry else max(start.number - 1, 1))
     return holder is not None and start.after is not None and holder.ledger_id != start.after
 
 

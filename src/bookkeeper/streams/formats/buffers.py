@@ -80,6 +80,9 @@ def slices(data: Bytes, starts: Int64s, ends: Int64s) -> pa.Array:
     bounds[1::2], bounds[2::2] = starts, ends
     if bounds[-1] > len(data) or (bounds[1:] < bounds[:-1]).any():
         raise ValueError("a length is out of range")
+    lengths = ends - starts
+    if len(lengths) and lengths[0] and (lengths == lengths[0]).all():
+        return equal_parts(gather(data, starts, f"V{lengths[0]}").view(np.uint8), len(starts))
     return binary(data, bounds.astype(np.int32)).take(wrap(np.arange(1, len(bounds), 2)))
 
 
@@ -110,7 +113,7 @@ def write_varints(values: npt.NDArray[np.uint64]) -> pa.Array:
     lengths = np.ones(len(values), np.int64)
     for index in range(width):
         more = values > 127
-        matrix[:, index] = values.astype(np.uint8) | more.view(np.uint8) << 7
+        matrix[:, index] = values.astype(np.uint8) | more.view(np.uint8) * np.uint8(128)
         lengths += more
         values = values >> np.uint64(7)
     if (lengths == width).all():

@@ -1,4 +1,4 @@
-"""Typed rows: each record is one row in Avro's single-object encoding (spec streams §15.8).
+"""Typed rows: each record is one row in Avro's single-object encoding (spec streams §15.9).
 
 types    column types, their Avro schemas, and the rules of evolution
 values   conversions between Avro's primitive values, Python and JSON
