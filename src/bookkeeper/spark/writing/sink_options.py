@@ -263,7 +263,7 @@ def layout(columns: Sequence[tuple[str, str]], options: SinkOptions) -> Layout:
     if not targets and options.stream is None:
         raise OptionError("no target stream: set the stream option or add a stream column")
     optional = {name: name if name in types else None for name in ("key", "headers", "timestamp", TXID)}
-    return Layout(payloads[0], targets[0] if targets else None, **optional)
+    return Layout(payloads[0], targets[0] if targets else None, row=None, **optional)
 
 
 def _sort_out(options: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:

@@ -56,7 +56,7 @@ class KeyedColumns(NamedTuple):
 
 def decode_columns(entries: Sequence[bytes | memoryview], first: int, *, enveloped: bool) -> RecordColumns:
     """Decode consecutive entries, starting with id `first`. Raises `CorruptEntryError`."""
-    bodies = [open_entry(entry) for entry in entries] if enveloped else entries
+    bodies = [open_entry(memoryview(entry)) for entry in entries] if enveloped else entries
     found = [_offsets(body) for body in bodies]
     counts = np.fromiter(map(len, found), np.int64)
     bases = buffers.offsets_of(np.fromiter(map(len, bodies), np.int64))[:-1]
