@@ -207,6 +207,7 @@ def no_space_is_fatal(monkeypatch: pytest.MonkeyPatch) -> None:
 @mutation(
     "directories have their places",
     faults=("swap directories",),
+    engine="DbLedgerStorage",
     fault_count=6,
     settings={"journalDirectories": "/journal1,/journal2", "ledgerDirectories": "/ledgers1,/ledgers2"},
     **HARSH,

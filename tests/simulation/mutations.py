@@ -36,6 +36,7 @@ from bookkeeper.bookie.requests.fencing import Fences
 from bookkeeper.bookie.storage import db_directory
 from bookkeeper.bookie.storage.collection.ledgers import LedgerCollector
 from bookkeeper.bookie.storage.compaction import LogMover
+from bookkeeper.bookie.storage.engines import DB
 from bookkeeper.bookie.storage.entry_log.writer import EntryLogWriter
 from bookkeeper.bookie.storage.index.locations import LocationIndex
 from bookkeeper.client import recovery as client_recovery
@@ -519,7 +520,7 @@ def entry_logs_are_not_synced(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 # MU-18
-@mutation("BI-11: the index is synced before the mark", faults=("power off bookie", "power off all bookies"))
+@mutation("BI-11: the index is synced before the mark", faults=("power off bookie", "power off all bookies"), engine=DB)
 def locations_are_not_synced(monkeypatch: pytest.MonkeyPatch) -> None:
     original = LocationIndex.write
 
@@ -578,7 +579,7 @@ def compaction_moves_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 # MU-25
-@mutation("BI-13: the new location is durable before the old log goes", faults=CRASHES, **DELETING)
+@mutation("BI-13: the new location is durable before the old log goes", faults=CRASHES, engine=DB, **DELETING)
 def compaction_does_not_sync(monkeypatch: pytest.MonkeyPatch) -> None:
     flush = LocationIndex.write
 

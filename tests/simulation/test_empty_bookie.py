@@ -87,8 +87,10 @@ async def replaced_in_turn(s, lose=formatted):
 
 
 @pytest.mark.parametrize("loss", LOSSES)
-def test_fences_and_entries_come_back(loss):
+@pytest.mark.parametrize("engine", ["DbLedgerStorage", "SortedLedgerStorage"])
+def test_fences_and_entries_come_back(loss, engine):
     lose, settings = LOSSES[loss]
+    settings = {"ledgerStorageClass": engine, **settings}
     play(partial(replaced_in_turn, lose=lose), bookies=2, settings={"journalMaxBackups": 0, **settings})
 
 

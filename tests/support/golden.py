@@ -1,6 +1,6 @@
-"""Directories and metadata that Java's bookies wrote (tests/data/golden-db).
+"""Directories and metadata that Java's bookies wrote (tests/data/golden-*).
 
-Three bookies of 4.17.3 with DbLedgerStorage, stopped cleanly once and killed in the end: the ledgers up to
+Three bookies of 4.17.3 for each engine, stopped cleanly once and killed in the end: the ledgers up to
 `LAST_FLUSHED` are in the entry logs, the later ones only in the journal.
 """
 
@@ -43,9 +43,9 @@ def ledgers() -> list[GoldenLedger]:
     return [GoldenLedger(**item) for item in json.loads((DATA / "golden-db" / "ledgers.json").read_text())]
 
 
-def metadata() -> dict[str, dict[str, object]]:
+def metadata(engine: str = "db") -> dict[str, dict[str, object]]:
     """The metadata tree: path -> data (hex), ephemeral, version."""
-    nodes: dict[str, dict[str, object]] = json.loads((DATA / "golden-db" / "metadata.json").read_text())
+    nodes: dict[str, dict[str, object]] = json.loads((DATA / f"golden-{engine}" / "metadata.json").read_text())
     return nodes
 
 
@@ -54,8 +54,8 @@ def payload(entry_id: int, size: int) -> bytes:
     return bytes((entry_id * 31 + i * 7) % 256 for i in range(size))
 
 
-def unpack(directory: Path) -> Path:
+def unpack(directory: Path, engine: str = "db") -> Path:
     """Unpack the three bookies' directories; returns the directory that holds b1, b2 and b3."""
-    with tarfile.open(DATA / "golden-db" / "bookies.tar.xz") as archive:
+    with tarfile.open(DATA / f"golden-{engine}" / "bookies.tar.xz") as archive:
         archive.extractall(directory, filter="data")
     return directory

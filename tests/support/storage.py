@@ -22,6 +22,9 @@ T = TypeVar("T")
 
 KEY = b"k" * 20
 
+ENGINE: Any = DbLedgerStorage
+"""What `opened` and `StorageMachine` create. Tests of the other engines replace it."""
+
 _HEAD = struct.Struct(">qqqq")
 
 
@@ -58,7 +61,7 @@ async def opened(
     directory: Path, directories: int = 1, runtime: Runtime | None = None, **settings: Any
 ) -> AsyncIterator[DbLedgerStorage]:
     """An open storage, closed at the end."""
-    storage = DbLedgerStorage(runtime or RealRuntime(), configuration(directory, directories, **settings))
+    storage = ENGINE(runtime or RealRuntime(), configuration(directory, directories, **settings))
     await storage.open()
     try:
         yield storage
@@ -110,7 +113,7 @@ class StorageMachine:
 
             async def body() -> T | None:
                 try:
-                    storage = DbLedgerStorage(runtime, self.configuration)
+                    storage = ENGINE(runtime, self.configuration)
                     await storage.open()
                     result = await program(storage)
                     if close:

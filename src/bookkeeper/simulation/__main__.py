@@ -16,6 +16,7 @@ import sys
 from itertools import count
 from pathlib import Path
 
+from ..bookie.storage.engines import ENGINES
 from .campaign import Summary, run_many, shrink
 from .harm.hardships import HARDSHIPS
 from .harm.losses import FORMAT, GONE, LOSSES, ROT
@@ -55,6 +56,7 @@ def options_of(arguments: argparse.Namespace) -> Options:
         healing=arguments.healing,
         scrubbing=arguments.scrubbing,
         replacing=arguments.replacing,
+        engine=arguments.engine,
         stale_reads=arguments.stale_reads,
         programs=IMPATIENTS if arguments.cancellations or arguments.impatient else None,
     )
@@ -70,6 +72,7 @@ def replay_command(options: Options) -> str:
         *(["--corrupt-network"] if options.corrupt_network else []),
         *([f"--{'' if options.hardening else 'no-'}hardening"] if options.hardening != HARDENING else []),
         *([f"--{'' if options.calm else 'no-'}calm"] if options.calm is not None else []),
+        *(["--engine", options.engine] if options.engine else []),
         *(["--losing"] if options.losing else []),
         *(["--healing"] if options.healing else []),
         *(["--scrubbing"] if options.scrubbing else []),
@@ -116,13 +119,12 @@ def _parser() -> argparse.ArgumentParser:
         action=argparse.BooleanOptionalAction,
         help="with --hardening: only (or no) runs in which nothing may fail",
     )
-    parser.add_argument(
-        "--losing", action="store_true", help="bookies lose what they acknowledged, and repair themselves"
-    )
+    parser.add_argument("--losing", action="store_true", help="bookies lose acknowledged entries, and restore them")
     parser.add_argument("--healing", action="store_true", help="with autorecovery, and bookies that are lost for good")
     parser.add_argument("--scrubbing", action="store_true", help="corrupt entry logs, which bookies then repair")
     parser.add_argument("--replacing", action="store_true", help="bookies are formatted and return empty")
     parser.add_argument("--stale-reads", action="store_true", help="ledger metadata is read from lagging replicas")
+    parser.add_argument("--engine", choices=list(ENGINES), help="storage engine; by default it depends on the seed")
     return parser
 
 

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar
 
+from ..bookie.storage.engines import DB, ENGINES
 from ..types import DigestType
 from .checkers.crowding import HOSTILE_SETTINGS
 from .harm.hardships import CALM, ENDING, HARDSHIP_DAMAGE, HARDSHIPS
@@ -77,6 +78,8 @@ class Options:
     """The entry logs of a bookie rot, and it mends them."""
     replacing: bool = False
     """Bookies with default settings are formatted, one at a time, and return empty."""
+    engine: str | None = None
+    """The storage engine of all bookies."""
     stale_reads: bool = False
     """All machines read ledger records from lagging replicas (see `stale_reads`). Combines with the other options."""
 
@@ -179,7 +182,16 @@ def draw(dice: random.Random, options: Options) -> Configuration:
         odds=_draw_odds(dice, options),
         corrupt_network=options.corrupt_network,
     )
-    return _changed(dice, options, configuration)
+    return _with_engine(dice, options, _changed(dice, options, configuration))
+
+
+def _with_engine(dice: random.Random, options: Options, drawn: Configuration) -> Configuration:
+    engine, limits = _given(options.engine, dice.choice(list(ENGINES))), draw_index_settings(dice)
+    if engine == DB or drawn.settings.get("journalWriteData") is False:  # the others refuse that setting
+        return drawn
+    if options.corrupt_network:  # a flipped entry id needs a huge sparse file, and simulated files are not sparse
+        return drawn
+    return replace(drawn, settings={"ledgerStorageClass": engine, **limits, **drawn.settings})
 
 
 def draw_index_settings(dice: random.Random) -> dict[str, Any]:

@@ -28,6 +28,7 @@ from bookkeeper.runtime import File
 from bookkeeper.runtime.disk.files import RealFiles
 from bookkeeper.runtime.real import RealRuntime
 from tests.support import golden
+from tests.support import storage as support
 from tests.support.storage import KEY, StorageMachine, add, check, configuration, entry, opened, record
 
 # --- what Java wrote ---
@@ -372,7 +373,7 @@ async def test_a_run_keeps_its_limits(tmp_path: Path, flushed: bool) -> None:
 
 async def test_attributes_are_durable_without_any_entry(tmp_path: Path) -> None:
     """I8: Java skips them when its write cache is empty (defect A1). BI-6, JH-3, FX-32, gap G3."""
-    storage = DbLedgerStorage(RealRuntime(), configuration(tmp_path))
+    storage = support.ENGINE(RealRuntime(), configuration(tmp_path))
     await storage.open()
     storage.set_master_key(1, KEY)
     assert storage.set_fenced(1)
@@ -543,7 +544,7 @@ def test_every_ledger_directory_needs_an_index_directory(tmp_path: Path) -> None
 
 
 async def test_closing_twice_is_fine(tmp_path: Path) -> None:
-    storage = DbLedgerStorage(RealRuntime(), configuration(tmp_path))
+    storage = support.ENGINE(RealRuntime(), configuration(tmp_path))
     await storage.open()
     await storage.close()
     await storage.close()

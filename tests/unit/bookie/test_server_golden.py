@@ -130,12 +130,19 @@ async def check_ledger(
     assert held or ledger.entries == 0
 
 
-@pytest.mark.parametrize("name", golden.BOOKIES)
-async def test_a_directory_of_java_is_served_completely(tmp_path: Path, name: str) -> None:
-    nodes = golden.metadata()
+@pytest.mark.parametrize(
+    ("engine", "name"),
+    [
+        pytest.param(engine, name, marks=() if engine == "db" or name == "b1" else pytest.mark.long)
+        for engine in ("db", "interleaved", "sorted")
+        for name in golden.BOOKIES
+    ],
+)
+async def test_a_directory_of_java_is_served_completely(tmp_path: Path, name: str, engine: str) -> None:
+    nodes = golden.metadata(engine)
     home = tmp_path / "data"
     home.mkdir()
-    golden.unpack(home)
+    golden.unpack(home, engine)
     instance_id = bytes.fromhex(str(nodes["/ledgers/INSTANCEID"]["data"])).decode()
     runtime = MovedRuntime(home, instance_id)
     await java_cluster(runtime, nodes)

@@ -338,7 +338,7 @@ def test_fences_reach_a_full_disk_from_its_reserve() -> None:
     async def again(storage: DbLedgerStorage) -> None:
         assert all(storage.is_fenced(ledger_id) for ledger_id in range(1, 300))
 
-    with StorageMachine(2) as machine:
+    with StorageMachine(2, dbStorage_reservedSpaceMb=2) as machine:
         machine.run(scene, close=False)
         machine.machine.kill()
         machine.disk.faults.full = True

@@ -134,11 +134,6 @@ def _java_can_join(config: ServerConfiguration) -> bool:
     return bool(config.zkServers)
 
 
-def finds_ledgers_by_place(config: ServerConfiguration) -> bool:
-    """Whether the engine finds a ledger's directory by its place in the list: then the lists must never change."""
-    return (config.ledgerStorageClass or DB).endswith(DB)
-
-
 def has_database(files: Files, index_path: str, name: str) -> bool:
     return files.exists(f"{index_path}/{name}") or files.exists(f"{index_path}/{name}.ready")
 
@@ -160,4 +155,4 @@ def create_storage(runtime: Runtime, config: ServerConfiguration) -> LedgerStora
         log.warning("%s", choice.warning)
     if choice.on_disk == DB and (stale := find_catalog(runtime.files, index_paths(config))):
         runtime.files.remove_tree(f"{stale}/{CATALOG}")  # Java's conversion leaves it, and might convert back
-    return ENGINES[DB](runtime, config)
+    return ENGINES[choice.chosen](runtime, config)

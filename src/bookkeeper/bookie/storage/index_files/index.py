@@ -170,7 +170,7 @@ class FileIndex(StorageIndex):
 
     @property
     def needs_checkpoint(self) -> bool:
-        return bool(self.table.pending or self.table.damaged)
+        return bool(self.table.pending or self.table.sync_unfinished or self.table.damaged)
 
     def estimate_count(self) -> int:
         return self.table.entry_count

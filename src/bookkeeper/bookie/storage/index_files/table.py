@@ -71,6 +71,8 @@ class FileTable:
         """Ledgers that await repair. None of their slots can be trusted."""
         self.incomplete: set[int] = set()
         """Ledgers that a repair could not restore fully. Their empty slots prove nothing."""
+        self.sync_unfinished = False
+        """A `sync` has taken ledgers from `pending`, but has not made them durable yet."""
         self.damage_count = 0
         self.entry_count = 0
         """As of the last sync. Files from Java count once they have been opened."""
@@ -279,6 +281,7 @@ class FileTable:
         """Write changed headers, sync the files and their names, then record them in the catalog."""
         if self._failure is not None:
             raise FatalBookieError(f"cannot sync the index: {self._failure}")
+        self.sync_unfinished = True
         ledger_ids = sorted(self.pending)
         self.pending.difference_update(ledger_ids)
         self._unchecked.clear()
@@ -293,6 +296,7 @@ class FileTable:
         except BaseException:
             self.pending.update(ledger_ids)
             raise
+        self.sync_unfinished = False
         if ledger_ids:
             self.count_entries()
 
