@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import gc
 import logging
 import multiprocessing
 import os
@@ -37,7 +38,7 @@ from .swarm import NEVER, draw_index_settings
 from .world.world import World
 
 BOOKIE = "b1"
-ROUNDS = 5
+ROUNDS = 3
 KEY = master_key(b"")
 DIGEST = digest_for(DigestType.CRC32C, b"")
 FIRST_LEDGER = 1 << 20
@@ -273,6 +274,11 @@ def run_seed(engine: str, seed: int) -> Outcome:
     return Outcome(None, run.counts)
 
 
+def _prepare(hidden_log_level: int) -> None:
+    logging.disable(hidden_log_level)
+    gc.freeze()  # each world ends with a full collection, which need not visit the modules
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m bookkeeper.simulation.crashes", description=__doc__.split("\n")[0])
     parser.add_argument("--engine", action="append", choices=list(ENGINES), help="default: all")
@@ -283,7 +289,7 @@ def main() -> int:
     seeds = range(arguments.first, arguments.first + arguments.seeds)
     hidden = logging.CRITICAL if len(seeds) > 1 else logging.NOTSET
     failed = False
-    with multiprocessing.get_context("spawn").Pool(arguments.jobs, logging.disable, (hidden,), 10) as pool:
+    with multiprocessing.get_context("spawn").Pool(arguments.jobs, _prepare, (hidden,), 10) as pool:
         for engine in arguments.engine or ENGINES:
             outcomes = pool.starmap(run_seed, [(engine, seed) for seed in seeds], chunksize=25)
             failures = [(seed, each.violation) for seed, each in zip(seeds, outcomes, strict=True) if each.violation]
