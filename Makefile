@@ -158,6 +158,10 @@ else
 	$(BIN)/python -m bookkeeper.simulation --seeds $(SEEDS) --first $(FIRST)
 endif
 
+.PHONY: simulate-crashes
+simulate-crashes: setup ## crash one simulated bookie on each storage engine (SEEDS=1000 FIRST=0)
+	$(BIN)/python -m bookkeeper.simulation.crashes --seeds $(SEEDS) --first $(FIRST)
+
 .PHONY: simulate-streams
 simulate-streams: setup ## simulate a stream under faults (same variables)
 ifeq ($(origin SEED),command line)
