@@ -105,7 +105,7 @@ class Properties:
         path = directory / re.sub("^file:(//)?", "", name)
         if not path.exists() and Path(name).exists():
             path = Path(name)
-        if optional and not path.exists():
+        if optional and not path.is_file():
             return
         if len(self.included) == MAX_INCLUDES:
             raise ConfigurationError(f"{definition.origin}: more than {MAX_INCLUDES} includes; check for a cycle")
