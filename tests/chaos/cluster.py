@@ -7,6 +7,7 @@ import signal
 import sys
 
 import bookkeeper
+from bookkeeper.bookie.storage.engines import DB, ENGINES
 from bookkeeper.metadata.api import Mode
 from bookkeeper.runtime.ports import free_port
 
@@ -48,6 +49,7 @@ class Bookie(Process):
         self.disks = self.journal, self.ledgers = Disk(home / "journal"), Disk(home / "ledgers")
         self.proxy = Proxy(port, (BEHIND_PROXY, port))
         self.route, uri = ensemble.route()
+        self.engine = DB
         self._settings = SETTINGS | {
             "metadataServiceUri": uri,
             "bookiePort": port,
@@ -57,6 +59,7 @@ class Bookie(Process):
 
     async def launch(self, inject="", **settings):
         """Start the process. Returns whether it came up; otherwise it has exited."""
+        settings["ledgerStorageClass"] = self.engine
         self.conf.write_text("".join(f"{key}={value}\n" for key, value in (self._settings | settings).items()))
         await self.proxy.start()
         self.log.touch()
@@ -110,6 +113,8 @@ class Cluster:
         (root / "commands").mkdir()
 
     async def start(self, rng):
+        for bookie, engine in zip(self.bookies, itertools.cycle(rng.sample(list(ENGINES), len(ENGINES)))):
+            bookie.engine = engine
         await asyncio.gather(self.store.start(), *(disk.create() for each in self.bookies for disk in each.disks))
         await self.run("shell", "initnewcluster")
         await self.start_bookies()

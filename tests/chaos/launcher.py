@@ -49,6 +49,7 @@ def inject(fault):
     from bookkeeper.bookie.journal.apply import RecordApplier
     from bookkeeper.bookie.storage.compaction import LogMover
     from bookkeeper.bookie.storage.index.locations import LocationIndex
+    from bookkeeper.bookie.storage.index_files.index import FileIndex
 
     match fault.split():
         case ["sync-error", suffix]:
@@ -64,6 +65,7 @@ def inject(fault):
             before(LogMover, "next_batch", lambda mover: mover.sealed and crash())
         case ["crash", "index"]:
             before(LocationIndex, "move", crash)
+            before(FileIndex, "move", crash)
         case ["crash", "unlink"]:
             before(RealFiles, "unlink", lambda _, path: path.endswith(".log") and crash())
         case unknown:

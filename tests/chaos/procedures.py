@@ -72,7 +72,10 @@ async def repair_by_hand(cluster, rng):
 async def rebuild_indexes(cluster, rng):
     bookie = rng.choice(cluster.bookies)
     await rng.choice([bookie.stop, bookie.kill])()
-    for command in ("rebuild-db-ledger-locations-index", "rebuild-db-ledgers-index", "localconsistencycheck"):
+    commands = ("convert-to-db-storage", "convert-to-interleaved-storage")
+    if bookie.engine == "DbLedgerStorage":
+        commands = ("rebuild-db-ledger-locations-index", "rebuild-db-ledgers-index")
+    for command in (*commands, "localconsistencycheck"):
         await cluster.run("shell", command, "--conf", bookie.conf)
     await bookie.start()
 
