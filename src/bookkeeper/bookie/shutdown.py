@@ -132,8 +132,11 @@ class Shutdown:
 
 
 async def _unregister(parts: Parts) -> None:
-    async with asyncio.timeout(UNREGISTER_SECONDS):
-        await parts.state.unregister()
+    try:
+        async with asyncio.timeout(UNREGISTER_SECONDS):
+            await parts.state.unregister()
+    except TimeoutError:
+        log.warning("the metadata store does not respond; the registration will expire with the session")
 
 
 async def _last_checkpoint(parts: Parts, orderly: bool) -> None:
