@@ -167,7 +167,7 @@ async def test_a_read_that_began_before_a_log_was_deleted_finds_the_entry(tmp_pa
         stale = iter([looked_up])
         directory._locations.get = lambda *key: (
             next(stale, None)
-            or LocationIndex.get(  # type: ignore[method-assign]
+            or type(directory._locations).get(  # type: ignore[method-assign]
                 directory._locations, *key
             )
         )
