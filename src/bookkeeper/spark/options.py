@@ -168,7 +168,7 @@ class ReadOptions:
     """Settings of the client."""
     as_admin: bool = False
     """Use the password that the metadata name, as tools do that look after a cluster."""
-    password_file: str | None = None
+    password_file: str | None = field(default=None, repr=False)
     """Replaces `password`. Each process reads it when needed, so that the secret is in no plan or task."""
 
     @classmethod

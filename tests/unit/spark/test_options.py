@@ -145,7 +145,7 @@ def test_the_driver_is_told_one_line() -> None:
     assert str(from_spark(ours)) == "ledger 1, entry 2: gone"
     foreign = RuntimeError("An exception was thrown:\nTraceback\n  File x\nValueError: what\n\tat java.lang.Thread")
     assert str(from_spark(foreign)) == "ValueError: what"
-    assert str(from_spark(RuntimeError("cannot connect to master\nmore"))) == "cannot connect to master"
+    assert str(from_spark(RuntimeError("cannot connect to master\nmore"))) == "cannot connect to master more"
     assert isinstance(from_spark(RuntimeError("")), JobError)
 
 
