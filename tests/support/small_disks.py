@@ -2,14 +2,22 @@
 
 import errno
 import os
-from pathlib import Path
+from contextlib import suppress
 
 from bookkeeper.runtime import DiskUsage
 from bookkeeper.runtime.disk.files import RealFile, RealFiles
 from bookkeeper.runtime.real import RealRuntime
-from tests.support.bookie import bytes_of
 
 MB = 1 << 20
+
+
+def _size(directory):
+    total = 0
+    with suppress(FileNotFoundError), os.scandir(directory) as entries:
+        for each in entries:
+            with suppress(FileNotFoundError):
+                total += _size(each.path) if each.is_dir() else each.stat().st_size
+    return total
 
 
 class SmallDisks(RealFiles):
@@ -25,7 +33,7 @@ class SmallDisks(RealFiles):
     def disk_usage(self, path):
         for device, (mount, total) in enumerate(self.capacities.items()):
             if f"{path}/".startswith(f"{mount}/"):
-                used = bytes_of(Path(folder, name) for folder, _, names in os.walk(mount) for name in names)
+                used = _size(mount)
                 return DiskUsage(total, max(0, total - used - self.foreign[mount]), device)
         return DiskUsage(1 << 40, 1 << 39, -1)
 

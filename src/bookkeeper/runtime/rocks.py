@@ -233,6 +233,8 @@ class RocksStore(KeyValueStore):
             self._no_space = True
             if self._db is None:
                 self._open_as(read_only=True)
+                self._synced.sync_logs()
+                self._unsynced = False
 
     def _open_as(self, *, read_only: bool) -> None:
         options = rocks_options(self._path, self._choices)
@@ -309,7 +311,7 @@ class RocksStore(KeyValueStore):
 
     def write(self, batch: KeyValueBatch, *, sync: bool) -> None:
         assert isinstance(batch, _Batch)
-        if self._no_space:
+        if self._no_space and (len(batch) or self._unsynced):
             self._open_anew()
         try:
             with _Use(self) as db:

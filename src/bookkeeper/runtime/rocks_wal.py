@@ -74,6 +74,13 @@ class SyncedLogs:
                     continue
         return found
 
+    def sync_logs(self) -> None:
+        """Make the logs of a database that is not open for writing durable. Needs no space. Raises `OSError`."""
+        for number in self.logs():
+            with self._files.open(f"{self._directory}/{number:06d}.log") as file:
+                file.fsync()
+        self._files.fsync_dir(self._directory)
+
     def note(self) -> None:
         """All that is in the logs now is synced. Durable at return. Raises `OSError`."""
         logs = dict(sorted(self.logs().items())[-_MAX_LOGS:])

@@ -10,6 +10,7 @@ but later, with `Stamp`: when what may have been lost is protected (`bookie.inte
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from ...config import ServerConfiguration
@@ -27,12 +28,15 @@ from ...metadata.formats.cookie import (
 )
 from ...runtime import Files
 from ...types import BookieId
-from ..file_names import VERSION_FILE, current
+from ..file_names import VERSION_FILE, current, mark_name
 from ..storage.engines import DB, choose_engine
 from .directories import Directories
 from .identity import Identity
 
 log = logging.getLogger(__name__)
+
+EXPANDING = b"unfinished `bookkeeper shell expand-storage`, format 1\n"
+"""Makes a cookie unreadable while ledgers move between directories (`expansion.procedure`)."""
 
 LEFT_OVER = f"{VERSION_FILE}.tmp"
 """What a first start leaves behind that is killed while it writes a cookie; no data."""
@@ -80,6 +84,7 @@ async def check_cookies(
     )
     stored = [found for bookie_id in identity.candidates if (found := await _stored(driver, bookie_id)) is not None]
     facts = [_facts(files, root) for root in directories.all]
+    _refuse_added_directories(files, config, stored)
     if config.dataIntegrityChecking:
         decision = decide_data_integrity_start(
             master, stored, facts, stamp_missing=config.dataIntegrityStampMissingCookies
@@ -95,7 +100,32 @@ async def check_cookies(
         fixed_places=choose_engine(files, config).chosen == DB,
     )
     await _carry_out(files, driver, identity.bookie_id, directories, decision)
+    if decision.action is StartAction.EXPAND:
+        known = stored[-1].value.ledger_dir_names()
+        copy_marks(files, directories, [root for root in directories.ledger if root not in known])
     return None
+
+
+def copy_marks(files: Files, directories: Directories, added: Sequence[str]) -> None:
+    """Give added ledger directories the log marks, without which they would look like replaced disks. Blocks."""
+    existing = next(root for root in directories.ledger if root not in added)
+    for index in range(len(directories.journal)):
+        name = mark_name(index, len(directories.journal))
+        source = f"{current(existing)}/{name}"
+        for root in added:
+            files.write_atomically(f"{current(root)}/{name}", files.read_bytes(source) if files.exists(source) else b"")
+
+
+def _refuse_added_directories(files: Files, config: ServerConfiguration, stored: list[Versioned[Cookie]]) -> None:
+    """Name the way to add a directory, instead of only reporting the mismatch."""
+    for cookie in stored:
+        known = cookie.value.ledger_dir_names()
+        added = set(known) < set(config.ledgerDirectories)
+        if added and (not config.allowStorageExpansion or choose_engine(files, config).chosen == DB):
+            raise InvalidCookieError(
+                f"ledgerDirectories: {','.join(config.ledgerDirectories)} is configured, the cookie says "
+                f"{','.join(known)}: directories cannot be added by a restart; run `bookkeeper shell expand-storage`"
+            )
 
 
 async def _catch_up(driver: MetadataDriver, bookie_id: BookieId) -> None:
@@ -129,8 +159,11 @@ def _facts(files: Files, root: str) -> DirectoryFacts:
     empty = all(name in (VERSION_FILE, LEFT_OVER) for name in files.listdir(path))
     if not files.exists(version_file):
         return DirectoryFacts(root, None, empty)
+    data = files.read_bytes(version_file)
+    if data.startswith(EXPANDING):
+        raise InvalidCookieError("adding a ledger directory is unfinished: run `bookkeeper shell expand-storage` again")
     try:
-        return DirectoryFacts(root, parse_cookie(files.read_bytes(version_file)), empty)
+        return DirectoryFacts(root, parse_cookie(data), empty)
     except CorruptMetadata as error:
         raise InvalidCookieError(f"{version_file}: {error}") from None
 

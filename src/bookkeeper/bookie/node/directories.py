@@ -33,6 +33,10 @@ class Directories:
         ledger = tuple(config.ledgerDirectories)
         return cls(tuple(config.journalDirectories), ledger, tuple(config.indexDirectories or ledger))
 
+    def applied_to(self, config: ServerConfiguration) -> ServerConfiguration:
+        """A copy of `config` with these ledger and index directories."""
+        return config.model_copy(update={"ledgerDirectories": list(self.ledger), "indexDirectories": list(self.index)})
+
     @property
     def all(self) -> tuple[str, ...]:
         """Each once: journal, ledger, index."""

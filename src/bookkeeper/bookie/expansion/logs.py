@@ -1,0 +1,78 @@
+"""Moves entry logs from the fullest disk to the emptiest.
+
+The Interleaved and Sorted engines find a log in any directory. Without this step a full disk would stay full, and keep
+the bookie read-only. A log is removed only after its copy is durable and has been compared with it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from ...errors import CorruptStorageError
+from ...runtime import Files, Runtime, Workers
+from ..file_names import log_name
+from ..node.disks import used_share
+from ..storage.entry_log.directories import list_logs
+
+CHUNK = 4 << 20
+PARTIAL = "moved-log.tmp"
+
+
+async def balance_logs(runtime: Runtime, paths: Sequence[str], progress: Callable[[str], None]) -> int:
+    """Returns the bytes moved. Raises `OSError`, `CorruptStorageError`."""
+    worker = runtime.workers("move-logs")
+    try:
+        await worker.submit(_finish_interrupted, runtime.files, paths)
+        return await _balance(runtime.files, worker, paths, progress)
+    finally:
+        await worker.close()
+
+
+async def _balance(files: Files, worker: Workers, paths: Sequence[str], progress: Callable[[str], None]) -> int:
+    candidates = {path: list_logs(files, path) for path in paths}
+    moved = 0
+    while any(candidates.values()):
+        usage = {path: files.disk_usage(path) for path in paths}
+        source = max((path for path in paths if candidates[path]), key=lambda path: used_share(usage[path]))
+        target = min(paths, key=lambda path: used_share(usage[path]))
+        log_id, size = candidates[source].popitem()
+        if not size or usage[source].device == usage[target].device:
+            continue
+        if used_share(usage[target]) + size / usage[target].total < used_share(usage[source]):
+            progress(f"{source}/{log_name(log_id)}")
+            await worker.submit(_move, files, log_name(log_id), source, target)
+            moved += size
+    return moved
+
+
+def _finish_interrupted(files: Files, paths: Sequence[str]) -> None:
+    seen: dict[int, str] = {}
+    for path in paths:
+        if files.exists(f"{path}/{PARTIAL}"):
+            files.unlink(f"{path}/{PARTIAL}")
+        files.fsync_dir(path)
+        for log_id, size in list_logs(files, path).items():
+            name = f"{path}/{log_name(log_id)}"
+            if size and seen.setdefault(log_id, name) != name:
+                _compare(files, seen[log_id], name)
+                files.unlink(name)
+                files.fsync_dir(path)
+
+
+def _move(files: Files, name: str, source: str, target: str) -> None:
+    with files.open(f"{source}/{name}") as original, files.open(f"{target}/{PARTIAL}", "w+") as copy:
+        for offset in range(0, original.size(), CHUNK):
+            copy.pwrite(original.pread(CHUNK, offset), offset)
+        copy.fsync()
+        copy.drop_cache(0, copy.size())
+    _compare(files, f"{source}/{name}", f"{target}/{PARTIAL}")
+    files.rename(f"{target}/{PARTIAL}", f"{target}/{name}")
+    files.fsync_dir(target)
+    files.unlink(f"{source}/{name}")
+    files.fsync_dir(source)
+
+
+def _compare(files: Files, first: str, second: str) -> None:
+    with files.open(first) as one, files.open(second) as other:
+        if any(one.pread(CHUNK, at) != other.pread(CHUNK, at) for at in range(0, one.size() + 1, CHUNK)):
+            raise CorruptStorageError(f"{first} and its copy {second} differ, so both are kept: check the disks")
