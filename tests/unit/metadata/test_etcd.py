@@ -6,7 +6,7 @@ import signal
 import subprocess
 import sys
 import tracemalloc
-from contextlib import aclosing, asynccontextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 
 import pytest
 from hypothesis import given
@@ -33,8 +33,11 @@ from bookkeeper.metadata.records import underreplication
 from bookkeeper.metadata.restores import RestoreRecords
 from bookkeeper.metadata.tree import Check, Create, Delete
 from bookkeeper.runtime.real import RealRuntime
+from bookkeeper.streams.namespace import Namespace
+from bookkeeper.streams.publishing.marker import PublishKey
 from tests.support.certificates import Pki
 from tests.support.etcd import QUICK_ELECTION, Etcd, EtcdUnderTest, connection_of
+from tests.support.fake_bookie import fake_cluster
 from tests.support.metadata_stores import LONG_MS, ledger
 from tests.support.waiting import until
 
@@ -159,6 +162,39 @@ async def test_a_transaction_beyond_128_operations_notices_every_concurrent_chan
     with pytest.raises(error):
         await driver.tree.commit([Check(lock.path), *moves])
     assert [bool(node) for node in await driver.tree.get_many(["/old/0", "/new/0"])] == [True, False]
+
+
+async def test_a_publish_of_200_segments_is_one_revision(store):
+    tree = (await store.open()).tree
+    await tree.make("/streams")
+    async with fake_cluster(3) as cluster:
+        namespace = Namespace(await cluster.connect(), tree, "/streams", None, "sink", AsyncExitStack())
+        await namespace.create("a")
+        staging = await namespace.stage("sink", 1)
+
+        async def draft():
+            async with await staging.open_segment("a") as segment:
+                await segment.append_batch([b"row"])
+                return await segment.finish()
+
+        drafts = await asyncio.gather(*(draft() for _ in range(200)))
+        await namespace.publish_segments({"a": drafts}, PublishKey("sink", 1), staging=staging)
+    directory = "/streams/a/<default>/ledgers"
+    segments = await tree.get_many([f"{directory}/{name}" for name in (await tree.children(directory)).names])
+    assert [segment.stamp for segment in segments] == [segments[0].stamp] * 200
+
+
+@pytest.mark.long
+async def test_forty_clients_create_children_of_one_record(store):
+    drivers = [await store.open() for _ in range(40)]
+
+    async def create(driver):
+        for _ in range(3):
+            await driver.tree.create(f"/{await driver.ids.allocate()}")
+
+    await asyncio.gather(*map(create, drivers))
+    listing = await drivers[0].tree.children("/")
+    assert len(listing.names) == listing.changes == 120
 
 
 @given(st.lists(st.text("ab/", min_size=1, max_size=6).map(str.encode)), st.integers(1, 5))

@@ -68,8 +68,6 @@ class LocalEtcd:
 
     async def start(self) -> str:
         """Start and wait until it serves; returns `uri`. Raises `ConfigurationError`, `ServiceUnavailable`."""
-        if self.running:
-            return self.uri
         offset = self._spawn(self.command())
         deadline = asyncio.get_running_loop().time() + START_SECONDS
         try:

@@ -36,8 +36,10 @@ T = TypeVar("T")
 BATCH = MAX_OPERATIONS - 4
 """Transactions; the rest is for the instance id and the fence."""
 
-CONFLICT_ATTEMPTS = 8
-CONFLICT_BACKOFF = Backoff(first=0.002, longest=0.1, jitter=(0.0, 1.0))
+CONFLICT_ATTEMPTS = 12
+CONFLICT_BACKOFF = Backoff(first=0.005, longest=2.0, jitter=(0.0, 1.0))
+"""Long enough to spread out hundreds of Spark tasks that create children of one record."""
+
 FENCE_SECONDS = 24 * 3600
 MIN_LEASE_SECONDS = 2.0
 """etcd's lower bound with the default election timeout."""
