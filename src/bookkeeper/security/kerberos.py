@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ipaddress
 import socket
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -23,6 +24,9 @@ except ImportError as missing:
     raise ConfigurationError(f"Kerberos needs the gssapi package: pip install '.[kerberos]' ({missing})") from None
 
 NO_SECURITY_LAYER = b"\x01\x00\x00\x00"
+
+_CACHE_LOCK = threading.Lock()
+"""Getting a ticket from a keytab resets the cache that all of the process's connections share."""
 
 
 @contextmanager
@@ -113,7 +117,8 @@ class GssapiClient:
     def step(self, token: bytes) -> bytes:
         with _translated():
             if self._context is None:
-                return self._initiate()
+                with _CACHE_LOCK:
+                    return self._initiate()
             if not self._context.complete:
                 return _step(self._context, token)
             offer = self._context.unwrap(token).message
