@@ -40,7 +40,7 @@ ExpandOption = Annotated[
         "--expandstorage",
         "-expandstorage",
         "-e",
-        help="Accept newly configured empty directories. DbLedgerStorage cannot add ledger directories.",
+        help="Accept newly configured empty directories. DbLedgerStorage needs `expand-storage` instead.",
     ),
 ]
 DeleteOption = Annotated[
