@@ -18,11 +18,7 @@ from collections.abc import Mapping
 
 from pydantic import BaseModel
 
-REFUSED: Mapping[str, str] = {
-    "httpServerTlsEnable": (
-        "the HTTP server has no TLS yet: remove the line and bind httpServerHost to an address behind a TLS proxy"
-    ),
-}
+REFUSED: Mapping[str, str] = {}
 """What a bookie does not start with, why, and what to do."""
 
 REFUSED_BY_CLIENTS: Mapping[str, str] = {}

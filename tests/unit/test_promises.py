@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import logging
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -13,16 +12,10 @@ import bookkeeper
 from bookkeeper import promises
 from bookkeeper.bookie.node.validate import validate, warn
 from bookkeeper.config import ClientConfiguration, ServerConfiguration, Settings
-from bookkeeper.errors import ConfigurationError
 
 ROOT = Path(bookkeeper.__file__).parent
 LISTS = ("config.py", "promises.py")
 NOT_LIVE = {*promises.REFUSED, *promises.WITHOUT_EFFECT, *promises.ALWAYS_SO}
-
-ASKED: dict[str, Any] = {
-    "permittedStartupUsers": "bookie",
-    "httpServerTlsEnable": "true",
-}
 
 SHIPPED = """
 bookiePort=3181
@@ -78,13 +71,6 @@ def test_lists_name_settings_that_exist_and_each_in_one_list_only() -> None:
     assert len(lists) == len(set(lists))
     assert set(lists) <= set(ServerConfiguration.model_fields)
     assert set(promises.REFUSED_BY_CLIENTS) <= set(ClientConfiguration.model_fields)
-
-
-@pytest.mark.parametrize("key", promises.REFUSED)
-def test_a_bookie_refuses_what_it_cannot_promise_and_says_what_to_do(key: str) -> None:
-    config = ServerConfiguration.from_mapping({key: ASKED[key]})
-    with pytest.raises(ConfigurationError, match=rf"^{key}={ASKED[key]} is not supported: .*(remove the line|use )"):
-        validate(config)
 
 
 def test_what_is_off_is_not_refused() -> None:

@@ -108,6 +108,9 @@ class Placement(Protocol):
         Raises `NotEnoughBookiesError`, `IncorrectParameterError`.
         """
 
+    def location(self, bookie: BookieId) -> str:
+        """The last known network location of a bookie."""
+
     def adherence(self, ensemble: Sequence[BookieId], quorums: Quorums) -> Adherence:
         """How well an ensemble stands, by the policy."""
 

@@ -110,6 +110,8 @@ class LocalCluster:
     bookies: list[BookieProcess] = field(default_factory=list)
     left_out: list[str] = field(default_factory=list)
     """Names of the folder's bookies beyond `count`, which are not started."""
+    http: bool = False
+    """Serve each bookie's HTTP API during this run, on a free port unless its configuration names one."""
     _lock: int = -1
 
     def __post_init__(self) -> None:
@@ -242,12 +244,13 @@ class LocalCluster:
         bookie.configuration.write_text("".join(f"{key}={escape(str(value))}\n" for key, value in settings.items()))
 
     def _spawn(self, bookie: BookieProcess) -> None:
+        http = _http_variables(bookie, self._free_port()) if self.http else {}
         with bookie.log.open("ab") as log:
             bookie.log_start = log.tell()
             command = ["bookie", "--conf", str(bookie.configuration)]
             bookie.process = subprocess.Popen(
                 [sys.executable, "-m", "bookkeeper.cli.local.child", str(os.getpid()), *command],
-                env=self._environment(),
+                env={**self._environment(), **http},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -340,6 +343,11 @@ def _settings(conf: Path) -> dict[str, str]:
         return parse_properties(conf.read_text())
     except ConfigurationError as error:
         raise ConfigurationError(f"{conf}: {error}") from None
+
+
+def _http_variables(bookie: BookieProcess, free: int) -> dict[str, str]:
+    port = _settings(bookie.configuration).get("httpServerPort") or str(free)
+    return {"BK_httpServerEnabled": "true", "BK_httpServerPort": port, "BK_prometheusStatsLatencyRolloverSeconds": "5"}
 
 
 def _known_port(conf: Path) -> int | None:

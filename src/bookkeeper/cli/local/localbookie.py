@@ -8,6 +8,7 @@ import os
 import signal
 import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from functools import partial
 from pathlib import Path
 from typing import Annotated
 
@@ -24,6 +25,11 @@ from . import tls as local_tls
 from .cluster import LocalCluster
 from .spark_cluster import LocalSpark
 
+PortBaseOption = Annotated[
+    int,
+    typer.Option("--port-base", min=0, max=65000, help="First of the bookies' consecutive ports; 0 picks free ports."),
+]
+
 
 def localbookie(
     count: Annotated[int, typer.Argument(min=1, max=64, help="Number of bookies.")] = 3,
@@ -31,12 +37,7 @@ def localbookie(
         Path | None,
         typer.Option("--dir", "-d", help="Data directory, kept after exit. Default: a temporary directory."),
     ] = None,
-    port_base: Annotated[
-        int,
-        typer.Option(
-            "--port-base", min=0, max=65000, help="First of the bookies' consecutive ports; 0 picks free ports."
-        ),
-    ] = 0,
+    port_base: PortBaseOption = 0,
     zookeeper: Annotated[
         bool, typer.Option("--zookeeper", help="Use a real ZooKeeper server (needs a JDK 17+, PySpark and kazoo).")
     ] = False,
@@ -49,6 +50,7 @@ def localbookie(
         bool, typer.Option("--tls", help="Require mutual TLS with generated certificates, and print client settings.")
     ] = False,
     etcd: Annotated[bool, typer.Option("--etcd", help="Use a real etcd server (needs etcd on PATH).")] = False,
+    web: Annotated[bool, typer.Option("--console", help="Also serve the web console and the HTTP API.")] = False,
 ) -> None:
     """Run a cluster of bookies on this machine until it is stopped.
 
@@ -73,7 +75,8 @@ def localbookie(
                 require_java()
         made = LocalSpark(chosen.absolute() / "spark", spark) if spark else None
         store = _store(chosen, zookeeper, etcd)
-        execute(lambda rt: _local(lambda uri: LocalCluster(rt, chosen, count, port_base, uri, settings), store, made))
+        make = partial(LocalCluster, directory=chosen, count=count, port_base=port_base, settings=settings, http=web)
+        execute(lambda runtime: _local(lambda uri: make(runtime, uri=uri), store, made))
 
 
 async def _local(
@@ -87,6 +90,11 @@ async def _local(
             if spark is not None and not await _started(spark.start(), stop, stack, spark.stop):
                 return
             _introduce(cluster, spark)
+            if cluster.http:
+                from .console import local_console
+
+                url = await stack.enter_async_context(local_console(cluster))
+                console.print(f"console={url}", markup=False, soft_wrap=True)
             await _watch(cluster, spark, stop)
 
 
