@@ -47,7 +47,8 @@ class LocalSpark:
         page = port + 1
         self.url, self.page = f"spark://{HOST}:{port}", f"http://{HOST}:{page}"
         self._spawn("master", "Master", "--host", HOST, "--port", str(port), "--webui-port", str(page))
-        cores = max(1, len(os.sched_getaffinity(0)) // self.workers)
+        cpus = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+        cores = max(1, cpus // self.workers)
         shape = ("--host", HOST, "--webui-port", "0", "--cores", str(cores), "--memory", WORKER_MEMORY)
         try:
             async with asyncio.timeout(START_TIMEOUT_SECONDS):
