@@ -9,7 +9,11 @@ from ...security.settings import ClientSecurity
 
 
 async def check_clients(runtime: Runtime, config: ServerConfiguration) -> None:
-    """Raise `ConfigurationError` if autorecovery or self-repair could never start. Opens no connection."""
+    """Raise `ConfigurationError` if HTTP, autorecovery or self-repair could never start. Opens no connection."""
+    if config.httpServerEnabled:
+        from ...admin.http.security import secured_server
+
+        secured_server(runtime, config, "localhost", {})  # loads the tokens and key stores; never started
     if config.autoRecoveryDaemonEnabled or config.dataIntegrityChecking:
         from ...client.placement.placement import check_placement
 
