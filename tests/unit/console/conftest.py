@@ -1,0 +1,5 @@
+"""Shared fixtures."""
+
+from tests.support.monitored import monitored
+
+__all__ = ["monitored"]

@@ -1,0 +1,39 @@
+"""`bookkeeper console` and `localbookie --console` as processes."""
+
+import asyncio
+import sys
+from contextlib import asynccontextmanager
+
+import pytest
+
+from tests.support.monitored import fetch, view
+
+
+@asynccontextmanager
+async def command(*arguments):
+    """Yield the console's URL."""
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "bookkeeper", *arguments, stdout=asyncio.subprocess.PIPE
+    )
+    try:
+        while not (line := await process.stdout.readline()).startswith(b"console="):
+            assert line, "the command ended"
+        yield line.decode().strip().removeprefix("console=")
+    finally:
+        process.terminate()
+        await process.communicate()
+    assert process.returncode == 0
+
+
+@pytest.mark.slow
+async def test_both_commands_show_a_local_cluster_that_requires_tls(tmp_path):
+    conf = tmp_path / "b1" / "bk_server.conf"
+    async with (
+        command("localbookie", "1", "--dir", tmp_path, "--tls", "--console") as embedded,
+        command("console", "--conf", conf, "--port", "0") as standalone,
+    ):
+        for url in (embedded, standalone):
+            assert url.startswith("http://127.0.0.1:")
+            assert "<title>BookKeeper" in (await fetch(url)).text
+            await view(f"{url}api/bookies", lambda data: data["bookies"][0]["disks"] and data["bookies"][0]["space"])
+    assert "httpServerEnabled" not in conf.read_text()
