@@ -150,7 +150,7 @@ class ThisBookieEndpoints:
         if request.method != "PUT":
             return text("Not found method. Should be PUT method", 404)
         return text(
-            "Exception while updating cookie for storage expansion: directories cannot be added at run time, and "
-            "DbLedgerStorage cannot change its number of ledger directories",
+            "Exception while updating cookie for storage expansion: directories cannot be added at run time; "
+            "stop the bookie and run `bookkeeper shell expand-storage`",
             500,
         )
