@@ -66,9 +66,7 @@ class AuthenticatedConnection(ConnectionHandler):  # type: ignore[misc]  # kazoo
     def _negotiate(self, mechanism: ClientMechanism, token: bytes, timeout: float) -> None:
         for xid in range(1, MAX_SASL_ROUNDS + 1):
             body = self._exchange(SASL(token), xid, timeout, "the SASL credentials: check the JAAS file")
-            if mechanism.complete:
-                return
-            token = mechanism.step(body[4:])  # after the token's length
+            token = b"" if mechanism.complete else mechanism.step(body[4:])  # after the token's length
             if mechanism.complete and not token:
                 return
         raise UnauthorizedError("the server does not offer this SASL mechanism: enable it there, or set zkSasl=false")
