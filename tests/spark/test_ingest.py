@@ -44,12 +44,11 @@ def test_lines_are_ingested_once_and_new_files_later(spark: SparkSession, stream
     first = run()
     assert (first.rows, first.batches) == (300, 2)
     assert run().rows == 0
-    last = max((checkpoint / "commits").glob("[0-9]*"), key=lambda path: int(path.name))
-    last.unlink()  # the driver died before Spark knew that the batch was published
-    (last.parent / f".{last.name}.crc").unlink(missing_ok=True)
+    last = checkpoint / "ingest" / "1.json"
+    last.rename(last.with_name(f"1-{json.loads(last.read_text())['token']}.json"))  # killed just after publishing
     lines(files, "3.txt", numbers(300, 350))
-    run()
-    assert sorted(streams.payloads("lines")) == numbers(0, 350)
+    assert run().rows == 50
+    assert streams.payloads("lines") == numbers(0, 350)
 
 
 @pytest.mark.long
@@ -82,7 +81,8 @@ def test_a_table_over_jdbc_is_ingested_once(spark: SparkSession, streams: Stream
         )
 
     assert run(1).rows == 20
-    run(1)
+    again = run(1)
+    assert (again.rows, list(again.skipped)) == (0, ["numbers"])
     assert sorted(json.loads(each)["n"] for each in streams.payloads("table")) == list(range(20))
 
 

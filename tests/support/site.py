@@ -114,6 +114,7 @@ API = {
             "bookkeeper.spark.read_ledgers",
             "bookkeeper.spark.lag",
             "bookkeeper.spark.export",
+            "bookkeeper.spark.export_stream",
             "bookkeeper.spark.ingest",
             "bookkeeper.spark.mend",
             "bookkeeper.spark.offload",

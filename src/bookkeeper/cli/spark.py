@@ -6,7 +6,7 @@ Nothing of Spark is imported before a command runs, so that the other commands w
 from __future__ import annotations
 
 import tempfile
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -18,6 +18,7 @@ from .jobs import (
     JobOptions,
     MasterOption,
     NamespaceOption,
+    OptionOption,
     RowsOption,
     SparkOptions,
     check_namespace,
@@ -27,8 +28,8 @@ from .jobs import (
     with_settings,
     write_rows,
 )
-from .options import PasswordOption, grouped, pairs
-from .output import console, counted, execute, fail, human_bytes, print_json, print_table
+from .options import PasswordOptions, grouped, pairs
+from .output import console, counted, execute, fail, human_bytes, print_json, print_table, remark
 from .settings import SparkClusterOptions
 from .upkeep.mending import mend
 from .upkeep.offload import offload
@@ -38,7 +39,7 @@ from .upkeep.scrub import scrub
 
 if TYPE_CHECKING:
     from ..spark.jobs.export import ExportReport
-    from ..spark.jobs.ingest import IngestPreview
+    from ..spark.jobs.ingest import IngestPreview, IngestReport
     from ..spark.jobs.usage import UsageReport
     from ..spark.planning import Plan
 
@@ -57,14 +58,14 @@ app.command()(mend)
 def export(
     output: Annotated[str, typer.Argument(help="A new directory, or a URI such as s3://bucket/path.")],
     job: JobOptions,
-    password: PasswordOption = "",
+    password: PasswordOptions,
     resume: Annotated[bool, typer.Option("--resume", help="Continue an interrupted export.")] = False,
     append: Annotated[bool, typer.Option("--append", help="Add new ledgers and entries to a finished export.")] = False,
     compression: Annotated[str, typer.Option("--compression", help="zstd, snappy, gzip, lz4 or none.")] = "zstd",
 ) -> None:
     """Export ledgers to verified Parquet files with a manifest."""
     with cli_errors(), storage(job.conf):
-        options = job.reading(password)
+        options = job.reading(password.secret().decode(errors="replace"))
         from ..spark.jobs import export as work
 
         if job.dry_run:
@@ -96,6 +97,37 @@ def _show_export(report: ExportReport) -> None:
     )
 
 
+@app.command(name="export-stream")
+@grouped
+def export_stream(
+    output: Annotated[str, typer.Argument(help="A new directory, or a URI such as s3://bucket/path.")],
+    stream: Annotated[str, typer.Argument(help="Stream to export.")],
+    spark_options: SparkOptions,
+    store: SparkClusterOptions,
+    namespace: NamespaceOption,
+    resume: Annotated[bool, typer.Option("--resume", help="Redo an interrupted export.")] = False,
+    append: Annotated[bool, typer.Option("--append", help="Add new records to a finished export.")] = False,
+    compression: Annotated[str, typer.Option("--compression", help="zstd, snappy, gzip, lz4 or none.")] = "zstd",
+    option: OptionOption = None,
+) -> None:
+    """Export a stream to verified Parquet files. A typed stream keeps its columns and types."""
+    with cli_errors():
+        require_packages()
+        from ..spark.jobs import export_stream as work
+
+        options = with_settings(store, "--option", option) | {"uri": namespace, "stream": stream}
+        check_namespace(store, namespace, options)
+        with spark_options.on_spark("export", "exporting") as (spark, _):
+            report = work.export_stream(spark, options, output, resume=resume, append=append, compression=compression)
+    if spark_options.as_json:
+        print_json(report.as_dict())
+    else:
+        files = f"{counted(report.files, 'file')}, {human_bytes(report.file_bytes)}"
+        typer.echo(f"{counted(report.rows, 'record')} exported to {report.output}: {files}")
+        if report.lost_entries:
+            remark(f"skipped {counted(report.lost_entries, 'missing record')}")
+
+
 # --- ingest ---
 
 
@@ -117,27 +149,43 @@ class OnceOptions:
     ] = None
 
 
+@dataclass(frozen=True)
+class RecordOptions:
+    """What a record is made of."""
+
+    payload: Annotated[
+        str | None,
+        typer.Option("--payload", help="SQL expression for the record. Default: the line, or the row as JSON."),
+    ] = None
+    typed: Annotated[bool, typer.Option("--typed", help="Store the columns as typed rows.")] = False
+    schema: Annotated[
+        str | None, typer.Option("--schema", help="Types for some or all columns: 'id bigint, price decimal(10,2)'.")
+    ] = None
+    key: Annotated[str | None, typer.Option("--key", help="Column or SQL expression for the record's key.")] = None
+    event_time: Annotated[
+        str | None, typer.Option("--event-time", help="Column or SQL expression for the record's event time.")
+    ] = None
+    dead_letters: Annotated[
+        str | None, typer.Option("--dead-letters", metavar="STREAM", help="Append bad rows here instead of failing.")
+    ] = None
+
+
 @app.command()
 @grouped
 def ingest(
-    source: Annotated[str, typer.Argument(help="A directory or glob pattern; with -f jdbc, a table name.")],
+    source: Annotated[str, typer.Argument(help="A file, directory or glob pattern; with -f jdbc, a table name.")],
     stream: Annotated[str, typer.Argument(help="Target stream, created if it does not exist.")],
     spark_options: SparkOptions,
     store: SparkClusterOptions,
     once: OnceOptions,
+    record: RecordOptions,
     namespace: NamespaceOption,
     format: Annotated[
         str, typer.Option("--format", "-f", help="text (one record per line), json, csv, parquet, orc or jdbc.")
     ] = "text",
-    payload: Annotated[
-        str | None,
-        typer.Option(
-            "--payload", help="SQL expression for the record. Default: the line for text, else the row as JSON."
-        ),
-    ] = None,
     option: Annotated[
         list[str] | None,
-        typer.Option("--option", "-o", metavar="KEY=VALUE", help="An option of Spark's reader. Repeatable."),
+        typer.Option("--option", "-o", metavar="KEY=VALUE", help="A reader option, such as header=true. Repeatable."),
     ] = None,
     write_option: Annotated[
         list[str] | None,
@@ -148,7 +196,7 @@ def ingest(
     """Append files or a JDBC table to a stream.
 
     Rerun with the same checkpoint after a failure or to add new files; no row is duplicated.
-    Spark's default parsing can skip files and alter values: see docs/spark-jobs.md.
+    A file that cannot be stored exactly is refused with its line and the cause.
     """
     with cli_errors():
         require_packages()
@@ -156,9 +204,8 @@ def ingest(
 
         reading, writing = dict(pairs("--option", option)), with_settings(store, "--write-option", write_option)
         check_namespace(store, namespace, writing)
-        plan = work.IngestPlan(
-            namespace, stream, source, format, once.checkpoint, once.sink_id, once.epoch, payload, reading, writing
-        )
+        more = {**asdict(once), **asdict(record)}
+        plan = work.IngestPlan(namespace, stream, source, format, reading=reading, writing=writing, **more)
         with spark_options.on_spark("ingest", "previewing" if dry_run else "ingesting") as (spark, on_progress):
             if dry_run:
                 _show_preview(work.preview(spark, plan), stream, spark_options.as_json)
@@ -167,16 +214,31 @@ def ingest(
     if spark_options.as_json:
         print_json(report.as_dict())
     else:
-        batches = counted(report.batches, "batch", "batches")
-        console.print(f"{report.rows:,} rows in {batches}, {report.seconds:.1f} s")
+        typer.echo(_totals(report))
+
+
+def _totals(report: IngestReport) -> str:
+    counts = {
+        "dead letters": report.dead_letters,
+        "new files": report.files,
+        "ingested earlier": report.known_files,
+        "changed": len(report.changed),
+        "skipped": len(report.skipped),
+    }
+    details = "".join(f"; {name}: {count:,}" for name, count in counts.items() if count)
+    batches = counted(report.batches, "batch", "batches")
+    return f"{counted(report.rows, 'row')} in {batches}, {report.seconds:.1f} s{details}"
 
 
 def _show_preview(found: IngestPreview, stream: str, as_json: bool) -> None:
     if as_json:
         print_json(found.as_dict())
         return
-    typer.echo(f"columns: {found.columns}")
-    typer.echo(f"first records for {stream}:" if found.records else "there are no rows")
+    for notice in (*found.report.notices, f"dry run: {_totals(found.report)}"):
+        remark(notice)
+    if found.columns:
+        typer.echo(f"columns: {found.columns}")
+    typer.echo(f"first records for {stream}:" if found.records else "there are no new rows")
     for record in found.records:
         typer.echo(record.decode(errors="replace"))
 

@@ -54,7 +54,8 @@ if TYPE_CHECKING:
     from .options import ReadOptions
 
 __all__ = [
-    "enable", "export", "ingest", "lag", "mend", "offload", "read_ledgers", "rebuild", "rereplicate", "scrub", "usage",
+    "enable", "export", "export_stream", "ingest", "lag", "mend", "offload", "read_ledgers", "rebuild",
+    "rereplicate", "scrub", "usage",
 ]  # fmt: skip
 
 
@@ -136,6 +137,33 @@ def export(
     )
 
 
+def export_stream(
+    spark: SparkSession,
+    uri: str,
+    stream: str,
+    output: str,
+    *,
+    resume: bool = False,
+    append: bool = False,
+    compression: str = "zstd",
+    **options: Any,
+) -> ExportReport:
+    """Export a stream to verified Parquet files with a manifest. A typed stream keeps its columns and types.
+
+    - `uri`: the namespace URI.
+    - `append`: add the new records to a finished export.
+    - `resume`: redo an interrupted export. Its files move to `_interrupted/`.
+    - `options`: read options.
+
+    Raises as `export`, and `StreamNotFoundError`.
+    """
+    require_packages()
+    from .jobs import export_stream as job
+
+    given = {**_as_text(options), "uri": uri, "stream": stream}
+    return job.export_stream(spark, given, output, resume=resume, append=append, compression=compression)
+
+
 def ingest(
     spark: SparkSession,
     uri: str,
@@ -148,28 +176,53 @@ def ingest(
     epoch: int | None = None,
     payload: str | None = None,
     reading: dict[str, str] | None = None,
+    typed: bool = False,
+    schema: str | None = None,
+    key: str | None = None,
+    event_time: str | None = None,
+    dead_letters: str | None = None,
     on_progress: OnProgress | None = None,
     **options: Any,
 ) -> IngestReport:
     """Append files or a JDBC table to a stream. A rerun does not duplicate rows.
 
     - `uri`: the namespace URI. `stream` is created if it does not exist.
-    - `source`: a directory or glob pattern; for JDBC, a table name.
+    - `source`: a file, directory or glob pattern; for JDBC, a table name.
     - `format`: text, json, csv, parquet, orc or jdbc.
     - `checkpoint`: for files, the directory that records what was ingested.
     - `sink_id`, `epoch`: for JDBC, the identity of this write.
-    - `payload`: SQL expression for the record. Default: the line for text, else the row as JSON.
-    - `reading`: options for Spark's reader, such as `header` or a database's `url`.
+    - `payload`: SQL expression for the record. Default: the line for text and JSON, else the row as JSON.
+    - `reading`: reader options, such as `header` or a database's `url`.
+    - `typed`: store the columns as typed rows. A stream that has a schema always gets typed rows.
+    - `schema`: types for some or all columns, such as `"id bigint, price decimal(10,2)"`.
+    - `key`, `event_time`: a column or SQL expression for the record's key and event time.
+    - `dead_letters`: a stream for bad rows. By default a bad row fails its whole batch.
     - `options`: write options.
 
-    Spark's default parsing can skip files and alter values; see docs/spark-jobs.md.
-    Raises `OptionError` for invalid arguments and `JobError` if Spark fails.
+    Skipped files, changed files and warnings are logged and returned in the report.
+    Raises `OptionError` for invalid arguments, and `JobError` for a refused file or a Spark failure.
     """
     require_packages()
     from .jobs import ingest as job
 
     writing = _as_text(options)
-    plan = job.IngestPlan(uri, stream, source, format, checkpoint, sink_id, epoch, payload, reading or {}, writing)
+    plan = job.IngestPlan(
+        uri,
+        stream,
+        source,
+        format,
+        checkpoint,
+        sink_id,
+        epoch,
+        payload,
+        reading or {},
+        writing,
+        typed,
+        schema,
+        key,
+        event_time,
+        dead_letters,
+    )
     return job.ingest(spark, plan, on_progress)
 
 

@@ -60,6 +60,17 @@ def open_files(place: str) -> tuple[fs.FileSystem, str]:
         raise OptionError(str(error)) from error
 
 
+def reach(place: str) -> tuple[fs.FileSystem, str]:
+    """Like `open_files`, and check during planning that an S3 server responds and accepts the credentials."""
+    location, (files, path) = locate(place), open_files(place)
+    if location.is_s3:
+        try:
+            files.get_file_info(path)
+        except OSError as error:
+            raise OptionError(f"cannot access {location.name}: {error}; check the endpoint and credentials") from error
+    return files, path
+
+
 def join(location: str, name: str) -> str:
     """Append a name to the path of a location, keeping the options in a URI's query."""
     return str(locate(location).join(name))

@@ -25,9 +25,11 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 from pyarrow import fs
 
-from ...streams.archive.parquet import CODEC, RAW_PAYLOAD, SEGMENT, SUMS, chunk_rows, open_copy, opened
+from ...streams.archive.parquet import CODEC, RAW_PAYLOAD, ROW, SEGMENT, SUMS, chunk_rows, open_copy, opened
 from ...streams.formats.keyed import Codec
 from ...streams.retention.offloaded import Offloaded
+from ...streams.rows.arrow import arrow_schema, decode_rows
+from ...streams.rows.schema import StreamSchema
 from ..errors import ArchiveError
 from ..files import make_durable, open_files, publish, setting, sync_file
 from .sums import RowSums
@@ -48,6 +50,19 @@ class Archived:
 def file_name(stream: str, number: int, ledger_id: int) -> str:
     """Below the archive."""
     return f"{quote(stream, safe='')}/{number:018d}-{ledger_id}.parquet"
+
+
+def with_rows(
+    schema: pa.Schema, batches: Iterable[pa.RecordBatch], typed: StreamSchema | None
+) -> tuple[pa.Schema, Iterable[pa.RecordBatch]]:
+    """Add the decoded rows of a typed stream. An undecodable payload is kept, and its row has only nulls."""
+    if typed is None:
+        return schema, batches
+    row = pa.field(ROW, pa.struct(arrow_schema(typed)))
+    return schema.append(row), (
+        batch.append_column(row, decode_rows(batch["payload"], typed, strict=False).to_struct_array())
+        for batch in batches
+    )
 
 
 def archive(

@@ -2,8 +2,8 @@
 short forms.
 
 export   ledgers as Parquet files; export_file is one of them, export_manifest what there are, export_check
-         whether they are what was planned
-ingest   files, and tables of other databases, into streams
+         whether they are what was planned; export_stream exports a stream instead
+ingest   files, and tables of other databases, into streams; ingestion/ has its parts
 rereplicate  what lost bookies held, to others; repairing is what its tasks repair with
 offload_plan     which segments an offload copies and deletes; pure
 offloading  segments of streams as Parquet files, which may leave the cluster then

@@ -29,7 +29,7 @@ from pyspark.sql import SparkSession
 from pyspark.sql.types import ArrayType, LongType, StringType, StructField, StructType
 
 from ..errors import ExportError, OptionError
-from ..files import for_spark, join, location_of, open_files, publish
+from ..files import for_spark, join, location_of, open_files, publish, reach
 from ..options import ReadOptions
 from ..planning import EntryRange, Plan, plan_read
 from ..session import Session
@@ -86,7 +86,7 @@ class Output:
 
     def __init__(self, output: str) -> None:
         """Raises `OptionError` for an address that is none, `ExportError` for one that another version wrote."""
-        self.files, self.root = open_files(output)
+        self.files, self.root = reach(output)
         self.location = location_of(output)
         """What executors open."""
         self.manifest = Manifest(self.files, self.root)
@@ -107,21 +107,23 @@ class Output:
                 raise ExportError(f"{self.root} was exported with {what}={before.get(what)!r}, and not {now[what]!r}")
         return self.manifest.ledgers()
 
-    def check(self, plan: Plan, append: bool, resume: bool) -> list[str]:
-        """Return the files of an interrupted export that this one cannot reuse. Raises `ExportError` for others."""
+    def unlisted(self, resume: bool) -> set[str]:
+        """Return the visible files that no manifest lists. Without `resume`, any such file raises `ExportError`."""
         left = {
             name
             for name in self._names - set(self.manifest.paths())
             if not name.startswith((f"{DIRECTORY}/", f"{SET_ASIDE}/"))
             and not name.rpartition("/")[2].startswith((".", "_"))
         }
-        if not left:
-            return []
-        if not resume:
+        if left and not resume:
             raise ExportError(
                 f"{self.root} is not empty: choose another output, or use --resume to continue an interrupted export"
             )
-        foreign = sorted(left - {part_name(ranges) for ranges in plan.partitions})
+        return left
+
+    def check(self, plan: Plan, append: bool, resume: bool) -> list[str]:
+        """Return the files of an interrupted export that this one cannot reuse. Raises `ExportError` for others."""
+        foreign = sorted(self.unlisted(resume) - {part_name(ranges) for ranges in plan.partitions})
         # Ledgers may have grown since, so that the interrupted export had other file names.
         outdated = [name for name in foreign if append and PART.fullmatch(name)]
         foreign = sorted(set(foreign) - set(outdated))

@@ -29,10 +29,11 @@ from ...streams.formats.keyed import Codec
 from ...streams.formats.segment import SegmentMetadata, Truncation
 from ...streams.namespace import Namespace
 from ...streams.retention.offloaded import Offloaded
-from ..archive.segment_file import archive, file_name, verify
+from ...streams.rows.schema import StreamSchema
+from ..archive.segment_file import archive, file_name, verify, with_rows
 from ..bounds import ALL
 from ..errors import ArchiveError, plain_errors
-from ..files import join, location_of, open_files, setting
+from ..files import join, location_of, open_files, reach, setting
 from ..planning import AT_ONCE, EntryRange, Snapshot, closed_metadata, cut, gather_bounded
 from ..reading import RangeReader, Tally
 from ..session import Connected, namespace_session
@@ -97,6 +98,7 @@ class Unit:
     ranges: tuple[EntryRange, ...]
     indexed: Offloaded | None = None
     """The index record of a file that is to be repaired."""
+    schema: StreamSchema | None = None
 
     def identity(self, namespace: str) -> str:
         """Which segment it is, among all that ever were."""
@@ -171,7 +173,7 @@ def offload(
     Raises `ArchiveError` for a missing, damaged or foreign file, `StreamNotFoundError`, and the errors of a read.
     """
     began = time.monotonic()
-    open_files(job.archive)  # a dry run refuses an unusable location too
+    reach(job.archive)  # a dry run refuses an unusable location too
     with plain_errors(), job.session() as here:
         plans = here.run(_plan(here.client, job, RealRuntime()))
     units = [unit for plan in plans for unit in plan.units]
@@ -226,6 +228,7 @@ async def _plan_stream(namespace: Namespace, job: OffloadJob, name: str, complet
     segments = (await namespace.info(name)).segments
     done = await index.load()
     keyed = await namespace.codec(name) is Codec.KV1
+    schema = await namespace.schema(name)  # read after the segments, so it has the versions of all their rows
 
     async def unit_of(segment: SegmentMetadata) -> Unit:
         ledger = await closed_metadata(namespace.client, segment.ledger_id)
@@ -237,7 +240,7 @@ async def _plan_stream(namespace: Namespace, job: OffloadJob, name: str, complet
         last, copy = ledger.last_entry_id, done.get(segment.number)
         ranges = tuple(cut(Snapshot(ledger, last, ledger.length), ALL.within(segment.first.entry, last)))
         uri = copy.uri if copy else join(job.location, file_name(name, segment.number, segment.ledger_id))
-        return Unit(name, life, segment, last + 1, ledger.length, keyed, uri, ranges, copy)
+        return Unit(name, life, segment, last + 1, ledger.length, keyed, uri, ranges, copy, schema)
 
     due = wanted(segments, done.keys(), completed_before, job.keep)
     if job.repair:
@@ -303,7 +306,8 @@ def _offload_one(here: Connected[Namespace], job: OffloadJob, unit: Unit) -> Off
     files, path = open_files(unit.uri)
     rows = segment.records if segment.truncation is Truncation.ACTIVE else -1
     with closing(here.stream(RangeReader(namespace.client, unit.ranges, reads, tally).pieces())) as pieces:
-        made = archive(files, path, unit.identity(namespace.path), maker.schema, maker.batches(pieces), rows)
+        schema, batches = with_rows(maker.schema, maker.batches(pieces), unit.schema)
+        made = archive(files, path, unit.identity(namespace.path), schema, batches, rows)
     tally.report()
     if unit.indexed is not None:
         if made.sums != unit.indexed.sums:

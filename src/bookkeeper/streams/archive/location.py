@@ -10,6 +10,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
+from posixpath import normpath
 from typing import Any
 from urllib.parse import parse_qsl, quote, unquote, urlencode
 
@@ -86,7 +87,7 @@ class Location:
     def name(self) -> str:
         """The same for all spellings of an address, without options or credentials."""
         if self.is_local:
-            return self.plain_path
+            return normpath(self.plain_path)
         return f"{'s3' if self.is_s3 else self.scheme}://{self.host}{self.plain_path}"
 
     @property

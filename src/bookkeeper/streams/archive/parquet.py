@@ -6,6 +6,9 @@ the segment, the checksums of the rows and the stream's codec; files of earlier 
 With codec kv1, `payload` is the record's value, and the appended bytes are restored by encoding value, key, headers and
 event time again. Where that would give other bytes (a record without kv1 framing, a time that is no valid timestamp),
 the additional column `raw_payload` holds the original.
+
+The file of a typed stream also has the decoded payload in the struct column `row`. It serves other tools: readers
+decode `payload`, and only the page checksums cover `row`.
 """
 
 from __future__ import annotations
@@ -32,6 +35,7 @@ COLUMNS = (
     "headers", "event_time",
 )  # fmt: skip
 RAW_PAYLOAD = "raw_payload"
+ROW = "row"
 SUMS, SEGMENT, CODEC = b"bookkeeper.sums", b"bookkeeper.segment", b"bookkeeper.codec"
 """Footer keys."""
 
@@ -116,8 +120,9 @@ def _rows(copy: Offloaded, start: DLSN, keyed: bool) -> Iterator[_Row]:
         codec = parquet.metadata.metadata.get(CODEC)
         if codec is not None:
             keyed = codec == Codec.KV1.value.encode()
+        columns = [name for name in parquet.schema_arrow.names if name != ROW]
         for group in row_groups(parquet.metadata, start.entry, copy.entries - 1):
-            for batch in parquet.iter_batches(chunk_rows(copy), row_groups=[group], use_threads=False):
+            for batch in parquet.iter_batches(chunk_rows(copy), [group], columns, use_threads=False):
                 if not batch.num_rows or batch.column("entry_id")[-1].as_py() < start.entry:
                     continue
                 numbers = (batch.column(name).to_pylist() for name in _NUMBERS)

@@ -35,7 +35,7 @@ from pyarrow import fs
 
 from ...bounds import ALL
 from ...errors import JobError, OptionError
-from ...files import location_of, make_durable, open_files, publish, sync_file
+from ...files import location_of, make_durable, publish, reach, sync_file
 from .plan import NOTHING_SEEN, Looked, Piece, ScrubPlan, Seen
 
 FORMAT = 1
@@ -55,7 +55,7 @@ class State:
     """
 
     def __init__(self, place: str, *, rows_too: bool = False) -> None:
-        self.files, self.root = open_files(place)
+        self.files, self.root = reach(place)
         self.location = location_of(place)
         try:
             found = self.files.get_file_info(fs.FileSelector(self.root, allow_not_found=True))

@@ -1,0 +1,154 @@
+"""Exports a stream as Parquet files with the columns of a batch read, so a typed stream keeps its types.
+
+    OUTPUT/part-<first sequence id>-<last sequence id>.parquet
+
+The manifest is that of a ledger export, without ledgers. Its summary has the sequence id at which `append` continues.
+"""
+
+from __future__ import annotations
+
+import re
+import uuid
+from collections.abc import Iterable, Iterator, Mapping
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any
+
+import google_crc32c
+import pyarrow as pa
+import pyarrow.parquet as pq
+from pyspark.sql import SparkSession
+
+from ..errors import ExportError, OptionError, plain_errors
+from ..files import open_files, publish, sync_file
+from ..session import namespace_session
+from ..streaming.stream_options import StreamOptions
+from .export import ExportReport, Output
+from .export_file import ROW_GROUP_BYTES, TEMPORARY
+from .running import spark_errors, spark_job
+
+_PART = re.compile(r"part-\d{19}-\d{19}\.parquet")
+_RESULT = "path string, first long, last long, rows long, payload_bytes long, file_bytes long, sums string"
+_RECORD = ("sequence_id", "timestamp", "key", "headers")
+
+
+class StreamExport:
+    """The plan of an export. Changes nothing. Raises `OptionError`, `ExportError`, `StreamNotFoundError`."""
+
+    def __init__(self, options: Mapping[str, str], output: str, *, append: bool = False, resume: bool = False) -> None:
+        given = {key.lower(): value for key, value in options.items()}
+        if fixed := sorted({"columns", "rowmode"} & given.keys()):
+            raise OptionError(f"a stream export has fixed columns, and does not take the option {fixed[0]}")
+        reads, self.stream = StreamOptions.parse(given, streaming=False).reads, given["stream"]
+        self.output = Output(output)
+        with namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout) as here:
+            namespace = here.client
+            self.identity = {
+                "stream": f"{namespace.path}/{self.stream}",
+                "stream_id": here.run(namespace.offloads(self.stream).life()),
+                "instance_id": here.run(namespace.client.context.driver.instance_id()),
+                "where": given.get("where"),
+            }
+            schema = here.run(namespace.schema(self.stream))
+        self.start = self._start(append)
+        self.leftovers = self._leftovers(resume)
+        self.contiguous = reads.fail_on_data_loss and "where" not in given
+        columns = ["payload", *_RECORD] if schema is None else ["*", *(f"_{name}" for name in _RECORD)]
+        if schema is not None and (clash := set(columns[1:]) & set(map(str.lower, schema.columns))):
+            raise ExportError(f"{self.stream} has a column {min(clash)}, which an export adds; write it with Spark")
+        self.position = columns[1]
+        conditions = filter(None, [given.get("where"), f"sequence_id >= {self.start}"])
+        self.options = given | {"columns": ",".join(columns), "where": " and ".join(conditions)}
+
+    def _start(self, append: bool) -> int:
+        root, manifest = self.output.root, self.output.manifest
+        if not manifest.generations:
+            return 0
+        if not append:
+            raise ExportError(f"{root} holds a finished export: use --append, choose another output, or remove it")
+        before = manifest.summary()
+        if any(before.get(key) != value for key, value in self.identity.items()):
+            raise ExportError(f"{root} holds an export of another stream or with another filter: choose another output")
+        return int(before["next_sequence_id"])
+
+    def _leftovers(self, resume: bool) -> list[str]:
+        names = sorted(self.output.unlisted(resume))
+        if foreign := [name for name in names if not _PART.fullmatch(name)]:
+            raise ExportError(f"{self.output.root} holds {foreign[0]}, which is not part of this export")
+        return names
+
+
+@spark_job
+def export_stream(
+    spark: SparkSession, options: Mapping[str, str], output: str, *, resume: bool, append: bool, compression: str
+) -> ExportReport:
+    """Write the files and then the manifest. Raises `ExportError` and `JobError`."""
+    return _export(spark, StreamExport(options, output, append=append, resume=resume), compression)
+
+
+def _export(spark: SparkSession, plan: StreamExport, compression: str) -> ExportReport:
+    output, run_id = plan.output, str(uuid.uuid4())
+    output.set_aside(plan.leftovers)
+    with spark_errors():
+        rows = spark.read.format("bookkeeper").options(**plan.options).load()
+        written = rows.mapInArrow(partial(_write_files, output.location, plan.position, compression), _RESULT).collect()
+    files = sorted((each.asDict() for each in written), key=lambda file: file["first"])
+    totals = {"rows": "rows", "bytes": "payload_bytes", "file_bytes": "file_bytes"}
+    counts = {name: sum(file[key] for file in files) for name, key in totals.items()}
+    first, end = (plan.start or files[0]["first"], files[-1]["last"] + 1) if files else (plan.start, plan.start)
+    lost = 0 if plan.identity["where"] else end - first - counts["rows"]
+    if lost < 0 or (lost and plan.contiguous):
+        raise ExportError(
+            f"{plan.stream}: read {counts['rows']:,} records between the sequence ids {first} and {end - 1}. If the "
+            "others were truncated, skip them with --resume and failOnDataLoss=false"
+        )
+    output.tidy()
+    output.check_visible(files)
+    # A retried task may have cut its files at other rows.
+    stale = Output(output.location).unlisted(resume=True) - {file["path"] for file in files}
+    output.set_aside(sorted(filter(_PART.fullmatch, stale)))
+    counts |= {"ledgers": 0, "files": len(files), "damaged_copies": 0, "lost_entries": lost}
+    manifest = ""
+    if files or not output.manifest.generations:
+        about = {"run_id": run_id, "written": datetime.now(UTC).isoformat(timespec="seconds"), "next_sequence_id": end}
+        manifest = output.manifest.add({**about, **plan.identity, **counts}, [], files)
+    return ExportReport(run_id, output.location, manifest=manifest, **counts)
+
+
+def _write_files(
+    location: str, position: str, compression: str, batches: Iterable[pa.RecordBatch]
+) -> Iterator[pa.RecordBatch]:
+    with plain_errors():
+        for table in _tables(batches):
+            yield pa.RecordBatch.from_pylist([_write_file(location, position, compression, table)])
+
+
+def _tables(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.Table]:
+    waiting, size = [], 0
+    for batch in filter(len, batches):
+        waiting.append(batch)
+        size += batch.nbytes
+        if size >= ROW_GROUP_BYTES:
+            yield pa.Table.from_batches(waiting)
+            waiting, size = [], 0
+    if waiting:
+        yield pa.Table.from_batches(waiting)
+
+
+def _write_file(location: str, position: str, compression: str, table: pa.Table) -> dict[str, Any]:
+    first, last = table[position][0].as_py(), table[position][-1].as_py()
+    name, buffer = f"part-{first:019d}-{last:019d}.parquet", pa.BufferOutputStream()
+    pq.write_table(table, buffer, compression=compression, write_page_checksum=True)
+    content = buffer.getvalue().to_pybytes()
+    files, root = open_files(location)
+    files.create_dir(root)
+    temporary = f"{root}/.{uuid.uuid4()}{TEMPORARY}"
+    with files.open_output_stream(temporary) as stream:
+        stream.write(content)
+    sync_file(files, temporary)
+    with files.open_input_file(temporary) as stream:
+        if stream.read() != content:
+            raise ExportError(f"{name} differs from what was written: check the storage")
+    publish(files, temporary, f"{root}/{name}")
+    sizes = {"rows": table.num_rows, "payload_bytes": table.nbytes, "file_bytes": len(content)}
+    return {"path": name, "first": first, "last": last, **sizes, "sums": f"file:{google_crc32c.value(content):08x}"}

@@ -1,0 +1,196 @@
+"""Records which files are stored in the stream.
+
+    CHECKPOINT/ingest/state.json              format, sink, stream, and all batches up to its epoch
+    CHECKPOINT/ingest/<epoch>.json            a later batch that is stored
+    CHECKPOINT/ingest/<epoch>-<token>.json    an attempt
+
+An attempt lists its files and is durable before they are read. The sink publishes the rows and the attempt's random
+token (as the marker's fingerprint) in one transaction. So the marker says which attempt is stored, even after a crash
+or a late commit, and a marker that matches no attempt shows that the checkpoint and the stream have diverged.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import re
+import uuid
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
+from posixpath import basename
+from typing import Any
+
+from pyarrow import fs
+
+from ....streams.publishing.marker import Marker
+from ...errors import JobError
+from ...files import publish, reach, sync_file
+from .listing import SourceFile
+from .query_checkpoint import query_id, stored_files
+
+FORMAT = 1
+COMPACT_EVERY = 100
+
+Markers = Callable[[str], Marker | None]
+"""Reads a sink's marker."""
+
+
+@dataclass(frozen=True)
+class State:
+    """What is stored up to an epoch. The file of a batch has the same form, with only that batch's files."""
+
+    sink: str
+    stream: str
+    epoch: int = -1
+    token: str | None = None
+    files: dict[str, list[int | None]] = field(default_factory=dict)
+    """Size and modification time by name."""
+    columns: str = ""
+    """The columns seen so far, as an Arrow schema in Base64."""
+
+
+class Checkpoint:
+    """Call `load`, and before writing `save`; then `begin` and `commit` for each batch."""
+
+    state: State
+
+    def __init__(self, address: str, markers: Markers) -> None:
+        self._files, self._root = reach(address)
+        self._directory, self._markers = f"{self._root}/ingest", markers
+        self._unsaved = False
+
+    @contextmanager
+    def locked(self) -> Iterator[None]:
+        """Exclude other runs where the file system has locks. Elsewhere the sink refuses one of two rival batches."""
+        self._files.create_dir(self._directory)
+        if not isinstance(self._files, fs.LocalFileSystem):
+            yield
+            return
+        with Path(self._directory, "lock").open("a") as lock:
+            with suppress(OSError):
+                try:
+                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                except BlockingIOError:
+                    raise JobError(f"another ingest is using the checkpoint {self._root}; wait until it ends") from None
+            yield
+
+    def load(self, stream: str, sink: str | None, exists: Callable[[str], bool], *, reset: bool = False) -> None:
+        """Read the checkpoint and compare it with the namespace, without writing. Raises `JobError`."""
+        try:
+            if any(name.endswith(".json") for name in self._names()):
+                self._replay()
+            else:
+                self.state, self._unsaved = self._initial(stream, sink, reset), True
+        except (ValueError, LookupError, TypeError, FileNotFoundError) as error:
+            raise JobError(f"the checkpoint {self._root} is damaged ({error}); restore its newest copy") from error
+        state, remedy = self.state, "use a new checkpoint to ingest the files again"
+        if sink not in (None, state.sink):
+            raise JobError(
+                f"the checkpoint {self._root} belongs to the sink {state.sink}, not {sink}; omit the sink id"
+            )
+        if state.files and state.stream != stream and (exists(state.stream) or not exists(stream)):  # else renamed
+            raise JobError(f"the checkpoint {self._root} belongs to the stream {state.stream}, not {stream}; {remedy}")
+        if state.files and not exists(stream):
+            raise JobError(f"the stream {stream} of the checkpoint {self._root} no longer exists; {remedy}")
+        self.state = replace(state, stream=stream)
+
+    def sort_out(self, files: Sequence[SourceFile], *, name_only: bool) -> tuple[list[SourceFile], list[str]]:
+        """Return the new files, and the names of stored files whose size or time has changed."""
+        key: Callable[[str], str] = basename if name_only else str
+        known = {key(name): version for name, version in self.state.files.items()}
+        new, changed = [], []
+        for file in files:
+            if key(file.name) not in known:
+                new.append(file)
+            elif known[key(file.name)] not in ([file.size, file.modified], [None, file.modified]):
+                changed.append(file.name)
+        return new, changed
+
+    def save(self) -> None:
+        """Write the state if it is new or due for compaction, and delete the files that it replaces."""
+        if not self._unsaved:
+            return
+        self._write("state.json", self.state)
+        self._unsaved = False
+        for name in self._names():
+            if (epoch := re.match(r"\d+", name)) and int(epoch[0]) <= self.state.epoch:
+                self._files.delete_file(f"{self._directory}/{name}")
+
+    def begin(self, files: Sequence[SourceFile], columns: str = "") -> State:
+        """Record an attempt at the next batch."""
+        versions: dict[str, list[int | None]] = {file.name: [file.size, file.modified] for file in files}
+        batch = replace(self.state, epoch=self.state.epoch + 1, token=uuid.uuid4().hex, files=versions, columns=columns)
+        self._write(f"{batch.epoch}-{batch.token}.json", batch)
+        return batch
+
+    def commit(self, batch: State) -> None:
+        """Record that an attempt is stored. Raises `JobError` unless the marker confirms it."""
+        if _position(self._markers(batch.sink)) != (batch.epoch, batch.token):
+            raise JobError(f"another job is writing as the sink {batch.sink}; stop it and run the ingest again")
+        stem = f"{self._directory}/{batch.epoch}"
+        publish(self._files, f"{stem}-{batch.token}.json", f"{stem}.json")
+        self._apply(batch)
+        self._unsaved = (batch.epoch + 1) % COMPACT_EVERY == 0
+        self.save()
+
+    def _initial(self, stream: str, sink: str | None, reset: bool) -> State:
+        query = query_id(self._files, self._root)
+        sink = sink or query or f"ingest-{uuid.uuid4()}"
+        marker = self._markers(sink)
+        own = marker if marker and query and marker.query == query else None
+        if marker and not own and not reset:
+            raise JobError(
+                f"the sink {sink} has published batches that the checkpoint {self._root} does not list: the checkpoint "
+                "is new or was restored. Use another sink id, or take the sink over with sinkIdReset=true"
+            )
+        if own and own.streams and stream not in own.streams:
+            stream = next(iter(own.streams))
+        return State(sink, stream, *_position(marker), stored_files(self._files, self._root, own) if query else {})
+
+    def _replay(self) -> None:
+        names, self.state = self._names(), self._read("state.json")
+        while (name := f"{self.state.epoch + 1}.json") in names:
+            self._apply(self._read(name))
+        epoch, token = _position(self._markers(self.state.sink))
+        if epoch == self.state.epoch + 1 and (name := f"{epoch}-{token}.json") in names:
+            self._apply(self._read(name))
+            self._unsaved = True
+        if (epoch, token) != (self.state.epoch, self.state.token):
+            cause = "the checkpoint was restored or copied, or another job uses its sink id"
+            if epoch < self.state.epoch:
+                cause = "this is another namespace, or its metadata was restored"
+            raise JobError(
+                f"the checkpoint {self._root} (batches: {self.state.epoch + 1}) does not match the sink "
+                f"{self.state.sink} (batches: {epoch + 1}): {cause}. Nothing was written. Use the matching checkpoint, "
+                "or a new one with only the files that the stream lacks"
+            )
+
+    def _apply(self, batch: State) -> None:
+        assert batch.epoch == self.state.epoch + 1
+        self.state.files.update(batch.files)
+        self.state = replace(batch, files=self.state.files)
+
+    def _names(self) -> set[str]:
+        return {
+            each.base_name for each in self._files.get_file_info(fs.FileSelector(self._directory, allow_not_found=True))
+        }
+
+    def _read(self, name: str) -> State:
+        with self._files.open_input_stream(f"{self._directory}/{name}") as stream:
+            found: dict[str, Any] = dict(json.loads(stream.read()))
+        if (version := found.pop("format")) != FORMAT:
+            raise JobError(f"the checkpoint {self._root} has format {version}; this version supports format {FORMAT}")
+        return State(**found)
+
+    def _write(self, name: str, state: State) -> None:
+        temporary = f"{self._directory}/.{uuid.uuid4()}.tmp"
+        with self._files.open_output_stream(temporary) as stream:
+            stream.write(json.dumps({"format": FORMAT, **asdict(state)}).encode())
+        sync_file(self._files, temporary)
+        publish(self._files, temporary, f"{self._directory}/{name}")
+
+
+def _position(marker: Marker | None) -> tuple[int, str | None]:
+    return (-1, None) if marker is None else (marker.epoch, marker.fingerprint)

@@ -1,0 +1,86 @@
+"""The columns of a set of files, matched by name."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+import pyarrow as pa
+
+from ...errors import JobError
+from .inference import MAX_FIELDS, Observed
+from .parquet_rows import common_type, without_nulls
+
+Types = Mapping[str, pa.DataType]
+
+
+@dataclass
+class Columns:
+    """What inspecting some files found."""
+
+    observed: defaultdict[str, Observed] = field(default_factory=lambda: defaultdict(Observed))
+    """Every column, in order of appearance."""
+    typed: dict[tuple[str, pa.DataType], str] = field(default_factory=dict)
+    """The names and types that Parquet files declare, each with the first such file."""
+    needs_spark: str | None = None
+    """A file that only Spark's reader can decode."""
+    warnings: list[str] = field(default_factory=list)
+
+    def merge(self, later: Columns) -> Columns:
+        for name, each in later.observed.items():
+            self.observed[name].merge(each)
+        self.typed = later.typed | self.typed
+        self.needs_spark = self.needs_spark or later.needs_spark
+        self.warnings += later.warnings
+        return self
+
+    def schema(self, declared: Types, earlier: Types, *, json: bool, typed: bool) -> pa.Schema:
+        """Return the `earlier` columns, then the new ones. Raises `JobError`.
+
+        `declared` types win. With `typed`, the earlier types are the stream's and cannot change. Names that differ only
+        in case are one column, except in JSON.
+        """
+        if len(self.observed) > MAX_FIELDS and json:
+            raise JobError(f"the files have more than {MAX_FIELDS:,} different keys; ingest them as unchanged JSON")
+        spellings: dict[str, list[str]] = {}
+        for name in dict.fromkeys([*earlier, *self.observed, *declared]):
+            spellings.setdefault(name if json else name.lower(), []).append(name)
+        fields = {}
+        for names in spellings.values():
+            name, seen = names[0], [each for each in names if each in self.observed]
+            if given := [declared[each] for each in names if each in declared]:
+                fields[name] = given[0]
+                if not seen:
+                    self.warnings.append(f"no new file has the schema's column {name}, so it is null")
+            elif not seen:
+                fields[name] = earlier[name]
+            elif not (typed and json) or name in earlier or self.observed[name].kinds:
+                fields[name] = self._type(seen, earlier.get(name) if typed else None, strict=typed and json)
+        if typed:
+            self._refuse_case_clash(fields)
+        return pa.schema(fields)
+
+    def _type(self, names: list[str], stored: pa.DataType | None, *, strict: bool) -> pa.DataType:
+        if in_files := [(file, kind) for (name, kind), file in self.typed.items() if name in names]:
+            found = pa.null() if stored is None else stored
+            for file, kind in sorted(in_files, key=lambda each: each[0]):
+                try:
+                    found = common_type(found, kind)
+                except ValueError as error:
+                    raise JobError(f"{file}: the column {names[0]} {error}") from None
+            return stored if stored is not None and pa.types.is_integer(stored) else without_nulls(found)
+        merged = Observed()
+        for name in names:
+            merged.merge(self.observed[name])
+        try:
+            return merged.type(names[0], stored, strict=strict)
+        except ValueError as error:
+            raise JobError(f"the column {error}") from None
+
+    def _refuse_case_clash(self, fields: Types) -> None:
+        first: dict[str, str] = {}
+        for name in fields:
+            if (other := first.setdefault(name.lower(), name)) != name:
+                where = next((f"{file}, line {line}: " for file, line in self.observed[name].kinds.values()), "")
+                raise JobError(f"{where}the columns {other} and {name} differ only in case; rename one of them")

@@ -1,0 +1,170 @@
+"""Converts CSV fields and JSON values to a column's type, and refuses those that the type would alter.
+
+Spark's parsers round decimals, read `12,50` as 1250 and drop unknown keys, all without an error.
+"""
+
+from __future__ import annotations
+
+import base64
+import math
+import re
+from collections.abc import Callable
+from datetime import UTC, date, datetime, tzinfo
+from decimal import Context, Decimal, Inexact, InvalidOperation
+from functools import partial
+from typing import Any
+
+import pyarrow as pa
+
+from ...errors import OptionError
+from .json_rows import RepeatedKeys, json_text
+
+Converter = Callable[[Any], Any]
+
+NUMBER = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d{1,4})?", re.ASCII)
+NON_FINITE = re.compile(r"[-+]?(nan|inf|infinity)", re.IGNORECASE)
+_TIME = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d([.,]\d{1,6}0*)?)? ?(Z|[-+]\d\d(:?\d\d)?)?)?", re.ASCII)
+_FLOAT_OVERFLOW = 2.0**128 - 2.0**103
+
+
+def converter(kind: pa.DataType, zone: tzinfo, *, rounding: bool = False) -> Converter:
+    """Return a function that converts a value or raises `ValueError`. Raises `OptionError` for an unsupported type.
+
+    `zone` applies to times without an offset. `rounding` lets a floating-point type take the nearest value.
+    """
+    nested = partial(converter, zone=zone, rounding=rounding)
+    if pa.types.is_string(kind):
+        return _string
+    if pa.types.is_struct(kind):
+        return partial(convert_object, {field.name: nested(field.type) for field in kind})
+    if pa.types.is_map(kind):
+        return partial(_map, nested(kind.key_type), nested(kind.item_type))
+    if pa.types.is_list(kind):
+        return partial(_list, nested(kind.value_type))
+    parse, expected = _parser(kind, zone, rounding)
+
+    def convert(value: Any) -> Any:
+        if value is None:
+            return None
+        text = value if isinstance(value, str) else json_text(value)
+        try:
+            return parse(text.strip())
+        except (ValueError, ArithmeticError, KeyError):
+            raise ValueError(f"{text[:60]!r} is not {expected}") from None
+
+    return convert
+
+
+def convert_object(fields: dict[str, Converter], value: Any) -> dict[str, Any] | None:
+    """Convert each member of an object. Raises `ValueError`."""
+    if value is None:
+        return None
+    converted = {}
+    for name, each in _members(value).items():
+        if each is None:
+            continue
+        if name not in fields:
+            raise ValueError(f"the schema has no field {name!r}")
+        try:
+            converted[name] = fields[name](each)
+        except ValueError as error:
+            raise ValueError(f"{name}: {error}") from None
+    return converted
+
+
+def fits_double(text: str) -> bool:
+    """Whether the nearest double prints as the same number."""
+    if len(text) <= 15 and "e" not in text and "E" not in text:
+        return True
+    return Decimal(text) in (Decimal(repr(float(text))), Decimal(f"{float(text):.17g}"))
+
+
+def parse_time(text: str) -> datetime:
+    """Parse ISO 8601 with at most microseconds. Raises `ValueError`."""
+    _require(_TIME.fullmatch(text))
+    return datetime.fromisoformat(text[:11] + text[11:].replace(" ", ""))
+
+
+def _parser(kind: pa.DataType, zone: tzinfo, rounding: bool) -> tuple[Callable[[str], Any], str]:
+    if pa.types.is_integer(kind):
+        return partial(_integer, 1 << (kind.bit_width - 1)), f"an integer of {kind.bit_width} bits"
+    if pa.types.is_floating(kind):
+        exact = "" if rounding else " exactly; name the column's type in the schema"
+        return partial(_floating, kind, rounding), f"a number like 1234.5 that fits a {kind}{exact}"
+    if pa.types.is_decimal(kind):
+        context, unit = Context(kind.precision, traps=[Inexact, InvalidOperation]), Decimal(1).scaleb(-kind.scale)
+        expected = f"a number like 1234.5 that fits decimal({kind.precision},{kind.scale})"
+        return lambda text: context.quantize(_decimal(text), unit), expected
+    if pa.types.is_boolean(kind):
+        return lambda text: {"true": True, "false": False}[text.lower()], "true or false"
+    if pa.types.is_date(kind):
+        return date.fromisoformat, "a date like 2024-01-31; set the option dateFormat"
+    if pa.types.is_timestamp(kind):
+        option = "timestampFormat" if kind.tz else "timestampNTZFormat"
+        expected = f"a time like 2024-01-31T12:00:00.123456; set the option {option}"
+        return partial(_timestamp, zone if kind.tz else None), expected
+    if pa.types.is_binary(kind):
+        return partial(base64.b64decode, validate=True), "Base64"
+    raise OptionError(f"ingest cannot convert text to {kind}: use string for this column")
+
+
+def _require(condition: object) -> None:
+    if not condition:
+        raise ValueError
+
+
+def _string(value: Any) -> str | None:
+    if value is None:
+        return None
+    text = value if isinstance(value, str) else json_text(value)
+    if not text.isascii():
+        text.encode()  # JSON can escape an unpaired surrogate
+    return text
+
+
+def _decimal(text: str) -> Decimal:
+    _require(NUMBER.fullmatch(text))
+    return Decimal(text)
+
+
+def _integer(limit: int, text: str) -> int:
+    number = int(text) if text.isdecimal() else _decimal(text)
+    _require(-limit <= number < limit and number == int(number))
+    return int(number)
+
+
+def _floating(kind: pa.DataType, rounding: bool, text: str) -> float:
+    number = float(text)
+    if not NUMBER.fullmatch(text):
+        _require(NON_FINITE.fullmatch(text))
+    elif kind.bit_width == 64:
+        _require(math.isfinite(number) and (rounding or fits_double(text)))
+    else:
+        _require(abs(number) < _FLOAT_OVERFLOW and (rounding or Decimal(f"{number:.6g}") == Decimal(text)))
+    return number
+
+
+def _timestamp(zone: tzinfo | None, text: str) -> datetime:
+    time = parse_time(text)
+    if zone is None:
+        _require(time.tzinfo is None)
+        return time
+    return time.replace(tzinfo=time.tzinfo or zone).astimezone(UTC)
+
+
+def _members(value: Any) -> dict[str, Any]:
+    if isinstance(value, RepeatedKeys):
+        raise ValueError("an object repeats a key")
+    if not isinstance(value, dict):
+        raise ValueError(f"{json_text(value)[:60]} is not an object")
+    return value
+
+
+def _map(key: Converter, item: Converter, value: Any) -> list[tuple[Any, Any]] | None:
+    return None if value is None else [(key(name), item(each)) for name, each in _members(value).items()]
+
+
+def _list(element: Converter, value: Any) -> list[Any] | None:
+    if value is not None and not isinstance(value, list):
+        raise ValueError(f"{json_text(value)[:60]} is not an array")
+    return None if value is None else list(map(element, value))

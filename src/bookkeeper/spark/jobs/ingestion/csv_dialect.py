@@ -1,0 +1,201 @@
+"""Finds the delimiter, the title rows and the columns of a CSV file from its first lines.
+
+The `csv` module parses the sample with each candidate delimiter, and the one that yields a regular table wins.
+`csv.Sniffer` counts characters instead, so title rows and decimal commas mislead it, and it never reports a tie.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import NamedTuple
+
+from .reader_options import ReaderOptions
+from .text import MAX_ROW_BYTES, InputError
+
+DELIMITERS = ",\t;|"
+MAX_TITLE_ROWS = 30
+_NUMERIC = re.compile(r"\s*[-+$€£]?\d[\d\s.,:/TZeE+%-]*")
+"""A number, date or time."""
+
+
+class Row(NamedTuple):
+    line: int
+    text: str
+    fields: list[str]
+    error: str | None = None
+
+    @property
+    def width(self) -> int:
+        """The number of fields up to the last non-empty one."""
+        return max((at for at, value in enumerate(self.fields, 1) if value.strip()), default=0)
+
+
+@dataclass(frozen=True)
+class Dialect:
+    delimiter: str = ","
+    quote: str = '"'
+    backslash: bool = False
+    """Whether a backslash escapes a quote inside quotes, as in files that Spark writes."""
+    skip_spaces: bool = False
+    comment: str | None = None
+
+    def rows(self, lines: Iterable[str], first_line: int) -> Iterator[Row]:
+        """Yield the rows that have any content."""
+        csv.field_size_limit(max(csv.field_size_limit(), MAX_ROW_BYTES))
+        taken: list[str] = []
+        reader = csv.reader(
+            self._fed(lines, taken),
+            delimiter=self.delimiter,
+            quotechar=self.quote or None,
+            quoting=csv.QUOTE_MINIMAL if self.quote else csv.QUOTE_NONE,
+            skipinitialspace=self.skip_spaces,
+            strict=True,
+        )
+        while True:
+            try:
+                fields, error = next(reader), None
+            except StopIteration:
+                return
+            except csv.Error as failure:
+                fields, error = [], str(failure)
+            if error or "".join(fields).strip():
+                yield Row(first_line, "".join(taken).rstrip("\r\n"), fields, error)
+            first_line += len(taken)
+            taken.clear()
+
+    def _fed(self, lines: Iterable[str], taken: list[str]) -> Iterator[str]:
+        """Collects the lines of the current row in `taken`."""
+        for line in lines:
+            in_quotes = bool(taken)
+            taken.append(line)
+            if self.comment and not in_quotes and line.startswith(self.comment):
+                yield ""
+            elif self.backslash and self.quote and "\\" in line:
+                yield self._unescaped(self.quote + line)[1:] if in_quotes else self._unescaped(line)
+            else:
+                yield line
+
+    def _unescaped(self, line: str) -> str:
+        """Rewrite escapes in standard form. The `csv` module's `escapechar` would drop every other backslash too."""
+        quote, delimiter = re.escape(self.quote), re.escape(self.delimiter)
+        quoted = rf"(?:^|(?<={delimiter})){' *' * self.skip_spaces}{quote}(?:[^{quote}\\]|\\.|{quote}{quote})*{quote}?"
+
+        def standard(field: re.Match[str]) -> str:
+            return re.sub(rf"\\([\\{quote}])", lambda escape: escape[1].replace(self.quote, 2 * self.quote), field[0])
+
+        return re.sub(quoted, standard, line)
+
+
+@dataclass(frozen=True)
+class Table:
+    """The layout of a file."""
+
+    dialect: Dialect
+    titles: Sequence[Row]
+    rows: Sequence[Row]
+    """The sample after the titles, including any header."""
+
+    @property
+    def regularity(self) -> float:
+        """The share of the rows that are as wide as the first; 0 for a single column."""
+        width = len(self.rows[0].fields) if self.rows else 0
+        if width < 2:
+            return 0
+        least = self.rows[0].width
+        return sum(len(row.fields) >= least and row.width <= width for row in self.rows) / len(self.rows)
+
+
+def detect(sample: Sequence[str], first_line: int, options: ReaderOptions, declared: str | None = None) -> Table:
+    """`declared` is the delimiter of a `sep=` line. Raises `InputError` if several delimiters fit equally well."""
+    tables = [_table(sample, first_line, options, each) for each in options.delimiter or declared or DELIMITERS]
+    best = max(map(_rank, tables))
+    tied = [table for table in tables if _rank(table) == best]
+    if len(tied) == 1 or not tied[0].regularity:
+        return tied[0]
+    first, second, *others = tied
+    if first.dialect.delimiter == "," and not others:
+        with_comma = (value for row in second.rows for value in row.fields if "," in value)
+        decimal_commas = all(re.fullmatch(r"\s*-?[\d.\s]+,\d+\s*", value) for value in with_comma)
+        if decimal_commas or len(second.rows[0].fields) > 2 * len(first.rows[0].fields):
+            return second
+        if len(first.rows[0].fields) > 2 * len(second.rows[0].fields):
+            return first
+    names = " or ".join(repr(table.dialect.delimiter) for table in tied)
+    raise InputError(f"the delimiter could be {names}; set the option sep", first.rows[0].line)
+
+
+def looks_like_header(rows: Sequence[Row]) -> bool:
+    """Whether the first row has only names, above a column that is mostly numbers or dates."""
+    if len(rows) < 2 or not has_only_names(rows[0]):
+        return False
+    for at, name in enumerate(rows[0].fields):
+        values = [row.fields[at] for row in rows[1:20] if at < len(row.fields) and row.fields[at].strip()]
+        if name.strip() and 2 * sum(bool(_NUMERIC.fullmatch(value)) for value in values) > len(values):
+            return True
+    return False
+
+
+def has_only_names(row: Row) -> bool:
+    return not any(map(_NUMERIC.fullmatch, row.fields))
+
+
+def _rank(table: Table) -> tuple[bool, float]:
+    """Prefers a table that skips nothing, provided that it is nearly regular."""
+    return table.regularity >= 0.9 and not table.titles, table.regularity
+
+
+def _table(sample: Sequence[str], first_line: int, options: ReaderOptions, delimiter: str) -> Table:
+    quote = options.given.get("quote", '"').strip("\0")
+    escape, spaces = options.get("escape"), options.flag("ignoreLeadingWhiteSpace")
+    dialect = Dialect(delimiter, quote, escape == "\\", spaces and delimiter != " ", options.get("comment"))
+    rows = list(dialect.rows(sample, first_line))
+    if escape is None and any(row.error and f"\\{quote}" in row.text for row in rows):
+        escaped = list(replace(dialect, backslash=True).rows(sample, first_line))
+        if not any(row.error for row in escaped[:-1]) and _errors(escaped) < _errors(rows):
+            dialect, rows = replace(dialect, backslash=True), escaped
+    if options.get("ignoreLeadingWhiteSpace") is None and _spaced(rows, delimiter):
+        dialect = replace(dialect, skip_spaces=True)
+        rows = list(dialect.rows(sample, first_line))
+    plain = options.skip_rows is not None or not options.flag("header", True)
+    titles = 0 if plain else _count_titles(rows, options.flag("header"), dialect.skip_spaces)
+    return Table(dialect, rows[:titles], rows[titles:])
+
+
+def _errors(rows: Iterable[Row]) -> int:
+    return sum(row.error is not None for row in rows)
+
+
+def _spaced(rows: Sequence[Row], delimiter: str) -> bool:
+    """Whether a space follows every delimiter outside quotes."""
+    followers = (each for row in rows for each in re.sub(r'"[^"]*"', "x", row.text).split(delimiter)[1:] if each)
+    return next(followers, "").startswith(" ") and all(each.startswith(" ") for each in followers)
+
+
+def _count_titles(rows: Sequence[Row], header: bool, spaced: bool) -> int:
+    """Count the rows above the header. They must be sparse, and the row after them must look like a header."""
+    widths = Counter(row.width for row in reversed(rows) if row.width > 1)
+    if not widths:
+        return 0
+    width = widths.most_common(1)[0][0]
+    count = next((at for at, row in enumerate(rows[:MAX_TITLE_ROWS]) if not _is_sparse(row, width)), 0)
+    if not count and rows[0].width < width and rows[1].line > rows[0].line + 1 and looks_like_header(rows[1:]):
+        return int(not rows[0].error)  # a title that holds the delimiter, above an empty row
+    titles, table = rows[:count], rows[count:]
+    if not titles or (header and all(re.match("# *[^,;|\t]", row.text) and row.width < width for row in titles)):
+        return count
+    if looks_like_header(table):
+        return count
+    separated = table[0].line > titles[-1].line + 1 and titles[-1].width < width
+    single = all(row.width == 1 for row in titles) and len(table) > 1 and not spaced
+    if header and single and (separated or len(titles[0].fields) >= width > 2):
+        return count  # the header may then hold numbers, such as years
+    return count if header and has_only_names(table[0]) and (separated or (single and width > 2)) else 0
+
+
+def _is_sparse(row: Row, width: int) -> bool:
+    filled = sum(bool(value.strip()) for value in row.fields)
+    return not row.error and (2 * filled <= width or bool(re.match(r"#? ?[\w ]+:(\W|$)", row.text) and filled < width))

@@ -1,0 +1,127 @@
+"""Infers column types that hold every observed value exactly."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from decimal import Decimal
+from typing import Any
+
+import pyarrow as pa
+
+from .conversion import NON_FINITE, NUMBER, fits_double, parse_time
+from .json_rows import Number
+
+MAX_PRECISION = 38
+MAX_FIELDS = 10_000
+"""Bounds memory where keys are data. Such an object is kept as JSON text."""
+
+_CODE = re.compile(r"\+|-?0\d")
+"""Postal codes and phone numbers would lose their prefix as numbers."""
+_TYPES = {
+    "boolean": pa.bool_(),
+    "date": pa.date32(),
+    "time": pa.timestamp("us", "UTC"),
+    "text": pa.string(),
+}
+
+Origin = tuple[str, int]
+"""File and line."""
+
+
+class Observed:
+    """A summary of the values of one column or nested field."""
+
+    def __init__(self) -> None:
+        self.kinds: dict[str, Origin] = {}
+        """Where each kind of value first occurred."""
+        self.fields: defaultdict[str, Observed] = defaultdict(Observed)
+        """The members of objects; the elements of arrays are under the empty name."""
+        self._digits = self._scale = 0
+        self._long = self._double = True
+
+    def add_json(self, value: Any, origin: Origin) -> None:
+        if value is None:
+            return
+        if isinstance(value, Number):
+            kind = self._add_number(value)
+        elif isinstance(value, dict):
+            kind = "object"
+            for name, each in value.items() if len(self.fields) <= MAX_FIELDS else ():
+                self.fields[name].add_json(each, origin)
+        elif isinstance(value, list):
+            kind = "array"
+            for each in value:
+                self.fields[""].add_json(each, origin)
+        else:
+            kind = "boolean" if isinstance(value, bool) else "text"
+        self.kinds.setdefault(kind, origin)
+
+    def add_text(self, text: str | None, origin: Origin) -> None:
+        if text is None or "text" in self.kinds:
+            return
+        if (NUMBER.fullmatch(text) and not _CODE.match(text)) or text in ("NaN", "Inf", "-Inf"):
+            kind = self._add_number(text)
+        elif text.lower() in ("true", "false"):
+            kind = "boolean"
+        else:
+            try:
+                parse_time(text)
+                kind = "time" if ":" in text else "date"
+            except ValueError:
+                kind = "text"
+        self.kinds.setdefault(kind, origin)
+
+    def merge(self, other: Observed) -> None:
+        self.kinds = other.kinds | self.kinds
+        self._digits, self._scale = max(self._digits, other._digits), max(self._scale, other._scale)
+        self._long, self._double = self._long and other._long, self._double and other._double
+        for name, each in other.fields.items():
+            self.fields[name].merge(each)
+
+    def type(self, path: str, stored: pa.DataType | None = None, *, strict: bool = False) -> pa.DataType:
+        """Return the type. A `stored` type is kept, and only gains fields.
+
+        Mixed kinds become text; with `strict` they raise `ValueError`, and fields that were always null are left out.
+        """
+        if stored is not None:
+            kind = "object" if pa.types.is_struct(stored) else "array" if pa.types.is_list(stored) else None
+            if kind is None or kind not in self.kinds:
+                return stored
+        elif len(self.kinds) > 1 and strict:
+            found = " and ".join(f"{name} ({file}, line {line})" for name, (file, line) in self.kinds.items())
+            raise ValueError(f"{path} holds {found}; name its type in the schema")
+        else:
+            kind = next(iter(self.kinds)) if len(self.kinds) == 1 else "text"
+        if kind == "array":
+            return pa.list_(self.fields[""].type(path, None if stored is None else stored.value_type, strict=strict))
+        if kind == "object":
+            fields = {field.name: field.type for field in stored or ()}
+            for name, each in self.fields.items() if len(self.fields) <= MAX_FIELDS else ():
+                if each.kinds or not strict:
+                    fields[name] = each.type(f"{path}.{name}", fields.get(name), strict=strict)
+            return pa.struct(fields) if fields else pa.string()
+        return self._number_type() if kind == "number" else _TYPES[kind]
+
+    def _add_number(self, text: str) -> str:
+        whole, _, fraction = text.lstrip("-").partition(".")
+        if (whole + fraction).isdecimal():
+            digits, scale = len(whole), len(fraction)
+            self._long = self._long and not scale and digits < 20 and -(2**63) <= int(text.rstrip(".")) < 2**63
+        elif NUMBER.fullmatch(text):
+            number = Decimal(text)
+            digits, scale, self._long = number.adjusted() + 1, -int(number.as_tuple().exponent), False
+        else:
+            self._long, self._digits = False, MAX_PRECISION + 1
+            self._double = self._double and bool(NON_FINITE.fullmatch(text))
+            return "number"
+        self._digits, self._scale = max(self._digits, digits), max(self._scale, scale)
+        self._double = self._double and fits_double(text)
+        return "number"
+
+    def _number_type(self) -> pa.DataType:
+        if self._long:
+            return pa.int64()
+        if self._double:
+            return pa.float64()
+        return pa.decimal128(MAX_PRECISION, self._scale) if self._digits + self._scale <= MAX_PRECISION else pa.string()

@@ -1,0 +1,198 @@
+"""Lists the files of a source in natural order, and names those that it leaves out."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
+from posixpath import basename, dirname
+from typing import Any
+from urllib.parse import unquote
+
+from pyarrow import fs
+
+from ...errors import JobError, OptionError
+from ...files import locate, open_files, publish, reach
+from .reader_options import ReaderOptions
+
+_GLOB = re.compile(r"[*?\[{\\]")
+_METADATA = re.compile(r"_SUCCESS|_spark_metadata|_(common_)?metadata|\..*\.crc")
+"""Written by Spark and Hadoop beside the data, and not worth reporting."""
+
+
+@dataclass(frozen=True)
+class SourceFile:
+    name: str
+    """Identifies the file in checkpoints and messages."""
+    address: str
+    size: int
+    modified: int
+    """Epoch milliseconds."""
+    partition: tuple[tuple[str, str | None], ...] = ()
+    """The values of its `name=value` directories."""
+
+
+def modified_ms(info: fs.FileInfo) -> int:
+    return int(info.mtime_ns or 0) // 1_000_000
+
+
+def natural_key(name: str) -> tuple[Any, ...]:
+    """Orders paths directory by directory, ignoring case, with runs of digits compared as numbers."""
+    parts = (re.split(r"(\d+)", part.casefold()) for part in name.split("/"))
+    return [[int(run) if at % 2 else run for at, run in enumerate(runs)] for runs in parts], name
+
+
+def grouped(files: Sequence[SourceFile], max_files: int, max_bytes: int) -> list[list[SourceFile]]:
+    """Split files into consecutive groups. A larger file forms its own group."""
+    groups: list[list[SourceFile]] = []
+    size = 0
+    for file in files:
+        if not groups or len(groups[-1]) >= max_files or size + file.size > max_bytes:
+            groups.append([])
+            size = 0
+        groups[-1].append(file)
+        size += file.size
+    return groups
+
+
+def spark_log(files: fs.FileSystem, directory: str) -> Iterator[dict[str, Any]]:
+    """Yield the entries in the log of a streaming file source or file sink."""
+    names = [info.base_name for info in files.get_file_info(fs.FileSelector(directory, allow_not_found=True))]
+    batches = {int(name.partition(".")[0]): name for name in names if re.fullmatch(r"\d+(\.compact)?", name)}
+    first = max((number for number, name in batches.items() if name.endswith(".compact")), default=0)
+    for number in range(first, max(batches, default=-1) + 1):
+        with files.open_input_stream(f"{directory}/{batches.get(number, number)}") as stream:
+            yield from map(json.loads, stream.read().splitlines()[1:])
+
+
+class Listing:
+    """The files of a file name, directory or glob pattern. Raises `JobError` if nothing has that name."""
+
+    def __init__(self, source: str, options: ReaderOptions, checkpoint: str) -> None:
+        self.files: list[SourceFile] = []
+        self.skipped: dict[str, str] = {}
+        """Reasons by name."""
+        self._options, self._location = options, locate(source)
+        self._own = {locate(each).name.rstrip("/") for each in (checkpoint, options.get("sourceArchiveDir")) if each}
+        self._base = open_files(base)[1] if (base := options.get("basePath")) else None
+        self._system, path = reach(source)
+        if (archive := options.get("sourceArchiveDir")) and not open_files(archive)[0].equals(self._system):
+            raise OptionError("sourceArchiveDir must be on the same file system as the source")
+        named = self._system.get_file_info(path)
+        if named.is_file:
+            self._add(named, path)
+        elif named.type is fs.FileType.Directory:
+            self._walk(path, path)
+        else:
+            self._match(path)
+        self._order()
+
+    def clean(self, stored: Sequence[SourceFile]) -> None:
+        """Apply `cleanSource` to stored files that have not changed since they were listed."""
+        mode = (self._options.get("cleanSource") or "off").strip().lower()
+        for file in stored if mode != "off" else ():
+            info = self._system.get_file_info(open_files(file.address)[1])
+            if (info.size, modified_ms(info)) != (file.size, file.modified):
+                continue
+            if mode == "delete":
+                self._system.delete_file(info.path)
+            else:
+                target = open_files(self._options.given["sourcearchivedir"])[1] + locate(file.address).plain_path
+                self._system.create_dir(dirname(target))
+                publish(self._system, info.path, target)
+
+    def _match(self, pattern: str) -> None:
+        matches = {info.path: info for each in _alternatives(pattern) for info in self._expand(each)}
+        if not matches:
+            raise JobError(f"[PATH_NOT_FOUND] no file or directory matches {self._location.name}")
+        for path, info in matches.items():
+            if self._is_excluded(info):
+                continue
+            if info.is_file:
+                self._add(info, path)
+            else:
+                self._walk(path, path)
+
+    def _expand(self, pattern: str) -> list[fs.FileInfo]:
+        exact = self._system.get_file_info(pattern)
+        if exact.type is not fs.FileType.NotFound:
+            return [exact]
+        if not _GLOB.search(pattern):
+            return []
+        parents = (each for each in self._expand(dirname(pattern)) if each.type is fs.FileType.Directory)
+        visible = (each for each in parents if each.path == dirname(pattern) or not self._is_excluded(each))
+        children = (info for each in visible for info in self._system.get_file_info(fs.FileSelector(each.path)))
+        return [info for info in children if _matches(info.base_name, basename(pattern))]
+
+    def _walk(self, directory: str, root: str, committed: set[str] | None = None) -> None:
+        children = self._system.get_file_info(fs.FileSelector(directory))
+        if any(info.base_name == "_spark_metadata" for info in children):
+            log = spark_log(self._system, f"{directory}/_spark_metadata")
+            committed = {basename(unquote(entry["path"])) for entry in log}
+        for info in children:
+            if self._is_excluded(info):
+                continue
+            if info.is_file and committed is not None and info.base_name not in committed:
+                self._skip(info, "not committed by the streaming query that writes this directory")
+            elif info.is_file:
+                self._add(info, root)
+            elif "=" in info.base_name or self._options.flag("recursiveFileLookup"):
+                self._walk(info.path, root, committed)
+            else:
+                self._skip(info, "a subdirectory; set recursiveFileLookup=true to include it")
+
+    def _is_excluded(self, info: fs.FileInfo) -> bool:
+        name = info.base_name
+        if _METADATA.fullmatch(name) or self._location.at(info.path).name in self._own:
+            return True
+        if name.startswith(".") or (name.startswith("_") and "=" not in name) or name.endswith("._COPYING_"):
+            self._skip(info, "a hidden or temporary name; rename it, or pass it as the source")
+        elif info.type not in (fs.FileType.File, fs.FileType.Directory):
+            self._skip(info, "not a regular file")
+        else:
+            return False
+        return True
+
+    def _add(self, info: fs.FileInfo, root: str) -> None:
+        if not _matches(info.base_name, self._options.get("pathGlobFilter") or "*"):
+            self._skip(info, "does not match pathGlobFilter")
+            return
+        below = "" if self._options.flag("recursiveFileLookup") else info.path.removeprefix(self._base or root)
+        pairs = (part.split("=", 1) for part in below.split("/")[:-1] if "=" in part)
+        partition = tuple((unquote(name), _partition_value(unquote(value))) for name, value in pairs)
+        location = self._location.at(info.path)
+        self.files.append(SourceFile(location.name, str(location), info.size, modified_ms(info), partition))
+
+    def _skip(self, info: fs.FileInfo, reason: str) -> None:
+        self.skipped[self._location.at(info.path).name] = reason
+
+    def _order(self) -> None:
+        oldest = max((file.modified for file in self.files), default=0) - 1000 * self._options.max_age
+        self.skipped |= {file.name: "older than maxFileAge" for file in self.files if file.modified < oldest}
+        recent = {file.name: file for file in self.files if file.modified >= oldest}
+        self.files = [recent[name] for name in sorted(recent, key=natural_key)]
+        if self._options.get("latestFirst") is not None:
+            self.files.sort(key=lambda file: file.modified, reverse=self._options.flag("latestFirst"))
+
+
+def _partition_value(text: str) -> str | None:
+    """As in Spark, `month=03` is the number 3."""
+    return None if text == "__HIVE_DEFAULT_PARTITION__" else str(int(text)) if text.isdecimal() else text
+
+
+def _alternatives(pattern: str) -> list[str]:
+    """Expand `{a,b}`."""
+    match = re.search(r"(?<!\\)\{([^{}]*)\}", pattern)
+    if match is None:
+        return [pattern]
+    before, after = pattern[: match.start()], pattern[match.end() :]
+    return [each for choice in match[1].split(",") for each in _alternatives(before + choice + after)]
+
+
+def _matches(name: str, pattern: str) -> bool:
+    """Match with Hadoop's glob syntax."""
+    return any(
+        fnmatchcase(name, re.sub(r"\\(.)", r"[\1]", each.replace("[^", "[!"))) for each in _alternatives(pattern)
+    )

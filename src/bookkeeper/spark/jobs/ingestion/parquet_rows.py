@@ -1,0 +1,126 @@
+"""The rows of a Parquet file, in types that Spark has. Arrow reads them, because Spark refuses nanosecond columns."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+BATCH_ROWS, BATCH_BYTES = 8192, 4 << 20
+_WIDER = {
+    pa.uint8(): pa.int16(),
+    pa.uint16(): pa.int32(),
+    pa.uint32(): pa.int64(),
+    pa.uint64(): pa.decimal128(20, 0),
+    pa.float16(): pa.float32(),
+    pa.date64(): pa.date32(),
+    pa.large_string(): pa.string(),
+    pa.string_view(): pa.string(),
+    pa.large_binary(): pa.binary(),
+    pa.binary_view(): pa.binary(),
+}
+
+
+def needs_spark(stream: pa.NativeFile) -> bool:
+    """Whether the file uses Spark's legacy calendar, or a type that only Spark's schema in the footer describes."""
+    footer = pq.read_metadata(stream).metadata or {}
+    schema = footer.get(b"org.apache.spark.sql.parquet.row.metadata", b"")
+    special = re.search(rb'[tT]ype":"(variant|udt|interval|geo)', schema)
+    return bool(special) or any(key.startswith(b"org.apache.spark.legacy") for key in footer)
+
+
+def parquet_columns(stream: pa.NativeFile, warn: Callable[[str], None]) -> dict[str, pa.DataType]:
+    """Return the column types. Times that use their nanoseconds become text. Raises `ValueError`."""
+    file = pq.ParquetFile(stream)
+    int96 = any(column.physical_type == "INT96" for column in file.schema)
+    columns = {field.name: _spark_type(field.type, int96) for field in file.schema_arrow}
+    if len(columns) < len(file.schema_arrow):
+        raise ValueError("two columns have the same name")
+    for field in file.schema_arrow:
+        if pa.types.is_timestamp(field.type) and field.type.unit == "ns" and not int96:
+            try:
+                for batch in file.iter_batches(columns=[field.name]):
+                    batch.column(0).cast(columns[field.name])
+            except pa.ArrowInvalid:
+                warn(
+                    f"the column {field.name} has nanoseconds, which a Spark timestamp cannot hold; it is read as text"
+                )
+                columns[field.name] = pa.string()
+    return columns
+
+
+def parquet_batches(stream: pa.NativeFile) -> Iterator[pa.RecordBatch]:
+    """Yield the rows in file order. INT96 is read in microseconds, because nanoseconds overflow after the year 2262."""
+    file = pq.ParquetFile(
+        stream, coerce_int96_timestamp_unit="us", page_checksum_verification=True, buffer_size=1 << 20, pre_buffer=False
+    )
+    for number in range(file.num_row_groups):
+        group = file.metadata.row_group(number)
+        rows = max(1, min(BATCH_ROWS, BATCH_BYTES * group.num_rows // max(1, group.total_byte_size)))
+        yield from file.iter_batches(rows, row_groups=[number], use_threads=False)
+
+
+def common_type(one: pa.DataType, other: pa.DataType) -> pa.DataType:
+    """Return a type for the values of both; `cast` still refuses a value that it would alter. Raises `ValueError`."""
+    if pa.string() in (one, other) and any(map(pa.types.is_timestamp, (one, other))):
+        return pa.string()
+    if pa.types.is_struct(one) and pa.types.is_struct(other):
+        fields = {field.name: field.type for field in one}
+        return pa.struct(
+            fields | {each.name: common_type(fields.get(each.name, pa.null()), each.type) for each in other}
+        )
+    if pa.types.is_list(one) and pa.types.is_list(other):
+        return pa.list_(common_type(one.value_type, other.value_type))
+    try:
+        schemas = [pa.schema({"column": each}) for each in (one, other)]
+        found = pa.unify_schemas(schemas, promote_options="permissive").types[0]
+    except pa.ArrowException:
+        found = None
+    if found is None or ("decimal" in f"{one}{other}" and "decimal128" not in str(found)):
+        raise ValueError(f"is {other} here and {one} in earlier data; name its type in the schema")
+    return found
+
+
+def cast(values: pa.Array, kind: pa.DataType) -> pa.Array:
+    """Raises `pa.ArrowException` where a value would change, including the cases that Arrow's own check misses."""
+    if pa.types.is_floating(values.type) and pa.types.is_decimal(kind):
+        values = values.cast(pa.string())
+    converted = values.cast(kind)
+    narrows = kind in (pa.date32(), pa.bool_()) and pa.types.is_primitive(values.type) and values.type != pa.null()
+    if narrows and not converted.cast(values.type).equals(values):
+        raise pa.ArrowInvalid("a value would be truncated")
+    return converted
+
+
+def without_nulls(kind: pa.DataType) -> pa.DataType:
+    """Replace the type of columns without any value by string."""
+    return _map_leaves(kind, lambda leaf: pa.string() if pa.types.is_null(leaf) else leaf)
+
+
+def _spark_type(kind: pa.DataType, int96: bool) -> pa.DataType:
+    def convert(leaf: pa.DataType) -> pa.DataType:
+        if pa.types.is_timestamp(leaf):
+            return pa.timestamp("us", "UTC" if leaf.tz or (int96 and leaf.unit == "ns") else None)
+        if pa.types.is_decimal(leaf):
+            return pa.decimal128(leaf.precision, leaf.scale) if leaf.precision <= 38 else pa.string()
+        if pa.types.is_duration(leaf):
+            return pa.duration("us")
+        if pa.types.is_time(leaf):
+            return pa.string()
+        return pa.binary() if pa.types.is_fixed_size_binary(leaf) else _WIDER.get(leaf, leaf)
+
+    return _map_leaves(kind, convert)
+
+
+def _map_leaves(kind: pa.DataType, convert: Callable[[pa.DataType], pa.DataType]) -> pa.DataType:
+    if isinstance(kind, pa.BaseExtensionType):
+        return _map_leaves(kind.storage_type, convert)
+    if pa.types.is_dictionary(kind):
+        return _map_leaves(kind.value_type, convert)
+    if pa.types.is_struct(kind):
+        return pa.struct([(field.name, _map_leaves(field.type, convert)) for field in kind])
+    if pa.types.is_map(kind):
+        return pa.map_(_map_leaves(kind.key_type, convert), _map_leaves(kind.item_type, convert))
+    return pa.list_(_map_leaves(kind.value_type, convert)) if pa.types.is_nested(kind) else convert(kind)

@@ -1,0 +1,160 @@
+"""Turns rows into the sink's columns. A bad row fails the write, or goes to the dead-letter stream within it."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+
+from pyspark.sql import Column, DataFrame, Observation
+from pyspark.sql import functions as F  # noqa: N812
+from pyspark.sql.types import BinaryType, NumericType, StringType
+
+from ....streams.formats.records import LARGEST_PAYLOAD
+from ...errors import JobError, OptionError
+from .scanning import FILE, LINE, ORIGIN, PROBLEM, TEXT
+
+PAYLOAD, KEY, TIME, STREAM = "__ingest_payload", "__ingest_key", "__ingest_time", "__ingest_stream"
+DEAD_LETTER_BYTES = 100_000
+"""Of a bad row's text. Even if every byte is escaped, the dead letter fits into a record."""
+
+_JSON_OPTIONS = {
+    "timestampFormat": "yyyy-MM-dd'T'HH:mm:ss.SSSSSSXXXXX",
+    "timestampNTZFormat": "yyyy-MM-dd'T'HH:mm:ss.SSSSSS",
+}
+_STAR = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|`[^`]*`|([(,]\s*\*)(\s*except\s*\()?""", re.IGNORECASE)
+
+
+def column(name: str) -> Column:
+    """The column with exactly this name, which may hold dots."""
+    return F.col("`" + name.replace("`", "``") + "`")
+
+
+def data_columns(rows: DataFrame) -> list[str]:
+    return [name for name in rows.columns if not name.startswith("__ingest_")]
+
+
+def as_json(rows: DataFrame) -> Column:
+    """The data columns as JSON, with microseconds."""
+    return F.to_json(F.struct(*map(column, data_columns(rows))), _JSON_OPTIONS)
+
+
+def flagged(rows: DataFrame, condition: Column, cause: str, value: Column | None = None) -> DataFrame:
+    """Give the matching rows a problem, unless they have one."""
+    text = F.lit(cause) if value is None else F.concat(F.lit(f"{cause}: "), F.substring(value.cast("string"), 1, 60))
+    return rows.withColumn(PROBLEM, F.coalesce(F.col(PROBLEM), F.when(condition, text)))
+
+
+@dataclass(frozen=True)
+class RecordShape:
+    """What a record is made of. `payload`, `key` and `event_time` are column names or SQL expressions."""
+
+    payload: str | None = None
+    typed: bool = False
+    key: str | None = None
+    event_time: str | None = None
+    dead_letters: str | None = None
+
+    @property
+    def expressions(self) -> list[str]:
+        return [each for each in (self.payload, self.key, self.event_time) if each]
+
+    def evaluate(self, rows: DataFrame, *, verbatim: bool) -> DataFrame:
+        """Add payload, key and time to scanned rows. `verbatim`: the default payload is the row's text."""
+        added = {KEY: _bytes(rows, _expression(rows, self.key))} if self.key else {}
+        if self.payload:
+            added[PAYLOAD] = _bytes(rows, _expression(rows, self.payload))
+        elif not self.typed:
+            added[PAYLOAD] = F.col(TEXT) if verbatim else as_json(rows).cast("binary")
+        if self.event_time:
+            added[TIME] = _expression(rows, self.event_time)
+        return rows.select("*", *(F.when(F.isnull(PROBLEM), value).alias(name) for name, value in added.items()))
+
+    def checked(self, rows: DataFrame, unit: str) -> DataFrame:
+        """Find the remaining bad rows among evaluated ones. `unit` is what `LINE` counts."""
+        if self.event_time:
+            rows = _with_timestamps(rows)
+        if not self.typed and not self.key:
+            rows = flagged(rows, F.isnull(PAYLOAD), "the payload expression is null")
+        size = self._size(rows)
+        rows = flagged(
+            rows, size > LARGEST_PAYLOAD, f"a record has at most {LARGEST_PAYLOAD:,} bytes; this one has", size
+        )
+        if self.dead_letters:
+            return rows
+        where = F.concat_ws(f", {unit} ", FILE, F.col(LINE).cast("string"))
+        message = F.concat(F.lit(f"{JobError.__module__}.JobError: "), where, F.lit(": "), F.col(PROBLEM))
+        # A filter would be pushed down and evaluate the payload again.
+        name = data_columns(rows)[0] if self.typed else PAYLOAD
+        return rows.withColumn(name, F.when(F.isnull(PROBLEM), column(name)).otherwise(F.raise_error(message)))
+
+    def for_sink(self, rows: DataFrame, stream: str, counts: Observation) -> tuple[DataFrame, dict[str, str]]:
+        """Return checked rows as the sink takes them, and its options. `counts` receives `rows` and `bad`."""
+        rows = rows.observe(counts, F.count(F.lit(1)).alias("rows"), F.count(PROBLEM).alias("bad"))
+        bad = F.isnotnull(PROBLEM)
+        if self.dead_letters:
+            payload = F.when(bad, _dead_letter(rows)).otherwise(None if self.typed else F.col(PAYLOAD))
+            added = {PAYLOAD: payload, STREAM: F.when(bad, self.dead_letters).otherwise(stream)}
+            rows = rows.withColumns(
+                added | {name: F.when(~bad, F.col(name)) for name in (KEY, TIME) if name in rows.columns}
+            )
+        if self.event_time and not self.key:
+            rows = rows.withColumn(KEY, F.lit(None).cast("binary"))  # only keyed streams store event times
+        if not self.typed:
+            names = {PAYLOAD: "payload", KEY: "key", TIME: "timestamp", STREAM: "stream"}
+            return rows.select(*(F.col(old).alias(new) for old, new in names.items() if old in rows.columns)), {}
+        roles = {"rawColumn": PAYLOAD, "keyColumn": KEY, "timestampColumn": TIME, "streamColumn": STREAM}
+        options = {option: name for option, name in roles.items() if name in rows.columns}
+        if omitted := [name for name in (KEY, TIME) if name in rows.columns]:
+            options["omitColumns"] = ",".join(omitted)
+        return rows.drop(*ORIGIN.names), {"rowMode": "typed", **options}
+
+    def _size(self, rows: DataFrame) -> Column:
+        """A lower bound for typed and keyed records, whose exact size the sink checks."""
+        stored = {KEY, *(data_columns(rows) if self.typed else [PAYLOAD])}
+        sized = (
+            each for each in rows.schema if each.name in stored and isinstance(each.dataType, StringType | BinaryType)
+        )
+        sizes = [F.coalesce(F.octet_length(column(each.name)), F.lit(0)) for each in sized] or [F.lit(0)]
+        while len(sizes) > 1:  # a balanced sum: a deep one overflows the planner's stack
+            sizes = [*sizes[2:], sizes[0] + sizes[1]]
+        return sizes[0]
+
+
+def _expression(rows: DataFrame, text: str) -> Column:
+    """A `*` argument, as in `struct(*)`, stands for the data columns only."""
+    if text in rows.columns:
+        return column(text)
+    hidden = ", ".join(ORIGIN.names)
+    return F.expr(_STAR.sub(lambda at: f"{at[1]} except ({hidden}{', ' if at[2] else ')'}" if at[1] else at[0], text))
+
+
+def _bytes(rows: DataFrame, value: Column) -> Column:
+    kind = rows.select(value).schema[0].dataType
+    nested = kind.typeName() in ("struct", "array", "map")
+    return (F.to_json(value, _JSON_OPTIONS) if nested else value.cast("string")).cast("binary")
+
+
+def _with_timestamps(rows: DataFrame) -> DataFrame:
+    if isinstance(rows.schema[TIME].dataType, NumericType):
+        raise OptionError(
+            "the event time is a number: name its unit with timestamp_seconds(...) or timestamp_millis(...)"
+        )
+    given = F.col(TIME)
+    time = F.when(given.cast("string").rlike(r"^\s*\d{4}-\d\d?-\d"), given.try_cast("timestamp"))
+    cause = "the event time is not like 2024-01-31T12:00:00; convert it with try_to_timestamp(column, format)"
+    return flagged(rows, given.isNotNull() & time.isNull(), cause, given).withColumn(TIME, time)
+
+
+def _dead_letter(rows: DataFrame) -> Column:
+    whole = F.coalesce(F.col(TEXT), as_json(rows).cast("binary"))
+    kept = F.substring(whole, 1, DEAD_LETTER_BYTES)
+    readable = F.is_valid_utf8(kept.cast("string"))
+    fields = {
+        "file": F.col(FILE),
+        "line": F.col(LINE),
+        "cause": F.col(PROBLEM),
+        "text": F.when(readable, kept.cast("string")),
+        "base64": F.when(~readable, kept),
+        "truncated": F.when(F.octet_length(whole) > DEAD_LETTER_BYTES, True),
+    }
+    return F.to_json(F.struct(*(value.alias(name) for name, value in fields.items()))).cast("binary")

@@ -1,0 +1,173 @@
+"""Decompresses and decodes text, and splits it into lines, in bounded memory and without waiting for further input."""
+
+from __future__ import annotations
+
+import bz2
+import codecs
+import gzip
+import io
+import lzma
+import re
+import zlib
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
+from typing import Any
+
+CHUNK_BYTES = 256 << 10
+MAX_ROW_BYTES = 64 << 20
+"""Bounds memory. It exceeds the record limit because an expression may select a part of a row."""
+
+NOT_UTF8 = "the text is not UTF-8; name its encoding, for example encoding=windows-1252"
+
+_COMPRESSIONS: dict[str, tuple[bytes, Callable[..., Any]]] = {
+    "gzip": (rb"\x1f\x8b\x08", gzip.open),
+    "bzip2": (rb"BZh[1-9](1AY&SY|\x17rE8P)", bz2.open),
+    "xz": (rb"\xfd7zXZ\x00", lzma.open),
+}
+_BINARY = {
+    b"PK\x03\x04": "a ZIP archive or a spreadsheet",
+    b"\xd0\xcf\x11\xe0": "an Office document",
+    b"PAR1\x15": "a Parquet file",
+    b"\x28\xb5\x2f\xfd": "Zstandard data",
+}
+_BOMS = {
+    codecs.BOM_UTF32_LE: "utf-32-le",
+    codecs.BOM_UTF32_BE: "utf-32-be",
+    codecs.BOM_UTF16_LE: "utf-16-le",
+    codecs.BOM_UTF16_BE: "utf-16-be",
+}
+
+
+class InputError(Exception):
+    """A file cannot be read exactly. The caller adds its name."""
+
+    def __init__(self, cause: str, line: int | None = None) -> None:
+        super().__init__(cause, line)
+        self.cause, self.line = cause, line
+
+    def describe(self, file: str) -> str:
+        return f"{file}{'' if self.line is None else f', line {self.line}'}: {self.cause}"
+
+
+def compression_of(head: bytes) -> str | None:
+    """Name the compression of data that starts with `head`."""
+    return next((name for name, (magic, _) in _COMPRESSIONS.items() if re.match(magic, head)), None)
+
+
+def wide_encoding_of(head: bytes) -> str | None:
+    """Recognize UTF-16 and UTF-32 by their BOM, and UTF-16 also by NULs in every other byte."""
+    for bom, name in _BOMS.items():
+        if head.startswith(bom):
+            return name
+    sample = head[:4096]
+    even, odd = sample[::2].count(0), sample[1::2].count(0)
+    if max(even, odd) >= max(2, len(sample) // 4) and min(even, odd) * 10 < max(even, odd):
+        return "utf-16-be" if even > odd else "utf-16-le"
+    return None
+
+
+def is_encoding(name: str) -> bool:
+    """Whether Python has a text encoding of this name."""
+    try:
+        "a".encode(name)
+    except (LookupError, ValueError):
+        return False
+    return True
+
+
+def is_utf8(data: bytes) -> bool:
+    try:
+        data.decode()
+    except UnicodeDecodeError:
+        return False
+    return True
+
+
+def peek(chunks: Iterable[bytes], size: int, *, or_line: bool = False) -> tuple[bytes, Iterator[bytes]]:
+    """Return at least `size` leading bytes if there are that many, and the whole input."""
+    rest, head = iter(chunks), b""
+    for chunk in rest:
+        head += chunk
+        if len(head) >= size or (or_line and b"\n" in chunk):
+            break
+    return head, chain([head] if head else [], rest)
+
+
+def decoded(chunks: Iterable[bytes], encoding: str | None = None) -> Iterator[bytes]:
+    """Yield the text as UTF-8 without a BOM. Input with no named or detected encoding is not validated.
+
+    Raises `InputError`.
+    """
+    head, chunks = peek(chunks, 16, or_line=True)
+    if compression := compression_of(head):
+        head, chunks = peek(_decompressed(chunks, compression), 16, or_line=True)
+    for magic, kind in _BINARY.items():
+        if head.startswith(magic):
+            raise InputError(f"this is {kind}, not text; unpack or convert it, or choose another format")
+    detected = "utf-8" if head.startswith(codecs.BOM_UTF8) else wide_encoding_of(head)
+    name = codecs.lookup(encoding).name if encoding else detected
+    if head.startswith((codecs.BOM_UTF8, *_BOMS)) or name in ("utf-16", "utf-32"):
+        name = detected or f"{name}-be"  # a BOM is certain, so one option serves a folder of mixed files
+    if name and name != "utf-8":
+        chunks = _transcoded(chunks, name)
+    yield next(chunks, b"").removeprefix(codecs.BOM_UTF8)
+    yield from chunks
+
+
+def lines(
+    chunks: Iterable[bytes], separator: bytes | None = None, *, keep_ends: bool = False, limit: int = MAX_ROW_BYTES
+) -> Iterator[list[bytes]]:
+    """Yield non-empty lists of lines. Without a `separator`, LF, CRLF and CR end a line. Raises `InputError`."""
+    assert not (separator and keep_ends)
+    rest, count = b"", 0
+    for chunk in chunks:
+        data = rest + chunk
+        if separator:
+            *complete, rest = data.split(separator)
+        else:
+            end = max(data.rfind(b"\n"), data.rfind(b"\r", 0, -1)) + 1  # a final CR may be half of a CRLF
+            complete, rest = data[:end].splitlines(keep_ends), data[end:]
+        if complete:
+            count += len(complete)
+            yield complete
+        if len(rest) > limit:
+            raise InputError(f"the line is longer than {limit:,} bytes", count + 1)
+    if rest:
+        yield [rest] if separator else rest.splitlines(keep_ends)
+
+
+def _transcoded(chunks: Iterable[bytes], encoding: str) -> Iterator[bytes]:
+    decoder, line = codecs.getincrementaldecoder(encoding)(), 1
+    try:
+        for chunk in chunks:
+            text = decoder.decode(chunk)
+            line += text.count("\n")
+            yield text.encode()
+        yield decoder.decode(b"", final=True).encode()
+    except UnicodeDecodeError as error:
+        line += error.object[: error.start].decode(encoding, "replace").count("\n")
+        raise InputError(f"the text is not valid {encoding} ({error.reason}); check the encoding", line) from None
+
+
+def _decompressed(chunks: Iterator[bytes], compression: str) -> Iterator[bytes]:
+    try:
+        with _COMPRESSIONS[compression][1](io.BufferedReader(_ChunkFile(chunks))) as stream:
+            yield from iter(lambda: stream.read(CHUNK_BYTES), b"")
+    except (EOFError, OSError, zlib.error, lzma.LZMAError) as error:
+        raise InputError(f"the {compression} data is truncated or damaged: {error}") from None
+
+
+class _ChunkFile(io.RawIOBase):
+    """Non-empty chunks as a file."""
+
+    def __init__(self, chunks: Iterator[bytes]) -> None:
+        self._chunks, self._rest = chunks, memoryview(b"")
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        data = self._rest or memoryview(next(self._chunks, b""))
+        size = min(len(buffer), len(data))
+        buffer[:size], self._rest = data[:size], data[size:]
+        return size

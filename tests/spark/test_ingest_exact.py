@@ -1,0 +1,187 @@
+"""Ingest through Spark: values, refusals, typed rows and checkpoints. File variants are in tests/unit/spark."""
+
+import json
+import zlib
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, date, datetime
+from decimal import Decimal
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import bookkeeper.spark
+from bookkeeper.spark.errors import ExportError, JobError, OptionError
+from bookkeeper.streams.dlsn import DLSN
+
+from .support import spark_command
+from .test_streams import Streams
+
+pytestmark = pytest.mark.timeout(400)
+
+AT = datetime(2024, 3, 4, 5, 6, 7, 123456, UTC)
+CSV = {"format": "csv", "reading": {"header": "true"}}
+
+
+class Folder(Streams):
+    """An input directory, a checkpoint and a namespace."""
+
+    def __init__(self, spark, cluster, directory):
+        super().__init__(cluster, f"/{directory.name}")
+        self.spark, self.source, self.checkpoint = spark, directory / "in [1]", directory / "state"
+        self.source.mkdir()
+
+    def ingest(self, files=(), **options):
+        for name, content in dict(files).items():
+            (self.source / name).write_bytes(content if isinstance(content, bytes) else content.encode())
+        return bookkeeper.spark.ingest(self.spark, self.where, "s", self.source, checkpoint=self.checkpoint, **options)
+
+    def records(self, name="s"):
+        async def read(namespace):
+            async with namespace.open_reader(name, tail=False) as reader:
+                return [record async for record in reader]
+
+        return self.do(read)
+
+    def json(self, name="s"):
+        return [json.loads(record.value, parse_float=Decimal) for record in self.records(name)]
+
+
+@pytest.fixture
+def folder(spark, cluster, tmp_path):
+    return Folder(spark, cluster, tmp_path)
+
+
+def test_a_refused_file_stores_nothing_of_its_batch(folder):
+    files = {"9.csv": 'debit,credit.eur\n100,"a ""b""\r\nc"\n', "10.csv": "Credit.EUR;debit\n7,5;0\n1;2;3\n"}
+    with pytest.raises(JobError, match=r"^/.*/10\.csv, line 3: expected 2 fields .*skipRows$"):
+        folder.ingest(files, **CSV)
+    assert not folder.do(lambda namespace: namespace.exists("s"))
+    with ThreadPoolExecutor(1) as pool:
+        files = {"10.csv": "Report\n\nCredit.EUR;debit\n7,5;0\n", "_notes": "x", "empty.csv": ""}
+        report = pool.submit(folder.ingest, files, **CSV).result()
+    assert folder.json() == [{"debit": "100", "credit.eur": 'a "b"\r\nc'}, {"debit": "0", "credit.eur": "7,5"}]
+    assert (report.rows, report.files, len(report.skipped)) == (2, 2, 2)
+    assert "10.csv: skipped the title" in report.warnings[0]
+    again = folder.ingest({"9.csv": "more"}, **CSV)
+    assert (again.rows, again.known_files, again.changed) == (0, 2, [str(folder.source / "9.csv")])
+
+
+def test_typed_rows_from_csv_to_parquet(folder, spark, tmp_path):
+    good = f"7,12345678901234567.89,31/01/2024,{AT.isoformat()}"
+    report = folder.ingest(
+        {"a.csv": f'id,value,day,at\n{good}\n8,"12,50",,\n9,1,31/02/2024,\n'},
+        format="csv",
+        reading={"header": "true", "dateFormat": "dd/MM/yyyy"},
+        typed=True,
+        schema="id int, value decimal(20,2), day date, at timestamp",
+        key="id",
+        event_time="at",
+        dead_letters="bad",
+    )
+    assert (report.rows, report.dead_letters) == (1, 2)
+    row = {"id": 7, "value": Decimal("12345678901234567.89"), "day": date(2024, 1, 31), "at": AT}
+    assert [(each.row, each.key, each.timestamp) for each in folder.records()] == [(row, b"7", 1709528767123)]
+    assert [(each["line"], each["text"]) for each in folder.json("bad")] == [(3, '8,"12,50",,'), (4, "9,1,31/02/2024,")]
+
+    offloaded = bookkeeper.spark.offload(None, folder.where, str(tmp_path / "archive"), stream="s", apply=True)
+    assert pq.read_table(offloaded.offloaded[0]["uri"])["row"].to_pylist() == [row]
+    bookkeeper.spark.export_stream(spark, folder.where, "s", str(tmp_path / "out"))
+    assert pq.read_table(tmp_path / "out", columns=[*row, "_key"]).to_pylist() == [{**row, "_key": b"7"}]
+
+
+@pytest.mark.long
+def test_typed_json_evolves_and_exports_incrementally(folder, spark, tmp_path):
+    def export(**options):
+        return bookkeeper.spark.export_stream(spark, folder.where, "s", str(tmp_path / "out"), **options)
+
+    folder.ingest({"1": '{"n":1.5,"o":{"a":[1]},"gone":true,"later":null}'}, format="json", typed=True)
+    code, out, _ = spark_command("export-stream", str(tmp_path / "out"), "s", "-N", folder.where)
+    assert (code, out.split()[:2]) == (0, ["1", "record"])
+    with pytest.raises(JobError, match="2, line 1: n: 'n/a' is not a number"):
+        folder.ingest({"2": '{"n":"n/a"}'}, format="json")
+    folder.ingest({"2": '{"n":2,"o":{"b":"x"},"later":3}'}, format="json")
+    with pytest.raises(ExportError, match="--append"):
+        export()
+    assert [export(append=True).rows, export(append=True).rows] == [1, 0]
+    expected = [(1.5, ([1], None), True, None), (2.0, (None, "x"), None, 3)]
+    rows = spark.read.parquet(str(tmp_path / "out"), mergeSchema=True).orderBy("_sequence_id")
+    assert rows.select("n", "o", "gone", "later").collect() == expected
+    bookkeeper.spark.offload(spark, folder.where, str(tmp_path / "archive"), stream="s", delete=True, apply=True)
+    assert spark.read.parquet(str(tmp_path / "archive/s")).select("row.*").orderBy("n").collect() == expected
+    assert [each.row["n"] for each in folder.records()] == [1.5, 2.0]
+
+
+@pytest.mark.long
+def test_an_appended_export_reports_truncated_records(folder, spark, tmp_path):
+    def export(**options):
+        return bookkeeper.spark.export_stream(spark, folder.where, "s", str(tmp_path / "out"), append=True, **options)
+
+    folder.append("s", [b"1"])
+    export()
+    folder.append("s", [b"2"])
+    folder.append("s", [b"3"])
+    folder.do(lambda namespace: namespace.truncate("s", DLSN(3, 0, 0), delete=True))
+    with pytest.raises(ExportError, match="truncated"):
+        export()
+    assert export(resume=True, failOnDataLoss=False).lost_entries == 1
+    assert pq.read_table(tmp_path / "out")["payload"].to_pylist() == [b"1", b"3"]
+
+
+@pytest.mark.long
+def test_json_keeps_its_text_beside_an_event_time(folder):
+    line = '{"at": "2024-03-04T05:06:07.123Z", "n": 1.10, "z": null}'
+    files = {"a": f'{line}\n{{"at": "45355"}}\n{{"z": "{"x" * 1_100_000}"}}\n'.encode() + b"\xff\n"}
+    with pytest.raises(OptionError, match="timestamp_millis"):
+        folder.ingest(files, format="json", event_time="n")
+    assert folder.ingest(format="json", event_time="at", dead_letters="bad").dead_letters == 3
+    assert [(each.value, each.timestamp) for each in folder.records()] == [(line.encode(), 1709528767123)]
+    time, large, binary = folder.json("bad")
+    assert ("event time" in time["cause"], large["truncated"], binary["base64"]) == (True, True, "/w==")
+    folder.ingest({"b": '{"n": 2}'}, format="json", payload="concat('(*)', to_json(struct(*)))", key="at")
+    assert folder.records()[-1].value == b'(*){"n":2}'
+
+
+@pytest.mark.long
+def test_parquet_keeps_precision_and_all_columns(folder, spark):
+    spark.sql("select timestamp'9999-01-01 00:00:00.000001Z' at, 1 n").write.parquet(str(folder.source / "day=1"))
+    columns = {"at": pa.array([AT], pa.timestamp("ns", "UTC")), "n": [2**60], "price": [Decimal("1.10")]}
+    pq.write_table(pa.table(columns), folder.source / "more.parquet")
+    assert folder.ingest(format="parquet").notices == []
+    assert [{**row, "at": datetime.fromisoformat(row["at"])} for row in folder.json()] == [
+        {"at": datetime(9999, 1, 1, 0, 0, 0, 1, UTC), "n": 1, "day": 1},
+        {"at": AT, "n": 2**60, "price": Decimal("1.10")},
+    ]
+
+
+@pytest.mark.long
+def test_sparks_readers_serve_other_options_and_formats(folder, spark):
+    files = {"1.csv": "a;b\n1;2\n", "2.csv": "b,a\n4,3\n0,0,0\n6,5\n", "3.csv": "a\n7\n"}
+    report = folder.ingest(files, format="csv", reading={"header": "true", "mode": "DROPMALFORMED"})
+    assert "because of mode" in report.warnings[0]
+    folder.ingest({"4.deflate": zlib.compress(b"8\n")}, payload="struct(value as a, _metadata.file_name as file)")
+    spark.sql("select '9' a").write.orc(str(folder.source / "day=1"))
+    folder.ingest(format="orc")
+    assert [row["a"] for row in folder.json()] == list("135789")
+    assert folder.json()[-2:] == [{"a": "8", "file": "4.deflate"}, {"a": "9", "day": 1}]
+
+
+@pytest.mark.long
+def test_a_streaming_checkpoint_is_continued(folder, spark):
+    folder.source = folder.source.rename(folder.source.with_name("in 100% é"))
+    (folder.source / "a b").write_text("a\n")
+    writer = spark.readStream.text(str(folder.source)).writeStream.format("bookkeeper").trigger(availableNow=True)
+    writer.start(uri=folder.where, stream="s", checkpointLocation=str(folder.checkpoint)).awaitTermination()
+    (folder.checkpoint / "commits/0").unlink()  # the driver died just after publishing
+    assert folder.ingest({"b": "b\n"}).notices == []
+    folder.ingest({"c": b"c\xff\n"})
+    assert folder.payloads("s") == [b"a", b"b", b"c\xff"]
+
+
+@pytest.mark.long
+def test_tasks_keep_the_file_order_after_an_empty_batch(folder, monkeypatch):
+    monkeypatch.setattr("bookkeeper.spark.jobs.ingestion.frames.MAX_TASK_FILES", 1)
+    assert folder.ingest({"0": "n\n"}, **CSV).rows == 0
+    files = {"1": "n\n1\n", "2": "n\n" + "2\n" * 5000, "10": "n\n2.5\n"}
+    folder.ingest(files, format="csv", reading={"header": True, "inferSchema": True})
+    assert [row["n"] for row in folder.json()] == [1, *[2] * 5000, 2.5]

@@ -1,0 +1,77 @@
+"""The jobs against an S3-compatible server. Only the Spark session knows its endpoint and credentials."""
+
+import pyarrow.parquet as pq
+import pytest
+
+import bookkeeper.spark
+from bookkeeper.errors import BookKeeperError
+from tests.support.s3 import ACCESS_KEY, BUCKET, SECRET_KEY, s3_server
+
+from .test_streams import Streams, numbers
+
+pytestmark = pytest.mark.timeout(300)
+
+
+@pytest.fixture(scope="module")
+def s3(spark, tmp_path_factory):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+        patch.setitem(spark.sparkContext.environment, "AWS_EC2_METADATA_DISABLED", "true")
+        with s3_server(tmp_path_factory.mktemp("s3")) as (endpoint, files):
+            settings = {"endpoint": endpoint, "access.key": ACCESS_KEY, "secret.key": SECRET_KEY}
+            for key, value in settings.items():
+                spark.conf.set(f"spark.hadoop.fs.s3a.{key}", value)
+            yield files
+            for key in settings:
+                spark.conf.unset(f"spark.hadoop.fs.s3a.{key}")
+
+
+@pytest.fixture(scope="module")
+def streams(cluster):
+    return Streams(cluster, "/on-s3")
+
+
+def test_offload_and_export(spark, cluster, streams, s3, monkeypatch):
+    streams.append("eu/orders", numbers(0, 3))
+    streams.append("eu/orders", numbers(3, 6))
+    options = {"stream": "eu/orders", "delete": True, "apply": True, "at_once": 1}
+    report = bookkeeper.spark.offload(spark, streams.where, f"s3a://{BUCKET}/old", **options)
+    assert (report.rows, len(report.deleted)) == (6, 1)
+    assert ACCESS_KEY not in str(report)
+
+    ledger = report.offloaded[-1]["ledger_id"]
+    exported = bookkeeper.spark.export(spark, cluster.uri, ledger, f"s3://{BUCKET}/ledgers/", passwords="metadata")
+    assert pq.read_table(f"{BUCKET}/ledgers", filesystem=s3).num_rows == exported.rows >= 3
+
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", ACCESS_KEY)
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", SECRET_KEY)
+    assert streams.payloads("eu/orders") == numbers(0, 6)
+
+
+@pytest.mark.long
+def test_ingest_offload_read_and_export_a_stream(spark, streams, s3):
+    def ingest():
+        source, checkpoint = f"s3a://{BUCKET}/in/day ?.txt", f"s3a://{BUCKET}/state"
+        return bookkeeper.spark.ingest(spark, streams.where, "s", source, checkpoint=checkpoint)
+
+    for day in (1, 2):
+        with s3.open_output_stream(f"{BUCKET}/in/day {day}.txt") as stream:
+            stream.write(b"%d\n" % day)
+        report = ingest()
+        assert (report.rows, report.notices) == (1, [])
+    assert bookkeeper.spark.offload(spark, streams.where, f"s3://{BUCKET}", stream="s", delete=True, apply=True).deleted
+    rows = spark.read.format("bookkeeper").load(uri=streams.where, stream="s").collect()
+    assert [row.payload for row in rows] == [b"1", b"2"]
+    bookkeeper.spark.export_stream(spark, streams.where, "s", f"s3a://{BUCKET}/copy")
+    assert pq.read_table(f"{BUCKET}/copy", filesystem=s3)["payload"].to_pylist() == [b"1", b"2"]
+
+
+def test_wrong_credentials_are_refused_during_planning(spark, streams, s3):
+    streams.append("kept", [b"1"])
+    key = f"fs.s3a.bucket.{BUCKET}.secret.key"
+    spark.conf.set(key, "wrong")
+    try:
+        with pytest.raises(BookKeeperError, match=r"cannot access s3://archive/x.*credentials"):
+            bookkeeper.spark.offload(spark, streams.where, f"s3a://{BUCKET}/x", stream="kept")
+    finally:
+        spark.conf.unset(key)

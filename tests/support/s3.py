@@ -1,0 +1,52 @@
+"""A SeaweedFS server on the loopback interface, which requires credentials."""
+
+import json
+import socket
+import subprocess
+from contextlib import ExitStack, contextmanager
+
+from pyarrow import fs
+
+from .programs import require
+from .waiting import wait_until
+
+BUCKET, ACCESS_KEY, SECRET_KEY = "archive", "test-access", "test/secret+key"
+
+
+@contextmanager
+def s3_server(directory):
+    """Yield the endpoint URL and an Arrow file system, once `BUCKET` accepts writes."""
+    weed = require("weed")
+    credentials = [{"accessKey": ACCESS_KEY, "secretKey": SECRET_KEY}]
+    identity = {"name": "test", "credentials": credentials, "actions": ["Admin", "Read", "Write", "List"]}
+    (directory / "s3.json").write_text(json.dumps({"identities": [identity]}))
+    names = [f"{part}.port{kind}" for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")]
+    with ExitStack() as held:
+        ports = {name: held.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for name in names}
+    flags = [
+        "-dir=.", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false", "-master.peers=none",
+        "-master.volumeSizeLimitMB=16", "-volume.max=32", "-volume.minFreeSpace=1MiB", "-filer.localSocket=filer.sock",
+        "-s3", "-s3.config=s3.json", "-s3.ip.bind=127.0.0.1", "-s3.localSocket=s3.sock", "-s3.port.iceberg=0",
+        *(f"-{name}={port}" for name, port in ports.items()),
+    ]  # fmt: skip
+    endpoint, log = f"http://127.0.0.1:{ports['s3.port']}", directory / "weed.log"
+    keys = {"access_key": ACCESS_KEY, "secret_key": SECRET_KEY}
+    files = fs.S3FileSystem(**keys, endpoint_override=endpoint, region="us-east-1", allow_bucket_creation=True)
+
+    def writable():
+        assert server.poll() is None, log.read_text()
+        try:
+            files.create_dir(BUCKET)
+            with files.open_output_stream(f"{BUCKET}/ready") as stream:
+                stream.write(b"ready")
+        except OSError:
+            return False
+        return True
+
+    command = [weed, "-logtostderr", "server", *flags]
+    with log.open("w") as out, subprocess.Popen(command, cwd=directory, stdout=out, stderr=out) as server:
+        try:
+            wait_until(writable, "SeaweedFS accepts writes", 120)
+            yield endpoint, files
+        finally:
+            server.kill()

@@ -1,0 +1,265 @@
+"""Ingest reads each file exactly, or names its line and the cause. No Spark session is needed."""
+
+import bz2
+import csv
+import gzip
+import io
+import json
+import lzma
+import random
+from datetime import UTC, date, datetime, time
+from decimal import Decimal
+from zoneinfo import ZoneInfo
+
+import pytest
+
+pytest.importorskip("pyspark")
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from bookkeeper.spark.errors import JobError, OptionError
+from bookkeeper.spark.jobs.ingestion import json_rows, scanning
+from bookkeeper.spark.jobs.ingestion.conversion import converter
+from bookkeeper.spark.jobs.ingestion.listing import Listing
+from bookkeeper.spark.jobs.ingestion.reader_options import ReaderOptions
+from bookkeeper.spark.jobs.ingestion.scanning import FILE, LINE, PROBLEM, TEXT, Scanner
+
+CLEAN = "id,name,price\n1,crème,12.50\n2,tea,3\n"
+ROWS = [{"id": "1", "name": "crème", "price": "12.50"}, {"id": "2", "name": "tea", "price": "3"}]
+
+
+@pytest.fixture
+def read(tmp_path):
+    """Returns the columns of each row, or its text if there are none. Raises the first problem."""
+
+    def run(format, *contents, typed=False, declared=None, **given):
+        for number, content in enumerate(contents):
+            if isinstance(content, dict):
+                pq.write_table(pa.table(content), tmp_path / f"f{number}")
+            else:
+                (tmp_path / f"f{number}").write_bytes(content.encode() if isinstance(content, str) else content)
+        options, run.warnings = ReaderOptions.parse(format, given), []
+        assert not options.spark_only()
+        files = Listing(str(tmp_path), options, "/state").files
+        scanner = Scanner(options, declared or {}, parse_json=typed, require_utf8=typed)
+        schema = scanner.inspect(files).schema(scanner.declared, {}, json=format == "json", typed=typed)
+        batches = [batch for file in files for batch in scanner.batches(file, schema, run.warnings.append)]
+        rows = [row for batch in batches for row in batch.to_pylist()]
+        for row in rows:
+            if row[PROBLEM]:
+                raise JobError(f"{row[FILE]}, line {row[LINE]}: {row[PROBLEM]}")
+        return [{name: row[name] for name in schema.names} or row[TEXT] for row in rows]
+
+    return run
+
+
+@pytest.fixture
+def small_chunks(monkeypatch):
+    monkeypatch.setattr(scanning, "CHUNK_BYTES", 1)
+    monkeypatch.setattr(json_rows, "HEAD_BYTES", 20)
+
+
+SAVED_AS = {
+    **{name: lambda text, name=name: text.encode(name) for name in ("utf-8-sig", "utf-16", "utf-16-be", "utf-32")},
+    **{each.__name__: lambda text, each=each: each.compress(text.encode("utf-16")) for each in (gzip, bz2, lzma)},
+    "crlf": lambda text: text.replace("\n", "\r\n"),
+    "cr": lambda text: text.replace("\n", "\r"),
+    "no final newline": str.rstrip,
+}
+
+
+@pytest.mark.parametrize("form", SAVED_AS)
+def test_encodings_compression_and_line_ends(read, small_chunks, form):
+    save, lines = SAVED_AS[form], '{"é": 1.10}\n{"É":null}\n'
+    assert read("csv", save(CLEAN), header=True) == ROWS
+    assert read("json", save(lines)) == read("text", save(lines)) == lines.encode().splitlines()
+
+
+@pytest.mark.parametrize("delimiter", ",;\t|")
+@pytest.mark.parametrize(
+    "text",
+    [
+        CLEAN,
+        "sep=,\n" + CLEAN,
+        "Sales\n" + CLEAN,
+        "Sales,,\n,,\n" + CLEAN,
+        "# From: shop\n# Day: 2024-01-31\n" + CLEAN,
+        "Exported:,2024-01-31\n\n" + CLEAN,
+        "Sales, March\n\n" + CLEAN,
+        "\n" * 300 + CLEAN,
+        CLEAN.replace("\n", "\n,,\n \n"),
+        CLEAN.replace("\n", ",\n"),
+        CLEAN.replace(",", ", "),
+    ],
+    ids=lambda text: text[:24],
+)
+def test_csv_layouts_give_the_same_rows(read, text, delimiter):
+    assert read("csv", text.replace(",", delimiter), header=True) == ROWS
+
+
+@pytest.mark.parametrize(
+    ("text", "options", "rows"),
+    [
+        ("a;b\n1,5;2,5\n", {}, [{"a": "1,5", "b": "2,5"}]),
+        ("1,5;2,5\n", {"header": False}, [{"_c0": "1,5", "_c1": "2,5"}]),
+        ("id,tags\n1,a;b;c\n2,d;e;f\n", {}, [{"id": "1", "tags": "a;b;c"}, {"id": "2", "tags": "d;e;f"}]),
+        ("note\nplain\na;b\n", {}, [{"note": "plain"}, {"note": "a;b"}]),
+        ("a;b\n1;2\n", {"sep": ","}, [{"a;b": "1;2"}]),
+        (",v\n0,x\n", {}, [{"_c0": "0", "v": "x"}]),
+        ("#,a,a\n#1,2,3\n", {}, [{"#": "#1", "a1": "2", "a2": "3"}]),
+        ('a,b\n"say \\"x\\",\n\\"y",\\\\host\n', {}, [{"a": 'say "x",\n"y', "b": "\\\\host"}]),
+        ('a,b\n"C:\\",24" wide\n', {}, [{"a": "C:\\", "b": '24" wide'}]),
+        (
+            "x,y\na,b\n%c\nNA,'1,2'\n",
+            {"skipRows": 1, "comment": "%", "nullValue": "NA", "quote": "'"},
+            [{"a": None, "b": "1,2"}],
+        ),
+        (CLEAN.encode("cp1252"), {"encoding": "windows-1252"}, ROWS),
+    ],
+)
+def test_csv_hard_cases(read, text, options, rows):
+    assert read("csv", text, **{"header": True, **options}) == rows
+
+
+def test_random_standard_csv_round_trips(read):
+    rng = random.Random(1)
+    for _ in range(150):
+        names = list("abcd")[: rng.randint(2, 4)]
+        rows = [
+            {name: "".join(rng.sample(',;|\t"\\\r\n #1é\0', rng.randint(0, 4))) + "x" for name in names}
+            for _ in range(rng.randint(1, 5))
+        ]
+        writer = csv.DictWriter(out := io.StringIO(), names, delimiter=rng.choice(",;\t|"))
+        writer.writeheader()
+        writer.writerows(rows)
+        assert read("csv", out.getvalue(), header=True) == rows
+
+
+@pytest.mark.parametrize(
+    ("format", "content", "message"),
+    [
+        ("csv", 'a,b\n"1\n1",2\n3,4,5\n', "line 4: expected 2 fields"),
+        ("csv", "a,b\nx,y,z\nu,v,w\n", "line 2: expected 2 fields"),
+        ("csv", "a,b\n1,2\n3\n", "line 3: expected 2 fields"),
+        ("csv", "a,b\n1,2\n\nx,y,z\n1,2,3\n", "line 4: expected 2 fields"),
+        ("csv", "name\nSmith, Al\nJones, Bo\n", "line 2: expected 1 fields"),
+        ("csv", "a\tb\n1\n2\n3\t4\n", "line 2: expected 2 fields"),
+        ("csv", 'a,b\n1,"2\n3,4\n', "line 2: malformed quoting"),
+        ("csv", "a,b;c\nd,e;f\n", "line 1: the delimiter could be"),
+        ("csv", "Shop,Lyon\nYear,2024\n\n" + CLEAN, "line 4: .*skipRows"),  # a title, or a first table
+        ("csv", CLEAN + CLEAN, "line 4: the header is repeated"),
+        ("csv", CLEAN.encode("cp1252"), "line 2: .*encoding=windows-1252"),
+        ("csv", b"PK\x03\x04", "spreadsheet"),
+        ("json", '{"a":1}\n\n{"a":1,}', "line 3: invalid JSON"),
+        ("json", '{"a":1}{"a":2}', "line 1: .*its own line"),
+        ("json", '{"a":NaN}', "line 1: NaN"),
+        ("json", '[{"a":1},\n{"a":2}', "line 2: .*truncated"),
+        ("json", '[{"a":1},\n{"a":\n}]', "line 3: invalid JSON"),
+        ("text", gzip.compress(b"line\n", mtime=0)[:-4], "gzip data is truncated"),
+        ("text", "a\nb".encode("utf-16")[:-1], "line 2: .*not valid utf-16"),
+        ("parquet", "text", "Parquet"),
+    ],
+)
+def test_refusals_name_file_line_and_cause(read, format, content, message):
+    with pytest.raises(JobError, match=f"f0.*{message}"):
+        read(format, content, **{"header": True} if format == "csv" else {})
+
+
+def test_doubtful_rows_are_kept_with_a_warning(read):
+    assert len(read("csv", CLEAN + "Total,,15.50\n")) == 4
+    header, total = read.warnings
+    assert "line 1 looks like a header" in header
+    assert "line 4 looks like a totals row" in total
+    assert read("text", b"a\n\n\xff\n") == [b"a", b"", b"\xff"]
+    assert "line 3 is not UTF-8" in read.warnings[0]
+
+
+def test_a_stray_option_does_not_switch_the_checks_off():
+    with pytest.raises(OptionError, match="did you mean header"):
+        ReaderOptions.parse("csv", {"headers": "true"})
+    options = ReaderOptions.parse("json", {"header": "true", "allowComments": "true"})
+    assert (options.ignored(), options.spark_only()) == (["header"], ["allowcomments"])
+
+
+def test_json_documents(read, small_chunks):
+    values = [{"a": 'x " ]', "b": [1, {}]}, 12345.5e30, None]
+    compact = [json.dumps(each, separators=(",", ":")).encode() for each in values]
+    assert read("json", json.dumps(values, indent=2)) == read("json", b"[%b]" % b",".join(compact)) == compact
+    assert read("json", json.dumps(values[0], indent=2)) == compact[:1]
+    assert read("json", "[1, 2]\n[3]\n") == [b"[1, 2]", b"[3]"]
+
+
+def test_inferred_types_hold_every_value(read):
+    rows = read(
+        "csv", "zip,n,x,day\n01234,1,1,2024-01-31\n", "X,n\n12345678901234567.89,2.5\n", header=True, inferSchema=True
+    )
+    assert rows == [
+        {"zip": "01234", "n": 1.0, "x": 1, "day": date(2024, 1, 31)},
+        {"zip": None, "n": 2.5, "x": Decimal("12345678901234567.89"), "day": None},
+    ]
+    rows = read("json", '{"n":9007199254740993,"o":{}}', '{"n":0.5}', typed=True)
+    assert rows == [{"n": 9007199254740993, "o": "{}"}, {"n": Decimal("0.5"), "o": None}]
+
+
+@pytest.mark.parametrize("second", ['{"n":"n/a"}', '{"N":2}', '{"n":1,"n":2}', "[1]", '{"s":"\\ud800"}'])
+def test_json_that_does_not_fit_columns_is_refused(read, second):
+    with pytest.raises(JobError, match="f0, line 2"):
+        read("json", '{"n":1}\n' + second, typed=True)
+
+
+@pytest.mark.parametrize(
+    ("kind", "good", "value", "bad"),
+    [
+        (pa.int8(), " -12.0", -12, ["128", "1.5", "1_0", "1,0"]),
+        (pa.decimal128(4, 2), "1.250E+01", Decimal("12.5"), ["12,50", "1.005", "100", "NaN"]),
+        (pa.float64(), "0.10000000000000001", 0.1, ["9007199254740993", "1e999", "1e-999"]),
+        (pa.date32(), "2024-01-31", date(2024, 1, 31), ["45355", "01/02/2024"]),
+        (
+            pa.timestamp("us", "UTC"),
+            "2024-01-31 01:00",
+            datetime(2024, 1, 31, tzinfo=UTC),
+            ["2024-01-31T00:00:00.1234567"],
+        ),
+        (pa.map_(pa.string(), pa.bool_()), {"a": True}, [("a", True)], ["x", {"a": "yes"}]),
+    ],
+)
+def test_conversion_never_alters_a_value(kind, good, value, bad):
+    convert = converter(kind, ZoneInfo("Europe/Paris"))
+    assert convert(good) == value
+    for each in bad:
+        with pytest.raises(ValueError, match="is not"):
+            convert(each)
+
+
+def test_parquet_types_are_merged_without_loss(read):
+    first = {"n": pa.array([1], pa.int8()), "at": pa.array([1], pa.timestamp("ns")), "s": [{"a": 1}], "t": [time(1)]}
+    second = {"N": pa.array([2**64 - 1], pa.uint64()), "s": [{"b": "x", "a": 2}], "t": [None]}
+    assert read("parquet", first, second) == [
+        {"n": 1, "at": "1970-01-01 00:00:00.000000001", "s": {"a": 1, "b": None}, "t": "01:00:00.000000"},
+        {"n": 2**64 - 1, "at": None, "s": {"a": 2, "b": "x"}, "t": None},
+    ]
+    with pytest.raises(JobError, match="f0: the column n does not fit double"):
+        read("parquet", {"n": [2**60 + 1]}, {"n": [0.5]})
+    with pytest.raises(JobError, match="f1: the column n is string here"):
+        read("parquet", {"n": [1]}, {"n": ["x"]})
+    with pytest.raises(JobError, match="f1: the column n does not fit decimal"):
+        read("parquet", {"n": [0.1]}, {"n": [1.005]}, declared={"n": pa.decimal128(5, 2)})
+
+
+def test_partition_values_join_json_objects(read, tmp_path):
+    (tmp_path / "month=03/city=a%2Fb").mkdir(parents=True)
+    (tmp_path / "month=03/city=a%2Fb/part").write_text('{"n": 1.10}\n')
+    options = ReaderOptions.parse("json", {})
+    (file,) = Listing(str(tmp_path), options, "/state").files
+    (batch,) = Scanner(options).batches(file, pa.schema([]), pytest.fail)
+    assert batch[TEXT].to_pylist() == [b'{"n": 1.10,"month":3,"city":"a/b"}']
+
+
+def test_a_file_that_grows_during_the_run_is_refused(tmp_path):
+    (tmp_path / "a").write_text("half")
+    options = ReaderOptions.parse("text", {})
+    (file,) = Listing(str(tmp_path), options, "/state").files
+    (tmp_path / "a").write_text("half a line")
+    with pytest.raises(JobError, match="changed during the ingest"):
+        list(Scanner(options).batches(file, pa.schema([]), pytest.fail))
