@@ -18,14 +18,15 @@ import contextlib
 import os
 import stat
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
 from ..errors import BookKeeperError, IncorrectParameterError
 from ..runtime import Runtime
-from .output import progress_bar
+from ..spark.jobs.ingestion import text
+from .output import progress_bar, remark
 from .session import Stop
 
 APPEND_WINDOW = 10_000
@@ -76,7 +77,11 @@ class Input:
     `limit` is a size that no entry has: where a line is longer already, there is no use in reading on.
     """
 
-    def __init__(self, source: LineSource, *, raw: bool, limit: int) -> None:
+    def __init__(
+        self, source: LineSource, *, raw: bool, limit: int, hint: str = "convert it first, or use --raw"
+    ) -> None:
+        """`hint` ends the warning about compressed or UTF-16 input."""
+        self._hint = hint
         self._source = source
         self._raw = raw
         self._limit = limit
@@ -96,11 +101,17 @@ class Input:
                 self._ended = True
                 os.close(self._fd)
                 return self._rest()
+            if not (self._raw or self._lines or self._pieces):
+                self._warn_if_encoded(data)
             entries = self._keep(data) if self._raw or b"\n" not in data else self._split(data)
             if entries:
                 self._lines += len(entries)
                 return entries
         return []
+
+    def _warn_if_encoded(self, head: bytes) -> None:
+        if kind := text.compression_of(head) or (text.wide_encoding_of(head) or "")[:6].upper():
+            remark(f"warning: {self._source} looks like {kind} data, and is split at every newline byte; {self._hint}")
 
     def _keep(self, data: bytes) -> list[bytes]:
         self._pieces.append(data)
@@ -120,6 +131,35 @@ class Input:
     def _rest(self) -> list[bytes]:
         """What follows the last newline; with `raw` everything, be it empty."""
         return [b"".join(self._pieces)] if self._pieces or self._raw else []
+
+
+class TextInput:
+    """Like `Input`, but decompresses and decodes the source as ingest does."""
+
+    def __init__(self, source: LineSource, encoding: str | None, *, limit: int) -> None:
+        self._source = source
+        self._batches = self._validated(text.lines(text.decoded(self._chunks(), encoding), limit=limit))
+
+    def read(self) -> list[bytes]:
+        """Return the next complete lines, or none at the end. Blocks. Raises `BadInput`, `OSError`."""
+        try:
+            return next(self._batches, [])
+        except text.InputError as error:
+            raise BadInput(error.describe(str(self._source))) from None
+
+    def _chunks(self) -> Iterator[bytes]:
+        with open(self._source.open(), "rb", buffering=0) as stream:
+            yield from iter(lambda: os.read(stream.fileno(), CHUNK_BYTES), b"")
+
+    @staticmethod
+    def _validated(batches: Iterator[list[bytes]]) -> Iterator[list[bytes]]:
+        line = 1
+        for batch in batches:
+            if not text.is_utf8(b"\n".join(batch)):
+                line += list(map(text.is_utf8, batch)).index(False)
+                raise text.InputError("the text is not UTF-8; name its encoding, as in --encoding windows-1252", line)
+            line += len(batch)
+            yield batch
 
 
 async def append_all(

@@ -17,13 +17,14 @@ import typer
 
 from ...errors import BookKeeperError
 from ...runtime import Runtime, Workers
+from ...spark.jobs.ingestion.text import is_encoding
 from ...streams.dlsn import DLSN
 from ...streams.formats.records import LARGEST_PAYLOAD
 from ...streams.namespace import Namespace
 from ...streams.writer import StreamWriter
-from ..append import BadInput, Input, LineSource
+from ..append import BadInput, Input, LineSource, TextInput
 from ..options import JsonOption, grouped
-from ..output import complain, counted, fail, print_json, remark, text_of
+from ..output import EXIT_USAGE, complain, counted, fail, print_json, remark, text_of
 from ..session import Stop, stoppable
 from .common import NamespaceOptions, StreamName, position_text
 
@@ -45,6 +46,12 @@ def append(
     create: Annotated[bool, typer.Option("--create", help="Create the stream if it does not exist.")] = False,
     wait: Annotated[float, typer.Option("--wait", min=0, help="Seconds to wait for another writer to leave.")] = 30.0,
     reopen: Annotated[bool, typer.Option("--reopen", help="Retry through outages of up to five minutes.")] = False,
+    text: Annotated[
+        bool, typer.Option("--text", help="Decompress, convert UTF-16 to UTF-8, and drop the BOM and CR line ends.")
+    ] = False,
+    encoding: Annotated[
+        str | None, typer.Option("--encoding", help="The input's encoding, such as windows-1252. Implies --text.")
+    ] = None,
     as_json: JsonOption = False,
 ) -> None:
     """Append lines, one record each. Waits for the current writer to leave and recovers its segment."""
@@ -52,6 +59,7 @@ def append(
         if not path.is_file():
             fail(f"{path} is not a file")
     sources = [LineSource(path) for path in files] if files else [LineSource()]
+    inputs = [_input(source, raw, text, encoding) for source in sources]
     done = _Appended()
 
     async def work(namespace: Namespace, runtime: Runtime) -> int:
@@ -59,7 +67,7 @@ def append(
             failure: Exception | None = None
             try:
                 async with namespace.open_writer(name, create=create, lock_timeout=wait, reopen=reopen) as writer:
-                    await _append_all(runtime, writer, sources, raw, stop, done)
+                    await _append_all(runtime, writer, inputs, stop, done)
             except (BookKeeperError, OSError) as error:
                 failure = error
             return _report(name, done, failure, stop, as_json)
@@ -68,13 +76,22 @@ def append(
         raise typer.Exit(code)
 
 
+def _input(source: LineSource, raw: bool, text: bool, encoding: str | None) -> Input | TextInput:
+    if not text and encoding is None:
+        return Input(source, raw=raw, limit=LARGEST_PAYLOAD + 1, hint="use --text to decode it, or --raw")
+    if raw:
+        fail("--raw stores the bytes unchanged, and cannot be combined with --text or --encoding", EXIT_USAGE)
+    if encoding is not None and not is_encoding(encoding):
+        fail(f"unknown encoding {encoding!r}: use a name such as utf-8 or windows-1252", EXIT_USAGE)
+    return TextInput(source, encoding, limit=LARGEST_PAYLOAD + 1)
+
+
 async def _append_all(
-    runtime: Runtime, writer: StreamWriter, sources: Sequence[LineSource], raw: bool, stop: Stop, done: _Appended
+    runtime: Runtime, writer: StreamWriter, inputs: Sequence[Input | TextInput], stop: Stop, done: _Appended
 ) -> None:
     """Append everything, until the end or until `stop`. Raises `BadInput`, `OSError`, what appending raises."""
     lane = runtime.workers("input")
-    for source in sources:
-        lines = Input(source, raw=raw, limit=LARGEST_PAYLOAD + 1)
+    for lines in inputs:
         while records := await _read(lane, lines, stop):
             positions = await writer.append_batch(records)
             done.records += len(records)
@@ -84,7 +101,7 @@ async def _append_all(
     await lane.close()
 
 
-async def _read(lane: Workers, lines: Input, stop: Stop) -> list[bytes]:
+async def _read(lane: Workers, lines: Input | TextInput, stop: Stop) -> list[bytes]:
     """What is read next; nothing at the end, or if `stop` comes first."""
     reading: asyncio.Future[list[bytes]] = lane.submit(lines.read)
     asked = asyncio.ensure_future(stop.asked.wait())
