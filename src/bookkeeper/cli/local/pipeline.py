@@ -2,7 +2,7 @@
 
 Theory of operation
 
-Lines of text, each with its number before it, lie in files. Three steps follow, each exactly once by itself:
+Numbered lines of text lie in JSON files, and both streams hold typed rows. Three steps follow, each exactly once:
 
     files --ingest--> stream `lines` --windowed aggregation--> stream `counts` --file sink--> Parquet
 
@@ -17,7 +17,6 @@ All three run in one driver, `drive`, until it is killed. Started again, it goes
 from __future__ import annotations
 
 import json
-import os
 import re
 from collections import Counter
 from collections.abc import Iterable, Iterator
@@ -46,8 +45,6 @@ MOST_LINES = 400_000
 KINDS = ("def", "class", "import", "from", "return", "if", "for")
 """First words of lines that are counted each by itself."""
 OTHER = "other"
-FILE_TIME = 1_700_000_000
-"""When the first file was made, by its inode: Spark reads files by age."""
 
 LOOK_SECONDS = 1
 """How often the driver looks whether a query has ended."""
@@ -55,6 +52,10 @@ LOOK_SECONDS = 1
 LINES, COUNTS = "lines", "counts"
 """The streams, and the sinks that write them."""
 
+LINE_COLUMNS = "number bigint, text string"
+COUNT_COLUMNS = "kind string, start bigint, lines bigint, bytes bigint"
+
+Line = tuple[int, str]
 WindowCount = tuple[str, int, int, int]
 """Kind, first number of the window, lines, bytes."""
 
@@ -63,7 +64,7 @@ WindowCount = tuple[str, int, int, int]
 class PipelineInput:
     """The input, and what must be in `lines` and in `counts` at the end."""
 
-    records: Counter[bytes] = field(default_factory=Counter)
+    records: Counter[Line] = field(default_factory=Counter)
     windows: Counter[WindowCount] = field(default_factory=Counter)
     count: int = 0
     part: int = 1
@@ -72,9 +73,12 @@ class PipelineInput:
     @classmethod
     def of(cls, lines: Iterable[bytes], directory: Path) -> PipelineInput:
         """Number the lines, and write them to files below `directory`, with what the driver must know."""
-        numbered = [b"%d\t%s" % (n, line.rstrip(b"\n")) for n, line in enumerate(islice(lines, MOST_LINES))]
+        numbered = [
+            (n, line.rstrip(b"\n").decode(errors="backslashreplace"))
+            for n, line in enumerate(islice(lines, MOST_LINES))
+        ]
         made = cls(count=len(numbered), part=-(-len(numbered) // PARTS) or 1)
-        last = b"%d\tthe end" % (made.count + (LATE_PARTS + 2) * made.part)
+        last = made.count + (LATE_PARTS + 2) * made.part, "the end"
         made.records.update(numbered)
         made.records[last] += 1
         made.windows = _windows(numbered, made.part)
@@ -84,36 +88,34 @@ class PipelineInput:
         return made
 
 
-def _windows(numbered: Iterable[bytes], part: int) -> Counter[WindowCount]:
+def _windows(numbered: Iterable[Line], part: int) -> Counter[WindowCount]:
     lines: Counter[tuple[str, int]] = Counter()
     sizes: Counter[tuple[str, int]] = Counter()
-    for record in numbered:
-        number, line = record.split(b"\t", 1)
-        key = kind_of(line), int(number) // part * part
+    for number, line in numbered:
+        key = kind_of(line), number // part * part
         lines[key] += 1
-        sizes[key] += len(record)
+        sizes[key] += len(line.encode())
     return Counter((kind, start, count, sizes[kind, start]) for (kind, start), count in lines.items())
 
 
-def kind_of(line: bytes) -> str:
+def kind_of(line: str) -> str:
     """What a line is counted as: its first word, if that is one of `KINDS`."""
-    word = re.match(rb"[ \t]*([A-Za-z_0-9]*)", line)
+    word = re.match(r"[ \t]*([A-Za-z_0-9]*)", line)
     assert word is not None
-    found = word[1].decode()
+    found = word[1]
     return found if found in KINDS else OTHER
 
 
-def _parts(numbered: list[bytes], part: int) -> Iterator[list[bytes]]:
+def _parts(numbered: list[Line], part: int) -> Iterator[list[Line]]:
     for start in range(0, len(numbered), part):
         yield numbered[start : start + part]
 
 
-def _write_files(directory: Path, parts: Iterable[list[bytes]]) -> None:
+def _write_files(directory: Path, parts: Iterable[list[Line]]) -> None:
     directory.mkdir(parents=True)
     for number, lines in enumerate(parts):
-        path = directory / f"{number:03}.txt"
-        path.write_bytes(b"".join(line + b"\n" for line in lines))
-        os.utime(path, (FILE_TIME + number, FILE_TIME + number))
+        rows = (json.dumps({"number": at, "text": text}) + "\n" for at, text in lines)
+        (directory / f"{number}.jsonl").write_text("".join(rows))
 
 
 # --- the driver ---
@@ -140,17 +142,21 @@ def drive(uri: str, directory: Path) -> None:
                 str(directory / name),
                 checkpoint=str(directory / "checkpoints" / name),
                 sink_id=name,
-                reading={"lineSep": "\n", "maxFilesPerTrigger": str(PARTS_AT_ONCE)},
+                format="json",
+                typed=True,
+                schema=LINE_COLUMNS,
+                reading={"maxFilesPerTrigger": str(PARTS_AT_ONCE)},
                 commitTimeout="60",
             )
         while not any(query.awaitTermination(LOOK_SECONDS) for query in (counting, keeping)):
             pass  # the first that fails ends this process
 
 
-def _followed(spark: SparkSession, uri: str, stream: str, **options: Any) -> DataFrame:
+def _followed(spark: SparkSession, uri: str, stream: str, columns: str, **options: Any) -> DataFrame:
     return (
         spark.readStream.format("bookkeeper")
-        .options(uri=uri, stream=stream, startingOffsets="earliest", **options)
+        .schema(columns)
+        .options(uri=uri, stream=stream, rowMode="typed", startingOffsets="earliest", **options)
         .load()
     )
 
@@ -161,12 +167,11 @@ def _aggregate(spark: SparkSession, uri: str, directory: Path, count: int, part:
 
     known = ", ".join(f"'{kind}'" for kind in KINDS)
     lines = (
-        _followed(spark, uri, LINES, maxRecordsPerTrigger=max(1, count // BATCHES))
-        .selectExpr("payload", "cast(payload as string) as text")
+        _followed(spark, uri, LINES, LINE_COLUMNS, maxRecordsPerTrigger=max(1, count // BATCHES))
         .selectExpr(
-            r"timestamp_millis(cast(regexp_extract(text, r'^([0-9]+)\t', 1) as bigint)) as at",
-            r"regexp_extract(text, r'^[0-9]+\t[ \t]*([A-Za-z_0-9]*)', 1) as word",
-            "length(payload) as size",
+            "timestamp_millis(number) as at",
+            r"regexp_extract(text, r'^[ \t]*([A-Za-z_0-9]*)', 1) as word",
+            "octet_length(text) as size",
         )
         .selectExpr("at", "size", f"if(word in ({known}), word, '{OTHER}') as kind")
     )
@@ -176,7 +181,7 @@ def _aggregate(spark: SparkSession, uri: str, directory: Path, count: int, part:
         .agg(F.count(F.lit(1)).alias("lines"), F.sum("size").alias("bytes"))
     )
     return (
-        windows.selectExpr("to_json(struct(kind, unix_millis(window.start) as start, lines, bytes)) as payload")
+        windows.selectExpr("kind", "unix_millis(window.start) as start", "lines", "bytes")
         .writeStream.format("bookkeeper")
         .options(uri=uri, stream=COUNTS, sinkId=COUNTS, commitTimeout="60")
         .option("checkpointLocation", str(directory / "checkpoints" / COUNTS))
@@ -186,11 +191,8 @@ def _aggregate(spark: SparkSession, uri: str, directory: Path, count: int, part:
 
 def _archive(spark: SparkSession, uri: str, directory: Path) -> Any:
     """`counts` -> Parquet. The stream is there before the aggregation writes: a query follows only what exists."""
-    rows = _followed(spark, uri, COUNTS).selectExpr(
-        "from_json(cast(payload as string), 'kind string, start bigint, lines bigint, bytes bigint') as row"
-    )
     return (
-        rows.select("row.*")
+        _followed(spark, uri, COUNTS, COUNT_COLUMNS)
         .coalesce(1)
         .writeStream.format("parquet")
         .option("path", str(directory / "parquet"))
@@ -213,11 +215,10 @@ def archived(directory: Path) -> Counter[WindowCount]:
     rows: Counter[WindowCount] = Counter()
     for name in names:
         table = pq.read_table(name, partitioning=None)
-        rows.update((each["kind"], each["start"], each["lines"], each["bytes"]) for each in table.to_pylist())
+        rows.update(map(window_count, table.to_pylist()))
     return rows
 
 
-def window_count(payload: bytes) -> WindowCount:
+def window_count(row: dict[str, Any]) -> WindowCount:
     """What a record of `counts` says."""
-    row = json.loads(payload)
     return row["kind"], row["start"], row["lines"], row["bytes"]

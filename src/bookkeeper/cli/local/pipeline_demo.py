@@ -22,6 +22,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Hashable
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 import bookkeeper
 
@@ -216,11 +217,11 @@ class _Stage:
 
     async def compare(self, made: PipelineInput) -> list[tuple[str, str]]:
         """Everything that was written with everything that should have been."""
-        records = Counter[Hashable](await _contents(self.namespace, LINES))
-        counted = Counter[Hashable](window_count(payload) for payload in await _contents(self.namespace, COUNTS))
+        records = Counter[Hashable]((row["number"], row["text"]) for row in await _contents(self.namespace, LINES))
+        counted = Counter[Hashable](window_count(row) for row in await _contents(self.namespace, COUNTS))
         kept = Counter[Hashable](archived(self.directory))
         windows = Counter[Hashable](made.windows)
-        size = human_bytes(sum(len(record) * times for record, times in made.records.items()))
+        size = human_bytes(sum(len(text.encode()) * times for (_, text), times in made.records.items()))
         took = self.run.progress[-1][0]
         return [
             (f"stream {LINES}", self.run.compare(f"records ({size})", records, Counter[Hashable](made.records))),
@@ -239,9 +240,9 @@ async def _records(namespace: Namespace, stream: str) -> int:
         return 0
 
 
-async def _contents(namespace: Namespace, stream: str) -> list[bytes]:
+async def _contents(namespace: Namespace, stream: str) -> list[dict[str, Any]]:
     async with namespace.open_reader(stream, tail=False) as reader:
-        return [record.payload async for record in reader]
+        return [record.row or {} async for record in reader]
 
 
 async def _there(leader: int) -> bool:
