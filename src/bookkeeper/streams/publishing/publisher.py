@@ -43,9 +43,9 @@ from ...metadata.versions import Version
 from ...runtime.api import Runtime
 from ..errors import EpochConflictError, StagingLostError
 from ..ledgers import StreamLedgers
-from ..named_segments import NamedSegments
 from ..names.lock import LogLock
 from ..recovery import recover_stream
+from ..segments import PublishTarget
 from .drafts import Drafts, SegmentDraft, already_there, check_drafts, place
 from .marker import Decision, Marker, PublishKey, State, decide, decode_marker, encode_marker
 from .staging import Run, RunState, begin_run, open_run, part_path, run_path, sink_path, token_path
@@ -87,7 +87,7 @@ class Streams(Protocol):
         """Takes the lock of a stream; seconds to wait for it."""
 
     @property
-    def segments(self) -> Callable[[str, LogLock], NamedSegments]:
+    def segments(self) -> Callable[[str, LogLock], PublishTarget]:
         """Its segments, as their owner sees them from now on."""
 
     @property
