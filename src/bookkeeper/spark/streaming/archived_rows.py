@@ -10,6 +10,7 @@ import pyarrow.compute as pc
 from ...streams.archive.parquet import open_copy, row_groups
 from ...streams.dlsn import DLSN
 from ..archive.ranges import ArchivedRange
+from ..files import setting
 from .records import TYPES
 from .stream_options import StreamOptions
 
@@ -47,7 +48,7 @@ class ArchiveReader:
             yield from self._of(piece)
 
     def _of(self, piece: ArchivedRange) -> Iterator[pa.RecordBatch]:
-        with open_copy(piece.uri, piece.rows, piece.sums) as parquet:
+        with open_copy(piece.uri, piece.rows, piece.sums, setting) as parquet:
             groups = row_groups(parquet.metadata, piece.first, piece.last)
             for batch in parquet.iter_batches(self._max_rows, row_groups=groups, columns=self._wanted()):
                 rows = batch.filter(_within(batch, piece))
