@@ -17,7 +17,8 @@ import tempfile
 import time
 from collections.abc import Awaitable, Callable
 
-from bookkeeper.bookie.storage.db_storage import DbLedgerStorage
+from bookkeeper.bookie.storage.api import LedgerStorage
+from bookkeeper.bookie.storage.engines import DB, ENGINES, create_storage
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.runtime import Runtime
 from bookkeeper.runtime.real import run
@@ -72,7 +73,7 @@ class LoopProbe:
 
 
 async def stages(runtime: Runtime, configuration: ServerConfiguration, size: int, count: int) -> None:
-    storage = DbLedgerStorage(runtime, configuration)
+    storage = create_storage(runtime, configuration)
     await storage.open()
     length = len(entry(0, 0, size))
     best: dict[str, float] = {}
@@ -116,7 +117,7 @@ async def stages(runtime: Runtime, configuration: ServerConfiguration, size: int
 
 async def cold_reads(runtime: Runtime, configuration: ServerConfiguration, count: int, best: dict[str, float]) -> None:
     """Single reads from the entry log, with next to no read cache (but a warm page cache)."""
-    storage = DbLedgerStorage(runtime, configuration)
+    storage = create_storage(runtime, configuration)
     await storage.open()
     reads = 5000
     for ledger in range(ROUNDS):
@@ -128,13 +129,13 @@ async def cold_reads(runtime: Runtime, configuration: ServerConfiguration, count
     await storage.close()
 
 
-async def runs(storage: DbLedgerStorage, ledger: int, count: int, length: int) -> None:
+async def runs(storage: LedgerStorage, ledger: int, count: int, length: int) -> None:
     done = 0
     while done < count:
         done += len(await storage.read_run(ledger, done, count, 1 << 20)) // (length + 4)
 
 
-async def singles(storage: DbLedgerStorage, ledger: int, count: int, step: int, reads: int) -> None:
+async def singles(storage: LedgerStorage, ledger: int, count: int, step: int, reads: int) -> None:
     for i in range(reads):
         if storage.cached_entry(ledger, i * step % count) is None:
             await storage.read_entry(ledger, i * step % count)
@@ -142,7 +143,7 @@ async def singles(storage: DbLedgerStorage, ledger: int, count: int, step: int, 
 
 async def sustain(runtime: Runtime, configuration: ServerConfiguration, size: int, seconds: float) -> None:
     """Add as fast as the storage lets us, on 100 ledgers; flushes start by themselves."""
-    storage = DbLedgerStorage(runtime, configuration)
+    storage = create_storage(runtime, configuration)
     await storage.open()
     ledgers = range(1000, 1100)
     for ledger in ledgers:
@@ -181,11 +182,13 @@ def main() -> None:
     parser.add_argument("--sustain", type=float, default=0, help="seconds of sustained adds")
     parser.add_argument("--write-cache", type=int, default=256)
     parser.add_argument("--read-cache", type=int, default=64)
+    parser.add_argument("--engine", choices=list(ENGINES), default=DB)
     options = parser.parse_args()
     directory = tempfile.mkdtemp(prefix="bench-storage-", dir=options.directory)
 
     async def work(runtime: Runtime) -> None:
         configuration = ServerConfiguration(
+            ledgerStorageClass=options.engine,
             ledgerDirectories=[directory],
             dbStorage_writeCacheMaxSizeMb=options.write_cache,
             dbStorage_readAheadCacheMaxSizeMb=options.read_cache,

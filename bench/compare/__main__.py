@@ -10,6 +10,7 @@ Nothing is measured while bookies work off what they were given, garbage collect
 what a measurement of writes wrote is deleted and collected before the next one begins.
 
     python -m bench.compare --quick                   the rows that matter, one short pair each: below ten minutes
+    python -m bench.compare --engine SortedLedgerStorage --only "1024 B"
     python -m bench.compare --list                    what the rows are called
     python -m bench.compare --row "add 100 B, 1 ledger, v2" --pairs 3
     python -m bench.compare --pairs 3 --seconds 10 --json compare.json --svg compare.svg     everything
@@ -34,6 +35,7 @@ from typing import Any, NoReturn
 
 from kazoo.client import KazooClient
 
+from bookkeeper.bookie.storage.engines import DB, ENGINES, java_class
 from bookkeeper.metadata.zookeeper.local_server import LocalZooKeeper
 from tests.interop.support import peer
 from tests.interop.support.cluster import JAVA, OURS
@@ -108,7 +110,7 @@ def with_goals(lines: list[dict[str, Any]], wanted: list[Row], ceilings: list[fl
 
 def settings_of(arguments: argparse.Namespace) -> dict[str, str]:
     """The settings of bookies that were asked for, by name."""
-    settings = {}
+    settings = {} if arguments.engine == DB else {"ledgerStorageClass": java_class(arguments.engine)}
     for given in arguments.set:
         name, equals, value = given.partition("=")
         if not (name and equals):
@@ -156,6 +158,7 @@ def arguments_of(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, help="measured time of one run (10; quick: 3)")
     parser.add_argument("--warm", type=float, help="time before Java's client is measured (30; quick: 8)")
     parser.add_argument("--peers", default=PEERS, help="versions of Java's, with commas, the stable line first")
+    parser.add_argument("--engine", choices=list(ENGINES), default=DB, help="storage engine of all bookies")
     parser.add_argument("--only", default="", help="rows whose name has this text")
     parser.add_argument("--row", action="append", default=[], help="this row; may be given again")
     parser.add_argument(

@@ -8,6 +8,7 @@ from functools import partial
 
 from tests.interop.support.cluster import JAVA
 
+from . import backlog
 from .clients import AT_ONCE, Clients
 from .report import HIGHER, LOWER
 from .systems import System
@@ -50,6 +51,7 @@ def rows(clients: Clients) -> list[Row]:
         ),
         *_recoveries(clients),
         *_writes(clients),
+        *_backlog(clients),
         Row("start after a crash, 100 MB to replay", clients.start_after_crash, {"s": LOWER}),
         Row("bookie resident memory", lambda system, who: {"MB": system.resident()}, {"MB": LOWER}),
     ]
@@ -73,6 +75,15 @@ def _reads(clients: Clients) -> Iterator[Row]:
         yield Row(f"batch read {size} B, v2", batch, RATE, quick=size == 100, goals={"rate": goal})
     yield Row("random read 1000 B, each from the disk, v2", clients.read_beyond_memory, RATE, goals={"rate": 1.2})
     yield Row("tail at 1,000/s", partial(clients.tail, rate=1000), DELAY)
+
+
+def _backlog(clients: Clients) -> Iterator[Row]:
+    yield Row("read 1024 B, 100 ledgers", partial(backlog.sequential_reads, clients), RATE, goals={"rate": 1.0})
+    figures, goals = {"p99_ms": LOWER, "p99_over_idle": LOWER}, {"p99_over_idle": 1.0}
+    yield Row(
+        "add 1024 B during catch-up reads", partial(backlog.appends_during_catch_up, clients), figures, goals=goals
+    )
+    yield Row("add 1024 B during compaction", partial(backlog.appends_during_compaction, clients), figures, goals=goals)
 
 
 def _recoveries(clients: Clients) -> Iterator[Row]:

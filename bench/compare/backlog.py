@@ -1,0 +1,116 @@
+"""Rows that need a backlog on 100 ledgers: sequential reads, and append latency under catch-up reads or compaction.
+
+These rows compare bookies, so both clusters are driven by the Python client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import signal
+import threading
+import time
+from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from itertools import cycle, takewhile
+
+import bookkeeper
+import bookkeeper.sync
+from tests.support.waiting import wait_until
+
+from .clients import Clients
+from .systems import System
+
+LEDGERS, ENTRIES, ENTRY_BYTES = 100, 3000, 1024
+APPEND_RATE, BACKGROUND_RATE = 2000, 5000
+"""Entries per second. The background rate is fixed, so that a faster bookie is not given more work."""
+
+SETTINGS = {
+    "flushInterval": 1000,
+    "logSizeLimit": 32 << 20,
+    "zkTimeout": 6000,
+    "gcWaitTime": 1000,
+    "majorCompactionThreshold": 0.8,
+    "majorCompactionInterval": 2,
+    "compactionRateByEntries": BACKGROUND_RATE,
+}
+
+
+async def _fill(uri: str) -> list[int]:
+    payload = bytes(ENTRY_BYTES)
+    async with bookkeeper.connect(uri) as bk:
+        writers = [await bk.create_ledger(ensemble_size=3, write_quorum=3, ack_quorum=3) for _ in range(LEDGERS)]
+        for _ in range(ENTRIES // 10):
+            await asyncio.gather(*[await writer.append_soon(payload) for writer in writers * 10])
+        for writer in writers:
+            await writer.close()
+        return [writer.id for writer in writers]
+
+
+@contextmanager
+def _backlog(clients: Clients, like: System) -> Iterator[tuple[System, list[int]]]:
+    """A new cluster of the same kind, and its ledgers."""
+    system = clients.clusters.start(like.name, like.version, **SETTINGS)
+    try:
+        ledgers = asyncio.run(_fill(system.cluster.uri))
+        system.wait_idle()
+        yield system, ledgers
+    finally:
+        system.cluster.stop(signal.SIGKILL)
+        shutil.rmtree(system.cluster.directory)
+
+
+def _read(system: System, ledgers: Iterable[int], rate: float = float("inf")) -> float:
+    """Read the ledgers in turn. Returns entries per second."""
+    with bookkeeper.sync.connect(system.cluster.uri) as bk:
+        began, count = time.monotonic(), 0
+        for ledger in ledgers:
+            with bk.open_ledger(ledger) as reader:
+                count += len(reader.read(0, ENTRIES - 1))
+            time.sleep(max(0.0, began + count / rate - time.monotonic()))
+        return count / (time.monotonic() - began)
+
+
+def _append_p99(clients: Clients, system: System) -> float:
+    shape = ("--size", ENTRY_BYTES, "--rate", APPEND_RATE, "-s", clients.seconds, "--warm", 1)
+    return float(clients.ours(system, "write", "v2", *shape).last["p99_ms"])
+
+
+def sequential_reads(clients: Clients, like: System, who: str) -> dict[str, float]:
+    with _backlog(clients, like) as (system, ledgers):
+        return {"rate": max(_read(system, ledgers) for _ in range(clients.rounds))}
+
+
+def appends_during_catch_up(clients: Clients, like: System, who: str) -> dict[str, float]:
+    with _backlog(clients, like) as (system, ledgers), ThreadPoolExecutor(1) as pool:
+        alone, done = _append_p99(clients, system), threading.Event()
+        system.forget_pages()
+        reads = pool.submit(_read, system, takewhile(lambda _: not done.is_set(), cycle(ledgers)), BACKGROUND_RATE)
+        try:
+            loaded = _append_p99(clients, system)
+        finally:
+            done.set()
+        reads.result()
+        return {"p99_ms": loaded, "p99_over_idle": loaded / alone}
+
+
+def appends_during_compaction(clients: Clients, like: System, who: str) -> dict[str, float]:
+    """The compaction lasts about 25 seconds."""
+    with _backlog(clients, like) as (system, ledgers):
+        alone = _append_p99(clients, system)
+        time.sleep(2)  # past the next flush, so that only compaction grows the logs
+        least = system.log_bytes()
+
+        def compacting() -> bool:
+            nonlocal least
+            size = system.log_bytes()
+            least = min(least, size)
+            return size > least + (1 << 20)
+
+        with bookkeeper.sync.connect(system.cluster.uri) as bk:
+            for ledger in ledgers[::2]:
+                bk.delete_ledger(ledger)
+        wait_until(compacting, f"{system.name}: compaction begins", 120)
+        loaded = _append_p99(clients, system)
+        return {"p99_ms": loaded, "p99_over_idle": loaded / alone}

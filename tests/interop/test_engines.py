@@ -1,0 +1,106 @@
+"""Java and Python bookies exchange directories of the Sorted and Interleaved engines, also across conversions."""
+
+import asyncio
+import subprocess
+import sys
+
+import pytest
+
+from bookkeeper.bookie.storage.engines import DB, INTERLEAVED, SORTED, java_class
+from tests.interop.support import peer
+from tests.interop.support.clients import expected
+from tests.interop.support.cluster import JAVA, OURS, SETTINGS
+from tests.interop.support.report import verifies
+
+ENTRIES = 1100
+"""More than one index page."""
+
+
+@pytest.fixture(autouse=True)
+def no_default_engine(monkeypatch):
+    monkeypatch.delitem(SETTINGS, "ledgerStorageClass")
+
+
+def engine(name):
+    return {"ledgerStorageClass": java_class(name)}
+
+
+class Workload:
+    """Ledgers with one copy of each entry, striped over all bookies, so that no replica can hide a loss."""
+
+    def __init__(self, running, writing, reading):
+        self.running, self.writing, self.reading = running, writing, reading
+        self.closed, self.open = [], []
+
+    @classmethod
+    async def start(cls, running, connect):
+        await asyncio.to_thread(running.init_by_us)
+        await asyncio.to_thread(running.start)
+        return cls(running, await connect(running, "java-v3"), await connect(running, "ours-auto"))
+
+    async def step(self):
+        """Check earlier ledgers and fences, recover the open ledgers, and write a new one."""
+        for client in (self.writing, self.reading):
+            await client.sees(*(bookie.id for bookie in self.running.bookies))
+        if self.closed:
+            with pytest.raises(peer.Refused, match=r"^-101:"):
+                await self.closed[-1].fill(1)
+        self.closed += self.open
+        for writer in self.closed:
+            reader = await self.reading.open(writer.ledger, password="e", recovery=True)
+            assert await reader.read() == expected([100] * ENTRIES)
+        self.open = [await self.writing.create(e=len(self.running.bookies), qw=1, qa=1, password="e")]
+        await self.open[0].fill(ENTRIES)
+
+
+@pytest.mark.parametrize(
+    ("settings", "bookies"),
+    [
+        pytest.param({}, 2, id="unset"),
+        pytest.param(engine(INTERLEAVED) | {"entryLogPerLedgerEnabled": "true"}, 1, id="log-per-ledger"),
+        pytest.param(engine(INTERLEAVED), 2, id="interleaved", marks=pytest.mark.long),
+        pytest.param(engine(SORTED), 2, id="sorted", marks=pytest.mark.long),
+    ],
+)
+@verifies("Rolling swap", "Java to Python and back with Sorted, Interleaved or no engine set; one copy of each entry")
+async def test_rolling_swap(new_cluster, connect, settings, bookies):
+    running = new_cluster(*[JAVA] * bookies, **settings)
+    workload = await Workload.start(running, connect)
+    await workload.step()
+    for kind in (OURS, JAVA):
+        for number, bookie in enumerate(running.bookies):
+            await asyncio.to_thread(bookie.kill if number else bookie.stop)
+            await asyncio.to_thread(bookie.start, kind)
+            await workload.step()
+    for bookie in running.bookies:
+        log = bookie.log.read_text()
+        assert f"storage engine: {settings.get('ledgerStorageClass', SORTED).rpartition('.')[2]}" in log
+        assert "must be rebuilt" not in log
+        assert "limbo" not in log
+
+
+def shell(bookie, command):
+    argv = [sys.executable, "-m", "bookkeeper", "shell", command, "--conf", bookie.conf]
+    done = subprocess.run(argv, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.long
+@verifies("Disk", "Java serves two ledger directories that Python created and converted in both directions")
+async def test_conversions(new_cluster, connect, tmp_path):
+    settings = {"ledgerDirectories": f"{tmp_path}/a,{tmp_path}/b", "logSizeLimit": 50_000}
+    running = new_cluster(OURS, **settings)
+    workload = await Workload.start(running, connect)
+    (bookie,) = running.bookies
+    await workload.step()
+    for command, kind, changes in (
+        ("localconsistencycheck", JAVA, {}),
+        ("convert-to-db-storage", JAVA, engine(DB)),
+        ("convert-to-interleaved-storage", JAVA, {}),
+        ("localconsistencycheck", OURS, {}),
+    ):
+        await asyncio.to_thread(bookie.stop)
+        await asyncio.to_thread(shell, bookie, command)
+        bookie.configure(settings | changes)
+        await asyncio.to_thread(bookie.start, kind)
+        await workload.step()
