@@ -292,3 +292,10 @@ async def test_a_checkpoint_is_still_needed_while_another_sync_is_in_flight(tmp_
         await storage.flush()
         assert set(needed) == {True}
         assert not index.needs_checkpoint
+
+
+async def test_background_work_waits_for_the_repair(tmp_path, index_file):
+    patch(index_file, slot(20), bytes(8))
+    async with opened(tmp_path, **SMALL) as storage:
+        assert await storage.has_entries(7)
+        assert list(await storage.held_entries(7)) == STRIPED

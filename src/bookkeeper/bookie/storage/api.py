@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeVar
 
 from ...config import ServerConfiguration
 from ...errors import NoLedgerError
@@ -34,7 +35,10 @@ from .db_directory import DbDirectory
 from .directory_jobs import DirectoryOptions, Layout
 from .examine import Examined, Judge
 from .garbage import GarbageCollector
+from .index.api import IndexDamagedError
 from .index.ledger_data import NEEDS_INTEGRITY_CHECK
+
+T = TypeVar("T")
 
 RUN_READS = 64
 """Reads of the logs that one batch read may make. One of entries that lie scattered ends there."""
@@ -225,6 +229,8 @@ class LedgerStorage:
             return await self._of(ledger_id).reads.has_entries(ledger_id)
         except NoLedgerError:
             return False
+        except IndexDamagedError:
+            return True  # it may have
 
     async def state_flags(self) -> int:
         """The storage's state flags (`ledger_data.NEEDS_INTEGRITY_CHECK`), kept where ledger 0 belongs."""
@@ -321,7 +327,7 @@ class LedgerStorage:
 
     async def held_entries(self, ledger_id: int) -> Sequence[int]:
         """As `list_entries`, also in limbo: what is not among them may have been lost. Raises `NoLedgerError`."""
-        return await self._of(ledger_id).reads.held_entries(ledger_id)
+        return await self._with_repair(lambda: self._of(ledger_id).reads.held_entries(ledger_id))
 
     async def entry_exists(self, ledger_id: int, entry_id: int) -> bool:
         return await self._of(ledger_id).reads.entry_exists(ledger_id, entry_id)
@@ -334,7 +340,15 @@ class LedgerStorage:
         Entries that no flush has written yet are left out, and a ledger that is not here has none. Raises
         `CorruptStorageError`, `OSError` if the index cannot be read.
         """
-        return await self._of(ledger_id).reads.examine(ledger_id, first, max_count, judge)
+        return await self._with_repair(lambda: self._of(ledger_id).reads.examine(ledger_id, first, max_count, judge))
+
+    async def _with_repair(self, read: Callable[[], Awaitable[T]]) -> T:
+        """Background work can wait for a damaged index to be rebuilt. A client gets the error and tries a replica."""
+        try:
+            return await read()
+        except IndexDamagedError:
+            await self.flush()
+        return await read()
 
     # --- durability ---
 

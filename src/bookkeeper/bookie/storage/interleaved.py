@@ -97,7 +97,7 @@ def open_file_index(runtime: Runtime, config: ServerConfiguration, *, inspect: b
     )
     for directory in () if inspect else options.directories:
         files.makedirs(directory)
-    after_java = any(len(mark) == JAVA_MARK_SIZE for mark in _marks(files, config))
+    after_java = any(len(mark) <= JAVA_MARK_SIZE for mark in _marks(files, config))
     catalog = Catalog(runtime, options.directories, config.pageSize, create=not inspect)
     table = FileTable(runtime, options, catalog)
     return FileIndex(table, trust_catalog=catalog.existed and not after_java, inspect=inspect)
