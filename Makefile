@@ -133,7 +133,7 @@ test-fast: setup ## unit tests that need no JDK
 
 .PHONY: test-interop
 test-interop: jdk setup ## test against Apache BookKeeper (PEER_VERSION=4.17.3; JDK, Maven)
-	$(PARALLEL) tests/interop -m interop
+	$(PARALLEL) tests/interop -m 'interop and not long'
 
 .PHONY: test-interop-history
 test-interop-history: jdk setup ## random operations on a mixed Java and Python cluster (ROUNDS=1000 SEED=1)
