@@ -146,6 +146,8 @@ def test_the_driver_is_told_one_line() -> None:
     foreign = RuntimeError("An exception was thrown:\nTraceback\n  File x\nValueError: what\n\tat java.lang.Thread")
     assert str(from_spark(foreign)) == "ValueError: what"
     assert str(from_spark(RuntimeError("cannot connect to master\nmore"))) == "cannot connect to master more"
+    java = "An error occurred while calling o1.start.\n: a.Failed: file x\n\tat f\nCaused by: b.Bad: row\n 7\n\tat g"
+    assert str(from_spark(RuntimeError(java))) == "a.Failed: file x; caused by: b.Bad: row 7"
     assert isinstance(from_spark(RuntimeError("")), JobError)
 
 
