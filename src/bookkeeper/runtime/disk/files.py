@@ -8,6 +8,7 @@ import errno
 import os
 import shutil
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 
 from ..api import (
     Buffer,
@@ -22,6 +23,7 @@ FILE_MODE, DIRECTORY_MODE = 0o640, 0o770
 """For new files and directories, before the umask: other users have no access."""
 
 _IOV_MAX = 1024
+_SYNC_THREADS = 16
 _OPEN_FLAGS = {
     "r": os.O_RDONLY,
     "r+": os.O_RDWR,
@@ -213,6 +215,14 @@ class RealFiles(Files):
             portable.fsync(fd)
         finally:
             os.close(fd)
+
+    def sync_all(self, paths: Sequence[str]) -> None:
+        """Concurrent syncs share journal commits and cache flushes."""
+        if len(paths) < _SYNC_THREADS:
+            super().sync_all(paths)
+            return
+        with ThreadPoolExecutor(_SYNC_THREADS, "sync") as pool:
+            list(pool.map(super().sync_all, [paths[first::_SYNC_THREADS] for first in range(_SYNC_THREADS)]))
 
     def disk_usage(self, path: str) -> DiskUsage:
         stat = os.statvfs(path)
