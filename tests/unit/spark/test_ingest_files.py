@@ -106,6 +106,9 @@ def test_csv_layouts_give_the_same_rows(read, text, delimiter):
         ("id,tags\n1,a;b;c\n2,d;e;f\n", {}, [{"id": "1", "tags": "a;b;c"}, {"id": "2", "tags": "d;e;f"}]),
         ("note\nplain\na;b\n", {}, [{"note": "plain"}, {"note": "a;b"}]),
         ("a;b\n1;2\n", {"sep": ","}, [{"a;b": "1;2"}]),
+        ("tags\na|b|c\na|b|c\n", {"skipRows": 0}, [{"tags": "a|b|c"}] * 2),
+        ("Sales, May\na;b\n" + "x;1,5\n" * 20, {}, [{"a": "x", "b": "1,5"}] * 20),
+        (",v\nx,y\nz,1\n", {}, [{"_c0": "x", "v": "y"}, {"_c0": "z", "v": "1"}]),
         (",v\n0,x\n", {}, [{"_c0": "0", "v": "x"}]),
         ("#,a,a\n#1,2,3\n", {}, [{"#": "#1", "a1": "2", "a2": "3"}]),
         ('a,b\n"say \\"x\\",\n\\"y",\\\\host\n', {}, [{"a": 'say "x",\n"y', "b": "\\\\host"}]),
@@ -143,7 +146,10 @@ def test_random_standard_csv_round_trips(read):
         ("csv", "a,b\nx,y,z\nu,v,w\n", "line 2: expected 2 fields"),
         ("csv", "a,b\n1,2\n3\n", "line 3: expected 2 fields"),
         ("csv", "a,b\n1,2\n\nx,y,z\n1,2,3\n", "line 4: expected 2 fields"),
-        ("csv", "name\nSmith, Al\nJones, Bo\n", "line 2: expected 1 fields"),
+        ("csv", "name\nSmith, Al\nJones, Bo\n", "line 1: this is a title or"),
+        ("csv", "Report\nname;city\nAl;Rome\n", "line 1: .*skipRows=1"),
+        ("csv", "Report,\nname,city\nAl,Rome\n", "line 1: .*skipRows=1"),
+        ("csv", "id,,\n1,2,3\n4,5,6\n", "line 1: this is a title or"),
         ("csv", "a\tb\n1\n2\n3\t4\n", "line 2: expected 2 fields"),
         ("csv", 'a,b\n1,"2\n3,4\n', "line 2: malformed quoting"),
         ("csv", "a,b;c\nd,e;f\n", "line 1: the delimiter could be"),
@@ -171,6 +177,8 @@ def test_doubtful_rows_are_kept_with_a_warning(read):
     header, total = read.warnings
     assert "line 1 looks like a header" in header
     assert "line 4 looks like a totals row" in total
+    read("csv", CLEAN, header=True, skipRows=1)
+    assert "line 2 looks like data" in read.warnings[0]
     assert read("text", b"a\n\n\xff\n") == [b"a", b"", b"\xff"]
     assert "line 3 is not UTF-8" in read.warnings[0]
 

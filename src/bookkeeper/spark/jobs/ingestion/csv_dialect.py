@@ -11,6 +11,7 @@ import re
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from itertools import dropwhile
 from typing import NamedTuple
 
 from .reader_options import ReaderOptions
@@ -112,6 +113,9 @@ class Table:
 def detect(sample: Sequence[str], first_line: int, options: ReaderOptions, declared: str | None = None) -> Table:
     """`declared` is the delimiter of a `sep=` line. Raises `InputError` if several delimiters fit equally well."""
     tables = [_table(sample, first_line, options, each) for each in options.delimiter or declared or DELIMITERS]
+    if options.skip_rows is None and not any(table.regularity and table.rows[0].width > 1 for table in tables):
+        for table in tables:
+            _refuse_possible_title(table, options.flag("header"))
     best = max(map(_rank, tables))
     tied = [table for table in tables if _rank(table) == best]
     if len(tied) == 1 or not tied[0].regularity:
@@ -139,13 +143,30 @@ def looks_like_header(rows: Sequence[Row]) -> bool:
     return False
 
 
+def looks_like_data(row: Row) -> bool:
+    """Whether a row holds a number or date that is not a year."""
+    return any(_NUMERIC.fullmatch(each) and not re.fullmatch(r"\s*(19|20)\d\d\s*", each) for each in row.fields)
+
+
 def has_only_names(row: Row) -> bool:
     return not any(map(_NUMERIC.fullmatch, row.fields))
 
 
-def _rank(table: Table) -> tuple[bool, float]:
-    """Prefers a table that skips nothing, provided that it is nearly regular."""
-    return table.regularity >= 0.9 and not table.titles, table.regularity
+def _rank(table: Table) -> tuple[bool, float, bool]:
+    """Prefers a nearly regular table that skips nothing, or only what is above an evident header."""
+    plausible = table.regularity >= 0.9 and (not table.titles or looks_like_header(table.rows))
+    return plausible, table.regularity, not table.titles
+
+
+def _refuse_possible_title(table: Table, header: bool) -> None:
+    """A single name above a regular table is a title, or the header of values that hold the delimiter."""
+    below = replace(table, rows=list(dropwhile(lambda row: row.width < 2, table.rows)))
+    if header and len(below.rows) >= max(2, len(table.rows) / 2) and below.regularity >= 0.9:
+        raise InputError(
+            f"this is a title or the header of one column, and line {below.rows[0].line} has several fields with the "
+            f"delimiter {table.dialect.delimiter!r}; set skipRows={below.rows[0].line - 1} for a title, or skipRows=0",
+            table.rows[0].line,
+        )
 
 
 def _table(sample: Sequence[str], first_line: int, options: ReaderOptions, delimiter: str) -> Table:
@@ -191,11 +212,13 @@ def _count_titles(rows: Sequence[Row], header: bool, spaced: bool) -> int:
         return count
     separated = table[0].line > titles[-1].line + 1 and titles[-1].width < width
     single = all(row.width == 1 for row in titles) and len(table) > 1 and not spaced
-    if header and single and (separated or len(titles[0].fields) >= width > 2):
-        return count  # the header may then hold numbers, such as years
-    return count if header and has_only_names(table[0]) and (separated or (single and width > 2)) else 0
+    if header and single and (separated or (width > 2 and (" " in titles[0].text or len(titles[0].fields) > 1))):
+        return 0 if _NUMERIC.fullmatch(table[0].fields[0]) else count  # later names may be numbers, such as years
+    return count if header and has_only_names(table[0]) and separated else 0
 
 
 def _is_sparse(row: Row, width: int) -> bool:
     filled = sum(bool(value.strip()) for value in row.fields)
-    return not row.error and (2 * filled <= width or bool(re.match(r"#? ?[\w ]+:(\W|$)", row.text) and filled < width))
+    if row.error or (filled == width - 1 and not row.fields[0]):
+        return False  # the latter is a header with an unnamed index column
+    return 2 * filled <= width or bool(re.match(r"#? ?[\w ]+:(\W|$)", row.text) and filled < width)

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
 
-from .csv_dialect import Row, Table, detect, has_only_names, looks_like_header
+from .csv_dialect import Row, Table, detect, has_only_names, looks_like_data, looks_like_header
 from .reader_options import ReaderOptions
 from .text import NOT_UTF8, InputError, lines
 
@@ -109,6 +109,10 @@ class CsvFile:
             self._warn(f"skipped the title above line {rows[0].line} ({title!r}); skipRows overrides this")
         if rows and self._options.get("header") is None and has_only_names(rows[0]):
             self._warn(f"line {rows[0].line} looks like a header, but is treated as data; set header=true or false")
+        if self._header and len(self.columns) == 1 and len(rows) > 1 and rows[1].line > rows[0].line + 1:
+            self._warn(f"line {rows[0].line} is treated as the header; if it is a title, set skipRows")
+        if self._header and rows and looks_like_data(rows[0]):
+            self._warn(f"line {rows[0].line} looks like data, but is treated as the header")
         if self._header and looks_like_header(rows[1:]):
             self._warn(f"line {rows[1].line} looks like a second header or a row of units, and is treated as data")
 

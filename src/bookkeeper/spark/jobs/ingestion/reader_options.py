@@ -74,7 +74,8 @@ class ReaderOptions:
 
     @property
     def skip_rows(self) -> int | None:
-        return number(self.given, "skipRows", None, least=0)
+        count: int | None = number(self.given, "skipRows", None, least=0)
+        return count
 
     @property
     def batch_limits(self) -> tuple[int, int]:
