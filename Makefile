@@ -111,7 +111,7 @@ try-out: java $(VENV)/.spark ## run local bookies and a Spark cluster until Ctrl
 
 .PHONY: test
 test: java setup lint $(VENV)/.quick ## lint, types and tests of every layer (about ten minutes; JDK)
-	$(PARALLEL) -m '$(TESTS)' --durations 20
+	$(PARALLEL) -m '$(TESTS)' --durations 20 -rfEs
 
 .PHONY: test-long
 test-long: jdk setup $(VENV)/.quick $(VENV)/.docs $(VENV)/.kafka ## tests at full size, mutation searches, demos, benchmarks, installs (hours; JDK, Maven)
@@ -281,6 +281,10 @@ ifeq ($(origin ROUNDS),command line)
 else
 	$(BIN)/python -m bench.connector --quick --json connector.json --svg connector.svg --table connector.md
 endif
+
+.PHONY: bench-ingest
+bench-ingest: java setup ## time and worker memory of ingest at 100 MB and 1 GB (8 GB of disk; JDK)
+	$(BIN)/python -m bench.ingest
 
 .PHONY: bench-spark-volume
 GB ?= 10

@@ -1,9 +1,7 @@
 """Settings, under the names that operators know from `bk_server.conf`.
 
-A file is a Java properties file (`key=value`, `#` comments, `\\` continuation). Environment variables `BK_<key>`
-override it. Attributes are named exactly like the keys, so that a setting found in a file, a dashboard or a manual is
-found here by searching for it. Keys of the Java system that have no meaning here (thread counts and their queues,
-buffer sizes, allocators) are accepted and ignored; an unknown key is reported with the nearest known one.
+`properties` parses the files. Attributes are named exactly like the keys. Java keys that have no meaning here are
+accepted and ignored; an unknown key is reported with the nearest known one.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ from pydantic import (
 )
 
 from .errors import ConfigurationError
-from .promises import REFUSED_BY_CLIENTS, as_written, refusal
+from .promises import as_written
 from .properties import Definition, Properties
 
 log = logging.getLogger(__name__)
@@ -118,11 +116,10 @@ class Settings(BaseModel):
                 for issue in error.errors()
             )
             raise ConfigurationError(f"{source}: {problems}") from None
-        settings.refuse_promises(source)
         return settings
 
     def refuse_promises(self, source: str = "configuration") -> None:
-        """Raise `ConfigurationError` for an unsupported security setting. A bookie checks its own at startup."""
+        """Deprecated, and does nothing: all security settings are supported."""
 
     @classmethod
     def from_file(cls, path: str, *, text: str, environ: Mapping[str, str] | None = None, **overrides: Any) -> Self:
@@ -774,11 +771,6 @@ class ServerConfiguration(StoreSettings):
 
 class ClientConfiguration(StoreSettings):
     """A client's settings (spec client §15)."""
-
-    def refuse_promises(self, source: str = "configuration") -> None:
-        reason = refusal(self, REFUSED_BY_CLIENTS)
-        if reason is not None:
-            raise ConfigurationError(f"{source}: {reason}")
 
     allocatorPoolingPolicy: Literal["PooledDirect", "UnpooledHeap"] = "UnpooledHeap"
     """The client library leaves the allocator alone unless this is `PooledDirect`. Commands use the bookie's

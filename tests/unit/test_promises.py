@@ -15,7 +15,7 @@ from bookkeeper.config import ClientConfiguration, ServerConfiguration, Settings
 
 ROOT = Path(bookkeeper.__file__).parent
 LISTS = ("config.py", "promises.py")
-NOT_LIVE = {*promises.REFUSED, *promises.WITHOUT_EFFECT, *promises.ALWAYS_SO}
+NOT_LIVE = {*promises.WITHOUT_EFFECT, *promises.ALWAYS_SO}
 
 SHIPPED = """
 bookiePort=3181
@@ -63,14 +63,13 @@ def test_every_setting_of_a_bookie_is_read_or_is_said_to_do_nothing(key: str, re
 
 @pytest.mark.parametrize("key", ClientConfiguration.model_fields)
 def test_every_setting_of_a_client_is_read_or_refused(key: str, read: dict[str, list[str]]) -> None:
-    assert key in read or key in promises.REFUSED_BY_CLIENTS
+    assert key in read
 
 
 def test_lists_name_settings_that_exist_and_each_in_one_list_only() -> None:
-    lists = [*promises.REFUSED, *promises.WITHOUT_EFFECT, *promises.ALWAYS_SO]
+    lists = [*promises.WITHOUT_EFFECT, *promises.ALWAYS_SO]
     assert len(lists) == len(set(lists))
     assert set(lists) <= set(ServerConfiguration.model_fields)
-    assert set(promises.REFUSED_BY_CLIENTS) <= set(ClientConfiguration.model_fields)
 
 
 def test_what_is_off_is_not_refused() -> None:

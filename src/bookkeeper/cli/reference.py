@@ -20,7 +20,7 @@ from typing import Any
 from pydantic.fields import FieldInfo
 
 from ..config import IGNORED_KEYS, ClientConfiguration, ServerConfiguration, Settings, StoreSettings
-from ..promises import ALWAYS_SO, REFUSED, REFUSED_BY_CLIENTS, WITHOUT_EFFECT, as_written
+from ..promises import ALWAYS_SO, WITHOUT_EFFECT, as_written
 from .app import COMMANDS
 
 SHARED_BY = 4
@@ -48,11 +48,7 @@ Lists are comma-separated. An unknown key causes a warning.
 
 ## Sources
 
-Commands merge three sources key by key. Later sources win:
-
-1. The file named by `--conf` (`--bookie-conf` for Spark jobs), else by `BOOKIE_CONF`.
-2. Variables `BK_<key>`. An empty variable restores the default, but never clears a security setting.
-3. Options, such as `--uri`.
+[Configuration](configuration.md) describes files, variables and their precedence. Spark jobs take `--bookie-conf`.
 
 `BOOKKEEPER_URI` is the default for `--uri`. With `--conf`, and for `bookie`, `autorecovery` and the tools for a
 bookie's files, it applies only if the settings name no metadata service. A destructive command refuses to run if the
@@ -169,8 +165,7 @@ def settings_page() -> str:
 def _tables(title: str, kind: type[Settings]) -> Iterator[str]:
     """One table for each comment that heads a group of settings in the class."""
     headings = {key: text for text, key in re.findall(r"(?m)^    # (.+)\n    (\w+):", inspect.getsource(kind))}
-    marks = dict.fromkeys([*REFUSED, *REFUSED_BY_CLIENTS], "*Refused.* ")
-    marks |= dict.fromkeys(WITHOUT_EFFECT, "*No effect.* ") | dict.fromkeys(ALWAYS_SO, "*Always on.* ")
+    marks = dict.fromkeys(WITHOUT_EFFECT, "*No effect.* ") | dict.fromkeys(ALWAYS_SO, "*Always on.* ")
     for number, (key, text) in enumerate(descriptions(kind).items()):
         if number == 0 or key in headings:
             yield f"\n## {title}: {headings[key]}\n" if key in headings else f"\n## {title}\n"

@@ -130,7 +130,6 @@ def connect(
     runtime = runtime if runtime is not None else RealRuntime()
     config = config if config is not None else ClientConfiguration.from_mapping({})
     name = uri if uri is not None else "(given as a driver)"
-    config.refuse_promises()
     if config.allocatorPoolingPolicy == "PooledDirect" and "allocatorPoolingPolicy" in config.model_fields_set:
         runtime.keep_freed_memory()
     if driver is None:

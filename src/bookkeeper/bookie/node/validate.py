@@ -25,7 +25,7 @@ MIB = 1 << 20
 
 def validate(config: ServerConfiguration) -> None:
     """Raises `ConfigurationError` for the first problem found."""
-    for check in (_network, _journal, _integrity, _directories, _disks, _compaction, _not_there_yet):
+    for check in (_network, _journal, _integrity, _directories, _disks, _compaction):
         problem = check(config)
         if problem is not None:
             raise ConfigurationError(problem)
@@ -137,11 +137,6 @@ def _compaction(config: ServerConfiguration) -> str | None:
         if config.minorCompactionThreshold >= config.majorCompactionThreshold:
             return "minorCompactionThreshold must be below majorCompactionThreshold, or one of them 0 (off)"
     return None
-
-
-def _not_there_yet(config: ServerConfiguration) -> str | None:
-    """Settings that promise protection: to ignore them would be worse than not to start."""
-    return promises.refusal(config, promises.REFUSED)
 
 
 def warn(config: ServerConfiguration) -> None:
