@@ -1,7 +1,8 @@
 """Enforces `maxRecordsPerTrigger` on streams, whose entries can hold thousands of records.
 
 `admission` works with averages and whole entries. The batch that it proposes is counted here, which reads the entries
-at its ends, and cut within an entry if it is too large.
+at its ends, and cut within an entry if it is too large. A stream that is read from its archive keeps the estimate:
+the driver would have to scan a file for each batch, and lacks the session's storage credentials.
 """
 
 from __future__ import annotations
@@ -50,7 +51,8 @@ async def limit_records(
 
 async def _count(sight: Sight, stream: Log, start: Place, end: Place) -> list[_Part]:
     parts: list[_Part] = []
-    if reaches := between(stream, start, end):
+    reaches = between(stream, start, end)
+    if reaches and all(sight.seen[reach.span.ledger_id].copy is None for reach in reaches):
         history = await sight.history(stream.name)
         for reach in reaches:
             segment = sight.seen[reach.span.ledger_id].segment
