@@ -12,6 +12,7 @@ pytest.importorskip("pyspark")
 
 from pyspark.sql import SparkSession
 
+from bookkeeper.spark.compat import HAS_ADMISSION_CONTROL
 from bookkeeper.spark.launch import spark_session
 from bookkeeper.spark.session import close_idle
 
@@ -23,6 +24,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if here in item.path.parents:
             item.add_marker(pytest.mark.spark)
+            if not HAS_ADMISSION_CONTROL:  # older PySpark leaves the socket of each collect() open
+                item.add_marker(pytest.mark.filterwarnings("ignore:unclosed <socket:ResourceWarning"))
 
 
 @pytest.fixture(scope="package")

@@ -28,6 +28,14 @@ def streams(cluster):
     return Streams(cluster, "/typed")
 
 
+@pytest.fixture
+def utc(spark):
+    zone = spark.conf.get("spark.sql.session.timeZone")
+    spark.conf.set("spark.sql.session.timeZone", "UTC")
+    yield
+    spark.conf.set("spark.sql.session.timeZone", zone)
+
+
 def write(frame, streams, name, **options):
     frame.write.format("bookkeeper").options(uri=streams.where, stream=name, **options).mode("append").save()
 
@@ -59,18 +67,22 @@ def java_decoder(spark, schema):
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 5))])
-def test_random_rows_are_exact_in_spark_python_and_java(spark, streams, seed):
+def test_random_rows_are_exact_in_spark_python_and_java(spark, streams, seed, utc):
     rng, name = random.Random(seed), f"random{seed}"
     nested = [(f"s{n}", random_struct(rng)) for n in range(3)]
     kind = struct_of([*((f"a {each}", DataType(each)) for each in SCALARS), *nested, *random_struct(rng).fields])
     rows = [random_value(rng, kind) for _ in range(200)]
     table = pa.Table.from_batches([to_batch(kind, rows)])
-    # createDataFrame would cast the table, which Arrow gets wrong for nested void columns
+    # createDataFrame and toArrow would cast the table, which Arrow gets wrong for nested void columns
     write(spark.range(0, 1, 1, 1).mapInArrow(lambda _: iter(table.to_batches()), spark_type(kind)), streams, name)
     assert exact(stored_rows(streams, name)) == exact(rows)
     frame = load(spark.read, streams, name)
     assert frame.schema == spark_type(kind)
-    assert exact(frame.toArrow()) == exact(table)
+
+    def as_text(batches):
+        return (pa.record_batch({"text": list(map(repr, batch.to_pylist()))}) for batch in batches)
+
+    assert [row.text for row in frame.mapInArrow(as_text, "text string").collect()] == exact(table)
 
     schema = streams.do(lambda namespace: namespace.schema(name))
     decoder, encoder = java_decoder(spark, schema)
@@ -154,7 +166,7 @@ def test_sql_inserts_into_a_view(spark, streams):
     assert stored_rows(streams, "inserted") == [{"id": 5}]
 
 
-def test_the_blocking_api_and_the_cli_keep_a_stream_typed(streams):
+def test_the_blocking_api_and_the_cli_keep_a_stream_typed(streams, tmp_path):
     streams.do(lambda namespace: namespace.create("sync"))
     streams.do(lambda namespace: namespace._add_schema("sync", row_type(id="int")))
     with bookkeeper.sync.open_namespace(streams.where) as namespace, namespace.open_writer("sync") as writer:
@@ -163,9 +175,10 @@ def test_the_blocking_api_and_the_cli_keep_a_stream_typed(streams):
                 getattr(writer, name)([b"x"] if name in ("append_batch", "append_many") else b"x")
         writer.append(namespace.schema("sync").encode({"id": 1}))
 
-    def command(*words, **options):
-        return CliRunner().invoke(app, ["stream", *words, "sync", "--namespace", streams.where], **options)
+    def command(verb, *words):
+        return CliRunner().invoke(app, ["stream", verb, "sync", *words, "--namespace", streams.where])
 
-    assert command("append", input="text\n").exit_code
+    (tmp_path / "lines").write_text("text\n")
+    assert "typed rows" in command("append", str(tmp_path / "lines")).output
     assert command("read").stdout == '{"id": 1}\n'
     assert json.loads(command("info", "--json").stdout)["columns"] == {"id": "int"}
