@@ -13,6 +13,7 @@ from bookkeeper.bookie.journal.file import CACHE_BEHIND, SMALL, JournalFile
 from bookkeeper.bookie.journal.gathering import Batch
 from bookkeeper.bookie.journal.lanes import REST_SECONDS, Lanes
 from bookkeeper.bookie.journal.last_mark import START
+from bookkeeper.bookie.journal.space import JournalSpace
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.runtime import BackgroundSync, File
 from bookkeeper.runtime.stalls import STALL_SECONDS
@@ -55,7 +56,8 @@ class Case:
         runtime.files.makedirs(DIRECTORY)
         self.runtime = runtime
         self.disk = runtime.incarnation.machine.disk
-        self.lanes = Lanes(runtime, ServerConfiguration(**settings), 0, DIRECTORY)
+        space = JournalSpace(runtime.files, DIRECTORY, 0, lambda: None)
+        self.lanes = Lanes(runtime, ServerConfiguration(**settings), 0, DIRECTORY, space)
         self.file: JournalFile = self.lanes.create(5, START)
         self.told: list[tuple[int | None, BaseException | None]] = []
 

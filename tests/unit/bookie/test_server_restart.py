@@ -200,11 +200,8 @@ async def test_old_journals_are_deleted_before_the_next_one_is_made(home: Path) 
     for _ in range(6):
         async with running_bookie(home, runtime, journalMaxBackups=100):
             pass
-    with pytest.raises(OSError, match=r"lower journalMaxBackups \(100 now\)"):
-        async with running_bookie(home, runtime, journalMaxBackups=100):
-            pass
-    async with running_bookie(home, runtime, journalMaxBackups=1):
-        pass
+    async with running_bookie(home, runtime, journalMaxBackups=100):
+        assert len(list((home / "journal" / "current").glob("*.txn"))) == 2
 
 
 async def test_a_stray_file_among_the_journals_ends_neither_the_bookie_nor_its_start(home: Path) -> None:
@@ -222,7 +219,7 @@ async def test_a_stray_file_among_the_journals_ends_neither_the_bookie_nor_its_s
 
 
 async def test_a_journal_that_fills_its_disk_makes_the_bookie_read_only_before_it_is_full(home: Path) -> None:
-    """And writable again as soon as a checkpoint let old journals go. The disk is looked at as the journal grows.
+    """And writable again as soon as a checkpoint let old journals go.
     BI-18, FX-60, LV-6."""
 
     class SmallDisk(RealFiles):
@@ -235,7 +232,11 @@ async def test_a_journal_that_fills_its_disk_makes_the_bookie_read_only_before_i
     runtime.files = SmallDisk()
     settings = {"journalMaxSizeMB": 2, "journalMaxBackups": 0, "flushInterval": 3_600_000, "diskCheckInterval": 50}
     async with running_bookie(home, runtime, **settings) as bookie, RawClient.to(bookie) as client:
-        statuses = [(await client.v2(add(1, i, bytes(500_000)))).status for i in range(100)]
+        statuses = []
+        async with bookie.parts.checkpointer._one_at_a_time:  # a slow checkpoint
+            for i in range(50):
+                statuses.append((await client.v2(add(1, i, bytes(500_000)))).status)
+                await bookie.parts.disks.check()
         assert Status.EREADONLY in statuses
         assert set(statuses) == {Status.EOK, Status.EREADONLY}
         await until(lambda: not bookie.state.read_only)

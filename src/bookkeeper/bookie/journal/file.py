@@ -62,7 +62,6 @@ class JournalFile:
         self._dropped = 0  # bytes before this were dropped from the page cache
         self._error: BaseException | None = None
         self._space = space
-        space.before_new_file()
         header = encode_header(version, seal)
         self._file: File = files.open(f"{directory}/{journal_name(seal.journal_id)}", "x+")
         try:

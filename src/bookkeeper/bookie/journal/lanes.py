@@ -65,7 +65,8 @@ class Lanes:
         config = self._config
         alignment = config.journalAlignmentSize
         step = config.journalPreAllocSizeMB << 20
-        return JournalFile(
+        new_file = functools.partial(
+            JournalFile,
             self._files,
             self._directory,
             config.journalFormatVersionToWrite,
@@ -75,6 +76,7 @@ class Lanes:
             drop_cache=config.journalRemoveFromPageCache,
             space=self._space,
         )
+        return self._space.create(new_file)
 
     def write_and_sync(self, file: JournalFile, batch: Batch, done: Completion) -> None:
         """Both on the write lane, or without a thread. The lanes must have nothing to do."""

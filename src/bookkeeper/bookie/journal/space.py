@@ -10,9 +10,12 @@ All calls block, and run on the journal's write lane.
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import TypeVar
 
 from ...runtime import NO_SPACE, File, Files
 from ..file_names import JOURNAL_RESERVE
+
+T = TypeVar("T")
 
 MIN_STEP = 64 << 10
 NEW_FILE_BYTES = 2 * MIN_STEP
@@ -37,10 +40,13 @@ class JournalSpace:
         self.scarce = False
         """The last preallocation was cut short."""
 
-    def before_new_file(self) -> None:
+    def create(self, new_file: Callable[[], T]) -> T:
+        """Call `new_file`, which must leave nothing behind if it fails. Raises `OSError`."""
         self.reserved = self._files.size(self._path) if self._files.exists(self._path) else 0
-        if self._files.disk_usage(self._directory).usable < NEW_FILE_BYTES:
-            self._free(NEW_FILE_BYTES, keep=0)
+        with _unless_no_space():  # a quota or a lack of inodes does not show in the free space
+            return new_file()
+        self._free(NEW_FILE_BYTES, keep=0)
+        return new_file()
 
     def allocate(self, file: File, offset: int, needed: int, step: int) -> int:
         """Allocate `needed` bytes, or up to `step` if there is space. Returns how many. Raises `OSError`."""
@@ -48,17 +54,21 @@ class JournalSpace:
         affordable = max(1, usage.usable // STEP_DIVISOR // MIN_STEP) * MIN_STEP
         self.scarce = affordable < step
         size = max(needed, min(step, affordable))
-        if not _try_allocate(file, offset, size):
-            self.scarce, size = True, max(needed, MIN_STEP)
-            self._free(size + MIN_STEP, keep=2 * NEW_FILE_BYTES)  # a restart must remain possible
+        with _unless_no_space():
             file.allocate(offset, size)
+            self._refill(min(self._wanted, usage.total // RESERVE_DIVISOR), usage.usable - size)
             return size
-        wanted = min(self._wanted, usage.total // RESERVE_DIVISOR)
-        if self.reserved < wanted <= (usage.usable - size) // 2:
-            with self._files.open(self._path, "r+" if self._files.exists(self._path) else "w+") as reserve:
-                _try_allocate(reserve, 0, wanted)
-                self.reserved = reserve.size()
+        self.scarce, size = True, max(needed, MIN_STEP)
+        self._free(size + MIN_STEP, keep=2 * NEW_FILE_BYTES)  # a restart must remain possible
+        file.allocate(offset, size)
         return size
+
+    def _refill(self, size: int, usable: int) -> None:
+        if self.reserved < size <= usable // 2:
+            mode = "r+" if self._files.exists(self._path) else "w+"
+            with _unless_no_space(), self._files.open(self._path, mode) as reserve:
+                reserve.allocate(0, size)
+                self.reserved = size
 
     def _free(self, size: int, *, keep: int) -> None:
         self._drop_backups()
@@ -69,11 +79,9 @@ class JournalSpace:
                 reserve.fsync()  # ext4 reuses blocks only after the truncation is committed
 
 
-def _try_allocate(file: File, offset: int, size: int) -> bool:
-    try:
-        file.allocate(offset, size)
-    except OSError as error:
-        if error.errno not in NO_SPACE:
-            raise
-        return False
-    return True
+class _unless_no_space:  # noqa: N801 - used like `contextlib.suppress`
+    def __enter__(self) -> None:
+        return None
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
+        return isinstance(error, OSError) and error.errno in NO_SPACE
