@@ -221,6 +221,15 @@ class Files(ABC):
     @abstractmethod
     def disk_usage(self, path: str) -> DiskUsage: ...
 
+    def sync_all(self, paths: Sequence[str]) -> None:
+        """Sync many files and directories, in any order. A failure must be treated as fatal."""
+        for path in paths:
+            if self.is_dir(path):
+                self.fsync_dir(path)
+            else:
+                with self.open(path, "r+") as file:
+                    file.fdatasync()
+
     def read_bytes(self, path: str) -> bytes:
         with self.open(path) as file:
             return file.pread(file.size(), 0)
