@@ -6,7 +6,7 @@ import importlib
 import logging
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, cast
 
 from ..config import ClientConfiguration, ServerConfiguration, StoreSettings
 from ..errors import ConfigurationError
@@ -128,7 +128,7 @@ def _provider(config: StoreSettings, key: str, built_in: Mapping[str, type], bas
     try:
         found = getattr(importlib.import_module(module), attribute)
         if isinstance(found, type) and issubclass(found, base) and hasattr(found, "plugin_name"):
-            return found(config)
+            return cast(Any, found)(config)
     except (ImportError, AttributeError, TypeError) as error:
         raise ConfigurationError(f"{key}={name}: {error}") from error
     raise ConfigurationError(f"{key}={name} must be a subclass of {base.__name__} with a plugin_name")
