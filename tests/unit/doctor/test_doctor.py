@@ -11,6 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bookkeeper.autorecovery.daemon import connected
+from bookkeeper.bookie.node.disk_report import DiskReport
+from bookkeeper.bookie.node.identity import registration
 from bookkeeper.cli.shell import COMMANDS
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.doctor.copies import copies_left
@@ -123,6 +125,17 @@ CASES: dict[str, tuple[Picture, Severity]] = {
         ),
         Severity.WARNING,
     ),
+    "disk-full": (replace(SOUND, disks={A: [DiskReport(100, 1, True, ["ledger"], ["/data"])]}), Severity.WARNING),
+    "handshake-failed": (replace(SOUND, bookies={B: BookieSeen(None, refusal="expired")}), Severity.DANGER),
+    "http-unauthenticated": (
+        replace(
+            SOUND,
+            services={
+                A: registration(ServerConfiguration(httpServerEnabled=True, httpServerHost="0.0.0.0"), "a", 1, "")
+            },
+        ),
+        Severity.WARNING,
+    ),
     "nearly-full": (replace(SOUND, bookies=SOUND.bookies | {B: BookieSeen(0.1, 100, 5)}), Severity.WARNING),
     "repair-disabled": (replace(SOUND, repair_enabled=False), Severity.WARNING),
     "no-auditor": (replace(SOUND, auditor=None), Severity.NOTE),
@@ -151,7 +164,7 @@ def test_what_is_wrong_is_found_and_nothing_else(name: str) -> None:
 @pytest.mark.parametrize("name", CASES)
 def test_what_the_doctor_advises_can_be_typed(name: str) -> None:
     (finding,) = examine(CASES[name][0])
-    for verb in re.findall(r"`(?:bookkeeper shell )?([a-z]+_[a-z]+|(?<=shell )\w+)", finding.advice):
+    for verb in re.findall(r"`(?:bookkeeper shell )?([a-z]+_[a-z]+|(?<=shell )[\w-]+)", finding.advice):
         assert verb in COMMANDS
 
 
