@@ -507,7 +507,7 @@ def mark_is_written_before_the_flush(monkeypatch: pytest.MonkeyPatch) -> None:
 @mutation("BI-7: the marked journal is kept", faults=CRASHES, settings={"journalMaxBackups": 0})
 def journals_are_deleted_one_too_early(monkeypatch: pytest.MonkeyPatch) -> None:
     original = Retention._trim
-    monkeypatch.setattr(Retention, "_trim", lambda self, marked: original(self, marked + 1))
+    monkeypatch.setattr(Retention, "_trim", lambda self, marked, backups: original(self, marked + 1, backups))
 
 
 # --- the storage ---
