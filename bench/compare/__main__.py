@@ -37,6 +37,7 @@ from kazoo.client import KazooClient
 
 from bookkeeper.bookie.storage.engines import DB, ENGINES, java_class
 from bookkeeper.metadata.zookeeper.local_server import LocalZooKeeper
+from bookkeeper.security.certificates import generate, pem_settings
 from tests.interop.support import peer
 from tests.interop.support.cluster import JAVA, OURS
 
@@ -59,8 +60,10 @@ def compare(arguments: argparse.Namespace, address: str, directory: Path) -> dic
     began = time.monotonic()
     zk = KazooClient(address, timeout=60)
     zk.start()
-    clusters = Clusters(zk, address, directory, settings_of(arguments))
+    tls, client_conf = set_up_tls(directory / "tls") if arguments.tls else ({}, None)
+    clusters = Clusters(zk, address, directory, tls | settings_of(arguments))
     clients = Clients(clusters, arguments.seconds, arguments.warm, QUICK_ROUNDS if arguments.quick else ROUNDS)
+    clients.conf = client_conf
     wanted = chosen(arguments, clients)
     ceilings = [ceiling.measure(directory)]
     try:
@@ -86,13 +89,21 @@ def compare(arguments: argparse.Namespace, address: str, directory: Path) -> dic
         "pairs": arguments.pairs,
         "seconds": arguments.seconds,
         "warm": arguments.warm,
-        "settings": settings_of(arguments),
+        "settings": settings_of(arguments) | ({"tls": "true"} if tls else {}),
         "took_seconds": round(time.monotonic() - began),
         "ceiling_mb_per_s": [round(each, 1) for each in ceilings],
         "results": with_goals(lines_of(comparison.results), wanted, ceilings),
         "failures": comparison.failures,
         "missing": missing,
     }
+
+
+def set_up_tls(directory: Path) -> tuple[dict[str, str], Path]:
+    """The bookies' settings for mutual TLS, and a file with the clients'. Unmeasured preparation uses plaintext."""
+    generate(directory, ["bookie", "client"])
+    conf = directory / "client.conf"
+    conf.write_text("".join(f"{key}={value}\n" for key, value in pem_settings(directory, "client").items()))
+    return pem_settings(directory, "bookie"), conf
 
 
 def with_goals(lines: list[dict[str, Any]], wanted: list[Row], ceilings: list[float]) -> list[dict[str, Any]]:
@@ -164,6 +175,7 @@ def arguments_of(argv: list[str]) -> argparse.Namespace:
     parser.add_argument(
         "--set", action="append", default=[], metavar="NAME=VALUE", help="a setting of all bookies; may be given again"
     )
+    parser.add_argument("--tls", action="store_true", help="use mutual TLS in both systems")
     parser.add_argument("--list", action="store_true", help="print the names of the rows, * for those of a quick run")
     parser.add_argument("--quick", action="store_true", help="the rows that matter, one short pair each")
     parser.add_argument("--directory", type=Path, help="where the clusters' directories are made")

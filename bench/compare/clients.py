@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from tests.interop.support import peer
@@ -121,6 +122,8 @@ class Clients:
 
     def __init__(self, clusters: Clusters, seconds: float, warm: float, rounds: int = 5) -> None:
         self.clusters = clusters
+        self.conf: Path | None = None
+        """A file of settings for the measured clients of both systems."""
         self.peer_rates: dict[tuple[str, int], float] = {}
         """Protocol and entry size -> appends a second that Java had on one ledger."""
         self.rounds = rounds
@@ -131,6 +134,7 @@ class Clients:
 
     def java(self, system: System, command: str, protocol: str, **options: object) -> Run:
         words = [f"{key}={value}" for key, value in options.items()]
+        words += [f"conf.{line}" for line in self.conf.read_text().splitlines()] if self.conf else []
         v2 = str(protocol == "v2").lower()
         return client(
             *(str(peer.SCRIPT), "drive", command, f"uri={system.cluster.uri}", f"v2={v2}", "password=bench"),
@@ -142,6 +146,7 @@ class Clients:
         return client(
             *(sys.executable, "-m", "bookkeeper", "bench", command, *map(str, arguments)),
             *("--uri", system.cluster.uri, "--protocol", protocol, "--json"),
+            *(("--conf", str(self.conf)) if self.conf else ()),
         )
 
     def write(
