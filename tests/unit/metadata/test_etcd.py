@@ -33,6 +33,7 @@ from bookkeeper.metadata.records import underreplication
 from bookkeeper.metadata.restores import RestoreRecords
 from bookkeeper.metadata.tree import Check, Create, Delete
 from bookkeeper.runtime.real import RealRuntime
+from bookkeeper.streams.names.address import parse_namespace
 from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.publishing.marker import PublishKey
 from tests.support.certificates import Pki
@@ -430,3 +431,10 @@ async def test_a_forked_child_of_a_connected_process_can_connect(store):
     await (await store.open()).ledgers.create(7, ledger(7))
     command = [sys.executable, "-c", FORK, store.uri]
     assert await asyncio.to_thread(subprocess.check_output, command, timeout=120) == b"[7]\n[7]\n"
+
+
+def test_a_store_address_in_place_of_a_namespace_gets_a_working_suggestion():
+    with pytest.raises(ConfigurationError) as raised:
+        parse_namespace("etcd://a:1;b:2/ledgers")
+    suggested = parse_namespace(str(raised.value).split()[-1])
+    assert (suggested.store, suggested.path) == ("etcd://a:1;b:2/ledgers", "/streams")

@@ -64,7 +64,7 @@ def test_hosts_form_a_connect_string_and_parameters_a_table() -> None:
 def test_what_is_wrong_is_said(text: str, problem: str) -> None:
     with pytest.raises(ConfigurationError, match=problem) as raised:
         parse_service_uri(text)
-    assert "zk1:2181" in str(raised.value)
+    assert ("etcd1:2379" if text.startswith("etcd") else "zk1:2181") in str(raised.value)
 
 
 def test_the_deprecated_keys_spell_an_address() -> None:

@@ -47,6 +47,9 @@ def parse_namespace(text: str) -> NamespaceAddress:
 
     scheme, separator, rest = text.strip().partition("://")
     first, _, backend = scheme.lower().partition("-")
+    if scheme.lower() in ("etcd", "sqlite"):
+        suggestion = f"distributedlog-{parse_service_uri(text)}{'&' if '?' in rest else '?'}namespace=/streams"
+        raise ConfigurationError(f"{text!r} is a metadata store, not a namespace address such as {suggestion}")
     if not separator or first != "distributedlog":
         raise wrong("it does not begin with distributedlog://")
     if backend not in ("", "bk", "etcd", "sqlite", "memory"):
