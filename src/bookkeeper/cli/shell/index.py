@@ -66,17 +66,19 @@ def ledger(
             found = found or data is not None
             for entry_id, location in read_locations(runtime, path, ledger_id):
                 found = True
-                log_id, position = log_format.log_of(location), log_format.offset_of(location)
-                if as_json:
-                    json_line(
-                        {"ledger": ledger_id, "entry": entry_id, "log": log_id, "pos": position, "dir": str(path)}
-                    )
-                else:
-                    print(f"entry {entry_id}\t:\t(log: {log_id}, pos: {position})")
+                _print_location(ledger_id, entry_id, location, path, as_json)
         if not found:
             fail(f"ledger {ledger_id} is not in the index in {', '.join(str(current_of(root)) for root in roots)}")
 
     execute(look)
+
+
+def _print_location(ledger_id: int, entry_id: int, location: int, path: Path, as_json: bool) -> None:
+    log_id, position = log_format.log_of(location), log_format.offset_of(location)
+    if as_json:
+        json_line({"ledger": ledger_id, "entry": entry_id, "log": log_id, "pos": position, "dir": str(path)})
+    else:
+        print(f"entry {entry_id}\t:\t(log: {log_id}, pos: {position})")
 
 
 def _has_index_files(runtime: Runtime, paths: list[str]) -> bool:

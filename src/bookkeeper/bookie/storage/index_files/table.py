@@ -256,7 +256,7 @@ class FileTable:
                 self._forget(ledger_id)
                 self.pending.add(ledger_id)
             if file is not None:
-                self._sync(file)  # or a crash could mix old slots with new ones
+                self._sync([file.path])  # or a crash could mix old slots with new ones
 
     def remove(self, ledger_ids: Collection[int]) -> None:
         """Delete ledgers; durable after `sync`."""
@@ -286,14 +286,14 @@ class FileTable:
         self.pending.difference_update(ledger_ids)
         self._unchecked.clear()
         try:
-            for ledger_id in ledger_ids:
-                self._start_writeback(ledger_id)
-            records = {ledger_id: self._sync_ledger(ledger_id) for ledger_id in ledger_ids}
-            for directory in sorted(self._unsynced_directories):
-                self._sync(directory)
+            paths: list[str] = []
+            records = {ledger_id: self._prepare_sync(ledger_id, paths) for ledger_id in ledger_ids}
+            self._sync([*paths, *sorted(self._unsynced_directories)])
             self._unsynced_directories.clear()
             self.catalog.write(records)
         except BaseException:
+            for ledger_id in filter(self.ledgers.__contains__, ledger_ids):
+                self.ledgers[ledger_id].unsynced = True
             self.pending.update(ledger_ids)
             raise
         self.sync_unfinished = False
@@ -303,37 +303,25 @@ class FileTable:
     def count_entries(self) -> None:
         self.entry_count = sum(state.summary.entries for state in self.ledgers.values() if state.summary)
 
-    def _start_writeback(self, ledger_id: int) -> None:
-        """Queue all files for the disk before waiting for the first."""
-        state = self.ledgers.get(ledger_id)
-        if state is not None and state.unsynced:
-            with self.lock(ledger_id):
-                file = self._open_raw(ledger_id) or self._create(ledger_id)
-                if state.header_stale:
-                    self._write_header(state, file)
-            with file:
-                file.start_writeback(0, 0)
-
-    def _sync_ledger(self, ledger_id: int) -> Record | None:
+    def _prepare_sync(self, ledger_id: int, paths: list[str]) -> Record | None:
+        """Write the header, add the file to `paths` if it has changed, and return what the sync will make durable."""
         state = self.ledgers.get(ledger_id)
         if state is None:
             return None
         with self.lock(ledger_id):
-            file = self._open_raw(ledger_id) if state.unsynced else None
-            record, state.unsynced = self.record(ledger_id), False
+            if state.unsynced:
+                with self._open_raw(ledger_id) or self._create(ledger_id) as file:
+                    if state.header_stale:
+                        self._write_header(state, file)
+                paths.append(self.path(ledger_id))
+                state.unsynced = False
             self.pending.discard(ledger_id)
-        if file is not None:
-            with file:
-                self._sync(file)
-        return record
+            return self.record(ledger_id)
 
-    def _sync(self, target: File | str) -> None:
-        """Sync a file or directory. A failure is permanent, because a retry could report success for dropped pages."""
+    def _sync(self, paths: Sequence[str]) -> None:
+        """A failure is permanent, because a retry could report success for dropped pages."""
         try:
-            if isinstance(target, str):
-                self.runtime.files.fsync_dir(target)
-            else:
-                target.fdatasync()
+            self.runtime.files.sync_all(paths)
         except OSError as error:
             self._failure = error
             raise FatalBookieError(f"cannot sync the index: {error}") from error
