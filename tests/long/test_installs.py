@@ -28,6 +28,7 @@ LIBRARY_TESTS = (
     "tests/unit/spark/test_archive.py",
     "tests/unit/spark/test_record_arrays.py",
     "tests/unit/streams/test_entry.py",
+    "tests/unit/streams/test_rows.py",
     "tests/unit/test_config.py",
     "tests/spark/test_tables.py",
 )

@@ -13,6 +13,8 @@ from bookkeeper.spark.streaming.offsets import Offset
 from bookkeeper.spark.streaming.spans import Log, Span, resume
 from bookkeeper.spark.streaming.stream_options import StreamOptions
 from bookkeeper.spark.writing.fingerprint import read_fingerprint
+from bookkeeper.spark.writing.sink_options import Layout, SinkOptions
+from bookkeeper.spark.writing.writers import RecordWriter
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import EpochConflictError
 from bookkeeper.streams.publishing.marker import PublishKey, encode_marker
@@ -122,6 +124,11 @@ async def test_complete_mode_empties_streams_without_rows(namespace):
     for epoch, names in enumerate([["b", "c"], ["c"]]):
         await write(namespace, {"stream": names, "value": names}, query="r", overwrite=True, sinkId="r", epoch=epoch)
     assert [await letters(namespace, name) for name in "abc"] == ["c", "", "c"]
+
+
+def test_a_failing_abort_does_not_hide_the_error_of_the_write(caplog):
+    RecordWriter(SinkOptions("not a namespace"), Layout("value", None)).abort([None])
+    assert "cleanup of unpublished ledgers is deferred" in caplog.text
 
 
 class Query:

@@ -126,6 +126,16 @@ async def _commit(
     )
 
 
+def _abort(options: SinkOptions, told: list[Written | None], batch: Batch | None = None) -> None:
+    if options.delivery is Delivery.AT_LEAST_ONCE:
+        return
+    try:
+        with _connected(options) as connected:
+            connected.run(end_runs(connected.client, told, batch))
+    except BookKeeperError as error:  # if an abort raises, Spark hides why the write failed
+        log.warning("cleanup of unpublished ledgers is deferred: %s", error)
+
+
 class RecordWriter(DataSourceArrowWriter):
     """A batch write: all of it becomes visible at once."""
 
@@ -156,10 +166,7 @@ class RecordWriter(DataSourceArrowWriter):
 
     def abort(self, messages: list[WriterCommitMessage | None]) -> None:
         """Delete what was written and is not published."""
-        if self._options.delivery is Delivery.AT_LEAST_ONCE:
-            return
-        with plain_errors(), _connected(self._options) as connected:
-            connected.run(end_runs(connected.client, _told(messages), self._batch))
+        _abort(self._options, _told(messages), self._batch)
 
 
 class QueryWriter(DataSourceStreamArrowWriter):
@@ -200,7 +207,4 @@ class QueryWriter(DataSourceStreamArrowWriter):
 
     def abort(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: ARG002, N803
         """Delete what was written and is not published; what the messages do not tell of, the next batch deletes."""
-        if self._options.delivery is Delivery.AT_LEAST_ONCE:
-            return
-        with plain_errors(), _connected(self._options) as connected:
-            connected.run(end_runs(connected.client, _told(messages)))
+        _abort(self._options, _told(messages))
