@@ -24,7 +24,9 @@ from isal import isal_zlib
 
 from ..errors import DigestMismatchError
 from ..types import DigestType
-from .entry import HEADER, HEADER_SIZE, LAC_HEADER, LAC_HEADER_SIZE
+from .checked_entries import JOIN_BELOW as JOIN_BELOW
+from .checked_entries import EntryChecker
+from .entry import HEADER_SIZE, LAC_HEADER, LAC_HEADER_SIZE
 from .messages import Packed
 
 Verified = tuple[int, int, bytes]
@@ -33,15 +35,11 @@ Verified = tuple[int, int, bytes]
 VerifiedRunEntry = tuple[int, int, int, bytes]
 """Entry id, LAC, length and payload."""
 
-_pack_header = HEADER.pack
 _SIZE = 4
 """Of the size in front of each entry of a batch read."""
 
 CHECKED_TOGETHER = 256
 """Entries of a run whose columns are in memory at once, so that they are in the processor's cache."""
-
-JOIN_BELOW = 4096
-"""A small payload is cheaper to join to its header and sum in one call; a large one is not copied for that."""
 
 
 def master_key(password: bytes) -> bytes:
@@ -80,7 +78,7 @@ class Digest(ABC):
     and compared without conversion.
     """
 
-    __slots__ = ()
+    __slots__ = ("checker",)
 
     size: ClassVar[int]
     """Bytes of the digest."""
@@ -103,6 +101,9 @@ class Digest(ABC):
         cls._lac_packet = Struct(">qq" + field)
         cls.size = cls.field.size
 
+    def __init__(self) -> None:
+        self.checker = EntryChecker(self.size, self.sum, self.sum_pieces)
+
     @abstractmethod
     def sum(self, data: bytes, /) -> int | bytes:
         """The digest of header and payload in one piece."""
@@ -113,10 +114,7 @@ class Digest(ABC):
 
     def package(self, ledger_id: int, entry_id: int, lac: int, length: int, payload: bytes) -> bytes:
         """The entry as it is sent and stored. `length` is that of the ledger, `payload` included."""
-        header = _pack_header(ledger_id, entry_id, lac, length)
-        if len(payload) < JOIN_BELOW:
-            return header + self.field.pack(self.sum(header + payload)) + payload
-        return header + self.field.pack(self.sum_pieces(header, payload)) + payload
+        return self.checker.head(ledger_id, entry_id, lac, length, payload) + payload
 
     def verify(self, ledger_id: int, entry_id: int | None, entry: bytes) -> Verified:
         """Check an entry that a bookie returned; `entry_id` is None for a bookie's last entry, whatever it is.
@@ -142,26 +140,17 @@ class Digest(ABC):
         return lac, length, payload
 
     def verify_row(
-        self, ledger_id: int, entry_ids: tuple[int, ...], entries: Sequence[bytes]
-    ) -> tuple[Sequence[int], list[bytes]] | None:
+        self, ledger_id: int, entry_ids: Sequence[int], entries: Sequence[bytes]
+    ) -> tuple[list[int], list[bytes]] | None:
         """Check entries, one at least, as `verify` does, but all at once.
 
         Returns the length of the ledger with each of them, and their payloads. None if one is bad.
         """
-        head = self._entry_head
-        size = head.size
-        if min(map(len, entries)) < size:
-            return None
-        ledger_ids, found_ids, _, lengths, digests = zip(*map(head.unpack_from, entries), strict=True)
-        if found_ids != entry_ids or set(ledger_ids) != {ledger_id}:
-            return None
-        payloads = [entry[size:] for entry in entries]
-        headers = [entry[:HEADER_SIZE] for entry in entries]
-        if max(map(len, payloads)) < JOIN_BELOW:
-            sums = tuple([self.sum(header + payload) for header, payload in zip(headers, payloads, strict=True)])
-        else:
-            sums = tuple(map(self.sum_pieces, headers, payloads))
-        return (lengths, payloads) if sums == digests else None
+        return self.checker.verify_all(ledger_id, list(entry_ids), list(entries))
+
+    def verify_batch(self, ledger_id: int, first_entry_id: int, body: Packed) -> tuple[list[int], list[bytes]]:
+        """Check the entries of a batch read. Returns ledger lengths and payloads up to the first bad entry."""
+        return self.checker.verify_batch(ledger_id, first_entry_id, bytes(body))
 
     def verify_even_run(
         self, ledger_id: int, first_entry_id: int, body: Packed
@@ -296,6 +285,7 @@ class HmacDigest(Digest, field="20s"):
     __slots__ = ("_inner", "_outer")
 
     def __init__(self, password: bytes) -> None:
+        super().__init__()
         key = mac_key(password).ljust(64, b"\0")
         self._inner = hashlib.sha1(bytes(byte ^ 0x36 for byte in key))
         self._outer = hashlib.sha1(bytes(byte ^ 0x5C for byte in key))

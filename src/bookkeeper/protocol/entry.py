@@ -21,6 +21,7 @@ The functions raise `struct.error` for bytes that are too short: callers check s
 from __future__ import annotations
 
 from struct import Struct
+from typing import Final
 
 HEADER = Struct(">qqqq")
 HEADER_SIZE = HEADER.size
@@ -28,7 +29,7 @@ HEADER_SIZE = HEADER.size
 LAC_HEADER = Struct(">qq")
 LAC_HEADER_SIZE = LAC_HEADER.size
 
-MIN_STORED_SIZE = 24
+MIN_STORED_SIZE: Final = 24
 """A bookie stores anything that has at least its ids and LAC (§4.1)."""
 
 _IDS = Struct(">qq")

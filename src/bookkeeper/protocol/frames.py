@@ -13,9 +13,11 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
-from functools import lru_cache
 from struct import Struct
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Final, final
+
+from librt.strings import read_u32_be
+from mypy_extensions import mypyc_attr
 
 from ..errors import FrameTooLargeError, ProtocolError
 from .messages import V2, V3
@@ -23,16 +25,14 @@ from .messages import V2, V3
 DEFAULT_MAX_FRAME_SIZE = 5 * 1024 * 1024
 """`nettyMaxFrameSizeBytes` where no setting says otherwise, on both sides."""
 
-LENGTH_SIZE = 4
+LENGTH_SIZE: Final = 4
 
-SMALL_PIECE = 4096
+SMALL_PIECE: Final = 4096
 """A piece of a frame that is shorter than this is joined with the next one."""
 
-_LENGTH = Struct(">I")
-_read_length = _LENGTH.unpack_from
-_pack_length = _LENGTH.pack
+_pack_length = Struct(">I").pack
 
-_FIRST_V3_BYTE = 0x08
+_FIRST_V3_BYTE: Final = 0x08
 """A protobuf tag with a field number of 1 or more is never smaller; a v2 packet starts with its version, 0 to 2."""
 
 
@@ -69,10 +69,7 @@ def are_mixed(bodies: Sequence[bytes], ledger_at: slice) -> bool:
     return 2 * len({body[ledger_at] for body in first}) > len(first)
 
 
-ALIKE_FROM = 8
-"""Frames of one size at least that are cut at once."""
-
-
+@final
 class FrameSplitter:
     """Cuts the chunks that a socket delivers into frame bodies.
 
@@ -128,15 +125,13 @@ class FrameSplitter:
                 bodies.append(first)
             else:
                 data = self.take_pending()
-        start = _cut_alike(data, self._limit, bodies)
-        add = bodies.append
-        read_length = _read_length
+        start = 0
         limit = self._limit
         size = len(data)
         last = size - LENGTH_SIZE
         needed = LENGTH_SIZE
         while start <= last:
-            (length,) = read_length(data, start)
+            length = int(read_u32_be(data, start))
             if length > limit:
                 self.error = FrameTooLargeError(
                     f"frame of {length} bytes is larger than the limit of {limit} (nettyMaxFrameSizeBytes)"
@@ -147,7 +142,7 @@ class FrameSplitter:
             if end > size:
                 needed = LENGTH_SIZE + length
                 break
-            add(data[body:end])
+            bodies.append(data[body:end])
             start = end
         self._keep(data, start, needed)
         return bodies
@@ -181,30 +176,6 @@ class FrameSplitter:
             self._needed = 0
 
 
-def _cut_alike(data: bytes, limit: int, bodies: list[bytes]) -> int:
-    """Cut data of which all whole frames are of one size, as where entries are; returns where the last of them ends.
-
-    0 if they are not, or are few. By columns: each of the four bytes of a length must be the same in all.
-    """
-    if len(data) < LENGTH_SIZE:
-        return 0
-    length = int.from_bytes(data[:LENGTH_SIZE], "big")
-    size = LENGTH_SIZE + length
-    count = len(data) // size
-    if count < ALIKE_FROM or length > limit:
-        return 0
-    end = count * size
-    if any(data[at:end:size].count(data[at]) != count for at in range(LENGTH_SIZE)):
-        return 0
-    bodies += [body for (body,) in _body_of(length).iter_unpack(memoryview(data)[:end])]
-    return end
-
-
-@lru_cache(maxsize=256)
-def _body_of(length: int) -> Struct:
-    return Struct(f"{LENGTH_SIZE}x{length}s")
-
-
 Acks = list[tuple[int, int]]
 """Ledger and entry ids of adds that succeeded."""
 
@@ -213,6 +184,7 @@ PackedAcks = Any
 others of its kind and compared with them; read by the stream's `unpack`."""
 
 
+@mypyc_attr(native_class=False)
 class ResponseStream(ABC):
     """What a bookie sends to a client: acknowledgements of adds, taken out by the hundred, and the rest in frames.
 

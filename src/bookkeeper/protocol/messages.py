@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum, IntFlag
 from itertools import repeat
+from typing import Final
 
 
 class Status(IntEnum):
@@ -56,10 +57,10 @@ class Flags(IntFlag):
     """v3 only; outside the 16 flag bits of a v2 packet."""
 
 
-V2 = 2
-V3 = 3
+V2: Final = 2
+V3: Final = 3
 
-HIGH_PRIORITY = 100
+HIGH_PRIORITY: Final = 100
 """The v3 priority that Java clients send; a bookie tests `> 0` only."""
 
 

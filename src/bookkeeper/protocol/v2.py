@@ -36,7 +36,7 @@ import re
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import lru_cache
+from functools import cache, lru_cache
 from itertools import takewhile
 from struct import Struct
 
@@ -44,7 +44,8 @@ from ..errors import ProtocolError
 from ..types import MASTER_KEY_LENGTH
 from . import entry as packaged
 from .auth import decode_auth_message, encode_auth_message
-from .digest import JOIN_BELOW, Digest
+from .checked_entries import JOIN_BELOW
+from .digest import Digest
 from .entry import HEADER, HEADER_SIZE
 from .frames import PackedAcks, ResponseStream, are_mixed, begin_alike, frame
 from .messages import (
@@ -121,7 +122,7 @@ def encode_request(message: Request) -> bytes:
     version = message.version
     if isinstance(message, AddRequest):
         _refuse(message.write_flags != 0, "write flags")
-        key = _checked_key(message.master_key)
+        key = checked_key(message.master_key)
         return frame(_encode_header(version, OP_ADD, message.flags) + key + message.entry)
     if isinstance(message, ReadRequest):
         _refuse(message.previous_lac is not None or message.timeout_ms is not None, "a long poll")
@@ -181,6 +182,12 @@ def encode_response(message: Response) -> bytes:
         _refuse(message.status != Status.EOK, "a failed AUTH: the connection is closed instead")
         return frame(_encode_header(message.version, OP_AUTH, 0) + encode_auth_message(message.plugin, message.payload))
     raise ValueError(f"v2 has no {type(message).__name__}")
+
+
+@cache
+def add_response_prefix(version: int, status: int) -> bytes:
+    """The frame of an add response without its ledger and entry id."""
+    return encode_response(AddResponse(status, 0, 0, version=version))[:-16]
 
 
 def decode_header(body: bytes) -> tuple[int, int, int]:
@@ -244,10 +251,11 @@ def _fencing_key(message: ReadRequest | BatchReadRequest) -> bytes:
         return b""
     if message.master_key is None:
         raise ValueError("a fencing read needs the master key")
-    return _checked_key(message.master_key)
+    return checked_key(message.master_key)
 
 
-def _checked_key(key: bytes) -> bytes:
+def checked_key(key: bytes) -> bytes:
+    """Raises `ValueError` unless v2 can carry this master key."""
     if len(key) != MASTER_KEY_LENGTH:
         raise ValueError(f"a v2 master key has {MASTER_KEY_LENGTH} bytes, not {len(key)}")
     return key
@@ -297,7 +305,7 @@ def add_request_encoder(
     same key and digest share it: one of its own for each of thousands of writers is a dozen objects, which are in no
     cache of the processor any more when the writer has its turn.
     """
-    key = _checked_key(master_key)
+    key = checked_key(master_key)
     pack = Struct(f">II20s{HEADER_SIZE}s{digest.format}").pack
     pack_header = HEADER.pack
     digest_of = digest.sum

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from bookkeeper.errors import DigestMismatchError
 from bookkeeper.protocol import entry as packaged
-from bookkeeper.protocol.digest import CHECKED_TOGETHER, Digest, digest_for, mac_key, master_key
+from bookkeeper.protocol.digest import Digest, digest_for, mac_key, master_key
 from bookkeeper.types import DigestType
 
 from .vectors import ENTRY, LAC_PACKET
@@ -176,35 +176,33 @@ def test_a_damaged_run_gives_its_good_prefix(digest: Digest, payloads: list[byte
     assert damaged is not ends_between
 
 
-@given(DIGESTS, st.integers(0, 1000), st.sampled_from([0, 1, 50, 4095, 4096]), st.integers(1, 6), st.data())
-def test_an_even_run_is_good_exactly_if_the_same_run_is(
-    digest: Digest, first: int, size: int, count: int, data: st.DataObject
-) -> None:
-    body, expected = _batch(digest, first, [bytes([number]) * size for number in range(count)])
+@given(DIGESTS, st.integers(0, 1000), st.lists(st.sampled_from([0, 1, 50, 4095, 4096]), min_size=1), st.data())
+def test_verify_batch_agrees_with_verify_run(digest: Digest, first: int, sizes: list[int], data: st.DataObject) -> None:
+    body, expected = _batch(digest, first, [bytes([number]) * size for number, size in enumerate(sizes)])
     lengths, payloads = [length for _, _, length, _ in expected], [payload for *_, payload in expected]
     for given_as in (body, memoryview(body)):
-        assert digest.verify_even_run(9, first, given_as) == (None if size == 4096 else (lengths, payloads))
-    assert digest.verify_even_run(8, first, body) is None
-    assert digest.verify_even_run(9, first + 1, body) is None
+        assert digest.verify_batch(9, first, given_as) == (lengths, payloads)
+    assert digest.verify_batch(8, first, body) == ([], [])
+    assert digest.verify_batch(9, first + 1, body) == ([], [])
     odd = bytearray(body)
     odd[data.draw(st.integers(0, len(odd) - 1))] ^= data.draw(st.integers(1, 255))
     changed = bytes(odd[: data.draw(st.one_of(st.just(len(odd)), st.integers(0, len(odd))))])
-    verified, damaged = digest.verify_run(9, first, changed)
-    even = digest.verify_even_run(9, first, changed)
-    if even is not None:
-        assert (even, damaged) == (([length for *_, length, _ in verified], [part for *_, part in verified]), False)
+    verified, _ = digest.verify_run(9, first, changed)
+    assert digest.verify_batch(9, first, changed) == ([e[2] for e in verified], [e[3] for e in verified])
 
 
-def test_a_long_even_run_is_checked_to_its_end() -> None:
+def test_a_long_batch_is_verified_up_to_its_first_bad_entry() -> None:
     digest = digest_for(DigestType.CRC32C, b"")
-    count = 2 * CHECKED_TOGETHER + 7
-    body, expected = _batch(digest, 5, [b"%06d" % number for number in range(count)])
-    assert digest.verify_even_run(9, 5, body) == (list(range(count)), [payload for *_, payload in expected])
+    count = 519
+    payloads = [b"%06d" % number for number in range(count)]
+    body, _ = _batch(digest, 5, payloads)
+    assert digest.verify_batch(9, 5, body) == (list(range(count)), payloads)
     pitch = len(body) // count
-    for bad in (0, CHECKED_TOGETHER - 1, CHECKED_TOGETHER, count - 1):
-        assert digest.verify_even_run(9, 5, body[: (bad + 1) * pitch - 1] + b"!" + body[(bad + 1) * pitch :]) is None
+    for bad in (0, 256, count - 1):
+        damaged = body[: (bad + 1) * pitch - 1] + b"!" + body[(bad + 1) * pitch :]
+        assert digest.verify_batch(9, 5, damaged) == (list(range(bad)), payloads[:bad])
     swapped = body[pitch : 2 * pitch] + body[:pitch] + body[2 * pitch :]
-    assert digest.verify_even_run(9, 5, swapped) is None
+    assert digest.verify_batch(9, 5, swapped) == ([], [])
 
 
 @given(DIGESTS, st.lists(st.sampled_from([0, 1, 50, 4095, 4096, 5000]), min_size=1, max_size=8), st.data())
@@ -213,7 +211,7 @@ def test_a_row_is_good_exactly_if_each_of_its_entries_is(digest: Digest, sizes: 
     entry_ids = tuple(range(first, first + step * len(sizes), step))
     payloads = [bytes([number]) * size for number, size in enumerate(sizes)]
     entries = [digest.package(9, i, i - 1, i * 7, payload) for i, payload in zip(entry_ids, payloads, strict=True)]
-    assert digest.verify_row(9, entry_ids, entries) == (tuple(i * 7 for i in entry_ids), payloads)
+    assert digest.verify_row(9, entry_ids, entries) == ([i * 7 for i in entry_ids], payloads)
     assert digest.verify_row(8, entry_ids, entries) is None
     assert digest.verify_row(9, (*entry_ids[:-1], entry_ids[-1] + 1), entries) is None
     which = data.draw(st.integers(0, len(entries) - 1))

@@ -15,7 +15,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from struct import Struct
 
-from ..digest import JOIN_BELOW, Digest
+from ..checked_entries import JOIN_BELOW
+from ..digest import Digest
 from ..entry import HEADER, HEADER_SIZE
 from ..messages import Flags
 from ..protobuf import BITS, BYTES, LAST, MASK, MORE, ONE_BYTE, VARINT, tag, unvarint, varint

@@ -1,6 +1,6 @@
 """Protocol version 3: protobuf messages (spec wire-protocol §3; the fields are in `protocol.schema`).
 
-This module handles any message; the data path is in `adds`, `acks` (a client's acknowledgements) and `reads`.
+This module handles any message; the data path is in `protocol.codec`.
 
 A message without a required field is broken, but asking protobuf whether it is complete costs as much as parsing. Reads
 are known to be complete when no required field reads as its default; only otherwise the question is asked.
@@ -20,16 +20,10 @@ from ..auth import plugin_name
 from ..frames import frame
 from ..messages import Operation, Status
 from ..protobuf import varint
-from ..schema import UNSET, UNSET_INT64, UNSET_STATUS, VERSION_THREE
+from ..schema import ADD_RECOVERY_ADD, UNSET, UNSET_INT64, UNSET_STATUS, VERSION_THREE
 from ..schema import Request as WireRequest
 from ..schema import Response as WireResponse
-from .acks import encode_add_response
-from .adds import AddRequestEncoder, txn_token
 from .flags import ADD_FLAGS, READ_FLAGS, priority_flag, priority_of, read_flag
-from .reads import (
-    READ_HEADER,
-    READ_TAG,
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,7 +73,7 @@ _REQUESTS = (
         Operation.ADD_ENTRY,
         m.AddRequest,
         "addRequest",
-        (_LEDGER, _ENTRY, ("entry", "body"), _KEY, ("write_flags", "writeFlags")),
+        (_LEDGER, _ENTRY, ("entry", "body"), _KEY),
     ),
     _Form(Operation.AUTH, m.AuthRequest, "authRequest", _AUTH),
     _Form(Operation.WRITE_LAC, m.WriteLacRequest, "writeLacRequest", (_LEDGER, ("lac", "lac"), _KEY, _BODY)),
@@ -163,6 +157,7 @@ def decode_request(body: bytes) -> m.Request:
         values["flags"] = READ_FLAGS[inner.flag] | priority_flag(header.priority)
     elif form.message is m.AddRequest:
         values["flags"] = ADD_FLAGS[inner.flag] | priority_flag(header.priority)
+        values["write_flags"] = inner.writeFlags
     message: m.Request = form.message(txn_id=header.txnId, priority=header.priority, version=header.version, **values)
     return message
 
@@ -173,11 +168,6 @@ def encode_request(message: m.Request) -> bytes:
     Priority is `message.priority`, else that which `Flags.HIGH_PRIORITY` stands for. Raises `ValueError` for what v3
     cannot say.
     """
-    if isinstance(message, m.AddRequest):
-        encoder = AddRequestEncoder(
-            message.ledger_id, message.master_key, message.flags, message.write_flags, message.priority
-        )
-        return encoder.encode(txn_token(message.txn_id), message.entry_id, message.entry)
     if isinstance(message, m.BatchReadRequest):
         raise ValueError("v3 has no batch read")
     wire = WireRequest()
@@ -193,6 +183,12 @@ def encode_request(message: m.Request) -> bytes:
             priority = priority or priority_of(message.flags)
             if flag := read_flag(message.flags):
                 inner.flag = flag
+        elif isinstance(message, m.AddRequest):
+            priority = priority or priority_of(message.flags)
+            if message.write_flags:
+                inner.writeFlags = message.write_flags
+            if message.flags & m.Flags.RECOVERY_ADD:
+                inner.flag = ADD_RECOVERY_ADD
     _write_header(wire.header, VERSION_THREE, operation, message.txn_id, priority)
     return frame(wire.SerializeToString())
 
@@ -238,8 +234,6 @@ def encode_response(message: m.Response) -> bytes:
     """
     if isinstance(message, m.ReadResponse):
         return _encode_read_response(message)
-    if isinstance(message, m.AddResponse):
-        return encode_add_response(message.txn_id, message.ledger_id, message.entry_id, message.status)
     if isinstance(message, m.BatchReadResponse):
         raise ValueError("v3 has no batch read")
     wire = WireResponse(status=message.status)
@@ -288,6 +282,8 @@ def _write_header(header: Any, version: int, operation: int, txn_id: int, priori
 
 
 _READ_ENTRY = int(Operation.READ_ENTRY)
+_READ_HEADER = b"\x08\x03\x10\x01\x18"  # version 3, READ_ENTRY, and the tag of the txn id
+_READ_TAG = b"\xa2\x06"
 _pack_length = Struct(">I").pack
 
 
@@ -358,7 +354,7 @@ def _encode_read_response(message: m.ReadResponse) -> bytes:
         after += b"\x28" + varint(message.max_lac)
     if message.lac_update_timestamp is not None:
         after += b"\x30" + varint(message.lac_update_timestamp)
-    header = b"\x0a" + varint(len(READ_HEADER) + len(token)) + READ_HEADER + token + b"\x10" + code + READ_TAG
+    header = b"\x0a" + varint(len(_READ_HEADER) + len(token)) + _READ_HEADER + token + b"\x10" + code + _READ_TAG
     inner_size = len(before) + len(entry) + len(after)
     header += varint(inner_size)
     return b"".join((_pack_length(len(header) + inner_size), header, before, entry, after))

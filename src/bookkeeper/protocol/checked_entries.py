@@ -1,0 +1,94 @@
+"""The per-entry loops behind `Digest`: packaging and bulk verification. The entry layout is described in `entry`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, final
+
+from librt.strings import BytesWriter, read_i32_be, read_i64_be, read_u32_be, write_i64_be, write_u32_be
+from mypy_extensions import i64
+
+JOIN_BELOW: Final = 4096
+"""A smaller payload is joined to its header and digested in one call; a larger one is not copied for that."""
+
+_HEADER_SIZE: Final = 32
+
+
+@final
+class EntryChecker:
+    """Applies one digest of `size` bytes. Its functions return either bytes or an integer of 4 or 8 bytes."""
+
+    def __init__(
+        self, size: int, of_joined: Callable[[bytes], int | bytes], of_pieces: Callable[[bytes, bytes], int | bytes]
+    ) -> None:
+        self._size = size
+        self._of_joined = of_joined
+        self._of_pieces = of_pieces
+
+    def _digest(self, header: bytes, payload: bytes) -> int | bytes:
+        return self._of_joined(header + payload) if len(payload) < JOIN_BELOW else self._of_pieces(header, payload)
+
+    def head(self, ledger_id: i64, entry_id: i64, lac: i64, length: i64, payload: bytes) -> bytes:
+        """The header and digest that precede `payload` in a packaged entry."""
+        out = BytesWriter()
+        write_i64_be(out, ledger_id)
+        write_i64_be(out, entry_id)
+        write_i64_be(out, lac)
+        write_i64_be(out, length)
+        digest = self._digest(out.getvalue(), payload)
+        if isinstance(digest, bytes):
+            out.write(digest)
+        elif self._size == 4:
+            write_u32_be(out, digest)
+        else:
+            write_i64_be(out, digest)
+        return out.getvalue()
+
+    def _payload(self, ledger_id: int, entry_id: int, data: bytes, start: int, end: int) -> bytes | None:
+        """The payload of the entry `data[start:end]`; None unless its size, ids and digest are right."""
+        digest_at = start + _HEADER_SIZE
+        payload_at = digest_at + self._size
+        if not payload_at <= end <= len(data):
+            return None
+        if int(read_i64_be(data, start)) != ledger_id or int(read_i64_be(data, start + 8)) != entry_id:
+            return None
+        payload = data[payload_at:end]
+        digest = self._digest(data[start:digest_at], payload)
+        if isinstance(digest, bytes):
+            matches = digest == data[digest_at:payload_at]
+        elif self._size == 4:
+            matches = digest == int(read_u32_be(data, digest_at))
+        else:
+            matches = digest == int(read_i64_be(data, digest_at))
+        return payload if matches else None
+
+    def verify_all(
+        self, ledger_id: int, entry_ids: list[int], entries: list[bytes]
+    ) -> tuple[list[int], list[bytes]] | None:
+        """Ledger lengths and payloads of these entries; None if one is bad or missing."""
+        if len(entry_ids) != len(entries):
+            return None
+        lengths: list[int] = []
+        payloads: list[bytes] = []
+        for i, entry in enumerate(entries):
+            payload = self._payload(ledger_id, entry_ids[i], entry, 0, len(entry))
+            if payload is None:
+                return None
+            lengths.append(read_i64_be(entry, 24))
+            payloads.append(payload)
+        return lengths, payloads
+
+    def verify_batch(self, ledger_id: int, first_entry_id: int, body: bytes) -> tuple[list[int], list[bytes]]:
+        """Ledger lengths and payloads of consecutive size-prefixed entries, up to the first bad one."""
+        lengths: list[int] = []
+        payloads: list[bytes] = []
+        end = 0
+        while end + 4 <= len(body):
+            start = end + 4
+            end = start + int(read_i32_be(body, end))
+            payload = self._payload(ledger_id, first_entry_id + len(payloads), body, start, end)
+            if payload is None:
+                break
+            lengths.append(read_i64_be(body, start + 24))
+            payloads.append(payload)
+        return lengths, payloads
