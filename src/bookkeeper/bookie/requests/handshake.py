@@ -79,7 +79,8 @@ class Handshakes:
             handshake.transport.abort()
             return
         if self.pending >= self.limit:
-            oldest = next(iter(max(self._by_host.values(), key=len)))
+            busiest = max(self._by_host.values(), key=len)
+            oldest = next(iter(busiest))
             oldest.report("too many handshakes are in progress (maxPendingHandshakes)")
             self._end(oldest)
         task = self._tasks.spawn(handshake.run(), name="handshake")
