@@ -1,9 +1,10 @@
 """What the wire formats cost: microseconds of CPU for one operation.
 
-    python bench/protocol.py [--size 100] [--count 2000] [--rounds 15] [--ledgers 1] [--json]
+    python bench/protocol.py [--size 100] [--count 2000] [--rounds 15] [--ledgers 1] [--uneven] [--json]
 
 Each stage handles `count` entries of `size` payload bytes; the best of all rounds counts, because a busy machine can
-only make a round slower. `--ledgers` spreads the adds over so many ledgers, one after the other.
+only make a round slower. `--ledgers` spreads the adds over so many ledgers, one after the other. `--uneven` gives
+the ledgers different ages and varies the sizes by half.
 """
 
 from __future__ import annotations
@@ -11,14 +12,14 @@ from __future__ import annotations
 import argparse
 import gc
 import json
+import random
 import time
 from collections.abc import Callable, Iterator
 
-from bookkeeper.protocol import v2, v3
+from bookkeeper.protocol import codec
 from bookkeeper.protocol.digest import digest_for, master_key
 from bookkeeper.protocol.frames import FrameSplitter
-from bookkeeper.protocol.messages import V2, V3, ReadRun
-from bookkeeper.protocol.protobuf import varints
+from bookkeeper.protocol.messages import V2, V3
 from bookkeeper.types import DigestType
 
 Stage = tuple[str, Callable[[], object]]
@@ -28,14 +29,16 @@ FIRST_TXN = 100_000
 KEY = master_key(b"")
 
 
-def stages(size: int, count: int, ledgers: int) -> Iterator[Stage]:
+def stages(size: int, count: int, ledgers: int, uneven: bool = False) -> Iterator[Stage]:
     """Name and work of each stage, in the order in which an entry meets them."""
-    ids = [(FIRST_LEDGER + n % ledgers, FIRST_ENTRY + n // ledgers) for n in range(count)]
+    rng = random.Random(1)
+    ages = [rng.getrandbits(rng.randint(1, 28)) if uneven else FIRST_ENTRY for _ in range(ledgers)]
+    sizes = [rng.randint(size // 2, size * 3 // 2) if uneven else size for _ in range(count)]
+    adds = [(FIRST_LEDGER + n % ledgers, ages[n % ledgers] + n // ledgers, bytes(sizes[n])) for n in range(count)]
     yield from _digest_stages(size, count)
-    digest = digest_for(DigestType.CRC32C, b"")
-    entries = [digest.package(ledger, entry, entry - 1, size, bytes(size)) for ledger, entry in ids]
-    yield from _v2_stages(ids, entries)
-    yield from _v3_stages(ids, entries)
+    for version in (V2, V3):
+        for name, work in _codec_stages(version, adds):
+            yield f"v{version} {name}", work
 
 
 def _digest_stages(size: int, count: int) -> Iterator[Stage]:
@@ -45,77 +48,49 @@ def _digest_stages(size: int, count: int) -> Iterator[Stage]:
         digest = digest_for(kind, b"")
         entries = [digest.package(FIRST_LEDGER, n, n - 1, n * size, payload) for n in numbers]
         body = b"".join(len(entry).to_bytes(4, "big") + entry for entry in entries)
-        package, verify, verify_run = digest.package, digest.verify, digest.verify_run
+        package, verify, verify_batch = digest.package, digest.verify, digest.verify_batch
         yield f"{kind.name}: package", lambda: [package(FIRST_LEDGER, n, n - 1, n * size, payload) for n in numbers]  # noqa: B023
         yield f"{kind.name}: verify", lambda: [verify(FIRST_LEDGER, n, entries[n]) for n in numbers]  # noqa: B023
-        yield f"{kind.name}: verify in a run", lambda: verify_run(FIRST_LEDGER, 0, body)  # noqa: B023
+        yield f"{kind.name}: verify in a batch", lambda: verify_batch(FIRST_LEDGER, 0, body)  # noqa: B023
 
 
-def _v2_stages(ids: list[tuple[int, int]], entries: list[bytes]) -> Iterator[Stage]:
-    frames = [v2.encode_add_request(KEY, entry) for entry in entries]
-    stream = b"".join(frames)
-    bodies = FrameSplitter().feed(stream)
-    runs, _ = v2.decode_add_runs(bodies)
-    acks = b"".join(map(v2.encode_add_responses, runs))
-    read_ids = range(FIRST_ENTRY, FIRST_ENTRY + len(ids))
-    read_bodies = FrameSplitter().feed(v2.encode_read_requests(FIRST_LEDGER, read_ids))
-    read_run = ReadRun(FIRST_LEDGER, V2, list(read_ids))
-    yield "v2 client: encode add", lambda: [v2.encode_add_request(KEY, entry) for entry in entries]
-    yield "v2 bookie: split into frames", lambda: FrameSplitter().feed(stream)
-    yield "v2 bookie: decode adds in runs", lambda: v2.decode_add_runs(bodies)
-    yield "v2 bookie: decode adds one by one", lambda: [v2.decode_request(body) for body in bodies]
-    yield "v2 bookie: encode acks", lambda: [v2.encode_add_responses(run) for run in runs]
-    yield "v2 client: split and decode acks", lambda: [*v2.Responses.unpack(v2.Responses().feed(acks)[0])]
-    yield "v2 client: encode reads", lambda: v2.encode_read_requests(FIRST_LEDGER, read_ids)
-    yield "v2 bookie: decode reads", lambda: v2.decode_read_run(read_bodies, 0, len(ids))
-    yield "v2 bookie: encode answers", lambda: v2.encode_read_responses(read_run, entries)
-
-
-def _v3_stages(ids: list[tuple[int, int]], entries: list[bytes]) -> Iterator[Stage]:
-    encoders = {ledger: v3.AddRequestEncoder(ledger, KEY) for ledger, _ in ids}
+def _codec_stages(version: int, adds: list[tuple[int, int, bytes]]) -> Iterator[Stage]:
+    encode = codec.AddEncoder(version, KEY, digest_for(DigestType.CRC32C, b"")).encode
+    split, count = FrameSplitter().feed, len(adds)
 
     def encode_adds() -> list[bytes]:
-        return [
-            encoders[ledger].encode(v3.txn_token(txn_id), entry_id, entry)
-            for txn_id, ((ledger, entry_id), entry) in enumerate(zip(ids, entries, strict=True), FIRST_TXN)
-        ]
+        return [encode(ledger_id, entry_id, entry_id - 1, 1000, payload) for ledger_id, entry_id, payload in adds]
 
-    stream = b"".join(encode_adds())
-    bodies = FrameSplitter().feed(stream)
-    runs, _ = v3.decode_add_runs(bodies)
-    acks = b"".join(map(v3.encode_add_responses, runs))
-    ack_bodies = FrameSplitter().feed(acks)
-    read_ids = range(FIRST_ENTRY, FIRST_ENTRY + len(ids))
-    tokens = [v3.txn_token(txn_id) for txn_id in range(FIRST_TXN, FIRST_TXN + len(ids))]
-    read_bodies = FrameSplitter().feed(v3.encode_read_requests(FIRST_LEDGER, varints(read_ids), tokens))
-    read_run = ReadRun(FIRST_LEDGER, V3, list(read_ids), tokens)
-    answers = FrameSplitter().feed(v3.encode_read_responses(read_run, entries, FIRST_ENTRY))
-    decode_answer = v3.ReadAnswers().decode
-    yield "v3 client: encode add", encode_adds
-    yield "v3 bookie: split into frames", lambda: FrameSplitter().feed(stream)
-    yield "v3 bookie: decode adds in runs", lambda: v3.decode_add_runs(bodies)
-    yield "v3 bookie: decode adds one by one", lambda: [v3.decode_request(body) for body in bodies]
-    yield "v3 bookie: encode acks", lambda: [v3.encode_add_responses(run) for run in runs]
-    yield "v3 client: split and decode acks", lambda: v3.Responses().feed(acks)
-    yield "v3 client: decode acks one by one", lambda: [v3.decode_response(body) for body in ack_bodies]
-    yield "v3 client: encode reads", lambda: v3.encode_read_requests(FIRST_LEDGER, varints(read_ids), tokens)
-    yield "v3 bookie: decode reads", lambda: v3.decode_read_run(read_bodies, 0, len(ids))
-    yield "v3 bookie: decode reads one by one", lambda: [v3.decode_request(body) for body in read_bodies]
-    yield "v3 bookie: encode answers", lambda: v3.encode_read_responses(read_run, entries, FIRST_ENTRY)
-    yield "v3 client: decode answers", lambda: [decode_answer(body) for body in answers]
-    yield "v3 client: decode answers one by one", lambda: [v3.decode_response(body) for body in answers]
+    requests = b"".join(encode_adds())
+    batch = codec.decode_adds(split(requests), 0, count)
+    assert batch is not None
+    assert len(batch) == count
+    acks = codec.encode_add_responses(batch)
+    read_requests = codec.encode_read_requests(version, FIRST_LEDGER, batch.entry_ids, FIRST_TXN)
+    reads = codec.decode_reads(split(read_requests), 0, count)
+    assert reads is not None
+    assert len(reads) == count
+    responses = codec.encode_read_responses(reads, batch.entries, FIRST_ENTRY)
+    yield "client: package and encode adds", encode_adds
+    yield "bookie: decode adds", lambda: codec.decode_adds(split(requests), 0, count)
+    yield "bookie: encode acks", lambda: codec.encode_add_responses(batch)
+    yield "client: decode acks", lambda: codec.split_acks(version, split(acks))
+    yield "client: encode reads", lambda: codec.encode_read_requests(version, FIRST_LEDGER, batch.entry_ids, FIRST_TXN)
+    yield "bookie: decode reads", lambda: codec.decode_reads(split(read_requests), 0, count)
+    yield "bookie: encode read responses", lambda: codec.encode_read_responses(reads, batch.entries, FIRST_ENTRY)
+    yield "client: decode read responses", lambda: codec.decode_read_responses(version, split(responses), 0)
 
 
-def measure(size: int, count: int, rounds: int, ledgers: int) -> dict[str, float]:
+def measure(size: int, count: int, rounds: int, ledgers: int, uneven: bool = False) -> dict[str, float]:
     """Microseconds for one entry in each stage."""
     costs = {}
-    for name, work in stages(size, count, ledgers):
+    for name, work in stages(size, count, ledgers, uneven):
         best = float("inf")
         for _ in range(rounds):
             gc.collect()
-            started = time.perf_counter()
+            started = time.process_time()
             work()
-            best = min(best, time.perf_counter() - started)
+            best = min(best, time.process_time() - started)
         costs[name] = round(best / count * 1e6, 3)
     return costs
 
@@ -126,11 +101,12 @@ def main() -> None:
     parser.add_argument("--count", type=int, default=2000, help="entries in a round")
     parser.add_argument("--rounds", type=int, default=15)
     parser.add_argument("--ledgers", type=int, default=1)
+    parser.add_argument("--uneven", action="store_true", help="vary ids and sizes")
     parser.add_argument("--json", action="store_true", help="print one JSON object")
     arguments = parser.parse_args()
-    costs = measure(arguments.size, arguments.count, arguments.rounds, arguments.ledgers)
+    costs = measure(arguments.size, arguments.count, arguments.rounds, arguments.ledgers, arguments.uneven)
     if arguments.json:
-        print(json.dumps({"unit": "us", **vars(arguments), "costs": costs}))
+        print(json.dumps({"unit": "us", "compiled": codec.COMPILED, **vars(arguments), "costs": costs}))
         return
     for name, cost in costs.items():
         print(f"{name:36} {cost:8.3f} us")

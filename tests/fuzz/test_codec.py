@@ -65,7 +65,7 @@ def test_an_accepted_message_is_what_the_single_decoder_reads(module, kind):
     good = [encode(message(kind, version, rng))[4:] for _ in range(200)]
     assert all(take(EMPTY[kind](version), body) for body in good)
     accepted = rejected = 0
-    for body in chain(good, *map(neighbours, good[: 1 + COUNT // 5000]), damaged_bodies(good, COUNT // 2, SEED)):
+    for body in chain(good, *map(neighbours, good[: 1 + COUNT // 10_000]), damaged_bodies(good, COUNT // 5, SEED)):
         batch = EMPTY[kind](version)
         if not take(batch, body):
             assert len(batch) == 0

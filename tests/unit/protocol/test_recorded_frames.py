@@ -7,13 +7,11 @@ from types import ModuleType
 import pytest
 
 from bookkeeper.protocol import v2, v3
+from bookkeeper.protocol.codec import split_acks
 from bookkeeper.protocol.digest import digest_for
 from bookkeeper.protocol.frames import FrameSplitter, version_of
 from bookkeeper.protocol.messages import (
-    AddRequest,
-    AddResponse,
     HeaderOnlyResponse,
-    ReadRequest,
     ReadResponse,
     UnsupportedRequest,
 )
@@ -38,51 +36,15 @@ def test_a_recorded_frame_is_encoded_back_to_the_same_bytes(codec: ModuleType, i
 
 
 @pytest.mark.parametrize("version", [2, 3])
-def test_the_bulk_forms_agree_with_the_single_ones(version: int) -> None:
-    codec = CODECS[version]
-    for item in recorded(version):
-        if item.is_request:
-            message = codec.decode_request(item.body)
-            runs, taken = codec.decode_add_runs([item.body])
-            assert taken == isinstance(message, AddRequest)
-            for run in runs:
-                assert (run.ledger_id, run.master_key, run.flags, run.write_flags) == (
-                    message.ledger_id,
-                    message.master_key,
-                    message.flags,
-                    message.write_flags,
-                )
-                assert run.entry_ids == [message.entry_id]
-                assert run.entries == [message.entry]
-            plain_read = isinstance(message, ReadRequest) and not message.flags and message.entry_id >= 0
-            read_run = codec.decode_read_run([item.body], 0, 1)
-            assert (read_run is not None) == plain_read
-            if read_run is not None:
-                assert (read_run.ledger_id, read_run.entry_ids) == (message.ledger_id, [message.entry_id])
-        else:
-            response = codec.decode_response(item.body)
-            if codec is v3:
-                is_entry = isinstance(response, ReadResponse) and not response.status and response.entry is not None
-                usual = is_entry and response.entry_id >= 0 and response.lac_update_timestamp is None
-                assert (v3.ReadAnswers().decode(item.body) is not None) == usual
-            packed, bodies = codec.Responses().feed(item.frame)
-            acks = [*codec.Responses.unpack(packed)]
-            if isinstance(response, AddResponse) and response.status == 0:
-                assert (acks, bodies) == ([(response.ledger_id, response.entry_id)], [])
-            else:
-                assert (acks, bodies) == ([], [item.body])
-
-
-@pytest.mark.parametrize("version", [2, 3])
 def test_a_recorded_tour_goes_through_the_client_splitter_whole(version: int) -> None:
     frames = [item.frame for item in recorded(version) if not item.is_request]
     stream = b"".join(frames)
     for step in (1, 7, 28, 100, len(stream)):
-        splitter = CODECS[version].Responses()
+        splitter = FrameSplitter()
         acks = bodies = 0
         for at in range(0, len(stream), step):
-            some_acks, some_bodies = splitter.feed(stream[at : at + step])
-            acks += len([*splitter.unpack(some_acks)])
+            some_acks, some_bodies = split_acks(version, splitter.feed(stream[at : at + step]))
+            acks += len(some_acks)
             bodies += len(some_bodies)
         assert acks + bodies == len(frames)
         assert acks > 0

@@ -1,23 +1,14 @@
 from __future__ import annotations
 
-import itertools
-import struct
-from dataclasses import replace
-from itertools import takewhile
-
 import pytest
 from hypothesis import given
-from hypothesis import strategies as st
 
 from bookkeeper.errors import ProtocolError
-from bookkeeper.protocol import v2
-from bookkeeper.protocol.digest import digest_for, master_key
+from bookkeeper.protocol import codec, v2
 from bookkeeper.protocol.frames import frame
 from bookkeeper.protocol.messages import (
-    V2,
     AddRequest,
     AddResponse,
-    AddRun,
     AuthRequest,
     AuthResponse,
     BatchReadRequest,
@@ -27,13 +18,11 @@ from bookkeeper.protocol.messages import (
     HeaderOnlyResponse,
     ReadRequest,
     ReadResponse,
-    ReadRun,
     Request,
     Response,
     Status,
 )
-from bookkeeper.types import DigestType
-from tests.support.wire import damaged_bodies, entries, recorded, v2_requests, v2_responses
+from tests.support.wire import damaged_bodies, recorded, v2_requests, v2_responses
 
 from .vectors import ENTRY, ENTRY_6, KEY, LEDGER, bytes_of
 
@@ -175,99 +164,6 @@ def test_a_failed_auth_has_no_v2_answer() -> None:
         v2.encode_response(HeaderOnlyResponse(Status.EUA, 1, txn_id=1))
 
 
-# --- the data path ---------------------------------------------------------------------------------------------
-
-
-@given(entries(), st.binary(min_size=20, max_size=20), st.sampled_from([0, 2, 4, 6]))
-def test_an_add_written_fast_is_the_add_written_slowly(entry: bytes, key: bytes, flags: int) -> None:
-    body = v2.encode_add_request(key, entry, flags)[4:]
-    request = v2.decode_request(body)
-    assert isinstance(request, AddRequest)
-    assert (request.entry, request.master_key, request.flags) == (entry, key, flags)
-    assert v2.encode_request(request)[4:] == body
-
-
-def _entry(ledger_id: int, entry_id: int, rest: bytes = bytes(16)) -> bytes:
-    return ledger_id.to_bytes(8, "big", signed=True) + entry_id.to_bytes(8, "big", signed=True) + rest
-
-
-def test_adds_are_grouped_by_ledger_key_and_flags_in_order() -> None:
-    other = bytes(20)
-    adds = [(KEY, 7, 0, 0), (KEY, 8, 0, 0), (KEY, 7, 1, 0), (other, 7, 2, 0), (KEY, 8, 1, 0), (KEY, 7, 1, 6)]
-    bodies = [v2.encode_add_request(key, _entry(ledger, entry), flags)[4:] for key, ledger, entry, flags in adds]
-    runs, taken = v2.decode_add_runs(bodies)
-    assert taken == len(bodies)
-    assert [(run.master_key, run.ledger_id, run.flags, run.entry_ids) for run in runs] == [
-        (KEY, 7, 0, [0, 1]),
-        (KEY, 8, 0, [0, 1]),
-        (other, 7, 0, [2]),
-        (KEY, 7, 6, [1]),
-    ]
-    assert runs[0].entries == [_entry(7, 0), _entry(7, 1)]
-
-
-@pytest.mark.parametrize(
-    "odd",
-    [
-        "02020000 0000000000001234 0000000000000005",
-        "01010000 K E",
-        "03010000 K E",
-        "00000001 K E",
-        "02010000 K 0000000000001234 0000000000000005",
-        "02010000 K 0000000000001234 ffffffffffffffff 0000000000000000",
-        "02010000 K ffffffffffffffff 0000000000000001 0000000000000000",
-        "",
-    ],
-)
-def test_a_run_ends_at_whatever_needs_a_closer_look(odd: str) -> None:
-    good = v2.encode_add_request(KEY, ENTRY)[4:]
-    runs, taken = v2.decode_add_runs([good, good, bytes_of(odd), good])
-    assert taken == 2
-    assert [run.entry_ids for run in runs] == [[5, 5]]
-    assert v2.decode_add_runs([good, good, bytes_of(odd), good], 2) == ([], 2)
-    assert v2.decode_add_runs([good, good, bytes_of(odd), good], 3)[1] == 4
-
-
-@given(st.lists(st.integers(0, 2**63 - 1), min_size=1, max_size=20), st.sampled_from([Status.EOK, Status.EFENCED]))
-def test_a_run_is_answered_as_its_adds_would_be(entry_ids: list[int], status: Status) -> None:
-    bodies = [v2.encode_add_request(KEY, _entry(LEDGER, entry_id))[4:] for entry_id in entry_ids]
-    (run,), _ = v2.decode_add_runs(bodies)
-    expected = b"".join(v2.encode_response(AddResponse(status, LEDGER, entry_id)) for entry_id in entry_ids)
-    assert v2.encode_add_responses(run, status) == expected
-
-
-@given(st.lists(v2_responses, max_size=30), st.lists(st.integers(0, 3000), max_size=10), st.integers(0, 5))
-def test_a_client_gets_every_response_once_however_the_stream_is_cut(
-    responses: list[Response], cuts: list[int], repeat: int
-) -> None:
-    acks = [AddResponse(Status.EOK, LEDGER, entry_id) for entry_id in range(repeat)]
-    sent = [*acks, *responses, *acks]
-    stream = b"".join(map(v2.encode_response, sent))
-    bounds = sorted({0, *(min(cut, len(stream)) for cut in cuts), len(stream)})
-    splitter = v2.Responses()
-    got: list[Response] = []
-    for start, end in itertools.pairwise(bounds):
-        some, bodies = splitter.feed(stream[start:end])
-        got += [AddResponse(Status.EOK, ledger_id, entry_id) for ledger_id, entry_id in v2.Responses.unpack(some)]
-        got += [_with_bytes(v2.decode_response(body)) for body in bodies]
-    assert sorted(map(repr, got)) == sorted(map(repr, sent))
-
-
-def _with_bytes(response: Response) -> Response:
-    """The same, its body no view."""
-    return replace(response, body=bytes(response.body)) if isinstance(response, BatchReadResponse) else response
-
-
-def test_a_broken_response_stream_is_reported_after_what_was_good() -> None:
-    ack = v2.encode_response(AddResponse(Status.EOK, LEDGER, 5))
-    splitter = v2.Responses(1000)
-    acks, bodies = splitter.feed(ack + b"\xff\xff\xff\xff")
-    assert ([*v2.Responses.unpack(acks)], bodies) == ([(LEDGER, 5)], [])
-    assert splitter.error is not None
-    with pytest.raises(ProtocolError):
-        splitter.feed(ack)
-
-
 def test_damaged_frames_raise_protocol_errors_and_nothing_else() -> None:
     bodies = [item.body for item in recorded(2)]
     for body in damaged_bodies(bodies, 5_000, seed=1):
@@ -276,58 +172,7 @@ def test_damaged_frames_raise_protocol_errors_and_nothing_else() -> None:
                 decode(body)
             except ProtocolError:
                 continue
-        v2.decode_add_runs([body])
-
-
-@given(
-    st.sampled_from(list(DigestType)),
-    st.integers(0, 2**62),
-    st.integers(-1, 2**62),
-    st.binary(max_size=100) | st.just(bytes(5000)),
-    st.sampled_from([0, int(Flags.RECOVERY_ADD | Flags.HIGH_PRIORITY)]),
-)
-def test_the_fused_add_encoder_writes_what_the_two_steps_write(
-    kind: DigestType, entry_id: int, lac: int, payload: bytes, flags: int
-) -> None:
-    digest = digest_for(kind, b"pw")
-    key = master_key(b"pw")
-    encode = v2.add_request_encoder(key, digest, flags)
-    packaged = digest.package(77, entry_id, lac, 1000, payload)
-    assert encode(77, entry_id, lac, 1000, payload) == v2.encode_add_request(key, packaged, flags)
-
-
-@given(
-    st.lists(st.tuples(st.sampled_from([0, 7, 2**63 - 1]), st.integers(0, 2**63 - 1)), min_size=1), st.integers(0, 3)
-)
-def test_a_run_is_the_plain_reads_of_one_ledger_that_stand_together(reads: list[tuple[int, int]], start: int) -> None:
-    start = min(start, len(reads) - 1)
-    plain = [v2.encode_request(ReadRequest(*ids))[4:] for ids in reads]
-    expected = list(takewhile(lambda ids: ids[0] == reads[start][0], reads[start:]))
-    others = [
-        v2.encode_request(ReadRequest(1, -1))[4:],
-        v2.encode_request(ReadRequest(-1, 2))[4:],
-        v2.encode_request(ReadRequest(1, 2, Flags.DO_FENCING, KEY))[4:],
-        plain[0] + b"\0",
-    ]
-    for other in others:
-        run = v2.decode_read_run([*plain, other, *plain], start, start + len(plain) + 1)
-        assert run == ReadRun(reads[start][0], V2, [entry_id for _, entry_id in expected])
-        assert v2.decode_read_run([other, *plain], 0, 2) is None
-
-
-@given(st.integers(0, 2**63 - 1), st.lists(st.tuples(st.integers(0, 2**63 - 1), st.binary(max_size=50))))
-def test_answers_to_reads_in_bulk_are_the_usual_ones(ledger_id: int, reads: list[tuple[int, bytes]]) -> None:
-    usual = [v2.encode_response(ReadResponse(Status.EOK, ledger_id, entry_id, entry)) for entry_id, entry in reads]
-    run = ReadRun(ledger_id, V2, [entry_id for entry_id, _ in reads])
-    assert v2.encode_read_responses(run, [entry for _, entry in reads]) == b"".join(usual)
-
-
-def test_what_says_that_adds_of_several_ledgers_are_stored_is_the_answers_of_each_run_in_a_row() -> None:
-    runs = [
-        AddRun(ledger_id, bytes(20), 0, 0, V2, ids, [struct.pack(">qqqq", ledger_id, e, e - 1, 0) for e in ids])
-        for ledger_id, ids in ((7, [3]), (1 << 40, [0, 1, 2]), (8, [5]))
-    ]
-    expected = b"".join(v2.encode_add_responses(run) for run in runs)
-    assert v2.encode_adds_stored(runs) == expected
-    acks, _ = v2.Responses().feed(expected)
-    assert [*v2.Responses.unpack(acks)] == [(run.ledger_id, e) for run in runs for e in run.entry_ids]
+        codec.decode_adds([body], 0, 1)
+        codec.decode_reads([body], 0, 1)
+        codec.split_acks(2, [body])
+        codec.decode_read_responses(2, [body], 0)

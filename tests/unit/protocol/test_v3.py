@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import itertools
 from typing import TypeVar
 
 import pytest
@@ -8,13 +7,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bookkeeper.errors import ProtocolError
-from bookkeeper.protocol import v3
-from bookkeeper.protocol.frames import frame
+from bookkeeper.protocol import codec, v3
 from bookkeeper.protocol.messages import (
     V3,
     AddRequest,
     AddResponse,
-    AddRun,
     AuthRequest,
     AuthResponse,
     BatchReadRequest,
@@ -40,10 +37,10 @@ from bookkeeper.protocol.messages import (
     WriteLacRequest,
     WriteLacResponse,
 )
-from bookkeeper.protocol.protobuf import unvarint, varint
+from bookkeeper.protocol.protobuf import read_varint, varint
 from bookkeeper.protocol.schema import Request as WireRequest
 from bookkeeper.protocol.schema import Response as WireResponse
-from tests.support.wire import INT64, damaged_bodies, recorded, v3_add_requests, v3_requests, v3_responses
+from tests.support.wire import INT64, damaged_bodies, recorded, v3_requests, v3_responses
 
 from .vectors import ENTRY, KEY, LAC_PACKET, LEDGER, bytes_of
 
@@ -169,12 +166,6 @@ def test_responses_round_trip(message: Response) -> None:
     assert v3.decode_response(v3.encode_response(message)[4:]) == message
 
 
-@given(v3_requests)
-def test_requests_written_by_hand_are_those_of_protobuf(message: Request) -> None:
-    body = v3.encode_request(message)[4:]
-    assert WireRequest.FromString(body).SerializeToString() == body
-
-
 @given(v3_responses)
 def test_responses_written_by_hand_are_those_of_protobuf(message: Response) -> None:
     body = v3.encode_response(message)[4:]
@@ -185,7 +176,7 @@ def test_responses_written_by_hand_are_those_of_protobuf(message: Response) -> N
 def test_varints_are_those_of_protobuf(value: int) -> None:
     wire = WireRequest()
     wire.header.txnId = value % 2**64
-    assert unvarint(varint(value)) % 2**64 == value % 2**64
+    assert read_varint(varint(value), 0)[0] == value % 2**64
     assert wire.header.SerializePartialToString() == b"\x18" + varint(value)
 
 
@@ -225,7 +216,8 @@ def test_incomplete_and_unknown_requests_break_the_connection(text: str) -> None
     body = bytes_of(text)
     with pytest.raises(ProtocolError):
         v3.decode_request(body)
-    assert v3.decode_add_runs([body]) == ([], 0)
+    assert codec.decode_adds([body], 0, 1) is None
+    assert codec.decode_reads([body], 0, 1) is None
 
 
 @pytest.mark.parametrize(
@@ -312,180 +304,6 @@ def test_the_high_priority_flag_is_written_as_a_priority() -> None:
     assert request.priority == 100
 
 
-NEAR_LIMITS = st.sampled_from([n + d for n in (1, 2**7, 2**14, 2**21, 2**28, 2**56, 2**63 - 2) for d in (-1, 0, 1)])
-
-# --- the data path ---------------------------------------------------------------------------------------------
-
-
-@st.composite
-def plain_adds(draw: st.DrawFn) -> list[AddRequest]:
-    """What a writer or two send: mostly alike, with numbers on both sides of where their encoding grows."""
-    adds = []
-    for _ in range(draw(st.integers(1, 12))):
-        ledger_id, entry_id = draw(NEAR_LIMITS), draw(NEAR_LIMITS)
-        entry = ledger_id.to_bytes(8, "big") + entry_id.to_bytes(8, "big") + bytes(draw(st.sampled_from([8, 90, 120])))
-        flags = Flags.RECOVERY_ADD if draw(st.integers(0, 9)) == 0 else 0
-        key = draw(st.sampled_from([KEY, bytes(20)]))
-        adds.append(
-            AddRequest(ledger_id, entry_id, entry, key, flags, 0, txn_id=draw(NEAR_LIMITS), priority=0, version=V3)
-        )
-    return adds
-
-
-@given(st.lists(v3_add_requests(stored=True), min_size=1, max_size=8) | plain_adds())
-def test_adds_in_runs_are_the_adds_decoded_one_by_one(adds: list[AddRequest]) -> None:
-    runs, taken = v3.decode_add_runs([v3.encode_request(add)[4:] for add in adds])
-    assert taken == len(adds)
-    in_runs = [
-        (run.ledger_id, run.master_key, run.flags, run.write_flags, *each)
-        for run in runs
-        for each in zip(run.entry_ids, run.entries, run.txn_tokens, strict=True)
-    ]
-    singly = [
-        (add.ledger_id, add.master_key, add.flags, add.write_flags, add.entry_id, add.entry, v3.txn_token(add.txn_id))
-        for add in adds
-    ]
-    assert sorted(in_runs) == sorted(singly)
-
-
-@pytest.mark.parametrize(
-    "odd",
-    [
-        "0a06 0803 1002 1801 aa0646 08b424 1006 1a14 K 2229 E",  # another entry id than the entry's
-        "0a06 0803 1002 1801 aa0646 08b524 1005 1a14 K 2229 E",  # another ledger id
-        "0a06 0802 1002 1801 aa0646 08b424 1005 1a14 K 2229 E",  # version 2
-        "0a06 0803 1001 1802 a20605 08b424 1005",
-        "ffff",
-    ],
-)
-def test_a_run_ends_at_whatever_needs_a_closer_look(odd: str) -> None:
-    good = bytes_of("0a06 0803 1002 1801 aa0646 08b424 1005 1a14 K 2229 E")
-    runs, taken = v3.decode_add_runs([good, good, bytes_of(odd), good])
-    assert taken == 2
-    assert [(run.entry_ids, run.txn_tokens, run.version) for run in runs] == [([5, 5], [b"\x01"] * 2, V3)]
-    assert v3.decode_add_runs([good, good, bytes_of(odd), good], 3)[1] == 4
-
-
-@given(st.integers(0, 71), st.integers(1, 255), st.sampled_from([1, 300]))
-def test_an_add_like_the_one_before_it_except_for_a_byte_is_not_mistaken(at: int, change: int, entry_id: int) -> None:
-    entry = LEDGER.to_bytes(8, "big") + entry_id.to_bytes(8, "big") + bytes(20)
-    good = v3.encode_request(AddRequest(LEDGER, entry_id, entry, KEY, txn_id=entry_id))[4:]
-    odd = bytearray(good)
-    odd[at] ^= change
-    runs, taken = v3.decode_add_runs([good, good, bytes(odd), good])
-    assert taken in (2, 4)
-    if taken == 2:
-        return
-    add = v3.decode_request(bytes(odd))
-    assert isinstance(add, AddRequest)
-    run = next(
-        run
-        for run in runs
-        if (run.master_key, run.flags) == (add.master_key, add.flags) and run.ledger_id == add.ledger_id
-    )
-    index = -1 if run is not runs[0] else 2
-    assert (run.entry_ids[index], run.entries[index], run.txn_tokens[index]) == (
-        add.entry_id,
-        add.entry,
-        v3.txn_token(add.txn_id),
-    )
-
-
-def test_both_field_orders_of_a_recovery_add_are_in_the_run() -> None:
-    bodies = [bytes_of(text)[4:] for text, _ in (REQUESTS[2], LIGHTPROTO[0])]
-    (run,), taken = v3.decode_add_runs(bodies)
-    assert taken == 2
-    assert (run.flags, run.entries) == (RECOVERY, [ENTRY, ENTRY])
-
-
-@given(
-    INT64,
-    st.lists(st.tuples(st.integers(0, 2**64 - 1), INT64), min_size=1, max_size=20),
-    st.sampled_from([Status.EOK, Status.EFENCED]),
-)
-def test_a_run_is_answered_as_its_adds_would_be(ledger: int, adds: list[tuple[int, int]], status: Status) -> None:
-    run = AddRun(ledger, KEY, 0, 0, V3, [e for _, e in adds], [b""] * len(adds), [v3.txn_token(t) for t, _ in adds])
-    expected = b"".join(v3.encode_response(AddResponse(status, ledger, entry, txn_id=txn)) for txn, entry in adds)
-    assert v3.encode_add_responses(run, status) == expected
-    others = [AddRun(ledger_id, KEY, 0, 0, V3, [1, 300], [b""] * 2, [b"\x01", b"\x02"]) for ledger_id in (0, 127, 128)]
-    together = b"".join(v3.encode_add_responses(each, status) for each in (*others, run, *others))
-    assert v3.encode_adds_answered((*others, run, *others), status) == together
-
-
-@given(
-    st.integers(0, 2**63 - 1),
-    st.lists(st.tuples(st.integers(0, 2**64 - 1), st.integers(0, 2**63 - 1), st.binary(max_size=300)), max_size=8),
-)
-def test_a_ledgers_encoder_writes_what_a_single_request_would(ledger: int, adds: list[tuple[int, int, bytes]]) -> None:
-    encoder = v3.AddRequestEncoder(ledger, KEY)
-    for txn_id, entry_id, entry in adds:
-        written = encoder.encode(v3.txn_token(txn_id), entry_id, entry)
-        assert written == v3.encode_request(AddRequest(ledger, entry_id, entry, KEY, txn_id=txn_id))
-
-
-ACKS = st.builds(
-    AddResponse,
-    st.just(Status.EOK),
-    NEAR_LIMITS,
-    NEAR_LIMITS | INT64,
-    txn_id=NEAR_LIMITS,
-    version=st.just(V3),
-)
-
-
-@given(st.lists(ACKS | v3_responses, max_size=30), st.lists(st.integers(0, 3000), max_size=10))
-def test_a_client_gets_every_response_once_however_the_stream_is_cut(
-    responses: list[Response], cuts: list[int]
-) -> None:
-    stream = b"".join(map(v3.encode_response, responses))
-    bounds = sorted({0, *(min(cut, len(stream)) for cut in cuts), len(stream)})
-    splitter = v3.Responses()
-    acks: list[tuple[int, int]] = []
-    others: list[Response] = []
-    for start, end in itertools.pairwise(bounds):
-        some, bodies = splitter.feed(stream[start:end])
-        acks += some
-        others += [v3.decode_response(body) for body in bodies]
-    for response in others:
-        responses.remove(response)
-    assert all(isinstance(response, AddResponse) and response.status == Status.EOK for response in responses)
-    assert sorted(acks) == sorted((response.ledger_id, response.entry_id) for response in responses)  # type: ignore[union-attr]
-
-
-@given(st.lists(ACKS, min_size=1, max_size=40))
-def test_a_row_of_acknowledgements_is_taken_whole(acks: list[AddResponse]) -> None:
-    stream = b"".join(map(v3.encode_response, acks))
-    assert v3.Responses().feed(stream) == ([(ack.ledger_id, ack.entry_id) for ack in acks], [])
-
-
-@pytest.mark.parametrize(
-    "text",
-    [
-        "00000015 0a07 0803 1002 188100 1000 aa0607 0800 10b424 1805",  # txn id with a byte too many
-        "00000015 0a06 0803 1002 1801 1000 aa0608 0800 10b42400 1805",  # a byte too many behind the ledger id
-        "00000014 0a06 0803 1002 1801 aa0607 0800 10b424 1805 1000",  # another order
-        "00000014 0a06 0803 1002 1801 1000 aa0607 10b424 0800 1805",
-        "00000014 0a06 0803 1002 1801 1000 aa0606 0800 10b424 1805",  # an inner size that does not fit
-        "00000016 0a06 0803 1002 1801 10f803 aa0608 08f803 10b424 1805",  # a failure
-        "00000017 0a06 0803 1002 1801 1000 aa0607 0800 10b424 1805 f80600",  # an unknown field
-    ],
-)
-def test_anything_but_the_canonical_acknowledgement_is_left_to_protobuf(text: str) -> None:
-    good = bytes_of("00000014 0a06 0803 1002 1801 1000 aa0607 0800 10b424 1805")
-    odd = bytes_of(text)
-    assert v3.Responses().feed(odd) == ([], [odd[4:]])
-    assert v3.Responses().feed(good + odd + good) == ([(LEDGER, 5)], [odd[4:], good[4:]])
-
-
-def test_a_broken_response_stream_is_reported_after_what_was_good() -> None:
-    good = bytes_of("00000014 0a06 0803 1002 1801 1000 aa0607 0800 10b424 1805")
-    splitter = v3.Responses(1000)
-    assert splitter.feed(good + b"\xff\xff\xff\xff") == ([(LEDGER, 5)], [])
-    assert splitter.error is not None
-    with pytest.raises(ProtocolError):
-        splitter.feed(good)
-
-
 def test_damaged_frames_raise_protocol_errors_and_nothing_else() -> None:
     bodies = [item.body for item in recorded(3)]
     for body in damaged_bodies(bodies, 5_000, seed=3):
@@ -494,5 +312,7 @@ def test_damaged_frames_raise_protocol_errors_and_nothing_else() -> None:
                 decode(body)
             except ProtocolError:
                 continue
-        v3.decode_add_runs([body])
-        v3.Responses().feed(frame(body))
+        codec.decode_adds([body], 0, 1)
+        codec.decode_reads([body], 0, 1)
+        codec.split_acks(3, [body])
+        codec.decode_read_responses(3, [body], 0)

@@ -17,7 +17,7 @@ from collections.abc import Iterable
 from typing import Final, final
 
 from librt.strings import BytesWriter, write_i32_be
-from mypy_extensions import i64
+from mypy_extensions import i64, u8
 
 from ..batches import Acks, AddBatch, ReadBatch, ReadResults
 from ..messages import HIGH_PRIORITY, Flags
@@ -191,12 +191,12 @@ def _size(value: i64) -> i64:
 
 
 def _put(out: BytesWriter, tag: i64, value: i64) -> None:
-    """Write a tag byte and a varint."""
-    out.append(tag)
+    """Write a tag byte and a varint. Only with a `u8` does `append` compile to a plain store."""
+    out.append(u8(tag))
     while not 0 <= value <= 0x7F:
-        out.append(value & 0x7F | 0x80)
+        out.append(u8(value & 0x7F | 0x80))
         value = value >> 7 & _LOW_57_BITS  # an unsigned shift
-    out.append(value)
+    out.append(u8(value))
 
 
 def _put_header(out: BytesWriter, operation: i64, txn_id: i64, priority: i64, rest: i64) -> None:
@@ -219,7 +219,7 @@ def _put_request(
     """Begin a request in which `rest` bytes follow the entry id."""
     size = _size(ledger_id) + _size(entry_id) + rest
     _put_header(out, operation, txn_id, priority, 1 + _size(size) + size)
-    out.append(_message_tag(operation))
+    out.append(u8(_message_tag(operation)))
     _put(out, 0x06, size)
     _put(out, 0x08, ledger_id)
     _put(out, 0x10, entry_id)
@@ -232,7 +232,7 @@ def _put_response(
     size = _size(status) + _size(ledger_id) + _size(entry_id) + rest
     _put_header(out, operation, txn_id, 0, _size(status) + 1 + _size(size) + size)
     _put(out, 0x10, status)
-    out.append(_message_tag(operation))
+    out.append(u8(_message_tag(operation)))
     _put(out, 0x06, size)
     _put(out, 0x08, status)
     _put(out, 0x10, ledger_id)
