@@ -78,7 +78,7 @@ class Digest(ABC):
     and compared without conversion.
     """
 
-    __slots__ = ("checker",)
+    __slots__ = ()
 
     size: ClassVar[int]
     """Bytes of the digest."""
@@ -101,8 +101,10 @@ class Digest(ABC):
         cls._lac_packet = Struct(">qq" + field)
         cls.size = cls.field.size
 
-    def __init__(self) -> None:
-        self.checker = EntryChecker(self.size, self.sum, self.sum_pieces)
+    @property
+    def checker(self) -> EntryChecker:
+        """The per-entry loops. Not cached: that would be a reference cycle for every ledger with a MAC digest."""
+        return EntryChecker(self.size, self.sum, self.sum_pieces)
 
     @abstractmethod
     def sum(self, data: bytes, /) -> int | bytes:
@@ -285,7 +287,6 @@ class HmacDigest(Digest, field="20s"):
     __slots__ = ("_inner", "_outer")
 
     def __init__(self, password: bytes) -> None:
-        super().__init__()
         key = mac_key(password).ljust(64, b"\0")
         self._inner = hashlib.sha1(bytes(byte ^ 0x36 for byte in key))
         self._outer = hashlib.sha1(bytes(byte ^ 0x5C for byte in key))

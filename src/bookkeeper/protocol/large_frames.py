@@ -19,10 +19,9 @@ from google.protobuf.message import DecodeError
 
 from .frames import version_of
 from .messages import V2, Operation
-from .protobuf import BYTES, VARINT, NotProtobuf, read_varint
+from .protobuf import BYTES, VARINT, NotProtobuf, read_varint, tag
 from .schema import Header
 from .v2 import OP_ADD, decode_header
-from .v3.adds import ADD_TAG
 
 LARGEST_BESIDE_ENTRY = 1 << 20
 
@@ -30,6 +29,7 @@ ENOUGH_TO_JUDGE = 256
 """Bytes of a body."""
 
 _HEADER_TAG = 0x0A
+_ADD_TAG = tag(101, BYTES)
 _MASTER_KEY = 3
 
 
@@ -58,9 +58,9 @@ def fault_of(start: bytes, size: int) -> str:
 
 def _fault_of_key(start: bytes, at: int) -> str:
     """Whether the master key of an add whose fields begin at `at` is too large. Raises `NotProtobuf`."""
-    if start[at : at + len(ADD_TAG)] != ADD_TAG:
+    if start[at : at + len(_ADD_TAG)] != _ADD_TAG:
         return ""
-    _, at = read_varint(start, at + len(ADD_TAG))
+    _, at = read_varint(start, at + len(_ADD_TAG))
     while at < len(start):
         field, at = read_varint(start, at)
         value, at = read_varint(start, at)

@@ -28,7 +28,7 @@ def judged(frame: bytes) -> str:
 def test_an_add_may_be_large(number: int, priority: int, flags: m.Flags) -> None:
     add = m.AddRequest(number, number, ENTRY, KEY, flags, txn_id=number, priority=priority)
     assert judged(v3.encode_request(add)) == ""
-    assert judged(v2.encode_add_request(KEY, ENTRY)) == ""
+    assert judged(v2.encode_request(AddRequest(1, 2, ENTRY, KEY))) == ""
 
 
 @pytest.mark.parametrize(

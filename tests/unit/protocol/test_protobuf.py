@@ -22,7 +22,6 @@ from bookkeeper.protocol.protobuf import (
     read_varint,
     sized,
     tag,
-    unvarint,
     varint,
 )
 
@@ -114,7 +113,6 @@ def test_numbers_come_back(value: int, before: bytes, behind: bytes) -> None:
     encoded = varint(value)
     data = before + encoded + behind
     assert read_varint(data, len(before)) == (value % 2**64, len(before) + len(encoded))
-    assert unvarint(encoded) % 2**64 == value % 2**64
 
 
 @given(st.integers(0, 2**64 - 1), st.integers(0, 9), st.integers(1, 10))
