@@ -23,6 +23,7 @@ from ...metadata.uri import configured_service_uri, parse_service_uri
 from ...promises import WITHOUT_EFFECT, as_written
 from ...runtime import Runtime
 from ...security.settings import BookieSecurity
+from ...types import BookieId
 from ..output import text_of
 from ..reference import descriptions
 from ..settings import Sources
@@ -129,7 +130,7 @@ def _check_directories(runtime: Runtime, config: ServerConfiguration, report: Re
         if runtime.files.exists(path := f"{current(root)}/{VERSION_FILE}"):
             found = parse_cookie(runtime.files.read_bytes(path))
             expected = Cookie.build(
-                report.bookie_id,
+                BookieId(report.bookie_id),
                 journal_dirs=config.journalDirectories,
                 ledger_dirs=config.ledgerDirectories,
                 index_dirs=config.indexDirectories,
