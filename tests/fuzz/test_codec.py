@@ -15,6 +15,7 @@ import pytest
 from bookkeeper.protocol import v2, v2_bulk, v3
 from bookkeeper.protocol.batches import Acks, AddBatch, ReadBatch, ReadResults
 from bookkeeper.protocol.messages import V2, V3, AddRequest, AddResponse, ReadRequest, ReadResponse, Status
+from bookkeeper.protocol.protobuf import VARINT, fields, sized, tag, varint
 from bookkeeper.protocol.v3 import bulk, fallback
 from tests.support.batches import messages_of, without_priority
 from tests.support.wire import damaged_bodies
@@ -55,6 +56,20 @@ def neighbours(body):
             yield body[:at] + bytes([byte ^ 1 << bit]) + body[at + 1 :]
 
 
+def extremes(body, top=True):
+    """A v3 message with each value and size in turn extreme or overlong, and the enclosing sizes still right."""
+    parsed = [*fields(body)]
+    written = [tag(field, kind) + (varint(value) if kind == VARINT else sized(value)) for field, kind, value in parsed]
+    for at, (field, kind, value) in enumerate(parsed):
+        usual, data = (varint(value), b"") if kind == VARINT else (varint(len(value)), value)
+        overlong = bytes(byte | 0x80 for byte in usual).ljust(8, b"\x80") + b"\0"
+        odd = [head + data for head in (overlong, *map(varint, (2**31, 2**32, 2**63 - 1, 2**63, -1, -1000)))]
+        if top and data:
+            odd += map(sized, extremes(data, top=False))
+        for replacement in odd:
+            yield b"".join([*written[:at], tag(field, kind), replacement, *written[at + 1 :]])
+
+
 @pytest.mark.parametrize("kind", EMPTY)
 @pytest.mark.parametrize("module", [v2_bulk, bulk, fallback], ids=["v2", "v3 loops", "v3 fallback"])
 def test_an_accepted_message_is_what_the_single_decoder_reads(module, kind):
@@ -65,7 +80,9 @@ def test_an_accepted_message_is_what_the_single_decoder_reads(module, kind):
     good = [encode(message(kind, version, rng))[4:] for _ in range(200)]
     assert all(take(EMPTY[kind](version), body) for body in good)
     accepted = rejected = 0
-    for body in chain(good, *map(neighbours, good[: 1 + COUNT // 10_000]), damaged_bodies(good, COUNT // 5, SEED)):
+    samples = good[: 1 + COUNT // 10_000]
+    edited = [*map(neighbours, samples), *map(extremes, samples if version == V3 else ())]
+    for body in chain(good, *edited, damaged_bodies(good, COUNT // 5, SEED)):
         batch = EMPTY[kind](version)
         if not take(batch, body):
             assert len(batch) == 0

@@ -225,7 +225,7 @@ def test_a_row_is_good_exactly_if_each_of_its_entries_is(digest: Digest, sizes: 
         assert digest.verify_row(9, entry_ids, entries) is None
     else:
         lengths, payloads = [length for _, length, _ in one_by_one], [payload for _, _, payload in one_by_one]
-        assert digest.verify_row(9, entry_ids, entries) == (tuple(lengths), payloads)
+        assert digest.verify_row(9, entry_ids, entries) == (lengths, payloads)
 
 
 @given(DIGESTS, st.binary(max_size=200))

@@ -23,12 +23,14 @@ def judged(frame: bytes) -> str:
 
 
 @given(
-    st.integers(0, 2**63 - 1), st.sampled_from([0, 1, 100, -1]), st.sampled_from([m.Flags.NONE, m.Flags.RECOVERY_ADD])
+    st.integers(0, 2**63 - 1),
+    st.sampled_from([0, 1, 100, 2**32 - 1]),
+    st.sampled_from([m.Flags.NONE, m.Flags.RECOVERY_ADD]),
 )
 def test_an_add_may_be_large(number: int, priority: int, flags: m.Flags) -> None:
     add = m.AddRequest(number, number, ENTRY, KEY, flags, txn_id=number, priority=priority)
     assert judged(v3.encode_request(add)) == ""
-    assert judged(v2.encode_request(AddRequest(1, 2, ENTRY, KEY))) == ""
+    assert judged(v2.encode_request(m.AddRequest(1, 2, ENTRY, KEY))) == ""
 
 
 @pytest.mark.parametrize(
