@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from bookkeeper.bookie.journal.lanes import Lanes
+from bookkeeper.bookie.journal.writer import JournalWriter
 from bookkeeper.bookie.storage.collection.ledgers import LedgerCollector
 from bookkeeper.bookie.storage.index.locations import LocationIndex
 from bookkeeper.client.reader import LedgerReader
@@ -230,10 +230,10 @@ def test_journal_ids_follow_a_clock_that_steps_back(catches):
         s.cluster.machine("b1").kill()
         await s.start("b1")
 
-    create = Lanes.create
+    create = JournalWriter.create
 
     def from_the_clock(self, _journal_id, previous):
         return create(self, self._runtime.wall_ms(), previous)
 
-    mutation = Lanes, "create", from_the_clock
+    mutation = JournalWriter, "create", from_the_clock
     catches(scenario, mutation, Violation, "does not have it", bookies=1, settings={"flushInterval": 3_600_000})

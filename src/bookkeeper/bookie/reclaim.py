@@ -17,7 +17,7 @@ from .checkpoint import Checkpointer
 from .file_names import current
 from .journal.journal import Journal
 from .journal.journals import Journals
-from .journal.telling import SCARCE_STEP
+from .journal.space import SCARCE_STEP
 from .node.disks import DiskMonitor, DiskVerdict, journal_bytes
 from .storage.api import LedgerStorage
 from .storage.collection.times import Pressure

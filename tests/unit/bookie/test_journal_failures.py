@@ -10,9 +10,8 @@ import pytest
 
 from bookkeeper.bookie.journal.file import JournalFile
 from bookkeeper.bookie.journal.format import SealHeader
-from bookkeeper.bookie.journal.journal import Journal
+from bookkeeper.bookie.journal.journal import CALLBACKS_PER_ITERATION, Journal
 from bookkeeper.bookie.journal.space import JournalSpace
-from bookkeeper.bookie.journal.telling import DONE_AT_ONCE
 from bookkeeper.errors import FatalBookieError
 from bookkeeper.simulation.world.disk import SimulatedFiles
 from tests.support.disk import new_disk
@@ -86,18 +85,18 @@ def test_those_that_have_not_been_told_when_the_journal_fails_are_not_told() -> 
 
         def tell(entry_id: int) -> None:
             told.append(entry_id)
-            if entry_id == DONE_AT_ONCE - 1:
+            if entry_id == CALLBACKS_PER_ITERATION - 1:
                 journal._failed(OSError("another batch failed"))
 
-        for entry_id in range(2 * DONE_AT_ONCE):
+        for entry_id in range(2 * CALLBACKS_PER_ITERATION):
             append(journal, entry_id, functools.partial(tell, entry_id), 10)
-        await until(lambda: len(told) >= DONE_AT_ONCE)
+        await until(lambda: len(told) >= CALLBACKS_PER_ITERATION)
         for _ in range(5):
             await asyncio.sleep(0)
 
     with JournalMachine() as box:
         box.run(program)
-    assert told == list(range(DONE_AT_ONCE))
+    assert told == list(range(CALLBACKS_PER_ITERATION))
 
 
 def test_a_file_that_failed_once_fails_always() -> None:

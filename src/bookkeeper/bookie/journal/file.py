@@ -2,7 +2,7 @@
 
 Its methods block and run on the journal's lanes: `write` on the write lane, `sync` on the force lane, at the same time.
 What they share are two numbers, each set by one of them: `end`, how far the file is written, and `synced`. While the
-lanes have nothing to do the loop may write and `begin_sync` in their place, what `is_small` (`lanes`).
+lanes have nothing to do the loop may write and `begin_sync` in their place, what `is_small` (`writer`).
 After a failure every further call fails: a second sync that succeeds would prove nothing about the first.
 """
 

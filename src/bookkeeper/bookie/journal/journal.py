@@ -1,16 +1,13 @@
 """The journal: where a write becomes durable before it is acknowledged (spec bookie-storage §3, bookie-server §2.5).
 
-Theory of operation
+Group commit. `append` queues records in batches. `_advance` decides when the oldest batch is written, `JournalWriter`
+writes and syncs it, and `_completed` runs its callbacks. Batches go through each step in order. A write and a sync cost
+100 to 200 µs of CPU time however small the batch is, so:
 
-The loop gathers what is appended in batches (`gathering`). A batch is written in one call, with a padding record that
-seals it, and synced (`lanes`); then one callback on the loop completes everything it holds, and `telling` calls those
-who wait for that. Batches are written, synced and completed in order, and a sync covers all that was written before it,
-so batches that waited for it need none of their own.
-
-When a batch leaves is decided by `group_commit` (`departure`); a batch of `journalBufferedWritesThreshold` bytes (or
-`journalBufferedEntriesThreshold` records, if set) is full. With `journalFlushWhenQueueEmpty`, or
-`journalMaxGroupWaitMSec` <= 0, nothing is waited for but the lanes. `room` decides what may wait to be written, and who
-waits for room.
+- A batch waits for the end of the loop iteration, to include everything that the sockets delivered in it.
+- It also waits for a sync in flight, unless it has records that are acknowledged without a sync.
+- It lingers in proportion to the size of the previous batch, so only a busy journal adds latency.
+- A full batch waits only for the previous write, and for `MAX_UNSYNCED_BATCHES`.
 
 Rolling. When a file has passed `journalMaxSizeMB`, nothing more is written until all of it is synced and the next
 file exists durably (its header and its name in the directory). So no two files are ever unsynced together, no
@@ -28,25 +25,24 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 from ...config import ServerConfiguration
 from ...errors import FatalBookieError
 from ...runtime import NO_SPACE, Runtime, TimerHandle
 from ..file_names import journal_ids, journal_name
 from ..stats import OpStats
-from .departure import Departures
 from .file import JournalFile, write_again
 from .format import EXPLICIT_LAC, MINIMUM_VERSION
-from .gathering import Batch, Gathering
-from .lanes import Lanes
 from .last_mark import START, LogMark, MarkFiles
 from .replay import Apply, Damage, Seen, replay
 from .retention import Retention
 from .room import Room
-from .space import NEW_FILE_BYTES, JournalSpace
-from .telling import Done, Growth, Telling
+from .space import NEW_FILE_BYTES, Growth, JournalSpace
+from .writer import JournalWriter
 
 log = logging.getLogger(__name__)
 
@@ -55,6 +51,37 @@ DIRECT_MEMORY_SHARE = 0.05
 
 LARGEST_ENTRY = 64 << 20
 """A record of a journal without seals that is longer than this, and than four frames, is taken for torn."""
+
+LINGER_PER_RECORD = 10e-6
+"""Seconds that each record of a batch delays the next one: about the cost of an add."""
+
+MIN_LINGER = 0.0005
+"""Seconds. The loop's timers have a resolution of a millisecond, so a shorter delay is skipped."""
+
+MAX_UNSYNCED_BATCHES = 8
+"""More would only keep more acknowledgements waiting for one slow sync."""
+
+CALLBACKS_PER_ITERATION = 32
+"""Keeps the loop responsive when a batch holds thousands of fences or LACs, each with its own callback."""
+
+Done = Callable[[], None]
+
+
+class Batch:
+    """Records that are written and synced together."""
+
+    __slots__ = ("append_times", "count", "full", "on_synced", "on_written", "pieces", "size", "started", "sync")
+
+    def __init__(self) -> None:
+        self.pieces: list[bytes] = []  # their concatenation is `count` records of `size` bytes
+        self.size = 0
+        self.count = 0
+        self.on_written: list[Done] = []
+        self.on_synced: list[Done] = []
+        self.sync = False
+        self.full = False
+        self.append_times = 0.0  # summed over its records
+        self.started = 0.0  # when its write began
 
 
 @dataclass(slots=True)
@@ -71,6 +98,17 @@ class JournalStats:
     add: OpStats = field(default_factory=OpStats)
     """From the append of a record to the completion of its batch, averaged within each batch."""
     files: int = 0
+
+    def record(self, batch: Batch, now: float, written: bool, synced: bool) -> None:
+        if written:
+            self.batches += 1
+            self.full_batches += batch.full
+            self.records += batch.count
+            self.bytes += batch.size
+        if synced:
+            self.sync.ok(now - batch.started)
+        if batch.count and (synced or not batch.sync):
+            self.add.ok(max(0.0, now - batch.append_times / batch.count), batch.count)
 
 
 class Journal:
@@ -100,18 +138,13 @@ class Journal:
         total = int(runtime.physical_memory() * DIRECT_MEMORY_SHARE) if memory is None else memory << 20
         self.room = Room(total // journals, config.journalQueueSize)
         """For what waits to be written."""
-        self._gathering = Gathering(
-            config.journalBufferedWritesThreshold, config.journalBufferedEntriesThreshold or config.journalQueueSize
-        )
-        longest_wait = 0.0 if config.journalFlushWhenQueueEmpty else config.journalMaxGroupWaitMSec / 2000
-        self._departures = Departures(runtime, max(0.0, longest_wait), self._can_leave, self._leave)
+        self._max_records = config.journalBufferedEntriesThreshold or config.journalQueueSize
+        self._max_linger = 0.0 if config.journalFlushWhenQueueEmpty else config.journalMaxGroupWaitMSec / 2000
         reserve = min(config.journalPreAllocSizeMB, config.dbStorage_reservedSpaceMb) << 20
         self._space = JournalSpace(runtime.files, directory, reserve, lambda: self.retention.drop_backups())
-        self._roll_wanted: asyncio.Event | None = None  # set when the next file exists
-        self._lanes = Lanes(runtime, config, index, directory, self._space)
-        self.retention = Retention(runtime.files, directory, marks, config.journalMaxBackups, self._lanes.trim)
+        self._writer = JournalWriter(runtime, config, index, directory, self._space)
+        self.retention = Retention(runtime.files, directory, marks, config.journalMaxBackups, self._writer.trim)
         """Told when a checkpoint is complete."""
-        self._telling = Telling(self._all_told)
         self.growth = Growth()
         self._file: JournalFile | None = None  # from start() on
         self._mark = START  # only grows
@@ -119,7 +152,15 @@ class Journal:
         self._seen: Seen | None = None  # what of that file may be on no disk
         self._error: FatalBookieError | None = None
         self._drained: asyncio.Future[None] | None = None  # from close() on; done when there is nothing left to do
-
+        self._queue: deque[Batch] = deque()  # not yet written; all but the last are full
+        self._writing = False  # a write or a roll is in flight
+        self.unsynced_batches = 0  # in flight, and in need of a sync
+        self._roll_due = False  # no more batches go to this file
+        self._roll_wanted: asyncio.Event | None = None  # set when the next file exists
+        self._deferred = False  # `_end_of_iteration` is scheduled
+        self._linger_until = 0.0
+        self._linger: TimerHandle | None = None
+        self._callbacks: deque[Done] = deque()  # due; `_run_callbacks` is running or scheduled while there are any
         self._idle_sync: TimerHandle | None = None  # with journalSyncData=false: the sync now and then
 
     # --- life ---
@@ -133,7 +174,7 @@ class Journal:
         self._mark = await self.retention.read_mark(self.index)
         await replay(
             self._runtime.files,
-            self._lanes.force,
+            self._writer.force,
             self._directory,
             self._mark,
             apply,
@@ -159,7 +200,7 @@ class Journal:
             if self._seen is not None and self.retention.persisted < self._tail:
                 path = f"{self._directory}/{journal_name(self._seen.journal_id)}"
                 write_again(self._runtime.files, path, self._seen.start, self._seen.end)
-            self._opened(self._lanes.create(next_id, self._tail))
+            self._opened(self._writer.create(next_id, self._tail))
         except OSError as error:
             raise OSError(error.errno, self._reason(error)) from error
 
@@ -176,18 +217,17 @@ class Journal:
         if self._drained is None:  # all who close wait for the same
             self._drained = asyncio.get_running_loop().create_future()
         self.room.close(_closed)
-        if not self._idle() and self._error is None:
+        if self._error is None:
             self._cancel_timers()
-            self._departures.hurry()
-            self._schedule()
+            self._advance()
             await asyncio.shield(self._drained)
         self._cancel_timers()
         self.room.refuse(_closed if self._error is None else self._refusal)
-        await self._lanes.close()
+        await self._writer.close()
         if self._file is not None:
             self._file.close()
 
-    # --- appending ---
+    # --- group commit ---
 
     @property
     def journals_explicit_lac(self) -> bool:
@@ -205,145 +245,146 @@ class Journal:
         """
         if self._error is not None or self._drained is not None:
             return
-        early = ack_before_sync or not self._config.journalSyncData
-        assert self._file is not None, "not started"
-        batch = self._gathering.batch(self._config.journalSyncData)
+        config = self._config
+        batch = self._open_batch()
         batch.pieces += pieces
         batch.size += size
         batch.count += count
-        batch.appended += self._runtime.now() * count
-        (batch.early if early else batch.late).append(done)
-        batch.full = self._gathering.is_full(batch) or self._runtime.buggify("journal batch is full")
+        batch.append_times += self._runtime.now() * count
+        batch.sync |= config.journalSyncData
+        (batch.on_synced if config.journalSyncData and not ack_before_sync else batch.on_written).append(done)
+        batch.full = (
+            batch.size >= config.journalBufferedWritesThreshold
+            or batch.count >= self._max_records
+            or self._runtime.buggify("journal batch is full")
+        )
         self.room.fill(size, count)
-        self._schedule()
+        self._advance()
 
     def force(self, done: Done) -> None:
         """Call `done()` when everything appended before is synced, whatever `journalSyncData` says."""
         if self._error is not None or self._drained is not None:
             return
+        batch = self._open_batch()
+        batch.sync = True
+        batch.on_synced.append(done)
+        self._advance()
+
+    def _open_batch(self) -> Batch:
         assert self._file is not None, "not started"
-        self._gathering.batch(sync=True).late.append(done)
-        self._schedule()
+        if not self._queue or self._queue[-1].full:
+            self._queue.append(Batch())
+        return self._queue[-1]
 
-    # --- when a batch leaves ---
+    def _advance(self, *, lingered: bool = False) -> None:
+        """Finish closing, roll, or write the oldest batch, if one of them is due. Called after every state change."""
+        if self._writing or self._error is not None:
+            return
+        if self._drained is not None and not (self._queue or self.unsynced_batches or self._callbacks):
+            if not self._drained.done():
+                self._drained.set_result(None)
+        elif self._roll_due:
+            if not self.unsynced_batches:
+                assert self._file is not None
+                self._writing = True
+                self._writer.roll(self._file, self._rolled)
+        elif self._queue and not self._deferred:
+            batch = self._queue[0]
+            if self.unsynced_batches >= (MAX_UNSYNCED_BATCHES if batch.full or batch.on_written else 1):
+                return
+            if batch.full or lingered:
+                self._write(self._queue.popleft())
+            elif self._linger is None:
+                self._deferred = True
+                asyncio.get_running_loop().call_soon(self._end_of_iteration)
 
-    def _schedule(self) -> None:
-        """See to it that the next batch leaves when it should. Called whenever something changed."""
-        if self._can_leave() and not self._departures.turn_ends:
-            self._departures.schedule(self._gathering.queue[0], self._lanes.unsynced)
+    def _end_of_iteration(self) -> None:
+        assert self._linger is None
+        self._deferred = False
+        delay = self._linger_until - self._runtime.now()
+        if delay > MIN_LINGER and self._queue and self._drained is None:
+            self._linger = self._runtime.call_later(delay, self._linger_expired)
+        self._advance(lingered=self._linger is None)
 
-    def _can_leave(self) -> bool:
-        lanes = self._lanes
-        return not (lanes.writing or lanes.rolling) and bool(self._gathering.queue)
+    def _linger_expired(self) -> None:
+        self._linger = None
+        self._advance(lingered=True)
 
-    def _leave(self) -> None:
-        """Give the first batch to the write lane."""
-        lanes = self._lanes
+    def _write(self, batch: Batch) -> None:
         assert self._file is not None
-        batch = self._gathering.queue.popleft()
-        batch.left = self._runtime.now()
-        self._departures.left(batch)
-        lanes.writing = True
-        lanes.unsynced += batch.sync
-        if batch.sync and lanes.unsynced == 1 and not batch.full and not batch.early:
-            lanes.write_and_sync(self._file, batch, self._completed)
+        assert batch.full or not self._queue, "only the newest batch is open"
+        assert batch.sync or not batch.on_synced
+        self._cancel_linger()
+        batch.started = self._runtime.now()
+        self._linger_until = batch.started + min(self._max_linger, batch.count * LINGER_PER_RECORD)
+        self._writing = True
+        self.unsynced_batches += batch.sync
+        assert self.unsynced_batches <= MAX_UNSYNCED_BATCHES
+        if batch.sync and self.unsynced_batches == 1 and not batch.full and not batch.on_written:  # nothing to overlap
+            done = partial(self._completed, batch, written=True, synced=True)
+            self._writer.write_and_sync(self._file, batch.pieces, batch.count, done)
         else:
-            lanes.write_then_sync(self._file, batch, self._written, self._synced)
+            written = partial(self._completed, batch, written=True)
+            synced = partial(self._completed, batch, synced=True) if batch.sync else None
+            self._writer.write_then_sync(self._file, batch.pieces, batch.count, written, synced)
 
-    # --- completions, on the loop ---
-
-    def _written(self, batch: Batch, end: int | None, error: BaseException | None) -> None:
+    def _completed(
+        self, batch: Batch, end: int | None, error: BaseException | None, *, written: bool = False, synced: bool = False
+    ) -> None:
+        """The file is written or synced up to `end`. Different threads report the two, so either may come first."""
         if self._failed(error):
             return
         assert end is not None
-        self._count_written(batch, end)
-        if not batch.sync and self._idle_sync is None:
-            delay = self._config.journalPageCacheFlushIntervalMSec / 1000
-            self._idle_sync = self._runtime.call_later(delay, self._sync_now_and_then)
-        self._complete(batch.early)
-
-    def _synced(self, batch: Batch, end: int | None, error: BaseException | None) -> None:
-        if self._failed(error):
-            return
-        assert end is not None
-        self._count_synced(batch, end)
-        self._complete(batch.late)
-
-    def _completed(self, batch: Batch, end: int | None, error: BaseException | None) -> None:
-        """Written and synced in one go."""
-        if self._failed(error):
-            return
-        assert end is not None
-        self._count_written(batch, end)
-        self._count_synced(batch, end)
-        self._complete(batch.late)
-
-    def _complete(self, records: list[Done]) -> None:
-        """Tell those whose records are where they wanted them, in order: many thousands in more than one turn."""
-        self._telling.add(records)
-        self._go_on()
-        self._telling.tell()
-
-    def _all_told(self) -> None:
-        if self._drained is not None:
-            self._go_on()
-
-    def _count_written(self, batch: Batch, end: int) -> None:
-        self._lanes.writing = False
-        self._lanes.rolling = end > self._config.journalMaxSizeMB << 20 or self._runtime.buggify("journal file is full")
-        self._lanes.rolling |= self._roll_wanted is not None
-        stats = self.stats
-        stats.batches += 1
-        stats.full_batches += batch.full
-        stats.records += batch.count
-        stats.bytes += batch.size
-        if not batch.sync:
-            self._count_adds(batch)
-        self.growth.written(batch.size, scarce=self._space.scarce)
-        self.room.empty(batch.size, batch.count)
-
-    def _count_synced(self, batch: Batch, end: int) -> None:
         assert self._file is not None
-        self._lanes.unsynced -= 1
-        self.stats.sync.ok(self._runtime.now() - batch.left)
-        self._count_adds(batch)
-        self._mark = LogMark(self._file.journal_id, end)
+        backlog = bool(self._callbacks)
+        if written:
+            assert self._writing
+            self._writing = False
+            self._roll_due |= end > self._config.journalMaxSizeMB << 20 or self._runtime.buggify("journal file is full")
+            self.growth.written(batch.size, scarce=self._space.scarce)
+            self.room.empty(batch.size, batch.count)
+            self._callbacks += batch.on_written
+            if not batch.sync and self._idle_sync is None:
+                delay = self._config.journalPageCacheFlushIntervalMSec / 1000
+                self._idle_sync = self._runtime.call_later(delay, self._sync_now_and_then)
+        if synced:
+            assert self.unsynced_batches > 0
+            assert self._mark.journal_id == self._file.journal_id
+            assert self._mark.offset <= end <= self._file.end, "the mark only advances, within what is written"
+            self.unsynced_batches -= 1
+            self._mark = LogMark(self._file.journal_id, end)
+            self._callbacks += batch.on_synced
+        self.stats.record(batch, self._runtime.now(), written, synced)
+        self._advance()  # first, so that the next write overlaps the callbacks
+        if not backlog:
+            self._run_callbacks()
 
-    def _count_adds(self, batch: Batch) -> None:
-        if batch.count:
-            self.stats.add.ok(max(0.0, self._runtime.now() - batch.appended / batch.count), batch.count)
-
-    @property
-    def unsynced_batches(self) -> int:
-        return self._lanes.unsynced
+    def _run_callbacks(self) -> None:
+        try:
+            for _ in range(CALLBACKS_PER_ITERATION):
+                if not self._callbacks:
+                    break
+                self._callbacks.popleft()()
+        finally:
+            if self._callbacks:
+                asyncio.get_running_loop().call_soon(self._run_callbacks)
+            elif self._drained is not None:
+                self._advance()
 
     def _rolled(self, file: JournalFile | None, error: BaseException | None) -> None:
         if self._failed(error):
             return
         assert file is not None
-        self._lanes.writing = self._lanes.rolling = False
+        assert not self.unsynced_batches, "two files are never unsynced together"
+        self._writing = self._roll_due = False
         self._opened(file)
-        self._go_on()
-
-    def _go_on(self) -> None:
-        """A lane has become free."""
-        if self._drained is not None and self._idle():
-            if not self._drained.done():
-                self._drained.set_result(None)
-        elif not self._lanes.rolling:
-            self._schedule()
-        elif not self._lanes.writing and self._lanes.unsynced == 0:
-            self._lanes.writing = True
-            assert self._file is not None
-            self._lanes.roll(self._file, self._rolled)
-
-    def _idle(self) -> bool:
-        lanes = self._lanes
-        return not (self._gathering.queue or lanes.writing or lanes.unsynced or self._telling.waiting)
+        self._advance()
 
     def _sync_now_and_then(self) -> None:
         self._idle_sync = None
         self.force(lambda: None)
+
+    # --- failure ---
 
     def _failed(self, error: BaseException | None) -> bool:
         """Whether the journal has failed, by `error` or before."""
@@ -355,8 +396,8 @@ class Journal:
         self._error = FatalBookieError(reason)
         self._error.__cause__ = error
         log.critical("%s", reason)
-        self._gathering.queue.clear()
-        self._telling.stop()
+        self._queue.clear()
+        self._callbacks.clear()
         self._cancel_timers()
         self.room.refuse(self._refusal)
         if self._drained is not None and not self._drained.done():
@@ -380,8 +421,13 @@ class Journal:
             return f"{path} has no space left, even without its backups: free some, and restart the bookie"
         return f"{path} failed: {error.strerror or error}"
 
+    def _cancel_linger(self) -> None:
+        if self._linger is not None:
+            self._linger.cancel()
+            self._linger = None
+
     def _cancel_timers(self) -> None:
-        self._departures.cancel()
+        self._cancel_linger()
         if self._idle_sync is not None:
             self._idle_sync.cancel()
             self._idle_sync = None
@@ -398,14 +444,13 @@ class Journal:
             return
         if self._error is None and self._drained is None:
             rolled = self._roll_wanted = self._roll_wanted or asyncio.Event()
-            if not self._lanes.writing:
-                self._lanes.rolling = True
-                self._go_on()
+            self._roll_due = True
+            self._advance()
             await rolled.wait()
 
     async def drop_backups(self) -> None:
         """Delete all checkpointed files, whatever `journalMaxBackups` says. Raises `OSError`."""
-        await self._lanes.trim.submit(self.retention.drop_backups)
+        await self._writer.trim.submit(self.retention.drop_backups)
 
     def mark(self) -> LogMark:
         """Everything before it is synced (or was replayed). Take it before flushing the storage; give it back through

@@ -4,7 +4,7 @@ Journal files are freed only by starting a new one and checkpointing, so a full 
 file, the adds in flight and fences. Preallocation shrinks with the free space. When none is left, the backups are
 deleted, and then a reserve file is shortened by just what is needed, so that other programs cannot take the rest.
 
-All calls block, and run on the journal's write lane.
+`JournalSpace` blocks, and runs on the journal's write thread.
 """
 
 from __future__ import annotations
@@ -23,6 +23,9 @@ NEW_FILE_BYTES = 2 * MIN_STEP
 
 STEP_DIVISOR = 8
 """One preallocation takes at most the free space divided by this."""
+
+SCARCE_STEP = 256 << 10
+"""Bytes between two disk checks when little space is left."""
 
 RESERVE_DIVISOR = 64
 """The reserve takes at most the file system's size divided by this."""
@@ -77,6 +80,24 @@ class JournalSpace:
             with self._files.open(self._path, "r+") as reserve:
                 reserve.truncate(self.reserved)
                 reserve.fsync()  # ext4 reuses blocks only after the truncation is committed
+
+
+class Growth:
+    """Triggers a disk check at intervals of bytes written. Used on the loop."""
+
+    def __init__(self) -> None:
+        self._unchecked = 0
+        self._step = 0
+        self._check: Callable[[], None] | None = None
+
+    def watch(self, step: int, check: Callable[[], None]) -> None:
+        self._step, self._check = step, check
+
+    def written(self, size: int, *, scarce: bool = False) -> None:
+        self._unchecked += size
+        if self._check is not None and self._unchecked >= (SCARCE_STEP if scarce else self._step):
+            self._unchecked = 0
+            self._check()
 
 
 class _unless_no_space:  # noqa: N801 - used like `contextlib.suppress`

@@ -10,10 +10,9 @@ from typing import Any
 import pytest
 
 from bookkeeper.bookie.journal.file import CACHE_BEHIND, SMALL, JournalFile
-from bookkeeper.bookie.journal.gathering import Batch
-from bookkeeper.bookie.journal.lanes import REST_SECONDS, Lanes
 from bookkeeper.bookie.journal.last_mark import START
 from bookkeeper.bookie.journal.space import JournalSpace
+from bookkeeper.bookie.journal.writer import STALL_BACKOFF_SECONDS, JournalWriter
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.runtime import BackgroundSync, File
 from bookkeeper.runtime.stalls import STALL_SECONDS
@@ -57,14 +56,13 @@ class Case:
         self.runtime = runtime
         self.disk = runtime.incarnation.machine.disk
         space = JournalSpace(runtime.files, DIRECTORY, 0, lambda: None)
-        self.lanes = Lanes(runtime, ServerConfiguration(**settings), 0, DIRECTORY, space)
-        self.file: JournalFile = self.lanes.create(5, START)
+        self.writer = JournalWriter(runtime, ServerConfiguration(**settings), 0, DIRECTORY, space)
+        self.file: JournalFile = self.writer.create(5, START)
         self.told: list[tuple[int | None, BaseException | None]] = []
 
     def write(self, size: int = 100) -> None:
-        batch = Batch(sync=True)
-        batch.pieces, batch.size, batch.count = [bytes(size)] if size else [], size, int(size > 0)
-        self.lanes.write_and_sync(self.file, batch, lambda _, end, error: self.told.append((end, error)))
+        pieces = [bytes(size)] if size else []
+        self.writer.write_and_sync(self.file, pieces, len(pieces), lambda end, error: self.told.append((end, error)))
 
     async def outcome(self) -> tuple[int | None, BaseException | None]:
         for _ in range(1000):
@@ -86,7 +84,7 @@ def run(program: Callable[[Case], Coroutine[Any, Any, None]], **settings: Any) -
             async def body() -> None:
                 case = Case(runtime, Background(), **settings)
                 await program(case)
-                await case.lanes.close()
+                await case.writer.close()
                 assert case.background is None or case.background.closed
 
             await world.spawn_on(incarnation, body(), "lanes")
@@ -175,7 +173,7 @@ def test_what_the_system_refuses_to_sync_is_the_lanes() -> None:
 
 def test_without_syncs_in_the_background_the_lane_has_all() -> None:
     async def program(case: Case) -> None:
-        case.lanes._background = case.background = None
+        case.writer._background = case.background = None
         before = case.file.end
         case.write()
         assert case.file.end == before
@@ -235,7 +233,7 @@ def test_after_a_write_that_took_long_the_lane_writes_for_a_while() -> None:
         case.write()
         assert case.background.done is None
         assert (await case.outcome())[1] is None
-        late += REST_SECONDS
+        late += STALL_BACKOFF_SECONDS
         case.write()
         assert case.background.done is not None
         case.background.sync()

@@ -1,0 +1,113 @@
+"""The journal's I/O: one thread writes, one syncs, and one serves checkpoints. `Journal` decides what happens when.
+
+Writes overlap syncs: the write thread hands each batch directly to the force thread. With nothing to overlap, the write
+thread syncs too, which saves a quarter of the CPU time.
+
+Waking a thread costs as much as the rest of a single add. So if the kernel can sync asynchronously (`BackgroundSync`),
+the loop itself copies a small batch to the page cache. If such a write stalls, the threads take over for a while.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import Callable
+
+from ...config import ServerConfiguration
+from ...runtime import Runtime
+from ...runtime.stalls import STALL_SECONDS
+from .file import JournalFile
+from .format import SealHeader
+from .last_mark import LogMark
+from .space import JournalSpace
+
+STALL_BACKOFF_SECONDS = 1.0
+"""How long the loop leaves all writes to the thread after one of its own stalled."""
+
+Completion = Callable[[int | None, BaseException | None], None]
+"""Called in a later loop iteration, with the file offset reached or an error."""
+
+
+class JournalWriter:
+    """Creates, writes and syncs the files of one journal."""
+
+    def __init__(
+        self, runtime: Runtime, config: ServerConfiguration, index: int, directory: str, space: JournalSpace
+    ) -> None:
+        self._space = space
+        self._runtime = runtime
+        self._files = runtime.files
+        self._config = config
+        self._directory = directory
+        self.write = runtime.workers(f"journal-{index}-write")
+        self.force = runtime.workers(f"journal-{index}-force")
+        self.trim = runtime.workers(f"journal-{index}-checkpoint")
+        self._background = runtime.background_sync()
+        self._backoff_until = 0.0
+
+    def create(self, journal_id: int, previous: LogMark) -> JournalFile:
+        """A new file. Blocks: for the write thread, or before that has anything to do. Raises `OSError`."""
+        config = self._config
+        alignment = config.journalAlignmentSize
+        step = config.journalPreAllocSizeMB << 20
+        new_file = functools.partial(
+            JournalFile,
+            self._files,
+            self._directory,
+            config.journalFormatVersionToWrite,
+            SealHeader(journal_id, *previous),
+            alignment=alignment,
+            step=step - step % alignment,
+            drop_cache=config.journalRemoveFromPageCache,
+            space=self._space,
+        )
+        return self._space.create(new_file)
+
+    def write_and_sync(self, file: JournalFile, pieces: list[bytes], count: int, done: Completion) -> None:
+        """Write and sync `count` records in one step. Nothing else may be in flight."""
+        background, started = self._background, self._runtime.now()
+        size = sum(map(len, pieces))
+        if background is None or not size or started < self._backoff_until or not file.is_small(size):
+            self.write.post(_write_and_sync, (file, pieces, count), done)
+            return
+        try:
+            end = file.write(pieces, count)
+        except Exception as error:
+            asyncio.get_running_loop().call_soon(done, None, error)
+            return
+        if self._runtime.now() - started >= STALL_SECONDS:
+            self._backoff_until = started + STALL_BACKOFF_SECONDS
+        if not file.begin_sync(background, done):
+            self.write.post(file.sync, (end,), done)
+
+    def write_then_sync(
+        self, file: JournalFile, pieces: list[bytes], count: int, written: Completion, synced: Completion | None
+    ) -> None:
+        """Write `count` records, then sync them on the force thread unless `synced` is None."""
+        self.write.post(self._write, (file, pieces, count, synced), written)
+
+    def _write(self, file: JournalFile, pieces: list[bytes], count: int, synced: Completion | None) -> int:
+        end = file.write(pieces, count)
+        if synced is not None:
+            self.force.post(file.sync, (end,), synced)
+        return end
+
+    def roll(self, file: JournalFile, rolled: Callable[[JournalFile | None, BaseException | None], None]) -> None:
+        """Sync and close the file, then create the next. Nothing else may be in flight."""
+        self.write.post(self._roll, (file,), rolled)
+
+    def _roll(self, file: JournalFile) -> JournalFile:
+        file.sync(file.end)
+        file.close()
+        return self.create(file.journal_id + 1, LogMark(file.journal_id, file.end))
+
+    async def close(self) -> None:
+        """Wait for the I/O in flight and stop the threads."""
+        for thread in (self.write, self.force, self.trim):
+            await thread.close()
+        if self._background is not None:
+            await self._background.close()
+
+
+def _write_and_sync(file: JournalFile, pieces: list[bytes], count: int) -> int:
+    return file.sync(file.write(pieces, count))
