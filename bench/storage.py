@@ -20,6 +20,7 @@ from collections.abc import Awaitable, Callable
 from bookkeeper.bookie.storage.api import LedgerStorage
 from bookkeeper.bookie.storage.engines import DB, ENGINES, create_storage
 from bookkeeper.config import ServerConfiguration
+from bookkeeper.protocol.batches import AddBatch
 from bookkeeper.runtime import Runtime
 from bookkeeper.runtime.real import run
 
@@ -90,12 +91,14 @@ async def stages(runtime: Runtime, configuration: ServerConfiguration, size: int
         for i, data in enumerate(entries):
             add(ledger, i, data)
         note("add_entry", time.thread_time() - start)
-        batches = [(range(i, min(i + 100, count)), entries[i : i + 100]) for i in range(0, count, 100)]
+        batches = [AddBatch(2) for _ in range(0, count, 100)]
+        for i in range(count):
+            batches[i // 100].append(ROUNDS + number, i, b"", entry(ROUNDS + number, i, size))
         storage.set_master_key(ROUNDS + number, b"k" * 20)
         start = time.thread_time()
-        for ids, part in batches:
-            storage.add_entries(ROUNDS + number, ids, part)
-        note("add_entries, 100 together", time.thread_time() - start)
+        for batch in batches:
+            storage.add_batch(batch)
+        note("add_batch, 100 together", time.thread_time() - start)
         storage.delete_ledger(ROUNDS + number)
         start = time.thread_time()
         for i in range(count):

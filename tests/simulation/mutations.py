@@ -323,13 +323,13 @@ def connections_stay_open(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @mutation("ACT-4: a fenced ledger takes no normal adds", **RECOVERY)
 def fenced_ledgers_take_adds(monkeypatch: pytest.MonkeyPatch) -> None:
-    original = bookie_adds.AddBatch._admit
+    original = bookie_adds.AddPath._admit
 
-    def admit(self: Any, run: Any) -> Any:
-        run.flags |= int(Flags.RECOVERY_ADD)
-        return original(self, run)
+    def admit(self: Any, caller: Any, batch: Any) -> Any:
+        batch.flags |= int(Flags.RECOVERY_ADD)
+        return original(self, caller, batch)
 
-    monkeypatch.setattr(bookie_adds.AddBatch, "_admit", admit)
+    monkeypatch.setattr(bookie_adds.AddPath, "_admit", admit)
 
 
 # MU-20

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 from bookkeeper.bookie.storage.db_storage import DbLedgerStorage
 from bookkeeper.bookie.storage.index.locations import Located
 from bookkeeper.config import ServerConfiguration
+from bookkeeper.protocol.batches import AddBatch
 from bookkeeper.runtime import Runtime
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.simulation.world.disk import MachineCrashed
@@ -32,6 +33,14 @@ def entry(ledger_id: int, entry_id: int, size: int = 20, version: int = 0) -> by
     """A packaged entry: ids, LAC, length, digest-like bytes, data. `version` tells rewritten entries apart."""
     data = bytes((entry_id * 31 + i * 7 + version) % 256 for i in range(size))
     return _HEAD.pack(ledger_id, entry_id, entry_id - 1, size) + struct.pack(">i", version) + data
+
+
+def batch_of(entries: list[bytes]) -> AddBatch:
+    """The adds of these packaged entries."""
+    batch = AddBatch(2)
+    for data in entries:
+        assert batch.append(*struct.unpack_from(">qq", data), KEY, data)
+    return batch
 
 
 def record(data: bytes) -> bytes:

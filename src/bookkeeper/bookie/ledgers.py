@@ -26,16 +26,15 @@ from __future__ import annotations
 
 import asyncio
 import hmac
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from itertools import islice
 from operator import attrgetter
-from typing import Protocol, cast
+from typing import Protocol
 
 from ..errors import FencedAndDeletedError, NoEntryError, NoLedgerError, UnauthorizedAccessError
 from ..protocol.entry import LAC_HEADER, LAC_HEADER_SIZE, MIN_STORED_SIZE, lac_of
 from ..protocol.limits import MAX_MASTER_KEY
 from ..runtime import Runtime
-from ..types import MASTER_KEY_LENGTH
 from .storage.api import LedgerStorage
 
 FENCED_AND_DELETED_SECONDS = 7 * 24 * 3600.0
@@ -59,18 +58,7 @@ class Polls(Protocol):
 class BookieLedger:
     """One ledger in use."""
 
-    __slots__ = (
-        "fence_waiters",
-        "fenced",
-        "key",
-        "key_journaled",
-        "lac",
-        "lac_known",
-        "ledger_id",
-        "plain_key",
-        "polls",
-        "used",
-    )
+    __slots__ = ("fence_waiters", "fenced", "key", "key_journaled", "lac", "lac_known", "ledger_id", "polls", "used")
 
     def __init__(self, ledger_id: int, *, fenced: bool, lac_known: bool) -> None:
         self.ledger_id = ledger_id
@@ -80,9 +68,6 @@ class BookieLedger:
         """== storage.is_fenced(ledger_id); never goes back to False."""
         self.key_journaled = False
         """A key record of `key` was handed to the ledger's journal. Holds before any other record is."""
-        self.plain_key = b""
-        """`key`, if an add with it needs no other look: it is journaled, the ledger is not fenced, and it has the usual
-        size. Else empty."""
         self.used = True
         """Since `_trim` looked at it last."""
         self.lac = -1
@@ -97,20 +82,16 @@ class BookieLedger:
         """This is the key from now on."""
         self.key = key
         self.key_journaled = False
-        self.plain_key = b""
 
     def key_goes_to_journal(self) -> bytes:
         """A key record of `key`, which this returns, is handed to the journal now."""
         assert self.key is not None
         self.key_journaled = True
-        if not self.fenced and len(self.key) == MASTER_KEY_LENGTH:
-            self.plain_key = self.key
         return self.key
 
     def fence(self) -> None:
         """The storage has the fence."""
         self.fenced = True
-        self.plain_key = b""
 
     @property
     def pinned(self) -> bool:
@@ -154,18 +135,6 @@ class LedgerTable:
                 self._judge(ledger_id, key)
                 handle.accept(key)
         return handle
-
-    def open_plain(self, ledger_ids: Sequence[int], keys: Sequence[bytes]) -> list[BookieLedger] | None:
-        """`open` for each of many, if all are in use and none needs more than that its key is compared; else None.
-
-        `keys` have the usual size. They are compared together: what differs is found by who opens one by one.
-        """
-        handles = [*map(self._handles.get, ledger_ids)]
-        if None in handles:
-            return None
-        found = cast(list[BookieLedger], handles)
-        expected = b"".join([handle.plain_key for handle in found])
-        return found if hmac.compare_digest(expected, b"".join(keys)) else None
 
     def _judge(self, ledger_id: int, key: bytes) -> None:
         """Store the key of a new ledger or in place of a placeholder; refuse any but the stored one."""
@@ -224,15 +193,6 @@ class LedgerTable:
             handle.lac = lac
             if handle.polls:
                 self.on_polls_due(handle, lac)
-
-    def raise_lacs(self, handles: Sequence[BookieLedger], lacs: Sequence[int]) -> None:
-        """`raise_lac` of each; they are in use."""
-        for handle, lac in zip(handles, lacs, strict=True):
-            handle.used = True
-            if lac > handle.lac:
-                handle.lac = lac
-                if handle.polls:
-                    self.on_polls_due(handle, lac)
 
     async def load_lac(self, handle: BookieLedger) -> int:
         """The ledger's LAC, -1 for none; reads the last entry if the past is not known yet.

@@ -11,7 +11,7 @@ import pytest
 
 from bookkeeper.bookie.bookie import Bookie
 from bookkeeper.bookie.ledgers import LedgerTable
-from bookkeeper.bookie.requests.adds import AddBatch, greatest_lac, records
+from bookkeeper.bookie.storage.packing import encode_records
 from bookkeeper.protocol import messages as m
 from bookkeeper.protocol import v2, v3
 from bookkeeper.protocol.messages import Flags, Status
@@ -56,7 +56,7 @@ async def test_an_entry_is_acknowledged_and_readable_at_once_on_any_connection(t
 
 async def test_many_adds_in_one_segment_are_all_answered(tmp_path: Path) -> None:
     async with running_bookie(tmp_path) as bookie, RawClient.to(bookie) as client:
-        client.send(b"".join(v2.encode_add_request(KEY, entry(i % 3, i // 3)) for i in range(300)))
+        client.send(b"".join(v2.encode_request(add(i % 3, i // 3)) for i in range(300)))
         answers = [v2.decode_response(await client.body()) for _ in range(300)]
         assert {(a.ledger_id, a.entry_id) for a in answers} == {(i % 3, i // 3) for i in range(300)}  # type: ignore[union-attr]
         assert {a.status for a in answers} == {Status.EOK}  # type: ignore[union-attr]
@@ -87,17 +87,7 @@ async def test_adds_of_many_ledgers_in_one_segment_are_judged_each_by_its_own_le
 
 @pytest.mark.parametrize("version", [2, 3])
 @pytest.mark.parametrize("journals", [1, 2])
-async def test_adds_of_many_ledgers_in_use_go_by_columns_until_one_wants_a_closer_look(
-    tmp_path: Path, version: int, journals: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    by_columns: list[int] = []
-    gather = AddBatch._gather_mixed
-
-    def counted(self: AddBatch, index: int, adds: m.MixedAdds, sizes: list[int]) -> None:
-        by_columns.append(len(sizes))
-        gather(self, index, adds, sizes)
-
-    monkeypatch.setattr(AddBatch, "_gather_mixed", counted)
+async def test_a_batch_checks_the_key_and_fence_of_cached_ledgers(tmp_path: Path, version: int, journals: int) -> None:
     codec: Any = v2 if version == 2 else v3
     ledgers = range(20)
     settings = {"journalDirectories": [str(tmp_path / f"j{i}") for i in range(journals)]}
@@ -105,7 +95,6 @@ async def test_adds_of_many_ledgers_in_use_go_by_columns_until_one_wants_a_close
     async with running_bookie(tmp_path, runtime, **settings) as bookie, RawClient.to(bookie) as client:
 
         async def statuses(entry_id: int, **others: Any) -> dict[int, Status]:
-            by_columns.clear()
             requests = [add(ledger_id, entry_id, txn_id=ledger_id, **others) for ledger_id in ledgers]
             client.send(b"".join(codec.encode_request(request) for request in requests))
             answers = [codec.decode_response(await client.body()) for _ in requests]
@@ -114,14 +103,10 @@ async def test_adds_of_many_ledgers_in_use_go_by_columns_until_one_wants_a_close
 
         stored = dict.fromkeys(ledgers, Status.EOK)
         assert await statuses(0) == stored
-        assert not by_columns  # the bookie had not heard of them
         assert await statuses(1) == stored
-        assert sum(by_columns) == len(ledgers)
-        assert len(by_columns) == journals
         assert await statuses(2, master_key=OTHER_KEY) == dict.fromkeys(ledgers, Status.EUA)
         await client.v2(fence(7))
         assert await statuses(3) == {**stored, 7: Status.EFENCED}
-        assert not by_columns
         assert [handle.lac for handle in map(bookie_ledgers(bookie).find, ledgers)] == [
             0 if ledger_id == 7 else 2 for ledger_id in ledgers
         ]
@@ -139,7 +124,7 @@ def bookie_ledgers(bookie: Bookie) -> LedgerTable:
 async def test_adds_of_many_ledgers_that_have_no_room_together_are_taken_one_after_the_other(tmp_path: Path) -> None:
     settings = {"maxAddsInProgressLimit": 3}
     async with running_bookie(tmp_path, **settings) as bookie, RawClient.to(bookie) as client:
-        client.send(b"".join(v2.encode_add_request(KEY, entry(ledger_id, 0)) for ledger_id in range(30)))
+        client.send(b"".join(v2.encode_request(add(ledger_id, 0)) for ledger_id in range(30)))
         answers = [v2.decode_response(await client.body()) for _ in range(30)]
         assert [(a.ledger_id, a.status) for a in answers] == [(i, Status.EOK) for i in range(30)]  # type: ignore[union-attr]
         assert bookie.service is not None
@@ -268,7 +253,7 @@ async def test_adds_that_are_refused_leave_nothing_taken(tmp_path: Path) -> None
     """FX-62."""
     async with running_bookie(tmp_path, maxAddsInProgressLimit=2) as bookie, RawClient.to(bookie) as client:
         bookie.state.to_read_only("test")
-        client.send(b"".join(v2.encode_add_request(KEY, entry(1, i)) for i in range(50)))
+        client.send(b"".join(v2.encode_request(add(1, i)) for i in range(50)))
         for _ in range(50):
             assert v2.decode_response(await client.body()).status == Status.EREADONLY  # type: ignore[union-attr]
         await until(lambda: bookie.service.memory.used == 0)
@@ -353,7 +338,7 @@ async def test_adds_of_several_journals_and_ledger_directories(tmp_path: Path) -
     }
     runtime = GatedRuntime()
     async with running_bookie(tmp_path, runtime, **settings) as bookie, RawClient.to(bookie) as client:
-        client.send(b"".join(v2.encode_add_request(KEY, entry(i, 0)) for i in range(12)))
+        client.send(b"".join(v2.encode_request(add(i, 0)) for i in range(12)))
         for _ in range(12):
             assert v2.decode_response(await client.body()).status == Status.EOK  # type: ignore[union-attr]
         assert all(journal.stats.records for journal in bookie.journals)
@@ -389,12 +374,48 @@ async def test_entry_logs_may_be_written_past_the_page_cache(tmp_path: Path) -> 
 
 
 def test_records_are_length_and_entry_whatever_the_sizes() -> None:
-    for entries in ([b"a" * 30] * 3, [b"a" * 5000] * 3, [b"a" * 30, b"b" * 31], [b"a" * 9000, b"b"]):
-        joined = b"".join(records(entries, [*map(len, entries)]))
+    for entries in (
+        [b"a" * 30] * 3,
+        [b"a" * 5000] * 3,
+        [b"a" * 30, b"b" * 31],
+        [b"a" * 9000, b"b"],
+        [bytes(4095), bytes(4096)],
+        [],
+    ):
+        joined = b"".join(encode_records(entries))
         assert joined == b"".join(len(e).to_bytes(4, "big") + e for e in entries)
 
 
-def test_the_greatest_lac_is_found_among_negative_ones() -> None:
-    assert greatest_lac([entry(1, i, lac=lac) for i, lac in enumerate((-1, -1))]) == -1
-    assert greatest_lac([entry(1, i, lac=lac) for i, lac in enumerate((-1, 5, 3))]) == 5
-    assert greatest_lac([entry(1, i, lac=lac) for i, lac in enumerate((300, 2**40, 7))]) == 2**40
+async def pipelined(client, requests):
+    """Send v3 adds in one write. Returns their statuses in request order."""
+    for txn_id, request in enumerate(requests):
+        request.txn_id = txn_id
+    client.send(b"".join(map(v3.encode_request, requests)))
+    responses = [v3.decode_response(await client.body()) for _ in requests]
+    statuses = {response.txn_id: response.status for response in responses}
+    return [statuses[request.txn_id] for request in requests]
+
+
+async def test_a_batch_raises_each_lac_to_its_maximum(tmp_path):
+    lacs = {1: (-1, -1), 2: (-1, 5, 3), 3: (300, 2**40, 7), 4: (-(2**63), 2**63 - 1, 0)}
+    async with running_bookie(tmp_path) as bookie, RawClient.to(bookie) as client:
+        await pipelined(client, [add(ledger, i, lac=lac) for ledger in lacs for i, lac in enumerate(lacs[ledger])])
+        assert [bookie_ledgers(bookie).find(ledger).lac for ledger in lacs] == [*map(max, lacs.values())]
+
+
+async def test_every_add_of_a_batch_needs_its_own_key(tmp_path):
+    owners = {1: b"a" * 10, 2: b"b" * 30}
+    rows = [*owners.items(), (1, b"a" * 10 + b"b" * 10), (2, b"b" * 20)]  # the same bytes, split differently
+    rows += [(1, owners[1]), (1, KEY), (1, KEY), (1, owners[1]), (2, owners[1])]
+    async with running_bookie(tmp_path) as bookie, RawClient.to(bookie) as client:
+        statuses = await pipelined(client, [add(ledger, i, master_key=key) for i, (ledger, key) in enumerate(rows)])
+        assert statuses == [Status.EOK if owners[ledger] == key else Status.EUA for ledger, key in rows]
+        assert [list(await bookie.storage.list_entries(ledger)) for ledger in owners] == [[0, 4, 7], [1]]
+
+
+async def test_a_full_directory_fails_only_its_own_adds(tmp_path, monkeypatch):
+    settings = {"ledgerDirectories": [str(tmp_path / name) for name in "ab"], "dbStorage_maxThrottleTimeMs": 20}
+    async with running_bookie(tmp_path, **settings) as bookie, RawClient.to(bookie) as client:
+        monkeypatch.setattr(bookie.storage.directories[0], "has_room", lambda size, count: False)
+        statuses = await pipelined(client, [add(ledger, 0) for ledger in range(6)])
+        assert statuses == [Status.ETOOMANYREQUESTS, Status.EOK] * 3

@@ -6,19 +6,20 @@ import asyncio
 from collections.abc import Coroutine
 from typing import Any
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bookkeeper.bookie.requests import held
 from bookkeeper.bookie.requests.held import Backlog, HeldAdds, HeldReads
 from bookkeeper.bookie.requests.replies import Reply
 from bookkeeper.bookie.sharing.memory import REQUEST_COST, Account, Peer, RequestMemory
 from bookkeeper.bookie.sharing.permits import Permits
 from bookkeeper.bookie.stats import BookieStats
+from bookkeeper.config import ServerConfiguration
 from bookkeeper.protocol import messages as m
-from bookkeeper.protocol.messages import V3, AddRun, Status
+from bookkeeper.protocol.batches import AddBatch
+from bookkeeper.protocol.messages import V3, Status
 from bookkeeper.runtime.real import RealRuntime
+from tests.support.storage import batch_of, entry
 from tests.support.waiting import loop_turns
 
 
@@ -72,6 +73,7 @@ class Adds:
     def __init__(self) -> None:
         self.room = 0
         self.too_late = False
+        self.permits = Permits(0)
         self.changed = asyncio.Event()
 
     def give(self, room: int) -> None:
@@ -84,12 +86,25 @@ class Adds:
             await self.changed.wait()
         return not self.too_late
 
+    wait_for_capacity = wait_for_room
+
+    def add(self, caller: Service, batch: AddBatch, _started: float) -> AddBatch | None:
+        if not self.room:
+            return batch
+        self.room -= 1
+        caller.done.append(batch)
+        return None
+
+    def reject(self, caller: Service, batch: AddBatch, status: Status) -> None:
+        caller.done.append((batch.entry_ids, status))
+
 
 class Service:
     """As much of a `RequestService` as what waits needs; the caller too."""
 
     def __init__(self) -> None:
         self.runtime = RealRuntime()
+        self.config = ServerConfiguration()
         self.stats = BookieStats()
         self.adds = self.journaled = Adds()
         self.permits = Permits(1)
@@ -121,33 +136,11 @@ class Service:
         return True
 
 
-class Batch:
-    """Stands in for `AddBatch`: what it adds and refuses is noted."""
-
-    def __init__(self, adds: Adds, caller: Service, _started: float) -> None:
-        self.adds = adds
-        self.done = caller.done
-
-    def add(self, run: AddRun) -> bool:
-        if not self.adds.room:
-            return False
-        self.adds.room -= 1
-        self.done.append(run)
-        return True
-
-    def refuse(self, run: AddRun, status: Status) -> None:
-        self.done.append((run, status))
-
-    def submit(self) -> None:
-        """Nothing is gathered."""
-
-
 class AddBench(Service):
     """Adds that wait."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        monkeypatch.setattr(held, "AddBatch", Batch)
         self.account = account()
         everything: Any = self
         self.held = HeldAdds(everything, everything, self.account, self.ask, self.waits.append)
@@ -158,21 +151,21 @@ class AddBench(Service):
     must_spare = False
 
 
-def add(number: int) -> AddRun:
-    return AddRun(1, b"", 0, 0, V3, [number], [bytes(10)], [b""])
+def add(number: int) -> AddBatch:
+    return batch_of([entry(1, number)])
 
 
 def write_lac() -> Reply[m.WriteLacRequest]:
     return Reply(m.WriteLacRequest(1, 0, b"", b""), V3)
 
 
-async def test_adds_go_on_in_order_as_there_is_room_and_are_counted_until_then(monkeypatch: pytest.MonkeyPatch) -> None:
-    bench = AddBench(monkeypatch)
+async def test_adds_go_on_in_order_as_there_is_room_and_are_counted_until_then() -> None:
+    bench = AddBench()
     waiting = [add(0), write_lac(), add(1), add(2)]
     for each in waiting:
         bench.held.hold(each)
     assert len(bench.tasks) == bench.stats.ADD_ENTRY_BLOCKED == 1
-    assert bench.account.held == 4 * REQUEST_COST + 3 * 10
+    assert bench.account.held == 4 * REQUEST_COST + 3 * add(0).size
     for room in (1, 2, 1):
         assert bench.waits == [True]
         bench.adds.give(room)
@@ -185,21 +178,39 @@ async def test_adds_go_on_in_order_as_there_is_room_and_are_counted_until_then(m
     bench.adds.give(1)
     await loop_turns(5)
     assert bench.waits == [True, False] * 2
-    assert bench.done[-1] == add(3)
+    assert bench.done[-1].entry_ids == [3]
 
 
-async def test_adds_that_wait_too_long_are_refused_all_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    bench = AddBench(monkeypatch)
+async def test_adds_that_wait_too_long_are_refused_all_at_once() -> None:
+    bench = AddBench()
     bench.held.hold(add(0))
     bench.held.hold(add(1))
     bench.adds.too_late = True
     await loop_turns(5)
-    assert bench.done == [(add(0), Status.ETOOMANYREQUESTS), (add(1), Status.ETOOMANYREQUESTS)]
+    assert bench.done == [([0], Status.ETOOMANYREQUESTS), ([1], Status.ETOOMANYREQUESTS)]
     assert bench.waits == [True, False]
 
 
-async def test_adds_of_a_connection_that_is_gone_are_not_served(monkeypatch: pytest.MonkeyPatch) -> None:
-    bench = AddBench(monkeypatch)
+async def test_adds_rejected_by_a_retry_are_not_retried_again():
+    bench = AddBench()
+    bench.held.hold(batch_of([entry(1, 0), entry(2, 0)]))
+
+    def reject_first_and_block(caller, batch, started):
+        del bench.adds.add
+        bench.adds.room = 0
+        return batch.select([1])
+
+    bench.adds.add = reject_first_and_block
+    bench.adds.give(1)
+    await loop_turns(5)
+    assert bench.account.held == REQUEST_COST + len(entry(2, 0))
+    bench.adds.give(1)
+    await loop_turns(5)
+    assert ([batch.ledger_ids for batch in bench.done], bench.account.held) == ([[2]], 0)
+
+
+async def test_adds_of_a_connection_that_is_gone_are_not_served() -> None:
+    bench = AddBench()
     bench.held.hold(add(0))
     await loop_turns(5)
     bench.held.drop()

@@ -16,11 +16,11 @@ from bookkeeper.errors import ProtocolError
 from bookkeeper.protocol import v2
 from bookkeeper.protocol.large_frames import LARGEST_BESIDE_ENTRY
 from bookkeeper.protocol.messages import V2
-from tests.support.bookie import KEY, entry
+from tests.support.bookie import add
 
 SIZE = 1 << 20
 LIMIT = 5 << 20
-LARGE = v2.encode_add_request(KEY, entry(1, 0, bytes(SIZE)))
+LARGE = v2.encode_request(add(1, 0, bytes(SIZE)))
 START = 1000
 
 

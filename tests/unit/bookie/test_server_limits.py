@@ -51,9 +51,9 @@ async def test_adds_wait_for_the_storage_and_go_on_in_order(tmp_path: Path, monk
     """I2."""
     async with running_bookie(tmp_path) as bookie, RawClient.to(bookie) as client, RawClient.to(bookie) as other:
         full = FullStorage(bookie, monkeypatch)
-        client.send(b"".join(v2.encode_add_request(KEY, entry(1, i)) for i in range(50)))
+        client.send(b"".join(v2.encode_request(add(1, i)) for i in range(50)))
         await blocked(bookie)
-        client.send(b"".join(v2.encode_add_request(KEY, entry(1, i)) for i in range(50, 100)))
+        client.send(b"".join(v2.encode_request(add(1, i)) for i in range(50, 100)))
         assert (await other.v2(read(1, 0))).status == Status.ENOENTRY
         full.released.set()
         answers: list[Any] = [v2.decode_response(await client.body()) for _ in range(100)]
@@ -99,7 +99,7 @@ async def test_a_small_write_cache_is_flushed_while_adds_wait(tmp_path: Path) ->
     count, payload = 400, b"x" * 10_000
     async with running_bookie(tmp_path, dbStorage_writeCacheMaxSizeMb=1) as bookie, RawClient.to(bookie) as client:
         for i in range(count):
-            client.send(v2.encode_add_request(KEY, entry(1, i, payload)))
+            client.send(v2.encode_request(add(1, i, payload)))
         for _ in range(count):
             assert v2.decode_response(await client.body()).status == Status.EOK  # type: ignore[union-attr]
         for i in range(0, count, 37):
@@ -125,7 +125,7 @@ async def test_the_journals_memory_bounds_what_is_in_flight(tmp_path: Path) -> N
 
 async def send_all(client: RawClient, count: int, payload: bytes) -> None:
     for i in range(count):
-        client.send(v2.encode_add_request(KEY, entry(1, i, payload)))
+        client.send(v2.encode_request(add(1, i, payload)))
         await client.writer.drain()
 
 
@@ -470,7 +470,7 @@ async def test_a_frame_is_not_late_while_the_bookie_does_not_read_on(tmp_path: P
     settings = {"frameCompletionTimeoutMs": 2000, "journalMaxMemorySizeMb": 1}
     async with running_bookie(tmp_path, runtime, **settings) as bookie, RawClient.to(bookie) as client:
         runtime.hold_syncs()
-        adds = b"".join(v2.encode_add_request(KEY, entry(1, i, b"x" * 300_000)) for i in range(20))
+        adds = b"".join(v2.encode_request(add(1, i, b"x" * 300_000)) for i in range(20))
         sending = asyncio.ensure_future(send_in_pieces(client, adds))
         await blocked(bookie)
         (connection,) = bookie.connections()
@@ -592,7 +592,7 @@ async def test_a_slow_frame_is_one_that_was_looked_at_not_one_that_a_frozen_book
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running_bookie(tmp_path) as bookie, RawClient.to(bookie) as client:
-        client.writer.write(v2.encode_add_request(KEY, entry(1, 0, bytes(4 << 20)))[:1000])
+        client.writer.write(v2.encode_request(add(1, 0, bytes(4 << 20)))[:1000])
         (connection,) = bookie.connections()
         await until(lambda: connection.incoming.begun)
         monkeypatch.setattr(type(bookie.service.frames), "awaited", property(lambda self: True))

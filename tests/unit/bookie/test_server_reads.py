@@ -23,7 +23,7 @@ OTHER_KEY = b"x" * 20
 
 async def fill(client: RawClient, ledger_id: int, count: int, payload: bytes = b"payload") -> None:
     """Add entries 0 to count - 1."""
-    client.send(b"".join(v2.encode_add_request(KEY, entry(ledger_id, i, payload)) for i in range(count)))
+    client.send(b"".join(v2.encode_request(add(ledger_id, i, payload)) for i in range(count)))
     for _ in range(count):
         assert v2.decode_response(await client.body()).status == Status.EOK  # type: ignore[union-attr]
 
@@ -118,7 +118,7 @@ async def test_who_wants_much_gets_short_batches_of_scattered_entries_beside_tho
     async with running_bookie(tmp_path) as bookie, RawClient.to(bookie) as client:
         for entry_id in range(8):
             for ledger_id, payload in ((1, b"small"), (2, bytes(300_000))):
-                client.send(v2.encode_add_request(KEY, entry(ledger_id, entry_id, payload)))
+                client.send(v2.encode_request(add(ledger_id, entry_id, payload)))
                 await client.body()
             await forget_caches(bookie)
         answer = await client.v2(m.BatchReadRequest(1, 0, 1, 100, 1 << 20))

@@ -65,7 +65,7 @@ async def test_acknowledged_entries_keys_fences_and_lacs_outlast_a_kill(home: Pa
     runtime = await cluster_with_issued_ids()
     async with running_bookie(home, runtime, flushInterval=3_600_000) as bookie, RawClient.to(bookie) as client:
         for i in range(100):
-            client.send(v2.encode_add_request(KEY, entry(1, i)))
+            client.send(v2.encode_request(add(1, i)))
         for _ in range(100):
             assert v2.decode_response(await client.body()).status == Status.EOK  # type: ignore[union-attr]
         assert (await client.v2(fence(2))).status == Status.ENOENTRY, "a fence alone creates the ledger"

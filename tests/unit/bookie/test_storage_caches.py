@@ -19,9 +19,8 @@ from bookkeeper.bookie.storage.entry_log.reader import Records, read_records
 from bookkeeper.bookie.storage.packing import CHUNK, INDEX_CHUNK
 from bookkeeper.bookie.storage.read_cache import EMPTIED_AT_ONCE, ReadCache
 from bookkeeper.bookie.storage.write_cache import AGED_SECONDS, Aging, LedgerBuffer, WriteCache
-from bookkeeper.protocol.messages import V2, AddRun
 from bookkeeper.runtime.real import RealRuntime
-from tests.support.storage import entry, nobody, record
+from tests.support.storage import batch_of, entry, nobody, record
 
 # --- write cache ---
 
@@ -90,42 +89,12 @@ def test_write_cache_is_a_map_of_the_last_versions(adds: list[tuple[int, int, in
     assert cache.used >= sum(len(data) for held in model.values() for data in held.values())
 
 
-runs = st.lists(
-    st.lists(st.integers(0, 30), max_size=6) | st.lists(st.integers(0, 30), unique=True).map(sorted), max_size=8
-)
-
-
-@given(runs)
-def test_a_run_is_added_as_its_entries_would_be(rows: list[list[int]]) -> None:
-    together, singly = WriteCache(1 << 20, nobody), WriteCache(1 << 20, nobody)
-    for version, ids in enumerate(rows):
-        entries = [entry(1, entry_id, version, version) for entry_id in ids]
-        together.add_run(1, ids, entries)
-        for entry_id, data in zip(ids, entries, strict=True):
-            singly.add(1, entry_id, data)
-    assert_alike(together, singly)
-
-
-@given(runs)
-def test_runs_of_several_ledgers_are_added_as_each_would_be(rows: list[list[int]]) -> None:
-    together, singly = WriteCache(1 << 20, nobody), WriteCache(1 << 20, nobody)
-    both = [
-        AddRun(number % 3, b"", 0, 0, V2, ids, [entry(number % 3, entry_id, number, number) for entry_id in ids])
-        for number, ids in enumerate(rows)
-        if ids
-    ]
-    together.add_runs(both)
-    for run in both:
-        singly.add_run(run.ledger_id, run.entry_ids, run.entries)
-    assert_alike(together, singly)
-
-
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(0, 12))))
 def test_entries_of_many_ledgers_are_added_as_each_would_be(rows: list[tuple[int, int]]) -> None:
     together, singly = WriteCache(1 << 20, nobody), WriteCache(1 << 20, nobody)
     entries = [entry(ledger_id, entry_id, number, number) for number, (ledger_id, entry_id) in enumerate(rows)]
     for part in (slice(0, len(rows) // 2), slice(len(rows) // 2, None)):
-        together.add_mixed([row[0] for row in rows[part]], [row[1] for row in rows[part]], entries[part])
+        together.add_batch(batch_of(entries[part]))
     for (ledger_id, entry_id), data in zip(rows, entries, strict=True):
         singly.add(ledger_id, entry_id, data)
     assert_alike(together, singly)
@@ -135,7 +104,21 @@ def assert_alike(one: WriteCache, other: WriteCache) -> None:
     assert one.used == other.used
     assert one.ledgers.keys() == other.ledgers.keys()
     for buffer, expected in zip(one.ledgers.values(), other.ledgers.values(), strict=True):
-        assert all(getattr(buffer, name) == getattr(expected, name) for name in buffer.__slots__)
+        assert list(buffer.in_order()) == list(expected.in_order())
+        assert (buffer.least(), buffer.last(), buffer.expected) == (
+            expected.least(),
+            expected.last(),
+            expected.expected,
+        )
+
+
+def test_many_strays_on_both_sides_of_the_run_are_flushed_in_order():
+    ids = range(0, 9 * CHUNK, 3)
+    cache = WriteCache(1 << 20, nobody)
+    for entry_id in (ids[CHUNK + 5], *reversed(ids)):
+        cache.add(1, entry_id, b"%d" % entry_id)
+    flushed = [row for piece in cache.ledgers[1].in_order() for row in zip(*piece, strict=True)]
+    assert flushed == [(entry_id, b"%d" % entry_id) for entry_id in ids]
 
 
 def test_an_empty_cache_has_room_for_anything() -> None:

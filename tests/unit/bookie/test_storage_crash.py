@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from bookkeeper.bookie.storage.db_storage import DbLedgerStorage
 from bookkeeper.errors import FatalBookieError, NoEntryError, NoLedgerError
 from tests.support.scale import scaled
-from tests.support.storage import KEY, StorageMachine, entry
+from tests.support.storage import KEY, StorageMachine, batch_of, entry
 
 SMALL_LOGS = 4096
 """Some entries a log, so that logs roll in the middle of flushes."""
@@ -552,7 +552,7 @@ class Mirror:
             storage.set_master_key(ledger_id, KEY)
             ids = list(range(entry_id, entry_id + 4))
             entries = [self.data(ledger_id, i) for i in ids]
-            storage.add_entries(ledger_id, ids, entries)
+            storage.add_batch(batch_of(entries))
             for i, data in zip(ids, entries, strict=True):
                 self.put(ledger_id, i, data)
         elif what == "flush":

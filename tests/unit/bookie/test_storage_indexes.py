@@ -54,7 +54,9 @@ def test_pairs_and_longs_are_big_endian(both: list[tuple[int, int]]) -> None:
 @pytest.mark.parametrize("count", COUNTS)
 def test_fields_of_any_number(count: int) -> None:
     values = list(range(count))
-    assert list(packing.words(values)) == [value.to_bytes(4, "big") for value in values]
+    assert b"".join(packing.encode_records([*map(bytes, values)])) == b"".join(
+        n.to_bytes(4, "big") + bytes(n) for n in values
+    )
     assert list(packing.longs(values)) == [value.to_bytes(8, "big") for value in values]
     assert list(packing.cut(packing.pairs(values, values), 16)) == [2 * value.to_bytes(8, "big") for value in values]
 

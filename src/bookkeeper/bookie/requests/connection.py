@@ -3,9 +3,8 @@
 Theory of operation
 
 One socket read is cut into frames, which are handled in the same turn of the loop as long as this peer has time left in
-it (`sharing.turns`). Whether a frame is v2 or v3 is told by its first byte, frame by frame. Rows of adds go to `adds`
-as runs, rows of plain reads to `reads`; everything else is decoded and dispatched one by one. Answers go out by
-`output`.
+it (`sharing.turns`). Whether a frame is v2 or v3 is told by its first byte, frame by frame. Adds and plain reads
+are decoded in batches; everything else is decoded and dispatched one by one. Responses go through `output`.
 
 What bounds a connection:
 
@@ -31,15 +30,14 @@ from functools import partial
 from typing import Any, cast
 
 from ...errors import ProtocolError
+from ...protocol import codec, v2, v3
 from ...protocol import messages as m
-from ...protocol import v2, v3
 from ...protocol.auth import AUTH_DISABLED_PLUGIN
-from ...protocol.frames import version_of
-from ...protocol.messages import V2, V3, AddRun, MixedAdds, Status
+from ...protocol.batches import AddBatch
+from ...protocol.messages import V2, V3, Status
 from ..sharing.log_rate import LogRate
 from ..sharing.memory import REQUEST_COST, Peer
 from ..sharing.shares import Shares
-from .adds import AddBatch, as_run
 from .handlers import HANDLERS, Way
 from .held import Backlog, HeldAdds, HeldReads
 from .incoming import Incoming
@@ -74,11 +72,6 @@ READS_AT_ONCE = 512
 
 READS_TOGETHER = 64
 """Plain reads of one ledger that may need the disk and are answered by one piece of work."""
-
-_V2_ADD = bytes((V2, v2.OP_ADD))
-_V2_READ = bytes((V2, v2.OP_READ))
-_V3_READ = v3.READ_HEADER
-_V3_READ_AT = slice(v3.HEADER_AT, v3.HEADER_AT + len(_V3_READ))
 
 
 def adds_at_once(seconds: float, add_seconds: float) -> int:
@@ -269,74 +262,39 @@ class BookieConnection(asyncio.Protocol):
 
         Raises `ProtocolError` at the first that is not legal.
         """
-        batch = AddBatch(self._service.adds, self, started)
-        now, fills_journal = self._now, self._service.turns.fills_journal
         moment = started
-        try:
-            end = len(bodies)
-            while at < end:
-                adds = 0
-                if taken := self._plain_reads(bodies, at, until):
-                    at += taken
-                elif adds := self._plain_adds(batch, bodies, at, until - moment):
-                    at += adds
-                else:
-                    self._dispatch(batch, bodies[at])
-                    at += 1
-                if at < end:
-                    before, moment = moment, now()
-                    if adds:
-                        self._add_seconds = (moment - before) / adds
-                    if moment > until or fills_journal(self.source, moment):
-                        break
-        finally:
-            batch.submit()
+        while at < len(bodies):
+            adds = codec.decode_adds(bodies, at, at + adds_at_once(max(0.0, until - moment), self._add_seconds))
+            if adds is not None:
+                self._add(adds, started)
+                at += len(adds)
+            elif taken := self._plain_reads(bodies, at, until):
+                at += taken
+            else:
+                self._dispatch(bodies[at])
+                at += 1
+            if at < len(bodies):
+                before, moment = moment, self._now()
+                if adds is not None:
+                    self._add_seconds = (moment - before) / len(adds)
+                if moment > until or self._service.turns.fills_journal(self.source, moment):
+                    break
         return at
 
-    def _plain_adds(self, batch: AddBatch, bodies: list[bytes], at: int, seconds: float) -> int:
-        """Handle adds in bulk, about as many as there is time for; returns how many, 0 if what stands there must be
-        looked at by itself."""
-        row = bodies
-        if at or len(row) > ADDS_AT_ONCE:
-            row = bodies[at : at + adds_at_once(seconds, self._add_seconds)]
-        codec: Any = v3 if version_of(row[0]) == V3 else v2
-        if codec is v2 and row[0][:2] != _V2_ADD:
-            return 0
-        mixed: MixedAdds | None = codec.decode_mixed_adds(row)
-        if mixed is not None:
-            if self._paused & _ADDS or not batch.add_mixed(mixed):
-                self._add(batch, mixed.runs())
-            return len(mixed.entries)
-        runs, taken = codec.decode_add_runs(row)
-        if runs:
-            self._add(batch, runs)
-        return int(taken)
-
     def _plain_reads(self, bodies: list[bytes], at: int, until: float) -> int:
-        """Handle plain reads in bulk; returns how many, 0 if what stands there must be looked at by itself."""
-        body = bodies[at]
-        if body[:2] == _V2_READ:
-            decode = v2.decode_read_run
-        elif body[_V3_READ_AT] == _V3_READ:
-            decode = v3.decode_read_run
-        else:
-            return 0
-        run = None if self._paused & _READS else decode(bodies, at, at + READS_AT_ONCE)
-        if run is None:
-            return 0
+        """Handle a batch of plain reads. Returns how many; 0 if the request at `at` needs `_dispatch`."""
+        batch = None if self._paused & _READS else codec.decode_reads(bodies, at, at + READS_AT_ONCE)
         path = self._service.reads
         taken = 0
-        while run.entry_ids:
-            count = path.read_from_memory(self, run) or path.read_together(self, run.part(0, READS_TOGETHER))
-            if not count:
-                break
+        while batch:
+            count = path.read_from_memory(self, batch) or path.read_together(self, batch.part(0, READS_TOGETHER))
             taken += count
-            run = run.part(count)
-            if run.entry_ids and self._now() > until:  # sending much takes time too
+            if count in (0, len(batch)) or self._now() > until:
                 break
+            batch = batch.part(count)
         return taken
 
-    def _dispatch(self, batch: AddBatch, body: bytes) -> None:
+    def _dispatch(self, body: bytes) -> None:
         """Handle a request that is not an ordinary add."""
         if body[0] < 8:
             protocol, request = V2, v2.decode_request(body)
@@ -353,14 +311,11 @@ class BookieConnection(asyncio.Protocol):
             case Way.REFUSED:
                 self.send(reply.plain(Status.EBADREQ))
             case Way.ADD:
-                self._single_add(batch, reply)
+                self._single_add(reply)
             case Way.JOURNAL:
-                batch.submit()  # what came first is in the journal first
                 if (handler.waits_for_room and self._paused & _ADDS) or not self._ask(reply):
                     self._held_adds.hold(reply)
             case Way.READ:
-                if reply.fences:
-                    batch.submit()
                 self._read(reply)
 
     def _ask(self, reply: Reply[Any]) -> bool:
@@ -369,22 +324,24 @@ class BookieConnection(asyncio.Protocol):
         assert serve is not None
         return serve(self._service, self, reply)
 
-    def _single_add(self, batch: AddBatch, reply: Reply[m.AddRequest]) -> None:
+    def _single_add(self, reply: Reply[m.AddRequest]) -> None:
         request = reply.request
-        run = as_run(request, reply.protocol)
-        if run is not None:
-            self._add(batch, [run])
+        batch = AddBatch.of(request)
+        if batch is not None:
+            self._add(batch, self._now())
         elif self._service.state.refuses_writes(bool(request.flags & m.Flags.HIGH_PRIORITY)):
             self.send(reply.plain(Status.EREADONLY))
         else:
             self._service.stats.ADD_ENTRY.fail()
             self.send(reply.plain(Status.EBADREQ))
 
-    def _add(self, batch: AddBatch, runs: list[AddRun]) -> None:
-        """Handle runs of adds, behind those that wait already."""
-        taken = 0 if self._paused & _ADDS else batch.add_all(runs)
-        for run in runs[taken:]:
-            self._held_adds.hold(run)
+    def _add(self, batch: AddBatch, started: float) -> None:
+        """Handle adds, or queue them behind those that wait for capacity."""
+        path = self._service.adds
+        for part in path.partition(batch):
+            blocked = part if self._paused & _ADDS else path.add(self, part, started)
+            if blocked is not None:
+                self._held_adds.hold(blocked)
 
     def _read(self, reply: Reply[Any]) -> None:
         """Handle a read, behind those that wait already if it is not urgent."""

@@ -22,7 +22,7 @@ class Way(Enum):
 
     AUTH = "answered by the connection itself"
     REFUSED = "answered EBADREQ"
-    ADD = "with the adds that it came with"
+    ADD = "as a batch of one"
     JOURNAL = "behind the adds that came before it, in the journal too"
     READ = "by itself; where it must wait, behind the reads that wait already"
 

@@ -8,13 +8,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from dataclasses import replace
 from typing import Any
 
 from ...protocol import messages as m
-from ...protocol.messages import AddRun, Status
+from ...protocol.batches import AddBatch
+from ...protocol.messages import Status
 from ..sharing.memory import REQUEST_COST, Account
-from .adds import AddBatch
 from .caller import Caller
 from .replies import Reply
 from .service import RequestService
@@ -81,15 +80,15 @@ class HeldAdds:
         self._waits = waits
         self._at_work = False
         self._count = 0  # adds in `_waiting`
-        self._waiting: deque[AddRun | Reply[m.WriteLacRequest]] = deque()
+        self._waiting: deque[AddBatch | Reply[m.WriteLacRequest]] = deque()
 
-    def hold(self, waiting: AddRun | Reply[m.WriteLacRequest]) -> None:
+    def hold(self, waiting: AddBatch | Reply[m.WriteLacRequest]) -> None:
         """Serve it when there is room, behind those that wait already."""
-        if isinstance(waiting, AddRun):
+        if isinstance(waiting, AddBatch):
             waiting = self._reject_excess(waiting)
             if not waiting.entries:
                 return
-            self._count += len(waiting.entries)
+            self._count += len(waiting)
         self._waiting.append(waiting)
         self._account.add(_size_of(waiting))
         if not self._at_work:
@@ -98,22 +97,22 @@ class HeldAdds:
             self._service.stats.ADD_ENTRY_BLOCKED += 1
             self._service.spawn(self._work_off(), name="adds that wait for room")
 
-    def _reject_excess(self, run: AddRun) -> AddRun:
-        """Returns the part of a run that may wait. Recovery adds always may."""
+    def _reject_excess(self, batch: AddBatch) -> AddBatch:
+        """Returns the part of a batch that may wait. Recovery adds always may."""
         service = self._service
         limit = service.config.maxPendingAddRequestsPerThread
-        if limit <= 0 or self._count + len(run.entries) <= limit or run.flags & m.Flags.RECOVERY_ADD:
-            return run
-        kept, excess = _split(run, max(0, limit - self._count))
-        AddBatch(service.adds, self._caller, service.runtime.now()).refuse(excess, Status.ETOOMANYREQUESTS)
+        if limit <= 0 or self._count + len(batch) <= limit or batch.flags & m.Flags.RECOVERY_ADD:
+            return batch
+        kept, excess = _split(batch, max(0, limit - self._count))
+        service.adds.reject(self._caller, excess, Status.ETOOMANYREQUESTS)
         return kept
 
-    def _first(self) -> AddRun | Reply[m.WriteLacRequest]:
-        """The next to serve. A run is split if only some of its adds can get a permit."""
+    def _first(self) -> AddBatch | Reply[m.WriteLacRequest]:
+        """The next to serve. A batch is split if only some of its adds can get a permit."""
         first = self._waiting[0]
-        if isinstance(first, AddRun):
-            permits = self._service.adds.permits.available(len(first.entries))
-            if 0 < permits < len(first.entries):
+        if isinstance(first, AddBatch):
+            permits = self._service.adds.permits.available(len(first))
+            if 0 < permits < len(first):
                 first, self._waiting[0] = _split(first, permits)
                 self._waiting.appendleft(first)
                 self._account.add(REQUEST_COST)
@@ -138,30 +137,36 @@ class HeldAdds:
                     await self._service.journaled.wait_for_room(first)
                     has_room = True
                 else:
-                    has_room = await adds.wait_for_room(self._caller, first)
-                batch = AddBatch(adds, self._caller, self._service.runtime.now())
-                while held and self._serve(batch, self._first(), has_room):
-                    served = held.popleft()
-                    self._count -= len(served.entries) if isinstance(served, AddRun) else 0
-                    self._account.add(-_size_of(served))
+                    has_room = await adds.wait_for_capacity(self._caller, first)
+                while held and self._retry_first(timed_out=not has_room):
                     if self._caller.must_spare:
                         break
-                batch.submit()
         finally:
             self._at_work = False
             self._service.stats.ADD_ENTRY_BLOCKED -= 1
             self._waits(False)
 
-    def _serve(self, batch: AddBatch, waiting: AddRun | Reply[m.WriteLacRequest], has_room: bool) -> bool:
-        """Try again; False if it has to wait on."""
-        if isinstance(waiting, Reply):
-            batch.submit()
-            return self._ask(waiting)
-        if not batch.add(waiting):
-            if has_room:
+    def _retry_first(self, *, timed_out: bool) -> bool:
+        """False if the first request must keep waiting."""
+        first, service = self._first(), self._service
+        blocked = None
+        if isinstance(first, Reply):
+            if not self._ask(first):
                 return False
-            batch.refuse(waiting, Status.ETOOMANYREQUESTS)
-        return True
+        else:
+            blocked = service.adds.add(self._caller, first, service.runtime.now())
+            if blocked is not None and timed_out:
+                service.adds.reject(self._caller, blocked, Status.ETOOMANYREQUESTS)
+                blocked = None
+            self._count -= len(first)
+        if blocked is None:
+            self._waiting.popleft()
+            self._account.add(-_size_of(first))
+            return True
+        self._waiting[0] = blocked  # without the adds that this attempt rejected
+        self._count += len(blocked)
+        self._account.add(_size_of(blocked) - _size_of(first))
+        return False
 
 
 class HeldReads:
@@ -202,14 +207,10 @@ class HeldReads:
             self._waits(False)
 
 
-def _split(run: AddRun, count: int) -> tuple[AddRun, AddRun]:
-    head, tail = (
-        replace(run, entry_ids=run.entry_ids[part], entries=run.entries[part], txn_tokens=run.txn_tokens[part])
-        for part in (slice(count), slice(count, None))
-    )
-    return head, tail
+def _split(batch: AddBatch, count: int) -> tuple[AddBatch, AddBatch]:
+    return batch.select(range(count)), batch.select(range(count, len(batch)))
 
 
-def _size_of(waiting: AddRun | Reply[m.WriteLacRequest]) -> int:
+def _size_of(waiting: AddBatch | Reply[m.WriteLacRequest]) -> int:
     """What a waiting add or WRITE_LAC is counted for."""
-    return REQUEST_COST if isinstance(waiting, Reply) else REQUEST_COST + sum(map(len, waiting.entries))
+    return REQUEST_COST if isinstance(waiting, Reply) else REQUEST_COST + waiting.size

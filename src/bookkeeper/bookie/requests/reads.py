@@ -28,9 +28,10 @@ from typing import TypeVar
 
 from ...errors import BookieError, LimboError, NoEntryError, NoLedgerError
 from ...protocol import messages as m
-from ...protocol import v2, v3
 from ...protocol.availability import encode_availability
-from ...protocol.messages import V2, Flags, ReadRun, Status
+from ...protocol.batches import ReadBatch
+from ...protocol.codec import encode_read_responses
+from ...protocol.messages import V2, Flags, Status
 from ...types import LAST_ADD_CONFIRMED
 from ..ground import Ground
 from ..ledgers import BookieLedger
@@ -109,7 +110,7 @@ class ReadPath:
             return True
         return self._start(caller, reply, self._read, self._stats.READ_ENTRY)
 
-    def read_from_memory(self, caller: Caller, run: ReadRun) -> int:
+    def read_from_memory(self, caller: Caller, batch: ReadBatch) -> int:
         """Answer plain reads from memory; returns how many, from the first on.
 
         Ends at the first that is not in memory, and when there is much to send.
@@ -117,14 +118,14 @@ class ReadPath:
         if caller.output_full:
             return 0
         lac = None
-        if run.version != V2 and (lac := self._lac_in_memory(run.ledger_id)) is None:
+        if batch.version != V2 and (lac := self._lac_in_memory(batch.ledger_id)) is None:
             return 0
         started = self._runtime.now()
         cached = self._storage.cached_entry
-        ledger_id = run.ledger_id
+        ledger_id = batch.ledger_id
         entries: list[bytes] = []
         size = 0
-        for entry_id in run.entry_ids:
+        for entry_id in batch.entry_ids:
             entry = cached(ledger_id, entry_id)
             if entry is None:
                 break
@@ -135,59 +136,59 @@ class ReadPath:
         if entries:
             self._stats.READ_BYTES += size
             self._stats.READ_ENTRY.ok(self._runtime.now() - started, len(entries))
-            caller.send(_encode(run, entries, lac))
+            caller.send(encode_read_responses(batch, entries, lac))
         return len(entries)
 
-    def read_together(self, caller: Caller, run: ReadRun) -> int:
+    def read_together(self, caller: Caller, batch: ReadBatch) -> int:
         """Queue plain reads as one piece of work; returns how many: 0, if they must be looked at one by one."""
-        count = len(run.entry_ids)
-        work = Work(partial(self._answer_together, caller, run, self._runtime.now()), count)
+        count = len(batch.entry_ids)
+        work = Work(partial(self._answer_together, caller, batch, self._runtime.now()), count)
         if (
             count < 2
             or not self.permits.free(count)
             or not caller.may_ask_more()
-            or not caller.queues.submit(run.ledger_id, work)
+            or not caller.queues.submit(batch.ledger_id, work)
         ):
             return 0
         caller.requests_wait(count)
         return count
 
-    async def _answer_together(self, caller: Caller, run: ReadRun, started: float) -> Work | None:
-        """Answer the reads of a run; returns the rest when the peer does not take its answers."""
-        while run.entry_ids:
+    async def _answer_together(self, caller: Caller, batch: ReadBatch, started: float) -> Work | None:
+        """Answer the reads of a batch; returns the rest when the peer does not take its answers."""
+        while batch.entry_ids:
             if caller.gone:
                 return None
             try:
-                found = await self._storage.read_some(run.ledger_id, run.entry_ids, ANSWERS_AT_ONCE)
+                found = await self._storage.read_some(batch.ledger_id, batch.entry_ids, ANSWERS_AT_ONCE)
             except Exception as error:
                 found = [error]
-            good = [place for place, entry in enumerate(found) if isinstance(entry, bytes)]
-            if len(good) == len(found):
-                await self._send_together(caller, run, found, started)  # type: ignore[arg-type]  # all are bytes
-            else:
-                self._refuse(caller, run, found, started)
-                await self._send_together(caller, run.only(good), [found[place] for place in good], started)  # type: ignore[misc]
-            run = run.part(len(found))
-            if caller.output_full and run.entry_ids:
-                return Work(partial(self._answer_together, caller, run, started), len(run.entry_ids))
+            entries = [entry for entry in found if isinstance(entry, bytes)]
+            served = batch
+            if len(entries) < len(found):
+                self._refuse(caller, batch, found, started)
+                served = batch.select(row for row, entry in enumerate(found) if isinstance(entry, bytes))
+            await self._send_together(caller, served, entries, started)
+            batch = batch.part(len(found))
+            if caller.output_full and batch.entry_ids:
+                return Work(partial(self._answer_together, caller, batch, started), len(batch.entry_ids))
         return None
 
-    def _refuse(self, caller: Caller, run: ReadRun, found: Sequence[bytes | Exception], started: float) -> None:
-        """Answer those reads of a run that found no entry."""
+    def _refuse(self, caller: Caller, batch: ReadBatch, found: Sequence[bytes | Exception], started: float) -> None:
+        """Answer those reads of a batch that found no entry."""
         for place, error in enumerate(found):
             if isinstance(error, Exception):
-                txn_id = v3.txn_id(run.txn_tokens[place]) if run.version != V2 else 0
-                request = m.ReadRequest(run.ledger_id, run.entry_ids[place], txn_id=txn_id, version=run.version)
-                caller.send(Reply(request, run.version).plain(status_of(error, READ)))
+                txn_id = batch.txn_ids[place]
+                request = m.ReadRequest(batch.ledger_id, batch.entry_ids[place], txn_id=txn_id, version=batch.version)
+                caller.send(Reply(request, batch.version).plain(status_of(error, READ)))
                 self._stats.READ_ENTRY.fail(self._runtime.now() - started)
 
-    async def _send_together(self, caller: Caller, run: ReadRun, entries: Sequence[bytes], started: float) -> None:
+    async def _send_together(self, caller: Caller, batch: ReadBatch, entries: list[bytes], started: float) -> None:
         if not entries:
             return
-        lac = await self._lac(run.ledger_id) if run.version != V2 else None
+        lac = await self._lac(batch.ledger_id) if batch.version != V2 else None
         self._stats.READ_BYTES += sum(map(len, entries))
         self._stats.READ_ENTRY.ok(self._runtime.now() - started, len(entries))
-        answers = _encode(run, entries, lac)
+        answers = encode_read_responses(batch, entries, lac)
         caller.answer_has(len(answers))
         caller.send(answers)
 
@@ -491,13 +492,6 @@ class ReadPath:
                 txn_id=request.txn_id,
             )
         )
-
-
-def _encode(run: ReadRun, entries: Sequence[bytes], lac: int | None) -> bytes:
-    """The answers to the first reads of a run."""
-    if run.version == V2:
-        return v2.encode_read_responses(run, entries)
-    return v3.encode_read_responses(run, entries, lac)
 
 
 def limit_run(body: bytes, room: int) -> bytes:

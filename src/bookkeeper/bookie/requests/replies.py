@@ -65,10 +65,6 @@ class Reply(Generic[R]):
         return bool(getattr(self.request, "flags", 0) & URGENT)
 
     @property
-    def fences(self) -> bool:
-        return bool(getattr(self.request, "flags", 0) & m.Flags.DO_FENCING)
-
-    @property
     def acceptable_version(self) -> bool:
         """Whether the request's header has a version that is served (spec wire-protocol §2.1, §4)."""
         return self.request.version == V3 if self.protocol == V3 else self.request.version <= V2

@@ -19,5 +19,5 @@ ledger_collector  which local ledgers are to be deleted
 examine           looking at entries where they lie, for damage
 compaction        what is still alive in an entry log, and moving it
 reserve           space kept for what must be written on a full disk
-packing           many small fields at once
+packing           the per-entry loops that encode records and index keys
 """

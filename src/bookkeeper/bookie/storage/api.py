@@ -27,7 +27,7 @@ from typing import TypeVar
 from ...config import ServerConfiguration
 from ...errors import NoLedgerError
 from ...metadata.api import MetadataDriver
-from ...protocol.messages import AddRun
+from ...protocol.batches import AddBatch
 from ...runtime import Runtime
 from ...types import BookieId
 from .collection.ledgers import LedgerCollector
@@ -255,35 +255,21 @@ class LedgerStorage:
         """Whether `count` entries of together `size` bytes can be added now. If not, a flush is under way."""
         return self._of(ledger_id).has_room(size, count)
 
-    def has_room_everywhere(self, size: int, count: int) -> bool:
-        """`has_room` for entries of any ledgers."""
-        return all(directory.has_room(size, count) for directory in self._directories)
-
     async def wait_for_room(self, ledger_id: int, size: int, count: int, timeout: float) -> bool:
         """Wait until `has_room`; False when `timeout` seconds passed first. Raises `FatalBookieError`."""
         return await self._of(ledger_id).wait_for_room(size, count, timeout)
 
-    def add_entries(self, ledger_id: int, entry_ids: Sequence[int], entries: Sequence[bytes]) -> None:
-        """Add packaged entries of one ledger, in this order. They are kept, not copied.
+    def add_batch(self, batch: AddBatch) -> None:
+        """Add entries of ledgers that share a directory. They are kept, not copied.
 
         The caller has checked `has_room`. A second add of the same id replaces the first.
         """
-        self._directories[ledger_id % self._count].caches.active.add_run(ledger_id, entry_ids, entries)
+        assert self._count == 1 or len({ledger_id % self._count for ledger_id in batch.ledger_ids}) == 1
+        self._of(batch.ledger_ids[0]).caches.active.add_batch(batch)
 
     def add_entry(self, ledger_id: int, entry_id: int, entry: bytes) -> None:
-        self.add_entries(ledger_id, (entry_id,), (entry,))
-
-    def add_runs(self, runs: Sequence[AddRun]) -> None:
-        for run in runs:
-            self.add_entries(run.ledger_id, run.entry_ids, run.entries)
-
-    def add_mixed(self, ledger_ids: Sequence[int], entry_ids: Sequence[int], entries: Sequence[bytes]) -> None:
-        """`add_entry` for each row, at a lower cost for a batch with about one entry per ledger."""
-        if self._count == 1:
-            self._directories[0].caches.add_mixed(ledger_ids, entry_ids, entries)
-            return
-        for ledger_id, entry_id, entry in zip(ledger_ids, entry_ids, entries, strict=True):
-            self._of(ledger_id).caches.add_entry(ledger_id, entry_id, entry)
+        """Like `add_batch`, for an entry from journal replay or a repair."""
+        self._of(ledger_id).caches.add_entry(ledger_id, entry_id, entry)
 
     # --- reading ---
 

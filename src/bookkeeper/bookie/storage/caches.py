@@ -19,16 +19,12 @@ deleted, or a log removed.
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Callable, Sequence
-from itertools import accumulate
+from collections.abc import Callable
 
-from ...protocol.messages import AddRun
 from ...runtime import Runtime
 from ..stats import OpStats
-from .entry_log import format as fmt
 from .entry_log.page_cache import PageCacheChoice
-from .packing import READ_CHUNK, words
+from .packing import READ_CHUNK, SIZE_PREFIX, encode_records, fit
 from .read_cache import ReadCache
 from .write_cache import LedgerBuffer, WriteCache
 
@@ -80,15 +76,6 @@ class Caches:
 
     def add_entry(self, ledger_id: int, entry_id: int, entry: bytes) -> None:
         self.active.add(ledger_id, entry_id, entry)
-
-    def add_entries(self, ledger_id: int, entry_ids: Sequence[int], entries: Sequence[bytes]) -> None:
-        self.active.add_run(ledger_id, entry_ids, entries)
-
-    def add_mixed(self, ledger_ids: Sequence[int], entry_ids: Sequence[int], entries: Sequence[bytes]) -> None:
-        self.active.add_mixed(ledger_ids, entry_ids, entries)
-
-    def add_runs(self, runs: Sequence[AddRun]) -> None:
-        self.active.add_runs(runs)
 
     def swap(self) -> None:
         """What was added so far is to be flushed. The flush before must be done."""
@@ -173,19 +160,10 @@ def _records(buffer: LedgerBuffer, first: int, max_count: int, max_bytes: int) -
     pieces: list[bytes] = []
     count = size = 0
     while count < max_count and (entries := buffer.slice(first + count, min(READ_CHUNK, max_count - count))):
-        sizes = list(map(len, entries))
-        ends = list(accumulate(map(fmt.SIZE_WORD.__add__, sizes), initial=size))
-        fitting = bisect_right(ends, max_bytes) - 1
-        if not count:
-            fitting = max(fitting, 1)
-        elif fitting <= 0:
-            break
-        part: list[bytes] = [b""] * (2 * fitting)
-        part[::2] = words(sizes[:fitting])
-        part[1::2] = entries[:fitting]
-        pieces += part
+        fitting, used = fit(entries, max_bytes - size, SIZE_PREFIX, at_least=0 if count else 1)
+        pieces += encode_records(entries[:fitting])
         count += fitting
-        size = ends[fitting]
+        size += used
         if fitting < len(entries):
             break
     return b"".join(pieces), count

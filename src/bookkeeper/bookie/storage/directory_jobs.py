@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from heapq import merge
-from itertools import accumulate, groupby, pairwise
+from itertools import groupby, pairwise
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -30,7 +30,7 @@ from .index.api import IndexDamagedError, StorageIndex
 from .index.ledger_data import LedgerData
 from .index.ledgers import Changes
 from .index.locations import Located
-from .packing import CHUNK
+from .packing import CHUNK, fit
 from .reserve import Reserve
 from .write_cache import LedgerBuffer
 
@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 LIST_CHUNK = 8192
 """Ids that are put together at a time, in less than a millisecond."""
 
-Piece = tuple[int, Sequence[int], Sequence[bytes]]
+Piece = tuple[int, Sequence[int], list[bytes]]
 """A ledger, entry ids of it, and the entries."""
 
 
@@ -300,14 +300,13 @@ def _chunks(pieces: Iterable[Piece]) -> Iterator[Chunk]:
         start = 0
         while start < len(entries):
             part = entries[start : start + CHUNK - len(chunk.entries)]
-            ends = list(accumulate(map(len, part), initial=filled))
             at_least = 0 if chunk.entries else 1  # an entry larger than any part may be gets one of its own
-            fitting = max(bisect_right(ends, WRITE_BYTES) - 1, at_least)
+            fitting, size = fit(part, WRITE_BYTES - filled, 0, at_least)
             end = start + fitting
             chunk.ledger_ids.extend([ledger_id] * fitting)
             chunk.entry_ids.extend(entry_ids[start:end])
             chunk.entries.extend(part[:fitting])
-            start, filled = end, ends[fitting]
+            start, filled = end, filled + size
             if start < len(entries) or len(chunk.entries) == CHUNK:
                 yield chunk
                 chunk, filled = Chunk([], [], []), 0

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from ...config import ServerConfiguration
+from ...protocol.batches import AddBatch
 from ...runtime import Files, Runtime
 from ..file_names import current, mark_name
 from .api import LedgerStorage
@@ -49,13 +50,13 @@ class InterleavedLedgerStorage(LedgerStorage):
     def _options(self, runtime: Runtime, config: ServerConfiguration) -> DirectoryOptions:
         return directory_options(config, memory_budget(runtime, config), 1)
 
-    def add_entries(self, ledger_id: int, entry_ids: Sequence[int], entries: Sequence[bytes]) -> None:
-        self._check_ids(entry_ids)
-        super().add_entries(ledger_id, entry_ids, entries)
+    def add_batch(self, batch: AddBatch) -> None:
+        self._check_ids(batch.entry_ids)
+        super().add_batch(batch)
 
-    def add_mixed(self, ledger_ids: Sequence[int], entry_ids: Sequence[int], entries: Sequence[bytes]) -> None:
-        self._check_ids(entry_ids)
-        super().add_mixed(ledger_ids, entry_ids, entries)
+    def add_entry(self, ledger_id: int, entry_id: int, entry: bytes) -> None:
+        self._check_ids([entry_id])
+        super().add_entry(ledger_id, entry_id, entry)
 
     def _check_ids(self, entry_ids: Sequence[int]) -> None:
         """Refuse an entry before it is acknowledged: a flush that cannot index it would stop the bookie."""

@@ -17,19 +17,21 @@ Sizes are real memory, not payload: `used` counts what CPython and its allocator
 from __future__ import annotations
 
 from array import array
+from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
-from operator import lt
+from typing import Final
 
-from ...protocol.messages import AddRun
+from ...protocol.batches import AddBatch
 from ...runtime import Runtime
+from .packing import CHUNK
 
-RUN_OVERHEAD = 56
+RUN_OVERHEAD: Final = 56
 """Bytes an entry in a run takes beside its data: object header, rounding of the allocator, list slot."""
 
-STRAY_OVERHEAD = 176
+STRAY_OVERHEAD: Final = 176
 """The same for an entry beside the run: also an int object and a dict slot."""
 
-LEDGER_OVERHEAD = 640
+LEDGER_OVERHEAD: Final = 640
 """Bytes a ledger takes beside its entries."""
 
 AGED_SECONDS = 0.1
@@ -100,12 +102,6 @@ class LedgerBuffer:
         self.expected = -1 if self.strays else following
         return len(entry) + RUN_OVERHEAD
 
-    def put_above(self, entry_ids: Sequence[int], entries: Sequence[bytes]) -> None:
-        """Add entries by ascending ids, none of which is held or continues the run: all are above all that is held."""
-        self.strays.update(zip(entry_ids, entries, strict=True))
-        self.expected = -1
-        self.greatest_stray = entry_ids[-1]
-
     def slice(self, first: int, max_count: int) -> list[bytes]:
         """Entries from `first` on without a gap, as far as they are at hand in one piece."""
         index = first - self.first
@@ -120,7 +116,9 @@ class LedgerBuffer:
         """The least id held that is not below `start`; `end` if it is not below that."""
         found = max(start, self.first) if start < self.first + len(self.run) else end
         if self.strays:
-            found = next((i for i in range(start, min(found, end)) if i in self.strays), found)
+            for entry_id in range(start, min(found, end)):
+                if entry_id in self.strays:
+                    return entry_id
         return min(found, end)
 
     def last(self) -> int:
@@ -143,15 +141,20 @@ class LedgerBuffer:
         return len(self.run) + len(self.strays)
 
     def in_order(self) -> Iterator[tuple[Sequence[int], list[bytes]]]:
-        """All entries by ascending id, in at most three pieces of (ids, entries)."""
+        """All entries by ascending id, in pieces of (ids, entries).
+
+        Strays come `CHUNK` at a time, because a compiled loop holds the interpreter lock until it ends.
+        """
         strays = sorted(self.strays)
-        below = [entry_id for entry_id in strays if entry_id < self.first]
-        above = strays[len(below) :]
-        if below:
-            yield below, [self.strays[entry_id] for entry_id in below]
+        below = bisect_left(strays, self.first)
+        for start in range(0, below, CHUNK):
+            yield self._piece(strays[start : min(start + CHUNK, below)])
         yield range(self.first, self.first + len(self.run)), self.run
-        if above:
-            yield above, [self.strays[entry_id] for entry_id in above]
+        for start in range(below, len(strays), CHUNK):
+            yield self._piece(strays[start : start + CHUNK])
+
+    def _piece(self, stray_ids: list[int]) -> tuple[Sequence[int], list[bytes]]:
+        return stray_ids, [self.strays[entry_id] for entry_id in stray_ids]
 
 
 class WriteCache:
@@ -185,45 +188,9 @@ class WriteCache:
         else:
             self.used += buffer.put(entry_id, entry)
 
-    def add_run(self, ledger_id: int, entry_ids: Sequence[int], entries: Sequence[bytes]) -> None:
-        """`add` for each, at a fraction of the cost when the ids follow each other and what is here."""
-        if len(entry_ids) == 1:
-            self.add(ledger_id, entry_ids[0], entries[0])
-            return
-        buffer = self.ledgers.get(ledger_id)
-        if buffer is not None and entry_ids:
-            first = entry_ids[0]
-            count = len(entry_ids)
-            if first == buffer.expected and list(entry_ids) == list(range(first, first + count)):
-                buffer.run += entries
-                buffer.expected = first + count
-                self.used += sum(map(len, entries)) + count * RUN_OVERHEAD
-                return
-            if first > buffer.last() + 1 and all(map(lt, entry_ids, entry_ids[1:])):
-                buffer.put_above(entry_ids, entries)
-                self.used += sum(map(len, entries)) + count * STRAY_OVERHEAD
-                return
-        for entry_id, entry in zip(entry_ids, entries, strict=True):
-            self.add(ledger_id, entry_id, entry)
-
-    def add_mixed(self, ledger_ids: Sequence[int], entry_ids: Sequence[int], entries: Sequence[bytes]) -> None:
-        """`add` for each of many ledgers: most entries go where the ledger's last one did."""
-        buffer_of = self.ledgers.get
-        used = 0
-        for ledger_id, entry_id, entry in zip(ledger_ids, entry_ids, entries, strict=True):
-            buffer = buffer_of(ledger_id)
-            if buffer is not None and buffer.expected == entry_id:
-                buffer.run.append(entry)
-                buffer.expected = entry_id + 1
-                used += len(entry) + RUN_OVERHEAD
-            else:
-                self.add(ledger_id, entry_id, entry)
-        self.used += used
-
-    def add_runs(self, runs: Sequence[AddRun]) -> None:
-        """`add_run` for each."""
-        for run in runs:
-            self.add_run(run.ledger_id, run.entry_ids, run.entries)
+    def add_batch(self, batch: AddBatch) -> None:
+        for row, entry in enumerate(batch.entries):
+            self.add(batch.ledger_ids[row], batch.entry_ids[row], entry)
 
     def has_room(self, size: int, count: int) -> bool:
         """Whether `count` entries of together `size` bytes fit. An empty cache takes anything."""

@@ -25,13 +25,12 @@ from __future__ import annotations
 import logging
 from array import array
 from collections.abc import Sequence
-from itertools import accumulate
 from typing import NamedTuple
 
 from ....errors import CorruptStorageError, FatalBookieError
 from ....runtime import NO_SPACE, File, Files
 from ...file_names import LAST_LOG_ID, is_log_stray, log_ids, log_name
-from ..packing import JOIN_BELOW, words
+from ..packing import encode_records, fit, locate
 from . import format as fmt
 from .directories import LogDirectories, emptiest
 from .directories import list_logs as list_logs
@@ -121,41 +120,27 @@ class EntryLogWriter:
 
     def append(self, ledger_id: int, entries: Sequence[bytes]) -> array[int]:
         """`append_mixed` of one ledger's entries."""
-        return self.append_mixed([ledger_id] * len(entries), entries)
+        return self.append_mixed([ledger_id] * len(entries), list(entries))
 
-    def append_mixed(self, ledger_ids: Sequence[int], entries: Sequence[bytes]) -> array[int]:
+    def append_mixed(self, ledger_ids: list[int], entries: list[bytes]) -> array[int]:
         """Append entries, each of its ledger; returns their locations. They are durable after `sync`."""
-        sizes = list(map(len, entries))
-        steps = list(map(fmt.SIZE_WORD.__add__, sizes))
-        total = sum(steps)
-        if self._file is None or self._position + total > self._limit:
-            return self._append_over_roll(ledger_ids, entries, steps)
-        records: list[bytes] = [b""] * (2 * len(entries))
-        records[::2] = words(sizes)
-        records[1::2] = entries
-        start = fmt.location_of(self._current_id(), self._position + fmt.SIZE_WORD)
-        if total < JOIN_BELOW * len(entries):
-            self._pieces.append(b"".join(records))
-        else:
-            self._pieces += records
-        self._records += len(entries)
-        self._position += total
-        self._count(ledger_ids, steps)
-        if self._position - self._written >= WRITE_BYTES:
-            self._write()
-        locations = array("q", accumulate(steps, initial=start))
-        locations.pop()  # where the next entry would be
+        locations: array[int] = array("q")
+        while entries:
+            if self._file is None:
+                self._begin()
+            empty = self._position == fmt.HEADER_SIZE  # an entry larger than the limit gets a log of its own
+            count, size = fit(entries, self._limit - self._position, fmt.SIZE_WORD, at_least=int(empty))
+            fitting, start = entries[:count], fmt.location_of(self._current_id(), self._position)
+            locations.fromlist(locate(ledger_ids[:count], fitting, start, self._sizes))
+            self._pieces += encode_records(fitting)
+            self._records += count
+            self._position += size
+            ledger_ids, entries = ledger_ids[count:], entries[count:]
+            if entries:
+                self.roll()
+            elif self._position - self._written >= WRITE_BYTES:
+                self._write()
         return locations
-
-    def _count(self, ledger_ids: Sequence[int], steps: Sequence[int]) -> None:
-        """Note how many bytes of which ledgers are in the current log."""
-        sizes = self._sizes
-        first = ledger_ids[0]
-        if ledger_ids.count(first) == len(ledger_ids):
-            sizes[first] = sizes.get(first, 0) + sum(steps)
-            return
-        for ledger_id, step in zip(ledger_ids, steps, strict=True):
-            sizes[ledger_id] = sizes.get(ledger_id, 0) + step
 
     def mark(self) -> EntryLogPosition:
         """The current place. Nothing may be waiting to be written: call it right after `sync`."""
@@ -246,35 +231,6 @@ class EntryLogWriter:
         if self._file is not None:
             self._file.close()
             self._file, self._log_id = None, None
-
-    def _append_over_roll(self, ledger_ids: Sequence[int], entries: Sequence[bytes], steps: list[int]) -> array[int]:
-        locations: array[int] = array("q")
-        start = 0
-        while start < len(entries):
-            if self._file is None:
-                self._begin()
-            room = self._limit - self._position
-            end = start
-            used = 0
-            while end < len(entries) and used + steps[end] <= room:
-                used += steps[end]
-                end += 1
-            if end == start and self._position == fmt.HEADER_SIZE:
-                end += 1  # larger than a whole log: it gets one of its own
-                locations.extend(self._append_alone(ledger_ids[start], entries[start]))
-            elif end > start:
-                locations.extend(self.append_mixed(ledger_ids[start:end], entries[start:end]))
-            if end < len(entries):
-                self.roll()
-            start = end
-        return locations
-
-    def _append_alone(self, ledger_id: int, entry: bytes) -> array[int]:
-        limit, self._limit = self._limit, fmt.MAX_OFFSET
-        try:
-            return self.append(ledger_id, [entry])
-        finally:
-            self._limit = limit
 
     def _begin(self) -> None:
         log_id = self._last_id + 1
