@@ -23,9 +23,11 @@ from bookkeeper.client.wire.connection_v3 import V3Connection
 from bookkeeper.client.wire.dialer import Dialer
 from bookkeeper.config import ClientConfiguration
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
-from bookkeeper.protocol import v2, v3
+from bookkeeper.protocol import v2
+from bookkeeper.protocol.batches import ReadBatch
+from bookkeeper.protocol.codec import AddEncoder, encode_read_responses
 from bookkeeper.protocol.digest import digest_for
-from bookkeeper.protocol.messages import V3, BatchReadResponse, ReadResponse, ReadRun, Request, Status
+from bookkeeper.protocol.messages import V3, BatchReadResponse, ReadResponse, Request, Status
 from bookkeeper.quorum.distribution import Distribution
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.types import BookieId, DigestType
@@ -62,9 +64,6 @@ class NobodyDialer(Dialer):
 class Sink:
     def on_add_responses(self, bookie: BookieId, acked: list[int], failed: list[tuple[int, int]]) -> None:
         pass
-
-    def on_add_stored(self, bookie: BookieId, entry_id: int) -> None:
-        self.on_add_responses(bookie, [entry_id], [])
 
     def on_channel_lost(self, bookie: BookieId, error: Exception) -> None:
         raise error
@@ -128,7 +127,8 @@ async def main() -> None:
     v3_reads = reads_of(v3_connection)
 
     channel = AddChannel(BOOKIE, 7, Sink(), 2, lambda channel: _bind(connection, channel))
-    frames = [v2.encode_add_request(bytes(20), entry) for entry in ENTRIES]
+    encoder = AddEncoder(2, bytes(20), None)
+    frames = [encoder.encode_packaged(7, entry_id, entry) for entry_id, entry in enumerate(ENTRIES)]
     acks = chunks(b"".join(v2.encode_response(_ack(i)) for i in range(COUNT)))
 
     async def send() -> float:
@@ -149,8 +149,8 @@ async def main() -> None:
 
     async def v3_single_reads() -> float:
         def v3_answers() -> list[bytes]:
-            run = ReadRun(7, V3, list(range(COUNT)), list(v3_connection._reads))
-            return chunks(v3.encode_read_responses(run, ENTRIES, COUNT))
+            run = ReadBatch(7, V3, list(range(COUNT)), list(v3_connection._reads))
+            return chunks(encode_read_responses(run, ENTRIES, COUNT))
 
         return await _read(v3_reads, v3_connection, v3_answers)
 

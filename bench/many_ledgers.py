@@ -70,7 +70,7 @@ def open_ledgers(count: int, owner: Owner) -> tuple[ConnectionPool, list[AddPipe
     pool = ConnectionPool(runtime, config, cast(Any, None))
     pool._dialer = Dialer(runtime, config, cast(Any, None))
     context = ClientContext(
-        runtime, config, cast(Any, None), pool, cast(Any, None), pool._dialer.tasks, departures=pool.departures
+        runtime, config, cast(Any, None), pool, cast(Any, None), pool._dialer.tasks, send_scheduler=pool.send_scheduler
     )
     digest = digest_for(DigestType.CRC32C, b"")
     schedule = Distribution(3, 3, 2)
@@ -81,7 +81,7 @@ def open_ledgers(count: int, owner: Owner) -> tuple[ConnectionPool, list[AddPipe
             schedule,
             new_keeper(config, schedule, BOOKIES),
             owner,
-            add_encoder(V2, ledger_id, digest, bytes(20)),
+            add_encoder(V2, digest, bytes(20)),
             version=V2,
         )
         for ledger_id in range(count)
@@ -101,7 +101,7 @@ async def measure(ledgers: int, window: int) -> tuple[float, float]:
         started = time.process_time()
         for i in range(turn * window, (turn + 1) * window):
             ledger_id = i % ledgers
-            pushed.append((ledger_id, pipelines[ledger_id].push(PAYLOAD, new_future())))
+            pushed.append((ledger_id, pipelines[ledger_id].sender.push(PAYLOAD, new_future())))
         await asyncio.sleep(0)
         await asyncio.sleep(0)
         taken += time.process_time() - started
@@ -109,7 +109,6 @@ async def measure(ledgers: int, window: int) -> tuple[float, float]:
         started = time.process_time()
         for connection in pool.connections:
             connection.data_received(acks)
-        await asyncio.sleep(0)  # acknowledgements are told when the turn ends
         taken += time.process_time() - started
     for ledger_id, pipeline in enumerate(pipelines):
         assert pipeline.window.head == pipeline.window.lap, f"ledger {ledger_id}: {pipeline.window}"

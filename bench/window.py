@@ -112,7 +112,7 @@ async def writer_seconds(count: int, digest: DigestType, mode: str) -> float:
         config=config,
         driver=driver,
         bookies=pool,
-        departures=pool.departures,
+        send_scheduler=pool.send_scheduler,
         placement=None,  # type: ignore[arg-type]
         tasks=tasks,
     )

@@ -93,12 +93,12 @@ def _adds_key(adds: Adds | None, changes: bool) -> Hashable:
 
 
 def _window_key(window: PendingWindow, changes: bool) -> Hashable:
-    """What it has and what was answered, whether it keeps that by masks or not."""
+    """What it has and what was answered."""
     entries = tuple(
-        (entry_id, window.answers(entry_id), (size, frame) if changes else None)
-        for entry_id, (size, _, frame, _) in window.open.items()
+        (entry_id, window.answers(entry_id), (add.size, add.frame) if changes else None)
+        for entry_id, add in window.open.items()
     )
-    return window.lac, window.head, window.lap, window.length, entries
+    return window.lac, window.head, window.lap, window.length, window.paused, entries
 
 
 class WriterPlayer:

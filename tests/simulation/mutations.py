@@ -14,6 +14,7 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -138,10 +139,12 @@ def entries_carry_the_lac_plus_one(monkeypatch: pytest.MonkeyPatch) -> None:
     original = client_encoding.add_encoder
 
     def encoder(*arguments: Any, **keywords: Any) -> Any:
-        encode = original(*arguments, **keywords)
-        return lambda ledger_id, entry_id, lac, length, data: encode(
-            ledger_id, entry_id, min(lac + 1, entry_id - 1), length, data
-        )
+        real = original(*arguments, **keywords)
+
+        def encode(ledger_id, entry_id, lac, length, data):
+            return real.encode(ledger_id, entry_id, min(lac + 1, entry_id - 1), length, data)
+
+        return SimpleNamespace(encode=encode)
 
     monkeypatch.setattr(client_appending, "add_encoder", encoder)
 

@@ -92,7 +92,6 @@ def test_a_bookie_accepts_copies_of_a_ledger_that_it_collected_as_over_replicate
         async def replicate():
             result = asyncio.get_running_loop().create_future()
             sink = SimpleNamespace(
-                on_add_stored=lambda _, entry_id: result.set_result([entry_id]),
                 on_add_responses=lambda _, stored, _failed: result.set_result(stored),
             )
             request = AddRequest(

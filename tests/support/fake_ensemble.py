@@ -11,10 +11,11 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from bookkeeper.client.adds.pipeline import AddPipeline
-from bookkeeper.client.context import AddSink, ChannelOwner, ClientContext
+from bookkeeper.client.context import AddSink, ClientContext
 from bookkeeper.client.recovery import recover_ledger
-from bookkeeper.client.wire.departures import Departures
+from bookkeeper.client.wire.add_channel import AddChannel, AddRoute
 from bookkeeper.client.wire.results import default_code, operation_of, result_code
+from bookkeeper.client.wire.send_queue import SendQueue, SendScheduler
 from bookkeeper.client.writer import LedgerAdvWriter, LedgerWriter
 from bookkeeper.config import ClientConfiguration
 from bookkeeper.errors import (
@@ -138,35 +139,36 @@ class FakeBookie:
 
 
 class FakeChannel:
-    """An `AddChannel`, its route and its connection."""
+    """The connection of one `AddChannel`."""
 
-    def __init__(self, bookie: FakeBookie, sink: AddSink, version: int, departures: Departures) -> None:
+    def __init__(self, bookie: FakeBookie, sink: AddSink, version: int, send_scheduler: SendScheduler) -> None:
         self.bookie = bookie.name
-        self._departures = departures
+        self._send_scheduler = send_scheduler
         self.closed = False
         self._bookie = bookie
         self._sink = sink
         self._version = version
         self._out: list[bytes] = []
-        self.sent = self.answered = 0  # of a route
-
-    @property
-    def connection(self) -> FakeChannel:
-        return self
+        self.queue = SendQueue(send_scheduler, self.send)
 
     @property
     def writable(self) -> bool:
-        return self not in self._departures.blocked
+        return self not in self._send_scheduler.blocked
 
     @writable.setter
     def writable(self, writable: bool) -> None:
         if writable:
-            self._departures.blocked.discard(self)
+            self._send_scheduler.blocked.discard(self)
         else:
-            self._departures.blocked.add(self)
+            self._send_scheduler.blocked.add(self)
 
-    def use(self) -> FakeChannel:
-        return self
+    def bind(self, channel):
+        return AddRoute(self, channel, channel.ledger_id)
+
+    def uses_route(self, route):
+        """Nothing expires by itself here; see `FakeBookie.time_out`."""
+
+    drop_route = uses_route
 
     def send(self, frames: bytes) -> None:
         if not self._out:
@@ -219,17 +221,15 @@ class FakeBookies:
         self.bookies = bookies
         self.channels: list[FakeChannel] = []
         self.protocol = "auto"
-        self.departures = Departures()
+        self.send_scheduler = SendScheduler()
 
     def handshake_failure(self, bookies):
         return ""
 
-    def open_add_channel(
-        self, bookie: BookieId, ledger_id: int, sink: AddSink, *, version: int, owner: ChannelOwner | None = None
-    ) -> FakeChannel:
-        channel = FakeChannel(self.bookies[bookie], sink, version, self.departures)
+    def open_add_channel(self, bookie: BookieId, ledger_id: int, sink: AddSink, *, version: int) -> AddChannel:
+        channel = FakeChannel(self.bookies[bookie], sink, version, self.send_scheduler)
         self.channels.append(channel)
-        return channel
+        return AddChannel(bookie, ledger_id, sink, version, channel.bind, lambda _: channel.close())
 
     async def request(self, bookie: BookieId, message: Request, *, timeout: float | None = None) -> Response:
         future: asyncio.Future[Response] = asyncio.get_running_loop().create_future()
@@ -375,7 +375,7 @@ class World:
             bookies=self.client,
             placement=self.placement,
             tasks=self.tasks,
-            departures=self.client.departures,
+            send_scheduler=self.client.send_scheduler,
         )
         self.created = 0
 

@@ -74,25 +74,21 @@ SAFE = ProtocolRules()
 class ConfirmsInAnyOrder(PendingWindow):
     """The highest complete entry confirms all below it."""
 
-    def confirm(self) -> range:
-        first = self.head + 1
-        last = max((e for e, mask in self._by_masks().items() if self._complete(e, mask)), default=self.head)
-        self._advance(max(last, self.head))
-        for entry_id in range(first, self.head + 1):
-            if entry_id in self.open:
-                self._tell(entry_id, entry_id)
-        self._settle_answered(range(first, self.head + 1))
-        return range(first, self.head + 1)
+    def _last_complete(self) -> int:
+        last = max([self.head, *(e for e, add in self.open.items() if self._complete(e, add.unacked, add.missing))])
+        for gap in set(range(self.head + 1, last)) - self.open.keys():
+            self.push(gap, 0, b"")
+        return last
 
 
 class KeepsRevokedAcks(PendingWindow):
     """An ack counts, whoever is in its bookie's place now."""
 
     def revoke(self, indexes: Any) -> None:
-        masks = self._by_masks()
-        pending = {entry_id: mask for entry_id, mask in masks.items() if entry_id > self.head}
+        pending = [(add, add.unacked, add.missing) for entry_id, add in self.open.items() if entry_id > self.head]
         super().revoke(indexes)
-        masks.update(pending)
+        for add, unacked, missing in pending:
+            add.unacked, add.missing = unacked, missing
 
 
 class UsesProposedEnsembles(EnsembleKeeper):

@@ -9,7 +9,6 @@ import pytest
 
 from bookkeeper.client import recovery, writable
 from bookkeeper.client.adds import metadata_changes, pipeline
-from bookkeeper.client.adds.encoding import add_encoder
 from bookkeeper.metadata.update import update_ledger
 from bookkeeper.protocol.messages import Flags, ReadRequest
 from bookkeeper.quorum.ensemble import EnsembleKeeper, replace_failed
@@ -103,13 +102,7 @@ def _write_back_the_own_lac(monkeypatch: pytest.MonkeyPatch) -> None:
     def writing_back(self: Any, action: WriteBack) -> None:
         if self._adds is None:
             adds = self._adds = self._new_pipeline()
-            adds._encode = add_encoder(
-                self._context.bookies.add_version(recovery.WriteFlag.NONE),
-                self._ledger_id,
-                self._digest,
-                self._master_key,
-                recovery=True,
-            )
+            adds.sender.fixed_lac = None
         write_back(self, action)
 
     monkeypatch.setattr(recovery._Attempt, "_write_back", writing_back)

@@ -174,7 +174,7 @@ class BookKeeper:
             placement=self._placement,
             tasks=self._tasks,
             stats=stats,
-            departures=self._bookies.departures,
+            send_scheduler=self._bookies.send_scheduler,
             home=self._home,
         )
         """What everything opened here shares; for parts of this package."""

@@ -24,10 +24,10 @@ from .lac_rounds import LacRounds
 from .placement.policy import Adherence
 from .stats import ClientStats
 from .store import Home, Marks
-from .wire.add_channel import AddChannel, AddSink, ChannelOwner
+from .wire.add_channel import AddChannel, AddSink
 from .wire.batch_support import BatchSupport
 from .wire.calls import OnReply, ReadCall
-from .wire.departures import Departures
+from .wire.send_queue import SendScheduler
 
 
 class BookieClient(Protocol):
@@ -36,13 +36,8 @@ class BookieClient(Protocol):
     def handshake_failure(self, bookies: Iterable[BookieId]) -> str:
         """Why TLS or authentication fails with one of these bookies; empty if it does not."""
 
-    def open_add_channel(
-        self, bookie: BookieId, ledger_id: int, sink: AddSink, *, version: int, owner: ChannelOwner | None = None
-    ) -> AddChannel:
-        """A channel for adds of `version` 2 or 3. A second open handle of a ledger gets connections of its own.
-
-        `owner`: who puts frames into the connection without the channel, if anyone does.
-        """
+    def open_add_channel(self, bookie: BookieId, ledger_id: int, sink: AddSink, *, version: int) -> AddChannel:
+        """A channel for adds of `version` 2 or 3. A second open handle of a ledger gets connections of its own."""
 
     async def request(self, bookie: BookieId, message: Request, *, timeout: float | None = None) -> Response:
         """Send anything but an add and wait for its answer, `timeout` seconds at most (None: the configured one).
@@ -183,8 +178,8 @@ class ClientContext:
     tasks: TaskScope
     """Owner of the client's background tasks."""
     stats: ClientStats = field(default_factory=ClientStats)
-    departures: Departures = field(default_factory=Departures)
-    """When frames leave."""
+    send_scheduler: SendScheduler = field(default_factory=SendScheduler)
+    """Flushes the send queues of all connections."""
     clocks: dict[float, SharedClock] = field(default_factory=dict)
     """See `clock`."""
     batch_support: BatchSupport = field(default_factory=BatchSupport)

@@ -259,7 +259,7 @@ class _Attempt:
             adds = self._adds = self._new_pipeline()
         adds.window.length = action.length - len(action.payload)
         try:
-            entry_id = adds.push(action.payload)
+            entry_id = adds.sender.push(action.payload)
         except LedgerClosedError:
             # A bookie had to be replaced first and could not be: `give_up` has reported it.
             assert self._result.done()
@@ -269,23 +269,14 @@ class _Attempt:
     def _new_pipeline(self) -> AddPipeline:
         context = self._context
         version = context.bookies.add_version(WriteFlag.NONE)
-        encode = add_encoder(version, self._ledger_id, self._digest, self._master_key, recovery=True)
+        encoder = add_encoder(version, self._digest, self._master_key, recovery=True)
         fenced_lac = self.recovery.start
-
-        def encode_with_fenced_lac(ledger_id: int, entry_id: int, _lac: int, length: int, payload: bytes) -> bytes:
-            return encode(ledger_id, entry_id, fenced_lac, length, payload)
-
         ensemble = self._metadata.last_ensemble[1]
-        return AddPipeline(
-            context,
-            self._ledger_id,
-            self._distribution,
-            new_keeper(context.config, self._distribution, ensemble, last_entry_id=fenced_lac),
-            self,
-            encode_with_fenced_lac,
-            version=version,
-            on_confirmed=self._on_confirmed,
-        )
+        keeper = new_keeper(context.config, self._distribution, ensemble, last_entry_id=fenced_lac)
+        adds = AddPipeline(context, self._ledger_id, self._distribution, keeper, self, encoder, version=version)
+        adds.sender.fixed_lac = fenced_lac
+        adds.sender.on_confirmed = self._on_confirmed
+        return adds
 
     def _on_confirmed(self, entries: range) -> None:
         self._do(self.recovery.on_written_back(len(entries)))

@@ -236,7 +236,7 @@ class WritableLedger(ReadableLedger):
         """The payload as it will be sent, if it may be."""
         # To ask for the running loop is a system call in some Pythons: once in a turn of the loop is enough.
         context = self._context
-        in_turn = context.departures.due and context.home.thread.runs_here() and self._loop.is_running()
+        in_turn = context.send_scheduler.due and context.home.thread.runs_here() and self._loop.is_running()
         if not in_turn and _get_running_loop() is not self._loop:
             raise wrong_loop()
         if type(data) is not bytes:

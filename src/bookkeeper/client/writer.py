@@ -51,7 +51,7 @@ class LedgerWriter(WritableLedger):
         if not awake.gate.try_enter():
             await self._enter(len(payload))
         future: asyncio.Future[int] = self._loop.create_future()
-        awake.adds.push(payload, future)
+        awake.sender.push(payload, future)
         return await future
 
     def append_nowait(self, data: bytes | bytearray | memoryview) -> asyncio.Future[int]:
@@ -64,7 +64,7 @@ class LedgerWriter(WritableLedger):
         if (  # `_checked`, without a call
             type(data) is not bytes
             or len(data) > self._plain
-            or not context.departures.due
+            or not context.send_scheduler.due
             or thread_ident() != context.home.thread.ident
             or not self._loop.is_running()
         ):
@@ -73,7 +73,7 @@ class LedgerWriter(WritableLedger):
         if not awake.gate.try_enter():
             self._refuse_for_now()
         future: asyncio.Future[int] = self._loop.create_future()
-        awake.adds.push(data, future)
+        awake.sender.push(data, future)
         return future
 
     async def append_soon(self, data: bytes | bytearray | memoryview) -> asyncio.Future[int]:
@@ -83,7 +83,7 @@ class LedgerWriter(WritableLedger):
         if not awake.gate.try_enter():
             await self._enter(len(payload))
         future: asyncio.Future[int] = self._loop.create_future()
-        awake.adds.push(payload, future)
+        awake.sender.push(payload, future)
         return future
 
     async def append_many(self, payloads: Iterable[Payload] | AsyncIterable[Payload]) -> list[int]:
@@ -116,7 +116,7 @@ class LedgerWriter(WritableLedger):
                 awake = self._awake or self._wake()
                 if not awake.gate.try_enter():
                     await self._enter(len(payload))
-                ids.append(awake.adds.push(payload))
+                ids.append(awake.sender.push(payload))
 
     async def confirm_many(self, ids: list[int]) -> None:
         """Internal: wait until the entries of `send_many` are acknowledged."""
@@ -153,7 +153,7 @@ class LedgerWriter(WritableLedger):
         awake = self._appending
         if not awake.gate.try_enter():
             await self._enter(len(payload))
-        return awake.adds.push(payload)
+        return awake.sender.push(payload)
 
 
 class LedgerAdvWriter(WritableLedger):
@@ -200,4 +200,4 @@ class LedgerAdvWriter(WritableLedger):
         code = self._window.check_id(entry_id)
         if code != OK and not self._state.ended:
             raise from_code(code, ledger_id=self._ledger_id, entry_id=entry_id)
-        self._adds.push(payload, future, entry_id)
+        self._appending.sender.push(payload, future, entry_id)

@@ -141,7 +141,6 @@ class EnsembleKeeper:
         "_policy",
         "_retried_at",
         "changes_disabled",
-        "changing",
         "delayed",
         "ensemble",
         "held",
@@ -158,8 +157,6 @@ class EnsembleKeeper:
         self._policy = policy
         self.ensemble: tuple[BookieId, ...] = tuple(ensemble)
         """The bookies in use: what the metadata store has, or had when the running change began."""
-        self.changing = False
-        """A change is under way: do not confirm entries."""
         self.delayed: dict[int, BookieId] = {}
         """Failures that the next change takes care of. Each bookie is the one in `ensemble` at its index."""
         self.held: dict[int, None] = {}
@@ -205,6 +202,11 @@ class EnsembleKeeper:
         for index, bookie in (*self.delayed.items(), *self.skipped.items()):
             assert index in places, f"delayed indexes exist: {self}"
             assert bookie == self.ensemble[index], f"{bookie} is at {index}: {self}"
+
+    @property
+    def changing(self) -> bool:
+        """A change is running, so the window confirms nothing."""
+        return self.window.paused
 
     @property
     def at_rest(self) -> bool:
@@ -287,7 +289,7 @@ class EnsembleKeeper:
         self.held.update(dict.fromkeys(self.delayed))
         if self.changing or not self.delayed:
             return None
-        self.changing = True
+        self.window.paused = True
         return self._ask()
 
     def _ask(self) -> Decision:
@@ -371,7 +373,7 @@ class EnsembleKeeper:
         self.window.revoke(replaced)
         indexes = tuple(sorted({*replaced, *self.held}))
         self.held.clear()
-        self.changing = False
+        self.window.paused = False
         return self._resend(indexes)
 
 

@@ -89,8 +89,8 @@ class Adds:
         if index is None or self.stopped is not None:
             return
         if answer.code == OK:
-            self.window.ack(index, [answer.entry])
-            self._confirm()
+            if self.window.ack(index, [answer.entry]):
+                self._confirm()
         else:
             self.carry_out(self.keeper.on_failures(bookie, [(answer.entry, answer.code)]))
 
@@ -126,11 +126,9 @@ class Adds:
         return returning if index is None else answers[index] in ".f"
 
     def _confirm(self) -> None:
-        if self.keeper.changing:
-            return
         window = self.window
         before = {entry: len(window.acked(entry)) for entry in window.pending}
-        confirmed = window.confirm()
+        confirmed = confirm(window)
         for entry in confirmed:
             if before.get(entry, 0) < self.distribution.ack_quorum:
                 self.owner.breaches.append(("PI-15", f"e{entry} was acknowledged before it had its ack quorum"))
@@ -163,6 +161,12 @@ class Adds:
         """Fail all pending entries; their ids."""
         self.stopped = code
         return list(self.window.drain())
+
+
+def confirm(window: PendingWindow) -> range:
+    """The ids that `PendingWindow.confirm` confirms."""
+    first = window.head + 1
+    return range(first, first + window.confirm())
 
 
 class Spares:

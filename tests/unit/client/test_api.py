@@ -584,7 +584,7 @@ def test_a_turn_that_its_loop_did_not_end_is_no_turn_of_another_loop() -> None:
         return client, writer, cluster
 
     async def use() -> None:
-        assert client.context.departures.due, "or this tests nothing"
+        assert client.context.send_scheduler.due, "or this tests nothing"
         with pytest.raises(WrongLoopError):
             await other.append(b"x")
 

@@ -65,9 +65,6 @@ class Sink:
         self.acked += acked
         self.failed += failed
 
-    def on_add_stored(self, bookie: BookieId, entry_id: int) -> None:
-        self.on_add_responses(bookie, [entry_id], [])
-
     def on_channel_lost(self, bookie: BookieId, error: BKError) -> None:
         assert not self.sending
         self.lost.append(error)
@@ -90,7 +87,7 @@ async def pool(cluster: FakeCluster, **settings: Any) -> AsyncIterator[Connectio
 def frame(version: int, ledger_id: int, entry_id: int, size: int = 10) -> bytes:
     entry = DIGEST.package(ledger_id, entry_id, -1, 0, bytes(size))
     if version == V2:
-        return v2.encode_add_request(KEY, entry)
+        return v2.encode_request(AddRequest(ledger_id, entry_id, entry, KEY, version=V2))
     return v3.encode_request(AddRequest(ledger_id, entry_id, entry, KEY, txn_id=(1 << 62) + entry_id, version=V3))
 
 

@@ -10,6 +10,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from bookkeeper.client.wire.add_channel import AddChannel, AddRoute, AddSink, RoutedConnection
+from bookkeeper.client.wire.send_queue import SendQueue, SendScheduler
 from bookkeeper.errors import BKError
 from bookkeeper.types import BookieId
 
@@ -24,9 +25,9 @@ class Connection:
 
     def __init__(self) -> None:
         self.used: list[AddRoute] = []
-
-    def send(self, frames: bytes) -> None:
-        pass
+        scheduler = SendScheduler()
+        scheduler.due = True  # never flushed, so no loop is needed
+        self.queue = SendQueue(scheduler, lambda data: None)
 
     def uses_route(self, route: AddRoute) -> None:
         self.used.append(route)
@@ -35,9 +36,6 @@ class Connection:
 class Sink:
     def on_add_responses(self, bookie: BookieId, acked: list[int], failed: list[tuple[int, int]]) -> None:
         pass
-
-    def on_add_stored(self, bookie: BookieId, entry_id: int) -> None:
-        self.on_add_responses(bookie, [entry_id], [])
 
     def on_channel_lost(self, bookie: BookieId, error: BKError) -> None:
         raise error
@@ -51,21 +49,21 @@ def test_a_route_is_in_use_from_its_first_frame_until_two_ticks_after_its_last_a
     channel.send(b"one")
     channel.send(b"two")
     (route,) = connection.used  # told once
-    assert not route.at_rest
-    route.look(1)
+    assert not route.idle
+    route.on_tick(1)
     route.deliver([0], [])
-    route.look(2)
-    assert not route.at_rest  # one is not answered
+    route.on_tick(2)
+    assert not route.idle  # one is not answered
     route.deliver([1], [])
-    assert not route.at_rest  # no tick has seen the answer
-    route.look(3)
-    assert not route.at_rest  # more may come
-    route.look(4)
-    assert route.at_rest
-    route.rest()  # as the connection does
+    assert not route.idle  # no tick has seen the answer
+    route.on_tick(3)
+    assert not route.idle  # more may come
+    route.on_tick(4)
+    assert route.idle
+    route.in_use = False  # as the connection does
     channel.send(b"three")
     assert connection.used == [route, route]
-    assert not route.at_rest
+    assert not route.idle
 
 
 class Patience:
@@ -84,7 +82,7 @@ class Patience:
             self.unseen -= 1
             self.answers.append(None)
 
-    def look(self, tick: int) -> float:
+    def on_tick(self, tick: int) -> float:
         oldest = min([tick if seen is None else seen for seen in self.answers], default=math.inf)
         self.answers = []
         self.unanswered += [tick] * self.unseen
@@ -112,8 +110,8 @@ def test_a_route_is_overdue_when_nothing_moved_for_so_many_ticks(steps: list[tup
     connection = Connection()
     routed = cast(RoutedConnection, connection)
     channel = AddChannel(BOOKIE, 7, cast(AddSink, Sink()), 2, lambda channel: AddRoute(routed, channel, 7))
-    route, patience = channel.use(), Patience()
-    assert route is not None
+    channel.send(b"", 0)
+    route, patience = connection.used[0], Patience()
     tick = 0
     for what, count in steps:
         if what == "send":
@@ -124,8 +122,8 @@ def test_a_route_is_overdue_when_nothing_moved_for_so_many_ticks(steps: list[tup
                 route.deliver([0], [])
                 patience.answer()
         else:
-            oldest = route.look(tick)
-            assert oldest == patience.look(tick)
+            oldest = route.on_tick(tick)
+            assert oldest == patience.on_tick(tick)
             assert route.waits_since == (patience.unanswered[0] if patience.unanswered else math.inf)
             moving_since = min(oldest, tick - count if count < 4 else math.inf)  # what others on the connection did
             late = route.waits_since < tick

@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from bookkeeper.client.wire.calls import LONGEST_ROW, Answer, ReadCall, ReadSink, Row
+from bookkeeper.client.wire.calls import Answer, ReadCall, ReadSink, Row
 from bookkeeper.client.wire.connection import Connection
 from bookkeeper.client.wire.connection_v2 import V2Connection
 from bookkeeper.client.wire.connection_v3 import V3Connection
@@ -86,9 +86,6 @@ def good(*entry_ids: int) -> list[tuple[int, int, bytes | None]]:
 async def peer(request: pytest.FixtureRequest) -> Any:
     peer = Peer(request.param)
     await asyncio.sleep(0)
-    warm = peer.ask(range(1))  # v3 learns what an answer looks like from the first
-    peer.answer([0])
-    assert warm.heard == good(0)
     yield peer
     await peer.dialer.tasks.close()
 
@@ -155,11 +152,11 @@ async def test_nothing_is_heard_of_what_stands_behind_the_end(caplog: pytest.Log
     """An add that is refused without its ids ends the connection; behind it is more than a row, and no message."""
     peer = Peer(3)
     await asyncio.sleep(0)
-    reads = peer.ask(range(2 * LONGEST_ROW))
+    reads = peer.ask(range(512))
     refused = v3.encode_response(HeaderOnlyResponse(Status.EUA, Operation.ADD_ENTRY, txn_id=1 << 62))
-    peer.answer([*range(2 * LONGEST_ROW)], between=(10, refused), behind=frame(b"\xff\xff"))
+    peer.answer([*range(512)], between=(10, refused), behind=frame(b"\xff\xff"))
     assert reads.heard[:10] == good(*range(10))
     assert {code for _, code, _ in reads.heard[10:]} == {UnauthorizedError.code}
-    assert len(reads.heard) == 2 * LONGEST_ROW
+    assert len(reads.heard) == 512
     assert "the connection is closed" not in caplog.text
     await peer.dialer.tasks.close()

@@ -421,7 +421,7 @@ async def test_20_an_answer_of_a_replaced_bookie_is_ignored() -> None:
         await settle()
         pipeline.on_channel_lost(BookieId("b1"), BookieUnavailableError())
         await until(lambda: world["b4"].held)
-        pipeline.on_add_responses(BookieId("b1"), [0], [])
+        pipeline.sender.on_add_responses(BookieId("b1"), [0], [])
         await settle()
         assert not future.done()
         world["b4"].release()

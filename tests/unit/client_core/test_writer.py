@@ -180,7 +180,7 @@ async def test_append_waits_while_a_connection_is_not_writable() -> None:
         assert not task.done()
         assert writer.last_add_pushed == 0
         channel.writable = True
-        world.pipeline(writer).on_writable(channel.bookie)
+        world.pipeline(writer).sender.on_writable(channel.bookie)
         assert await task == 1
         await writer.close()
 

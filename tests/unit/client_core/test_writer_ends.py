@@ -279,7 +279,7 @@ async def test_cancelled_flushes_and_waiters_are_not_kept() -> None:
             for task in tasks:
                 task.cancel()
             await settle()
-        assert not world.pipeline(writer)._flushes.waiting
+        assert not world.pipeline(writer).sender.flushes.waiting
         assert len(world.pipeline(writer).window.open) == 1  # the one append that is pending
         assert not writer._appending.gate.waiting
         world["b1"].release()

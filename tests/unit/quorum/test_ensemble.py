@@ -20,6 +20,7 @@ from bookkeeper.quorum.ensemble import (
 )
 from bookkeeper.quorum.window import PendingWindow
 from bookkeeper.types import BookieId, LedgerState
+from tests.support.actors.adds import confirm
 from tests.support.planted import UsesProposedEnsembles
 
 B1, B2, B3, B4, B5 = (BookieId(f"b{i}") for i in range(1, 6))
@@ -46,8 +47,8 @@ class Writer:
         index = self.keeper.index_of(bookie)
         if index is None:
             return []
-        self.window.ack(index, ids)
-        return [] if self.keeper.changing else list(self.window.confirm())
+        self.window.ack(index, list(ids))
+        return list(confirm(self.window))
 
 
 def test_the_first_failure_asks_for_a_change_and_further_ones_of_that_bookie_do_not() -> None:
@@ -82,7 +83,7 @@ def test_nothing_is_confirmed_during_a_change_and_revoked_acks_are_gone_after_it
     w.keeper.on_failures(B3, [(0, WRITE)])
     assert w.ack(B2, 0) == []
     assert w.keeper.on_changed((B1, B2, B4)) == Resend((2,))
-    assert list(w.window.confirm()) == [0]
+    assert list(confirm(w.window)) == [0]
 
 
 def test_a_late_failure_waits_for_the_next_push() -> None:

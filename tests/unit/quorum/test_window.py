@@ -7,11 +7,12 @@ from itertools import permutations
 from typing import Any
 
 import pytest
-from hypothesis import example, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from bookkeeper.quorum.distribution import Distribution
 from bookkeeper.quorum.window import PendingWindow
+from tests.support.actors.adds import confirm
 from tests.support.planted import SAFE, ProtocolRules, planted
 from tests.support.scale import scaled
 
@@ -42,7 +43,7 @@ def test_an_entry_is_confirmed_at_its_ack_quorum_and_settled_when_all_answered()
     w.ack(0, [0])
     assert not w.confirm()
     w.ack(1, [0])
-    assert list(w.confirm()) == [0]
+    assert list(confirm(w)) == [0]
     assert (w.head, w.lac, list(w.open)) == (0, 0, [0])
     w.ack(2, [0])
     assert (list(w.open), w.unsettled_bytes) == ([], 0)
@@ -114,7 +115,7 @@ def test_confirmation_is_in_order_whatever_the_order_of_acks() -> None:
         for entry_id in order:
             w.ack(0, [entry_id])
             w.ack(1, [entry_id])
-            confirmed += w.confirm()
+            confirmed += confirm(w)
             assert confirmed == list(range(len(confirmed)))
         assert confirmed == [0, 1, 2]
 
@@ -163,7 +164,7 @@ def test_more_than_an_ack_quorum_may_be_asked_for() -> None:
     w.ack(1, [0])
     assert not w.confirm()
     w.ack(2, [0])
-    assert list(w.confirm()) == [0]
+    assert list(confirm(w)) == [0]
     assert not w.open
 
 
@@ -177,14 +178,14 @@ def test_ids_of_the_caller_are_confirmed_when_gaps_are_filled() -> None:
         w.push(entry_id, 1, b"f")
         w.ack(0, [entry_id])
         w.ack(1, [entry_id])
-    assert list(w.confirm()) == [0]
+    assert list(confirm(w)) == [0]
     assert w.check_id(0) == -22  # confirmed
     assert w.check_id(2) == -22  # pending
     assert w.check_id(-1) == -14
     w.push(1, 1, b"f")
     w.ack(0, [1])
     w.ack(1, [1])
-    assert list(w.confirm()) == [1, 2]
+    assert list(confirm(w)) == [1, 2]
 
 
 def test_duplicates_are_seen_with_deferred_sync_too() -> None:
@@ -222,7 +223,7 @@ def test_an_ack_after_a_failure_counts() -> None:
     w.ack(0, [0])
     assert w.failed_indexes(0) == []
     w.ack(1, [0])
-    assert list(w.confirm()) == [0]
+    assert list(confirm(w)) == [0]
 
 
 def test_what_is_unanswered_at_an_index_is_known() -> None:
@@ -259,9 +260,9 @@ def test_a_replaced_bookies_acks_are_revoked_even_from_complete_entries() -> Non
     assert w.resend(1) == [0, 1]
     assert w.acked(1) == [0]
     w.ack(1, [0])
-    assert list(w.confirm()) == [0]
+    assert list(confirm(w)) == [0]
     w.ack(2, [1])
-    assert list(w.confirm()) == [1]
+    assert list(confirm(w)) == [1]
 
 
 def test_with_mu_9_planted_the_revoked_ack_still_counts() -> None:
@@ -270,7 +271,7 @@ def test_with_mu_9_planted_the_revoked_ack_still_counts() -> None:
     w.ack(0, [0])
     w.ack(1, [0])
     w.revoke([1])
-    assert list(w.confirm()) == [0]
+    assert list(confirm(w)) == [0]
 
 
 def test_with_mu_16_planted_entries_are_confirmed_out_of_order() -> None:
@@ -278,7 +279,7 @@ def test_with_mu_16_planted_entries_are_confirmed_out_of_order() -> None:
     push(w, 2)
     w.ack(0, [1])
     w.ack(1, [1])
-    assert list(w.confirm()) == [0, 1]
+    assert list(confirm(w)) == [0, 1]
 
 
 def test_a_confirmed_entry_stays_and_waits_no_more_for_a_replaced_bookie() -> None:
@@ -340,10 +341,9 @@ class Naive:
         return confirmed
 
     def ack(self, index: int, ids: list[int]) -> None:
-        if ids and ids[-1] in self.unsettled():
-            self.latest[index] = max(self.latest.get(index, -1), self.pushed[ids[-1]])
         for e in ids:
-            if e in self.unsettled() and index in self.members(e):
+            if e in self.unsettled() and index in self.members(e) - self.acked[e]:
+                self.latest[index] = max(self.latest.get(index, -1), self.pushed[e])
                 self.failed[e].discard(index)
                 self.acked[e].add(index)
 
@@ -390,11 +390,9 @@ def test_the_window_agrees_with_the_naive_model(
         elif action in {"ack", "take"}:
             if action == "take":  # as bookies do: in order
                 ids = w.unanswered(index)[:number]
+            waiting = [e for e in w.pending if not naive.complete(e)]
             naive.ack(index, ids)
-            if len(ids) == 1:
-                w.ack_one(index, ids[0])
-            else:
-                w.ack(index, ids)
+            assert w.ack(index, ids) or not any(map(naive.complete, waiting))
         elif action == "fail":
             expected = [
                 e
@@ -430,7 +428,7 @@ def test_the_window_agrees_with_the_naive_model(
             for e in again:
                 naive.failed[e].discard(index)
         elif action == "confirm":
-            assert list(w.confirm()) == naive.confirm()
+            assert list(confirm(w)) == naive.confirm()
         naive.settle()
         w.check()
         assert w.head == w.lac == naive.head
@@ -472,58 +470,22 @@ def test_every_order_of_answers_confirms_the_same(quorum: tuple[int, int, int]) 
         assert not w.open
 
 
-RUNS = st.builds(lambda first, count: [*range(first, first + count)], st.integers(-1, 8), st.integers(1, 4))
+def test_a_paused_window_counts_acks_but_confirms_nothing():
+    w = window()
+    push(w)
+    w.paused = True
+    for index in range(3):
+        w.ack(index, [0])
+    assert (w.confirm(), w.pending) == (0, [0])
+    w.paused = False
+    assert (w.confirm(), w.open) == (1, {})
 
 
-@given(
-    st.lists(
-        st.one_of(
-            st.just(("push",)),
-            st.tuples(st.just("ack"), st.integers(0, 2), st.integers(-1, 8)),
-            st.tuples(st.just("fail"), st.integers(0, 2), st.integers(0, 8)),
-            st.tuples(st.just("all"), RUNS | st.lists(st.integers(-1, 8), min_size=1, max_size=3), st.booleans()),
-            st.tuples(st.just("next"), st.integers(-1, 8)),
-            st.just(("confirm",)),
-        ),
-        max_size=40,
-    ),
-    st.sampled_from([(3, 3, 2), (3, 3, 3), (3, 2, 2)]),
-)
-@example([("push",), ("push",), ("all", [0, 0], True)], (3, 3, 2))
-@example([("push",), ("push",), ("all", [0, -1], True)], (3, 3, 2))
-@example(
-    [("push",), ("push",), ("ack", 0, 0), ("ack", 0, 1), ("all", [0], True), ("ack", 1, 1), ("ack", 2, 1)], (3, 3, 2)
-)
-def test_acks_of_all_are_those_of_each(steps: list[tuple[Any, ...]], quorum: tuple[int, int, int]) -> None:
-    together, one_by_one = window(*quorum), window(*quorum)
-    for step in steps:
-        if step[0] == "all":
-            before = together.head
-            confirmed = step[2] and together.confirm_row(step[1])
-            each = [one_by_one.ack(index, step[1]) for index in range(3)]
-            if confirmed:
-                assert any(each)
-                assert [*one_by_one.confirm()] == [*range(before + 1, together.head + 1)] == step[1]
-            else:
-                assert together.ack_by(range(3), step[1]) == any(each)
-                if any(each):
-                    assert together.confirm() == one_by_one.confirm()
-        elif step[0] == "next" and together.confirm_next(step[1]):
-            ready = [one_by_one.ack(index, [step[1]]) for index in range(3)]
-            assert any(ready)
-            assert [*one_by_one.confirm()] == [step[1]]
-        for w in (together, one_by_one):
-            if step[0] == "push":
-                push(w)
-            elif step[0] == "ack":
-                w.ack(step[1], [step[2]])
-            elif step[0] == "fail":
-                w.fail(step[1], [step[2]])
-            elif step[0] == "confirm":
-                w.confirm()
-        together.check()
-        assert str(together) == str(one_by_one)
-        assert (together.unsettled_bytes, together.acked_times) == (one_by_one.unsettled_bytes, one_by_one.acked_times)
+def test_an_ensemble_may_be_wider_than_a_machine_word():
+    w = window(70, 70, 70)
+    push(w)
+    assert [w.ack(index, [0]) for index in range(70)] == [False] * 69 + [True]
+    assert w.confirm() == 1
 
 
 @given(
@@ -549,13 +511,13 @@ def test_acks_one_by_one_are_the_same_as_together(steps: list[tuple[Any, ...]]) 
                 w.fail(step[1], [step[2]])
         if step[0] == "ack":
             ready = together.ack(step[1], step[2])
-            assert [one_by_one.ack_one(step[1], entry_id) for entry_id in step[2]][-1] == ready
+            each = [one_by_one.ack(step[1], [entry_id]) for entry_id in step[2]]
+            assert any(each) == ready
             if ready:
                 assert together.confirm() == one_by_one.confirm()
         together.check()
         assert str(together) == str(one_by_one)
         assert together.unsettled_bytes == one_by_one.unsettled_bytes
-        times = [together.acked_times[i] <= one_by_one.acked_times[i] for i in range(3)]
-        assert all(times), "of acks together the last tells the time"
+        assert together.acked_times == one_by_one.acked_times
         for time in range(5):
-            assert together.any_before(time) == any(pushed < time for _, pushed, _, _ in together.open.values())
+            assert together.any_before(time) == any(add.time < time for add in together.open.values())

@@ -18,11 +18,12 @@ import asyncio
 from collections.abc import AsyncIterator, Container, Mapping, Sequence
 from dataclasses import dataclass
 
-from ...client.adds.encoding import RECOVERY_FLAGS, packaged_add_encoder
+from ...client.adds.encoding import RECOVERY_FLAGS
 from ...client.context import ClientContext
 from ...client.reads.replicas import Replicas
 from ...client.wire.add_channel import AddChannel
 from ...errors import BKError, ReadError, from_code
+from ...protocol.codec import AddEncoder
 from ...runtime import TaskScope
 from ...types import BookieId, WriteFlag
 from ..fragments import Fragment
@@ -172,7 +173,7 @@ class _Targets:
         self._context = context
         self._ledger_id = ledger_id
         self._version = context.bookies.add_version(WriteFlag.NONE)
-        self._encode = packaged_add_encoder(self._version, ledger_id, master_key, RECOVERY_FLAGS)
+        self._encoder = AddEncoder(self._version, master_key, None, RECOVERY_FLAGS)
         self._channels: dict[BookieId, AddChannel] = {}
         self._unanswered: dict[BookieId, set[int]] = {}
         self._done: asyncio.Future[None] | None = None
@@ -184,7 +185,7 @@ class _Targets:
         self._unanswered = {bookie: set(wanted) for bookie, wanted in stretch.needed.items()}
         self._done = asyncio.get_running_loop().create_future()
         for bookie, wanted in stretch.needed.items():
-            frames = map(self._encode, wanted, map(stretch.entries.__getitem__, wanted))
+            frames = [self._encoder.encode_packaged(self._ledger_id, entry, stretch.entries[entry]) for entry in wanted]
             self._channel(bookie).send(b"".join(frames), len(wanted))
         await self._done
 
@@ -211,9 +212,6 @@ class _Targets:
             self._unanswered.pop(bookie, None)
         if not self._unanswered and self._done is not None and not self._done.done():
             self._done.set_result(None)
-
-    def on_add_stored(self, bookie: BookieId, entry_id: int) -> None:
-        self.on_add_responses(bookie, [entry_id], [])
 
     def on_channel_lost(self, _bookie: BookieId, error: BKError) -> None:
         self._fail(error)

@@ -28,7 +28,7 @@ from .pipeline import AddOwner, AddPipeline
 class Appending:
     """See the module. Of one writer that is not at rest."""
 
-    __slots__ = ("adds", "explicit_lac", "gate")
+    __slots__ = ("adds", "explicit_lac", "gate", "sender")
 
     def __init__(
         self,
@@ -51,13 +51,14 @@ class Appending:
             distribution,
             keeper,
             owner,
-            add_encoder(version, ledger_id, digest, master_key, write_flags=write_flags),
+            add_encoder(version, digest, master_key, write_flags=write_flags),
             version=version,
             quorum_timeout=config.addEntryQuorumTimeoutSec,
         )
-        blocked = context.departures.blocked
-        self.gate = AppendGate(context.runtime, config, keeper.window, adds.outbox.writable, blocked, adds)
-        adds.on_progress = self.gate.progress
+        sender = self.sender = adds.sender
+        blocked = context.send_scheduler.blocked
+        self.gate = AppendGate(context.runtime, config, keeper.window, sender.writable, blocked, sender)
+        adds.on_capacity = self.gate.progress
         self.explicit_lac = ExplicitLac(context, ledger_id, distribution, digest, master_key, adds)
         self.explicit_lac.start()
 

@@ -81,7 +81,7 @@ class ExplicitLac:
         if self._interval <= 0:
             return
         self._started = True
-        self._adds.on_confirmed = self._confirmed
+        self._adds.sender.on_confirmed = self._confirmed
 
     def stop(self) -> None:
         """Tell nothing more. Idempotent."""
@@ -110,7 +110,7 @@ class ExplicitLac:
             self._pushed = self._window.lap
             self._see()
             self._looked_at = True
-            self._adds.on_confirmed = None  # until `quiet` there is nothing to hear
+            self._adds.sender.on_confirmed = None  # until `quiet` there is nothing to hear
             self._context.lac_rounds.look_at(self)
 
     def _confirmed(self, _entry_ids: range) -> None:
@@ -125,7 +125,7 @@ class ExplicitLac:
     def quiet(self) -> None:
         """Called by the rounds: nothing was appended for the interval."""
         self._looked_at = False
-        self._adds.on_confirmed = self._confirmed
+        self._adds.sender.on_confirmed = self._confirmed
         self._tell_now()
 
     def _tell_now(self) -> None:

@@ -124,7 +124,7 @@ class AppendGate:
 
     def _limit(self) -> int:
         """Bytes in flight at which appends wait now."""
-        return self._max_bytes if self._writable() else self._unwritable_limit
+        return self._max_bytes if not self._blocked or self._writable() else self._unwritable_limit
 
     def _awaited(self, entry_id: int | None) -> bool:
         """Whether nothing can be acknowledged before this id is (or it is no new id, and will be refused)."""

@@ -139,14 +139,9 @@ class BatchRead(PackedBatchRead[list[LedgerEntry]]):
     def _take(self, _bookie: BookieId, body: Packed) -> list[LedgerEntry] | None:
         ledger_id = self._reads.ledger_id
         digest = self._reads.digest
-        even = digest.verify_even_run(ledger_id, self._first, body)
-        if even is None:
-            verified, _ = digest.verify_run(ledger_id, self._first, bytes(body))
-            if not verified:
-                return None
-            _, _, lengths, payloads = map(list, zip(*verified, strict=True))
-        else:
-            lengths, payloads = even
+        lengths, payloads = digest.verify_batch(ledger_id, self._first, body)
+        if not payloads:
+            return None
         count = len(payloads)
         last_id = self._first + count - 1
         self._reads.saw(count, len(body) / count - (_SIZE + HEADER_SIZE + digest.size), last_id, lengths[-1])

@@ -3,7 +3,7 @@
 Theory of operation
 
 Programs that jump read entries one by one, many side by side. Those that are asked for in one turn of the loop and
-begin at the same replica leave together when the turn ends (`wire.departures`), and share one call. Mostly the replica
+begin at the same replica leave together when the turn ends (`wire.send_queue`), and share one call. Mostly the replica
 gives a good copy at once: that costs an entry and its check here. A read that meets trouble, an error, bad data or
 silence, becomes a `RangeRead` of one entry, which knows how to go on; what the first replica has answered, or answers
 yet, goes there.
@@ -96,7 +96,7 @@ class SingleReads:
         if call is None or entry_id in call.waiting:
             call = calls[index] = _SharedCall(self, index, ensemble, orders, run)
             self._leaving[ensemble] = turn
-            self._reads.context.departures.gathered(call.leave)
+            self._reads.context.send_scheduler.before_flush(call.leave)
         outcome = call.waiting[entry_id] = self._new_outcome()
         return outcome
 

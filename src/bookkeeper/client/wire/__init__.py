@@ -8,8 +8,7 @@ attempt        an attempt to connect, and what waits for it
 connection_v2  version 2
 connection_v3  version 3
 calls          what is asked, and who hears the answers
-departures     when what is sent leaves
-arrivals       when acknowledgements reach the writers
+send_queue     one write per connection and loop iteration
 add_channel    one writer's adds to one bookie
 progress       is it the bookie that a request waits for?
 batch_support  which bookies answer batch reads

@@ -1,229 +1,152 @@
-"""The path of one writer's adds to one bookie.
+"""The path of one writer's adds to one bookie, and of the responses back.
 
-Theory of operation
-
-- A writer has one `AddChannel` per bookie. It asks it for the way (`use`) and puts its frames into the bundle of all
-  writers with these connections (`departures`); the route is told how many they were with each tick, and when someone
-  wants to know (`ChannelOwner.account`). What is sent again, and who sends little, goes through `send`. Nothing is
-  called back from inside either.
-- Answers come back per socket read: one call to the sink with all of them.
-- A channel reaches its connection through an `AddRoute`, which counts frames sent and answers received. A bookie
-  gives every add exactly one answer, so the difference is what is still unanswered. At each tick, when owners have told
-  what they know (`departures`), the count is remembered; where one remembered is not reached for the timeout, and
-  nothing else moved either (`progress`), an answer is overdue. Where nothing is under way nothing is looked at. This is
-  the one timeout of adds. It costs one addition per add, where a table of entry ids would cost two dict operations. A
-  single answer that is lost while later ones arrive is noticed when the later ones stop; TCP loses none.
-- When the connection is lost or an answer is overdue the sink is told once that everything unanswered has failed, and
-  the channel lets go of its route. The next `send` takes a new one, on a new connection. A route that still has
-  answers to come stays on its connection and drops them, so an old answer is never taken for a new one. A connection
-  that served only this route ends with the timeout: a bookie that hangs for long costs two connections, not one per
-  timeout.
-- When the client is closed every open channel is told, also one without unanswered adds: its writer may wait for
-  something else.
+- A writer has one `AddChannel` per bookie. Sending never calls back.
+- A channel reaches its current connection through an `AddRoute`, which counts frames and responses. A bookie responds
+  to every add exactly once, so the difference is the number in flight.
+- Each tick records the count of frames. If the responses do not reach a recorded count within the timeout, and nothing
+  sent earlier made `progress`, the route expires. This costs one addition per add, and nothing for an idle route.
+- When the connection is lost or the route expires, the sink is told once that everything in flight has failed. The next
+  `send` takes a new route on another connection. The old route stays to discard the responses still due, so that none
+  is taken for the response to a later add. A connection that served only this route ends with the timeout: a hung
+  bookie costs two connections, not one per timeout.
+- Closing the client notifies every channel, even an idle one, because its writer may be waiting for something else.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
-from typing import Protocol
+from collections.abc import Callable
+from typing import Protocol, final
 
 from ...errors import BKError, RequestTimeoutError
-from ...protocol.frames import Acks
+from ...protocol.batches import Acks
 from ...types import BookieId
-
-LOOKED_AT = 4
-"""Acks that are looked at to see whether each is of another ledger."""
-
-AddAnswers = dict[int, tuple[list[int], list[tuple[int, int]]]]
-"""By ledger: entries stored, entries refused with their result codes."""
+from .send_queue import SendQueue
 
 
 class AddSink(Protocol):
-    """Receives the answers to the adds of one writer. Called from the loop, never from inside `AddChannel.send`."""
+    """Receives the responses to one writer's adds. Called from the loop, never from inside `AddChannel.send`."""
 
     def on_add_responses(self, bookie: BookieId, acked: list[int], failed: list[tuple[int, int]]) -> None:
-        """All answers that one socket read brought for this writer: ids stored; (id, result code) refused."""
-
-    def on_add_stored(self, bookie: BookieId, entry_id: int) -> None:
-        """`on_add_responses` of one stored entry, as each ledger has where thousands are written."""
+        """Responses from one socket read: ids stored, and (id, result code) refused."""
 
     def on_channel_lost(self, bookie: BookieId, error: BKError) -> None:
-        """Everything sent on this channel and not answered has failed."""
+        """Everything in flight on this channel has failed."""
 
     def on_writable(self, bookie: BookieId) -> None:
         """The channel became writable again."""
 
 
-class JointSink(AddSink, Protocol):
-    """One that may be told of what several bookies of its ensemble have stored (`wire.arrivals`)."""
-
-    def on_stored(self, entry_id: int) -> None:
-        """All of them have stored this entry."""
-
-    def on_stored_at(self, places: Sequence[int], entry_ids: Sequence[int]) -> None:
-        """Those at these places, by their order in the bundle, have stored these entries, one at least of each."""
-
-
-class ChannelOwner(Protocol):
-    """Who puts frames into a channel's way, past the channel, and counts them for it."""
-
-    def account(self) -> None:
-        """Tell the route what it has not been told of: frames sent, and answers that came past it."""
-
-    def unprepared(self) -> None:
-        """Call `AddChannel.use` before the next frame: its way has changed, or is not in use any more."""
-
-
 class RoutedConnection(Protocol):
-    """A connection, as seen by the routes on it."""
+    """A connection, as seen by its routes."""
 
     bookie: BookieId
     writable: bool
-
-    def send(self, frames: bytes) -> None: ...
+    queue: SendQueue
 
     def count_failures(self, code: int, count: int = 1) -> None:
-        """So many requests were not answered well."""
+        """Record failed requests."""
 
     def uses_route(self, route: AddRoute) -> None:
-        """Something is sent on it: look at it with every tick until it is at rest."""
+        """Call the route's `on_tick` until it is idle."""
 
     def drop_route(self, route: AddRoute) -> None:
-        """A route is not needed any more."""
+        """A route without a channel has received all its responses."""
 
     def give_up_route(self, route: AddRoute) -> None:
-        """The answers of a route without a channel are overdue."""
+        """A route has expired."""
 
 
+@final
 class AddRoute:
-    """One ledger's adds on one connection."""
+    """One ledger's adds on one connection. Times are ticks."""
 
     __slots__ = (
-        "_answered_before", "_channel", "_later", "_marked", "_moved", "_owner", "_patient_since", "answered",
-        "connection", "in_use", "ledger_id", "sent", "sink", "waits_since",
+        "_answered_before", "_bookie", "_channel", "_later", "_marked", "_moved", "_timeout_start", "answered",
+        "connection", "in_use", "ledger_id", "queue", "sent", "sink", "waits_since",
     )  # fmt: skip
 
     def __init__(self, connection: RoutedConnection, channel: AddChannel, ledger_id: int) -> None:
-        self.connection = connection
-        self._channel: AddChannel | None = channel
-        self._owner = channel.owner
-        self.sink: AddSink | None = channel.sink
-        """The channel's. None: no one listens any more; answers still to come are dropped."""
-        self.ledger_id = ledger_id
+        self.queue = connection.queue
         self.sent = 0
-        """Frames that it was told of; the owner may know of more (`ChannelOwner.account`)."""
         self.answered = 0
-        """Answers; no more than what was sent, in all."""
         self.in_use = False
-        """The connection looks at it with every tick."""
-        self._answered_before = 0  # `answered` at the last look
-        self._moved = False  # that look saw new answers
-        self.waits_since: float = math.inf
-        """The tick whose end saw the oldest add that was unanswered at the last look; infinite when there was none."""
+        """The connection calls `on_tick`."""
+        self.sink: AddSink | None = channel.sink
+        """None once the channel has left: further responses are discarded."""
+        self._bookie = connection.bookie
+        self.connection = connection
+        self.ledger_id = ledger_id
+        self._channel: AddChannel | None = channel
+        self._answered_before = 0  # `answered` at the last tick
+        self._moved = False  # that tick saw new responses
+        self.waits_since = math.inf
+        """When the oldest add in flight at the last tick was sent; infinite if there was none."""
         self._marked = 0  # frames sent by then
-        self._later: list[tuple[int, int]] = []  # the same of later ticks, ascending, while the first is not reached
-        self._patient_since = 0  # the tick at which that oldest add began to wait for the bookie
+        self._later: list[tuple[int, int]] = []  # (tick, frames sent) for later ticks, ascending
+        self._timeout_start = 0  # when that oldest add began to wait for the bookie
 
     def deliver(self, acked: list[int], failed: list[tuple[int, int]]) -> None:
-        """The answers of one socket read."""
+        """Count responses and pass them to the sink."""
         self.answered += len(acked) + len(failed)
         if self.sink is not None:
-            self.sink.on_add_responses(self.connection.bookie, acked, failed)
-        else:
-            self.dropped()
-
-    def dropped(self) -> None:
-        """Answers came that no one listens to."""
-        if self.answered >= self.sent:
+            self.sink.on_add_responses(self._bookie, acked, failed)
+        elif self.answered >= self.sent:
             self.connection.drop_route(self)
 
-    def look(self, tick: int) -> float:
-        """Tick `tick` is over: remember what was sent. Returns when the oldest of what was answered since the last
-        look was sent."""
-        answered = self.answered
-        oldest = math.inf
-        self._moved = answered != self._answered_before
-        if self._moved:
-            self._answered_before = answered
-            oldest = min(self.waits_since, tick)
-        if self._marked > answered or self._later:
-            self._look_closer(tick)
-        elif self.sent > answered and self.sink is not None:
-            self.waits_since = tick
-            self._marked = self.sent
-            self._patient_since = tick + 1
-        else:
+    def on_tick(self, tick: int) -> float:
+        """Record what was sent by the end of `tick`. Returns when the oldest add answered during it was sent."""
+        self._moved = self.answered != self._answered_before
+        self._answered_before = self.answered
+        oldest = min(self.waits_since, float(tick)) if self._moved else math.inf
+        later = self._later
+        if self.sink is not None and self.sent > max(self.answered, later[-1][1] if later else self._marked):
+            later.append((tick, self.sent))
+        while self._marked <= self.answered and later:
+            since, self._marked = later.pop(0)
+            self.waits_since = float(since)
+            self._timeout_start = tick + 1
+        if self._marked <= self.answered:
             self.waits_since = math.inf
         return oldest
 
-    def _look_closer(self, tick: int) -> None:
-        """`look` where something waits, or did, for longer than a tick."""
-        later = self._later
-        if (
-            self.sent > self.answered
-            and self.sink is not None
-            and (later[-1][1] if later else self._marked) < self.sent
-        ):
-            later.append((tick, self.sent))
-        while self._marked <= self.answered and later:
-            self.waits_since, self._marked = later.pop(0)
-            self._patient_since = tick + 1
-        if self._marked <= self.answered:
-            self.waits_since = math.inf
-
     def overdue(self, tick: int, moving_since: float, timeout: float) -> bool:
-        """Whether for `timeout` ticks nothing has moved that was sent before its oldest unanswered add.
+        """Whether the oldest add has waited `timeout` ticks for the bookie. Call at each tick while an older add waits.
 
-        What was sent since `moving_since` has not waited for the bookie. To be asked with each look when something
-        waits since before it.
+        The timeout restarts for adds sent since `moving_since`.
         """
         if self.waits_since >= moving_since:
-            self._patient_since = tick
-        return self.waits_since < tick and tick >= self._patient_since + timeout
+            self._timeout_start = tick
+        return self.waits_since < tick and tick >= self._timeout_start + timeout
 
     def expire(self) -> None:
-        """It is overdue: fail the channel. Without a channel it is only reported."""
+        """Report the timeout, and fail the channel if there still is one."""
         self.waits_since, self._marked = math.inf, self.answered
         self._later.clear()
         self.connection.count_failures(RequestTimeoutError.code, self.sent - self.answered)
-        self.detach(RequestTimeoutError(ledger_id=self.ledger_id, bookie=self.connection.bookie))
+        self.detach(RequestTimeoutError(ledger_id=self.ledger_id, bookie=self._bookie))
         self.connection.give_up_route(self)
 
-    def use(self) -> None:
-        """Something will be sent on it."""
-        if not self.in_use:
-            self.in_use = True
-            self.connection.uses_route(self)
-
     @property
-    def at_rest(self) -> bool:
-        """All was answered a tick ago, and nothing was sent since: until something is a tick changes nothing.
+    def idle(self) -> bool:
+        """Nothing was in flight during the last tick, or since."""
+        return not self._moved and self.waits_since == math.inf and self.sent == self.answered == self._answered_before
 
-        Who appends now and then has nothing under way at many a tick: to let go and take up again costs more than a
-        look."""
-        if self._moved or self.waits_since < math.inf or not self.sent == self.answered == self._answered_before:
-            return False
-        if self._owner is not None:
-            self._owner.account()
-        return self.sent == self.answered
+    def cancel(self, frame: bytes) -> None:
+        """Do not send a frame that is still queued."""
+        if self.queue.cancel(frame):
+            self.sent -= 1
+            self._marked = min(self._marked, self.sent)  # a tick may have counted it
+            self._later = [(tick, min(sent, self.sent)) for tick, sent in self._later]
 
-    def rest(self) -> None:
-        """The connection looks at it no more, until it is used again. Only when `at_rest`."""
-        self.in_use = False
-        if self._owner is not None:
-            self._owner.unprepared()
-
-    def part(self) -> AddChannel | None:
-        """Leave the channel, if there is one still."""
-        if self._owner is not None:
-            self._owner.account()
-        channel, self._channel, self._owner, self.sink = self._channel, None, None, None
+    def release_channel(self) -> AddChannel | None:
+        """Forget the channel without notifying it."""
+        channel, self._channel, self.sink = self._channel, None, None
         return channel
 
     def detach(self, error: BKError | None) -> None:
-        """Part from the channel; with an error and unanswered adds, tell its sink."""
-        channel = self.part()
+        """Leave the channel. Its sink gets the error if adds are in flight."""
+        channel = self.release_channel()
         if channel is None:
             return
         if self.answered >= self.sent:
@@ -232,13 +155,11 @@ class AddRoute:
         channel.lose(error)
 
 
+@final
 class AddChannel:
-    """Sends adds of one writer to one bookie. Make one with `BookieClient.open_add_channel`.
+    """Sends one writer's adds to one bookie. Created by `BookieClient.open_add_channel`."""
 
-    Frames are handed to `send`; or, by an owner, to the connection of what `use` gives, and counted there.
-    """
-
-    __slots__ = ("_bind", "_on_closed", "_route", "bookie", "ledger_id", "owner", "sink", "version")
+    __slots__ = ("_bind", "_closed", "_on_closed", "_route", "bookie", "ledger_id", "sink", "version")
 
     def __init__(
         self,
@@ -247,103 +168,74 @@ class AddChannel:
         sink: AddSink,
         version: int,
         bind: Callable[[AddChannel], AddRoute | None],
-        on_closed: Callable[[AddChannel], object] = lambda _: None,
-        owner: ChannelOwner | None = None,
+        on_closed: Callable[[AddChannel], object] | None = None,
     ) -> None:
+        """`bind` returns a new route, or None if the client is closed."""
+        self._route: AddRoute | None = None
         self.bookie = bookie
         self.ledger_id = ledger_id
         self.sink = sink
         self.version = version
         self._bind = bind
-        self.owner = owner
-        self._route: AddRoute | None = None
-        self._on_closed: Callable[[AddChannel], object] | None = on_closed  # None: it is closed
+        self._on_closed = on_closed
+        self._closed = False
 
     def send(self, frames: bytes, count: int = 1) -> None:
-        """Hand over complete add frames of this channel's protocol version, `count` of them in one piece."""
-        route = self.use()
-        if route is not None:
-            route.connection.send(frames)
-            route.sent += count
-
-    def use(self) -> AddRoute | None:
-        """The route whose connection to hand frames to, until the owner is `unprepared`; None when the client is
-        closed. Who hands them over past this channel counts them in `AddRoute.sent`."""
+        """Queue `count` complete add frames of this channel's protocol version."""
         route = self._route
         if route is None:
             route = self._route = self._bind(self)
             if route is None:
-                return None
-        route.use()
-        return route
+                return
+        if not route.in_use:
+            route.in_use = True
+            route.connection.uses_route(route)
+        route.sent += count
+        route.queue.put(frames)
+
+    def cancel(self, frame: bytes) -> None:
+        """Do not send this single frame if it is still queued."""
+        if self._route is not None:
+            self._route.cancel(frame)
 
     @property
     def writable(self) -> bool:
-        """False while the connection's outgoing buffer is above its high water mark; `AddSink.on_writable` ends
-        that."""
+        """False from when the connection's buffer exceeds its high-water mark until `AddSink.on_writable`."""
         route = self._route
         return route is None or route.connection.writable
 
     def lose(self, error: BKError | None) -> None:
-        """The route is gone; with an error, so is everything unanswered."""
+        """The route is gone; with an error, so is everything in flight."""
         self._route = None
-        if self.owner is not None:
-            self.owner.unprepared()
-        if error is not None and self._on_closed is not None:
+        if error is not None and not self._closed:
             self.sink.on_channel_lost(self.bookie, error)
 
     def end(self, error: BKError) -> None:
-        """The client is closed: tell the sink, whatever is unanswered."""
+        """The client is closed: notify the sink, even if nothing is in flight."""
         if self._route is not None:
-            self._route.part()
+            self._route.release_channel()
         self.lose(error)
 
     def close(self) -> None:
-        """Stop listening: the sink hears nothing more. Frames already sent stay sent. Idempotent."""
-        on_closed, self._on_closed = self._on_closed, None
-        if on_closed is None:
+        """Stop notifying the sink. Queued frames are still sent. Idempotent."""
+        if self._closed:
             return
-        on_closed(self)
+        self._closed = True
+        if self._on_closed is not None:
+            self._on_closed(self)
         if self._route is not None:
             self._route.detach(None)
 
 
-def are_of_many(acks: Acks) -> bool:
-    """Whether the first of these, at least one, are of as many ledgers: to look for rows would take longer."""
-    first = acks[:LOOKED_AT]
-    return len({ledger_id for ledger_id, _ in first}) == len(first)
-
-
-def rows(acks: Acks) -> Iterator[tuple[int, list[int]]]:
-    """Stored entries, at least one, as a ledger and those that stand together of it: bookies answer by ledger."""
-    ledgers, entries = zip(*acks, strict=True)
-    current = ledgers[0]
-    if ledgers.count(current) == len(ledgers):
-        yield current, list(entries)
-    else:
-        yield from short_rows(iter(acks))
-
-
-def short_rows(acks: Iterator[tuple[int, int]]) -> Iterator[tuple[int, list[int]]]:
-    """The same, of acks that are read while they are used: that thousands of them were there at a time would be seen
-    by Python's collector."""
-    current, entry_id = next(acks)
-    acked = [entry_id]
-    for ledger_id, entry_id in acks:
-        if ledger_id != current:
-            yield current, acked
-            current, acked = ledger_id, [entry_id]
-        else:
-            acked.append(entry_id)
-    yield current, acked
-
-
-def by_ledger(acks: Acks) -> AddAnswers:
-    """Sort stored entries by ledger, to add what was refused."""
-    adds: AddAnswers = {}
-    for ledger_id, acked in rows(acks) if acks else ():
-        if (answers := adds.get(ledger_id)) is None:
-            adds[ledger_id] = (acked, [])
-        else:
-            answers[0].extend(acked)
-    return adds
+def deliver_acks(routes: dict[int, AddRoute], acks: Acks) -> None:
+    """Pass acknowledgements to the routes of their ledgers, in order; consecutive ones of a ledger together."""
+    ledger_ids = acks.ledger_ids
+    start, count = 0, len(ledger_ids)
+    while start < count:
+        ledger_id, end = ledger_ids[start], start + 1
+        while end < count and ledger_ids[end] == ledger_id:
+            end += 1
+        route = routes.get(ledger_id)
+        if route is not None:
+            route.deliver(acks.entry_ids[start:end], [])
+        start = end

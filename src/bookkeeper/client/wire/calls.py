@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import logging
 from abc import abstractmethod
-from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from itertools import repeat
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from ...protocol.messages import Response
 from ...types import BookieId
@@ -26,6 +25,9 @@ knows if it said."""
 Row = tuple[tuple[int, ...], Sequence[bytes], int | None]
 """Entry reads of one call that all succeeded, by columns: entry ids, packaged entries, and the LAC that the bookie
 knows if it said."""
+
+ROW_FROM = 4
+"""Fewer entries than this are cheaper to verify one by one."""
 
 
 class ReadSink(Protocol):
@@ -51,7 +53,7 @@ def answers_of(row: Row) -> list[Answer]:
 class ReadCall:
     """Reads of entries that share a bookie, a sink and a deadline. One object for many entries."""
 
-    __slots__ = ("answers", "bookie", "deadline", "index", "patience", "rows", "sent", "sink")
+    __slots__ = ("answers", "bookie", "deadline", "entries", "entry_ids", "index", "lac", "patience", "sent", "sink")
 
     def __init__(self, bookie: BookieId, index: int, sink: ReadSink, deadline: float) -> None:
         self.bookie = bookie
@@ -65,20 +67,20 @@ class ReadCall:
         self.patience = 0.0
         """Ticks that it waits when its turn has come."""
         self.answers: list[Answer] = []
-        """Collected during one socket read, then delivered together."""
-        self.rows: list[Row] = []
-        """As `answers`: those that came side by side and are all good."""
-
-    @property
-    def collected(self) -> int:
-        """Answers to be delivered."""
-        return len(self.answers) + sum([len(entry_ids) for entry_ids, _, _ in self.rows])
+        """Failed and unusual responses of the current socket read."""
+        self.entry_ids: list[int] = []
+        """With `entries` and `lac`, the successful responses of the current socket read."""
+        self.entries: list[bytes] = []
+        self.lac: int | None = None
 
     def deliver(self) -> None:
-        rows, self.rows = self.rows, []
-        answers, self.answers = self.answers, []
-        for row in rows:
+        """Pass the collected responses to the sink."""
+        row, answers = (tuple(self.entry_ids), self.entries, self.lac), self.answers
+        self.entry_ids, self.entries, self.answers = [], [], []
+        if len(row[0]) >= ROW_FROM:
             self.sink.on_row(self, row)
+        else:
+            answers = answers_of(row) + answers
         if answers:
             self.sink.on_answers(self, answers)
 
@@ -90,29 +92,3 @@ def deliver(calls: Iterable[ReadCall]) -> None:
             call.deliver()
         except Exception:
             log.exception("responses of bookie %s to reads: unexpected error", call.bookie)
-
-
-LONGEST_ROW = 256
-"""Answers that are taken together at most: of more, the columns would not stay in the processor's cache."""
-
-ROW_FROM = 4
-"""Answers of a call side by side, on average, that are worth taking by columns."""
-
-
-Call = TypeVar("Call")
-
-
-def side_by_side(calls: Sequence[Call]) -> list[tuple[Call, int, int]]:
-    """Where the answers of each call begin and end, given whose each one is. Empty if those of a call do not stand side
-    by side, or are so few that to find out costs more than it brings."""
-    counts = Counter(calls)
-    if len(counts) * ROW_FROM > len(calls):
-        return []
-    parts = []
-    at = 0
-    for call, count in counts.items():
-        if calls[at : at + count].count(call) != count:
-            return []
-        parts.append((call, at, at + count))
-        at += count
-    return parts

@@ -5,7 +5,7 @@ Theory of operation
 - A connection lives once (see `life`). There is no reconnect timer: the pool makes a new connection at the next use.
   Which version it speaks never changes, because a Java bookie fixes a connection to v2 at its first
   v2 frame (spec wire-protocol §1.2).
-- Outgoing frames are gathered in `out`. When the loop turns (`departures`) they are joined and written in one piece,
+- Outgoing frames are collected in `queue`. In the next loop iteration they are joined and written in one piece,
   those of all writers together. While connecting, the joined pieces wait. Past the high water mark, waiting or in the
   transport, `writable` is False.
 - Everything but adds is registered until its answer comes: by transaction id, in v2 by what the answer echoes (see
@@ -42,17 +42,20 @@ from ...errors import (
     SecurityError,
     TooManyRequestsError,
 )
-from ...protocol.frames import Acks, PackedAcks, ResponseStream
-from ...protocol.messages import Request, Response
+from ...protocol.batches import ReadResults
+from ...protocol.codec import decode_read_responses, split_acks
+from ...protocol.frames import FrameSplitter
+from ...protocol.messages import AddResponse, ReadResponse, Request, Response, Status
 from ...runtime import guarded
 from ...types import BookieId
-from .add_channel import AddAnswers, AddRoute, are_of_many, by_ledger, rows
+from .add_channel import AddRoute, deliver_acks
 from .attempt import Attempt
-from .calls import LONGEST_ROW, ROW_FROM, OnReply, ReadCall
+from .calls import OnReply, ReadCall, deliver
 from .dialer import Dialer
 from .life import CONNECTION_LIFE, ConnectionEvent, ConnectionState
 from .progress import Progress
-from .results import OK, TIMEOUT
+from .results import OK, READ, TIMEOUT, WRITE, result_code
+from .send_queue import SendQueue
 
 log = logging.getLogger(__name__)
 
@@ -77,28 +80,26 @@ class Connection(asyncio.Protocol):
 
     version: int
 
-    def __init__(
-        self, dialer: Dialer, bookie: BookieId, on_closed: Callable[[Connection], None], responses: ResponseStream
-    ) -> None:
+    def __init__(self, dialer: Dialer, bookie: BookieId, on_closed: Callable[[Connection], None]) -> None:
         self.bookie = bookie
         self.address: tuple[str, int] | None = None
         """Host and port, once connected."""
         self.state = ConnectionState.CONNECTING
-        self.out: list[bytes] = []
-        """Frames since the loop last turned; always this same list."""
+        self.queue = SendQueue(dialer.send_scheduler, self._write)
         self.writable = True
-        self.written = 0
-        """Bytes handed to this connection."""
+        self._flushed = 0  # bytes that have left the queue
         self.routes: dict[int, AddRoute] = {}
         """By ledger id."""
         self._routes_in_use: list[AddRoute] = []  # a tick looks at these; maybe some that have left
         self.close_when_idle = False
         """It serves one add channel: it ends with the channel's last answer."""
         self._dialer = dialer
-        self.responses = responses
+        self._splitter = FrameSplitter(dialer.config.nettyMaxFrameSizeBytes)
+        # Collected during one socket read:
+        self._answered_calls: dict[ReadCall, None] = {}
+        self._add_responses: dict[int, tuple[list[int], list[tuple[int, int]]]] = {}  # by ledger: acked, failed
         self._on_closed = on_closed
-        self._departures = dialer.departures
-        self._arrivals = dialer.arrivals
+        self._send_scheduler = dialer.send_scheduler
         self._transport: asyncio.Transport | None = None  # set while connected
         self._high_water = dialer.config.clientWriteBufferHighWaterMark
         self._limit = dialer.config.maxOutstandingRequestsPerChannel
@@ -162,7 +163,6 @@ class Connection(asyncio.Protocol):
         self.state = CONNECTION_LIFE.after(before, event)
         if before is ConnectionState.CLOSED:
             return
-        self._arrivals.tell()
         if not isinstance(error, ClientClosedError):
             log.info("connection to a bookie ended: %s", error)
         if self._transport is not None:
@@ -171,8 +171,8 @@ class Connection(asyncio.Protocol):
         if self._attempt is not None:
             self._attempt.give_up()
             self._attempt = None
-        self.out.clear()
-        self._departures.blocked.discard(self)
+        self.queue.take()
+        self._send_scheduler.blocked.discard(self)
         self._on_closed(self)
         for route in list(self.routes.values()):
             with guarded(f"loss of the connection to bookie {self.bookie}"):
@@ -200,17 +200,15 @@ class Connection(asyncio.Protocol):
 
     def send(self, frames: bytes) -> None:
         """Write complete frames, together with all others of this turn of the loop."""
-        self.written += len(frames)
-        if not self.out:
-            self._departures.connection(self._flush)
-        self.out.append(frames)
+        self.queue.put(frames)
 
-    def _flush(self) -> None:
-        out = self.out
-        if not out:
-            return  # it has ended
-        data = out[0] if len(out) == 1 else b"".join(out)
-        out.clear()
+    @property
+    def written(self) -> int:
+        """Bytes handed to this connection."""
+        return self._flushed + self.queue.size
+
+    def _write(self, data: bytes) -> None:
+        self._flushed += len(data)
         if self._transport is not None:
             self._transport.write(data)
         elif self._attempt is not None:
@@ -221,9 +219,9 @@ class Connection(asyncio.Protocol):
     def _set_writable(self, writable: bool) -> None:
         self.writable = writable
         if writable:
-            self._departures.blocked.discard(self)
+            self._send_scheduler.blocked.discard(self)
         else:
-            self._departures.blocked.add(self)
+            self._send_scheduler.blocked.add(self)
 
     def pause_writing(self) -> None:
         self._set_writable(False)
@@ -283,7 +281,7 @@ class Connection(asyncio.Protocol):
         """All answers of a route without a channel have come."""
         if self.routes.get(route.ledger_id) is route:
             del self.routes[route.ledger_id]
-            if self.close_when_idle and not self.out:
+            if self.close_when_idle and not self.queue.size:
                 self.close(ClientClosedError(bookie=self.bookie))
 
     def give_up_route(self, route: AddRoute) -> None:
@@ -311,8 +309,8 @@ class Connection(asyncio.Protocol):
                 with guarded(f"timeouts of adds to bookie {self.bookie}"):
                     route.expire()
         for route in quiet:
-            if route.at_rest:
-                route.rest()
+            if route.idle:
+                route.in_use = False
         if quiet:
             self._routes_in_use = [route for route in self._routes_in_use if route.in_use]
         if self._is_dead(now):
@@ -332,7 +330,7 @@ class Connection(asyncio.Protocol):
         oldest = math.inf
         late, quiet = [], []
         for route in self._routes_in_use:
-            answered = route.look(tick)
+            answered = route.on_tick(tick)
             if answered < oldest:
                 oldest = answered
             waits_since = route.waits_since
@@ -345,7 +343,7 @@ class Connection(asyncio.Protocol):
     def _unsent(self) -> int:
         """Bytes handed over that are in our buffers still."""
         if self._transport is not None:
-            return self._transport.get_write_buffer_size() + sum(map(len, self.out))
+            return self._transport.get_write_buffer_size() + self.queue.size
         return self.written
 
     def _expire_requests(self, now: int, moving_since: float) -> None:
@@ -367,86 +365,70 @@ class Connection(asyncio.Protocol):
     # --- receiving ---
 
     def data_received(self, data: bytes) -> None:
-        responses = self.responses
         try:
-            acks, bodies = responses.feed(data)
-            progress = self._progress
-            progress.heard = True
-            if acks or bodies:
-                progress.understood = True
+            bodies = self._splitter.feed(data)
+            self._progress.heard = True
             if bodies:
-                self._arrivals.tell()
-                adds = by_ledger([*responses.unpack(acks)])
-                self._bodies_received(bodies, adds)
-                self._deliver_adds(adds)
-            elif acks and self._arrivals.worth_keeping(responses, acks):
-                self._arrivals.keep(self, acks)
-            elif acks:
-                self._arrivals.tell()
-                self._deliver_acks([*responses.unpack(acks)])
-            if responses.error is not None:
-                raise responses.error
+                self._progress.understood = True
+            acks, others = split_acks(self.version, bodies)
+            deliver_acks(self.routes, acks)
+            if others:
+                self._responses_received(others)
+            if self._splitter.error is not None:
+                raise self._splitter.error
         except ProtocolError as error:
             self.broken(error)
-        except Exception as error:
-            self.failed_on_answer(error)
+        except Exception as error:  # of a caller; other responses may be lost with it, so all callers are told
+            log.exception("responses of bookie %s: unexpected error", self.bookie)
+            self.lose(BookieUnavailableError(f"cannot process a response: {error!r}", bookie=self.bookie))
 
-    def tell(self, acks: PackedAcks) -> None:
-        """Adds that succeeded reach their writers now."""
+    def _responses_received(self, bodies: list[bytes]) -> None:
+        """Handle everything but plain acks, with one callback per read call and ledger. Raises `ProtocolError`."""
+        at = 0
         try:
-            self._deliver_acks([*self.responses.unpack(acks)])
-        except Exception as error:
-            self.failed_on_answer(error)
-
-    def failed_on_answer(self, error: Exception) -> None:
-        """A caller failed. What else came with its answer may be lost: all callers are told so."""
-        log.error("responses of bookie %s: unexpected error", self.bookie, exc_info=error)
-        self.lose(BookieUnavailableError(f"cannot process a response: {error!r}", bookie=self.bookie))
-
-    def _deliver_acks(self, acks: Acks) -> None:
-        """Nothing else came with them, as nearly always: each row goes to its ledger as it stands."""
-        route_of = self.routes.get
-        if len(acks) == 1 or are_of_many(acks):
-            bookie = self.bookie
-            for ledger_id, entry_id in acks:
-                route = route_of(ledger_id)
-                if route is not None:
-                    route.answered += 1
-                    sink = route.sink
-                    if sink is not None:
-                        sink.on_add_stored(bookie, entry_id)
-                    else:
-                        route.dropped()
-            return
-        for ledger_id, acked in rows(acks):
-            route = route_of(ledger_id)
-            if route is not None:
-                route.deliver(acked, [])
-
-    def _deliver_adds(self, adds: AddAnswers) -> None:
+            while at < len(bodies) and self.state is not ConnectionState.CLOSED:
+                results = decode_read_responses(self.version, bodies, at)
+                if count := len(results):
+                    self._entries_received(results, bodies[at : at + count])
+                else:
+                    self._response_received(bodies[at])
+                at += count or 1
+        finally:  # also deliver the reads that preceded an invalid response
+            calls, self._answered_calls = self._answered_calls, {}
+            adds, self._add_responses = self._add_responses, {}
+            for call in calls:
+                self._progress.answered(call.sent)
+            deliver(calls)
         for ledger_id, (acked, failed) in adds.items():
-            for _, code in failed:
-                self.count_failures(code)
-            route = self.routes.get(ledger_id)
-            if route is not None:
+            if (route := self.routes.get(ledger_id)) is not None:
                 route.deliver(acked, failed)
 
-    def _bodies_received(self, bodies: list[bytes], adds: AddAnswers) -> None:
-        """Handle all but plain acks. Answers to adds are put into `adds`. Raises `ProtocolError`."""
-        for at in range(0, len(bodies), LONGEST_ROW):
-            some = bodies[at : at + LONGEST_ROW]
-            is_row = len(some) >= ROW_FROM and self._row_received(some)
-            if not is_row and not self._received_by_turns(some, adds):
-                return
+    @abstractmethod
+    def _entries_received(self, results: ReadResults, bodies: list[bytes]) -> None:
+        """Add successful reads, decoded from `bodies`, to their calls."""
 
     @abstractmethod
-    def _row_received(self, bodies: list[bytes]) -> bool:
-        """Take entries that were asked for by columns, if these bodies are nothing else and those of each call stand
-        side by side. If not, all is as it was."""
+    def _response_received(self, body: bytes) -> None:
+        """Handle a response of any kind. Raises `ProtocolError`."""
 
-    @abstractmethod
-    def _received_by_turns(self, bodies: list[bytes], adds: AddAnswers) -> bool:
-        """Take any bodies one by one; whether the connection goes on. Raises `ProtocolError`."""
+    def _add_answered(self, response: AddResponse) -> None:
+        acked, failed = self._add_responses.setdefault(response.ledger_id, ([], []))
+        if response.status == Status.EOK:
+            acked.append(response.entry_id)
+        else:
+            code = result_code(response.status, WRITE)
+            self.count_failures(code)
+            failed.append((response.entry_id, code))
+
+    def _read_answered(self, call: ReadCall, entry_id: int, response: Response) -> None:
+        code = result_code(response.status, READ)
+        self._answered_calls[call] = None
+        if code != OK:
+            self.count_failures(code)
+        if code == OK and isinstance(response, ReadResponse):
+            call.answers.append((entry_id, OK, response.entry or b"", response.max_lac))
+        else:
+            call.answers.append((entry_id, code, None, None))
 
     def broken(self, error: ProtocolError) -> None:
         """The bookie sent something illegal: the connection cannot go on."""

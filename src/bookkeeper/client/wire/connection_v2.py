@@ -3,19 +3,17 @@
 v2 has no transaction ids. An answer to an entry read belongs to the earliest outstanding read of the same ledger and
 entry on this connection; equal reads wait in a queue. Batch reads carry a request id. Adds go by ledger and entry id
 through the ledger's route.
-
-The two answers that exist once per entry, add and read, are handled in bulk: for each socket read one call per ledger
-(adds) and one per `ReadCall` (reads).
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from itertools import repeat
 
 from ...errors import IllegalOpError, ProtocolError
 from ...protocol import v2
+from ...protocol.batches import ReadResults
+from ...protocol.codec import encode_read_requests
 from ...protocol.messages import (
     V2,
     AddResponse,
@@ -27,11 +25,10 @@ from ...protocol.messages import (
     Request,
 )
 from ...types import BookieId
-from .add_channel import AddAnswers
-from .calls import Answer, OnReply, ReadCall, ReadSink, deliver, side_by_side
+from .calls import Answer, OnReply, ReadCall, ReadSink, deliver
 from .connection import Connection
 from .dialer import Dialer
-from .results import LOCAL_FAILURES, OK, READ, TIMEOUT, WRITE, result_code, status_of
+from .results import LOCAL_FAILURES, READ, TIMEOUT, result_code, status_of
 
 Waiting = ReadCall | deque[ReadCall]
 """Who waits for an entry: one call, or several in order of asking."""
@@ -43,7 +40,7 @@ class V2Connection(Connection):
     version = V2
 
     def __init__(self, dialer: Dialer, bookie: BookieId, on_closed: Callable[[Connection], None]) -> None:
-        super().__init__(dialer, bookie, on_closed, v2.Responses(dialer.config.nettyMaxFrameSizeBytes))
+        super().__init__(dialer, bookie, on_closed)
         self._reads: dict[int, dict[int, Waiting]] = {}
         """Outstanding entry reads by ledger and entry id; no ledger maps to an empty dict."""
         self._reads_outstanding = 0
@@ -79,94 +76,43 @@ class V2Connection(Connection):
                 _enqueue(reads, entry_id, waiting, call)
         self._reads_outstanding += len(entry_ids)
         self._sent(call)
-        self.send(v2.encode_read_requests(ledger_id, entry_ids))
+        self.send(encode_read_requests(V2, ledger_id, entry_ids))
 
     # --- receiving ---
 
-    def _row_received(self, bodies: list[bytes]) -> bool:
-        """Only entries of one ledger, each waited for by one call, are a row."""
-        if min(map(len, bodies)) < v2.RESPONSE_HEAD_SIZE:
-            return False
-        count = len(bodies)
-        words, codes, ledger_ids, entry_ids = zip(*map(v2.unpack_response_head, bodies), strict=True)
-        reads = self._reads.get(ledger_ids[0])
-        if reads is None or any(codes) or words.count(v2.READ_WORD) != count or len(set(ledger_ids)) > 1:
-            return False
-        waiting = [*map(reads.pop, entry_ids, repeat(None))]
-        calls = [who for who in waiting if isinstance(who, ReadCall)]
-        parts = side_by_side(calls) if len(calls) == count else []
-        if not parts:  # as it was
-            reads.update((entry_id, who) for entry_id, who in zip(entry_ids, waiting, strict=True) if who is not None)
-            return False
-        head_size = v2.RESPONSE_HEAD_SIZE
-        for call, begin, end in parts:
-            self._progress.answered(call.sent)
-            call.rows.append((entry_ids[begin:end], [body[head_size:] for body in bodies[begin:end]], None))
-        self._deliver([call for call, _, _ in parts], ledger_ids[:1])
-        return True
+    def _entries_received(self, results: ReadResults, _bodies: list[bytes]) -> None:
+        for ledger_id, entry_id, entry in zip(results.ledger_ids, results.entry_ids, results.entries, strict=True):
+            call = self._take_read(ledger_id, entry_id)
+            if call is not None:
+                self._answered_calls[call] = None
+                call.entry_ids.append(entry_id)
+                call.entries.append(entry)
 
-    def _received_by_turns(self, bodies: list[bytes], adds: AddAnswers) -> bool:
-        unpack = v2.unpack_response_head
-        read_word = v2.READ_WORD
-        head_size = v2.RESPONSE_HEAD_SIZE
-        all_reads = self._reads
-        answered = self._progress.answered
-        calls: list[ReadCall] = []  # with answers to deliver
-        ledgers: list[int] = []  # with answers taken from `all_reads`
-        ledger: int | None = None
-        reads: dict[int, Waiting] = {}
-        try:
-            for body in bodies:
-                if len(body) < head_size:
-                    raise ProtocolError(f"v2 response of {len(body)} bytes")
-                word, code, ledger_id, entry_id = unpack(body)
-                if word != read_word:
-                    self._other_received(body, adds)
-                    continue
-                if ledger_id != ledger:
-                    ledger = ledger_id
-                    ledgers.append(ledger)
-                    reads = all_reads.get(ledger_id) or {}
-                failure = result_code(v2.status_of(code), READ) if code else OK
-                waiting = reads.pop(entry_id, None)
-                if waiting is None:
-                    continue  # late: it has expired
-                call = waiting if isinstance(waiting, ReadCall) else _next_in_queue(reads, entry_id, waiting)
-                if not call.answers:
-                    calls.append(call)
-                    answered(call.sent)
-                if failure:
-                    self.count_failures(failure)
-                    call.answers.append((entry_id, failure, None, None))
-                else:
-                    call.answers.append((entry_id, OK, body[head_size:], None))
-        finally:
-            self._deliver(calls, ledgers)  # also what came in front of an illegal message
-        return True
+    def _take_read(self, ledger_id: int, entry_id: int) -> ReadCall | None:
+        """Remove the earliest read of an entry. None if it has expired."""
+        reads = self._reads.get(ledger_id)
+        if reads is None or (waiting := reads.pop(entry_id, None)) is None:
+            return None
+        call = waiting if isinstance(waiting, ReadCall) else _next_in_queue(reads, entry_id, waiting)
+        self._reads_outstanding -= 1
+        if not reads:
+            del self._reads[ledger_id]
+        return call
 
-    def _other_received(self, body: bytes, adds: AddAnswers) -> None:
+    def _response_received(self, body: bytes) -> None:
         response = v2.decode_response(body)
         if isinstance(response, AddResponse):
-            acked, failed = adds.setdefault(response.ledger_id, ([], []))
-            if response.status:
-                failed.append((response.entry_id, result_code(response.status, WRITE)))
-            else:
-                acked.append(response.entry_id)
+            self._add_answered(response)
+        elif isinstance(response, ReadResponse):
+            call = self._take_read(response.ledger_id, response.entry_id)
+            if call is not None:
+                self._read_answered(call, response.entry_id, response)
         elif isinstance(response, BatchReadResponse):
             request = self._requests.pop(response.request_id, None)
             if request is not None:
                 self._settle(request, result_code(response.status, READ), response)
         else:
             raise ProtocolError(f"a v2 bookie sent {type(response).__name__}")
-
-    def _deliver(self, calls: Sequence[ReadCall], ledgers: Sequence[int]) -> None:
-        """Forget ledgers without outstanding reads, then hand out the answers."""
-        for ledger_id in ledgers:
-            if ledger_id in self._reads and not self._reads[ledger_id]:
-                del self._reads[ledger_id]
-        for call in calls:
-            self._reads_outstanding -= call.collected
-        deliver(calls)
 
     # --- failing ---
 
@@ -186,7 +132,6 @@ class V2Connection(Connection):
 
     def _fail_reads(self, code: int, which: Callable[[ReadCall], bool]) -> None:
         calls: dict[ReadCall, None] = {}
-        ledgers = list(self._reads)
         for reads in self._reads.values():
             for entry_id, waiting in list(reads.items()):
                 queue = [waiting] if isinstance(waiting, ReadCall) else list(waiting)
@@ -199,10 +144,12 @@ class V2Connection(Connection):
                             self.count_failures(code)
                         call.answers.append((entry_id, code, None, None))
                         calls[call] = None
+                self._reads_outstanding -= len(queue) - len(left)
                 del reads[entry_id]
                 if left:
                     reads[entry_id] = left[0] if len(left) == 1 else deque(left)
-        self._deliver(list(calls), ledgers)
+        self._reads = {ledger_id: reads for ledger_id, reads in self._reads.items() if reads}
+        deliver(calls)
 
 
 def _enqueue(reads: dict[int, Waiting], entry_id: int, waiting: Waiting, call: ReadCall) -> None:

@@ -14,8 +14,7 @@ from ...metadata.formats.service_info import legacy_service_info
 from ...runtime import Runtime, SocketOptions, TaskScope
 from ...runtime.awake import AwakeClock
 from ...types import BookieId
-from .arrivals import Arrivals
-from .departures import Departures
+from .send_queue import SendScheduler
 
 if TYPE_CHECKING:
     from .handshake import SecureConnector
@@ -74,8 +73,7 @@ class Dialer:
         self.tasks = TaskScope(runtime, "bookie-client")
         self.clock = AwakeClock(runtime, tick_seconds(config), "timeouts of requests to bookies")
         """Runs while there are connections."""
-        self.departures = Departures()
-        self.arrivals = Arrivals(runtime, self.departures)
+        self.send_scheduler = SendScheduler()
         self._discovery = discovery
         self._options = SocketOptions(
             nodelay=config.clientTcpNoDelay,

@@ -35,13 +35,13 @@ from ...protocol.messages import (
 )
 from ...runtime import Runtime, guarded
 from ...types import BookieId, WriteFlag
-from .add_channel import AddChannel, AddRoute, AddSink, ChannelOwner
+from .add_channel import AddChannel, AddRoute, AddSink
 from .calls import OnReply, ReadCall
 from .connection import Connection
 from .connection_v2 import V2Connection
 from .connection_v3 import V3Connection
-from .departures import Departures
 from .dialer import Dialer, OnFailure, ignore_failure
+from .send_queue import SendScheduler
 
 APART = -1
 """The number of a bookie's connection for requests that go apart."""
@@ -80,9 +80,9 @@ class ConnectionPool:
         self.read_timeout = float(base if config.readEntryTimeoutSec is None else config.readEntryTimeoutSec)
 
     @property
-    def departures(self) -> Departures:
-        """When frames leave."""
-        return self._dialer.departures
+    def send_scheduler(self) -> SendScheduler:
+        """Flushes the send queues of all connections."""
+        return self._dialer.send_scheduler
 
     def start(self) -> None:
         """Start renewing credentials, where they need it."""
@@ -130,11 +130,9 @@ class ConnectionPool:
 
     # --- adds ---
 
-    def open_add_channel(
-        self, bookie: BookieId, ledger_id: int, sink: AddSink, *, version: int, owner: ChannelOwner | None = None
-    ) -> AddChannel:
-        """A way for one writer's adds to one bookie; connects at the first `send` or `use`."""
-        channel = AddChannel(bookie, ledger_id, sink, version, self._bind, self._channels.pop, owner)
+    def open_add_channel(self, bookie: BookieId, ledger_id: int, sink: AddSink, *, version: int) -> AddChannel:
+        """A way for one writer's adds to one bookie; connects at the first `send`."""
+        channel = AddChannel(bookie, ledger_id, sink, version, self._bind, self._channels.pop)
         self._channels[channel] = None
         return channel
 
@@ -265,8 +263,6 @@ class ConnectionPool:
         connections = self.connections
         if not connections:
             self._clock.stop()
-        self._dialer.arrivals.tell()
-        self._dialer.departures.look()
         add_timeout = self._clock.ticks(self.add_timeout)
         for connection in connections:
             with guarded(f"timeouts of requests to bookie {connection.bookie}"):
@@ -281,7 +277,6 @@ class ConnectionPool:
         So do all writers, also those that wait for something else than an answer.
         """
         self._closed = True
-        self._dialer.arrivals.tell()
         self._clock.stop()
         for channel in list(self._channels):
             with guarded("stopping a writer of a closed client"):

@@ -1,0 +1,161 @@
+"""What a writer does for every entry: encode it, send it to its write set, and count the acknowledgements.
+
+    push -> PendingWindow.push -> AddChannel.send -> SendQueue
+    deliver_acks -> AddRoute.deliver -> on_add_responses -> PendingWindow.ack -> PendingWindow.confirm -> futures
+
+A frame is encoded once: all bookies of the write set, and later their replacements, get the same bytes. Failures go to
+the `pipeline`. This module is compiled, and the pipeline is not: compiled code would reduce an `ExplainedCode` to its
+number.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Protocol, final
+
+from ...errors import BKError
+from ...protocol.codec import AddEncoder
+from ...quorum.ensemble import EnsembleKeeper
+from ...quorum.window import Waiter, mask_of
+from ...runtime.awake import SharedClock
+from ...types import BookieId
+from ..wire.add_channel import AddChannel
+from .waiters import Flushes
+
+
+class Supervisor(Protocol):
+    """The part of `AddPipeline` that a sender calls."""
+
+    def open_channel(self, bookie: BookieId) -> AddChannel: ...
+    def before_push(self) -> None: ...
+    def on_refusals(self, bookie: BookieId, failed: list[tuple[int, int]]) -> None: ...
+    def on_channel_lost(self, bookie: BookieId, error: BKError) -> None: ...
+    def on_unexpected(self, error: Exception) -> None: ...
+    def on_progress(self) -> None: ...
+
+
+@final
+class AddSender:
+    """The channels to one writer's ensemble, and their `AddSink`."""
+
+    __slots__ = (
+        "_change_due", "_channels", "_clock", "_closed", "_encoder", "_excluded", "_index_of", "_keeper", "_ledger_id",
+        "_supervisor", "_window", "abandoned", "fixed_lac", "flushes", "on_confirmed", "waiting",
+    )  # fmt: skip
+
+    def __init__(
+        self, ledger_id: int, keeper: EnsembleKeeper, encoder: AddEncoder, clock: SharedClock, supervisor: Supervisor
+    ) -> None:
+        """Call `open_channels` before the first `push`."""
+        self._window = keeper.window
+        self._index_of = keeper.index_of
+        self._closed = False
+        self._change_due = False  # bookies that failed late must be replaced before the next push
+        self.abandoned = False
+        """The writer is gone. Like `waiting`, this has each response reported to `Supervisor.on_progress`."""
+        self.waiting = 0
+        """Appends that wait for capacity, counted by the gate."""
+        self.flushes: Flushes | None = None
+        self.on_confirmed: Callable[[range], None] | None = None
+        self.fixed_lac: int | None = None
+        """The LAC that entries carry instead of the window's, during recovery."""
+        self._channels: list[AddChannel] = []  # by ensemble index
+        self._excluded = 0  # mask of the indexes that are being replaced or skipped
+        self._ledger_id = ledger_id
+        self._encoder = encoder
+        self._clock = clock
+        self._keeper = keeper
+        self._supervisor = supervisor
+
+    def push(self, payload: bytes, waiter: Waiter | None = None, chosen_id: int | None = None) -> int:
+        """Send an entry and return its id, which `waiter` gets once the entry is confirmed.
+
+        Only an advanced writer passes `chosen_id`. Raises `AddPipeline.refusal` if the pipeline has stopped.
+        """
+        if self._change_due or self._closed:
+            self._supervisor.before_push()
+            assert not self._closed
+        window = self._window
+        entry_id = window.lap + 1 if chosen_id is None else chosen_id
+        lac = window.lac if self.fixed_lac is None else self.fixed_lac
+        frame = self._encoder.encode(self._ledger_id, entry_id, lac, window.length + len(payload), payload)
+        window.now = float(self._clock.tick)
+        window.push(entry_id, len(payload), frame, waiter)
+        targets = window.write_mask(entry_id) & ~self._excluded
+        for channel in self._channels:
+            if targets & 1:
+                channel.send(frame)
+            targets >>= 1
+        assert not targets, "every index has a channel"
+        return entry_id
+
+    def on_add_responses(self, bookie: BookieId, acked: list[int], failed: list[tuple[int, int]]) -> None:
+        """Count acknowledgements, confirm entries, then handle refusals. A replaced bookie is ignored."""
+        index = self._index_of(bookie)
+        if index is None or self._closed:
+            return
+        try:
+            if self._window.ack(index, acked):
+                self._confirm()
+            if failed:
+                self._supervisor.on_refusals(bookie, failed)
+        except Exception as error:
+            self._supervisor.on_unexpected(error)
+        if self.waiting or self.abandoned:
+            self._supervisor.on_progress()
+
+    def _confirm(self) -> None:
+        count = self._window.confirm()
+        if not count:
+            return
+        head = self._window.head
+        if self.flushes is not None:
+            self.flushes.confirmed(head)
+        if self.on_confirmed is not None:
+            self.on_confirmed(range(head + 1 - count, head + 1))
+
+    def on_channel_lost(self, bookie: BookieId, error: BKError) -> None:
+        self._supervisor.on_channel_lost(bookie, error)
+
+    def on_writable(self, bookie: BookieId) -> None:  # noqa: ARG002
+        self._supervisor.on_progress()
+
+    def writable(self) -> bool:
+        """Whether every connection in use is below its high-water mark."""
+        return all(self._excluded >> index & 1 or channel.writable for index, channel in enumerate(self._channels))
+
+    def follow_keeper(self) -> None:
+        """Copy the keeper's state. Call after every event that it has handled."""
+        keeper = self._keeper
+        self._change_due = bool(keeper.delayed)
+        self._index_of = keeper.index_of
+        self._excluded = mask_of(keeper.held) | mask_of(keeper.skipped)
+
+    def open_channels(self) -> None:
+        """Open channels to new members of the ensemble, and close those to former members."""
+        assert not self._closed
+        self.follow_keeper()
+        unused = {channel.bookie: channel for channel in self._channels}
+        self._channels = [
+            unused.pop(bookie) if bookie in unused else self._supervisor.open_channel(bookie)
+            for bookie in self._keeper.ensemble
+        ]
+        for channel in unused.values():
+            channel.close()
+
+    def resend(self, indexes: Sequence[int]) -> None:
+        """After an ensemble change or a pause: send these indexes what they lack, and resume confirming."""
+        self.open_channels()
+        for index in indexes:
+            for entry_id in self._window.resend(index):
+                self._channels[index].send(self._window.frame(entry_id))
+        self._confirm()
+
+    def close(self) -> None:
+        """Close the channels. Pending entries that are still queued are not sent."""
+        self._closed = True
+        pending = self._window.pending
+        for channel in self._channels:
+            for entry_id in pending:
+                channel.cancel(self._window.frame(entry_id))
+            channel.close()
