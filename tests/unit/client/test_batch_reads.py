@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import numpy as np
 import pytest
 
 from bookkeeper.client.readable import LEAST_BATCH
@@ -267,3 +268,15 @@ async def test_who_has_answered_a_batch_is_asked_on_the_connection_that_there_is
     for entry_id in (0, 1, 2):
         await reader.batch_read(entry_id, max_count=1)
     assert [bookie.accepted for bookie in cluster.bookies] == accepted
+
+
+@PROTOCOLS
+async def test_entry_ids_may_be_numpy_integers(cluster, protocol):
+    ledger = await make_ledger(cluster, 30)
+    reader = await ledger.open(await cluster.connect(protocol=protocol))
+    first, last = np.int64(2), np.int64(21)
+    expected = await reader.read(2, 21)
+    assert await reader.read_entry(first) == expected[0]
+    assert await reader.read(first, last) == expected
+    assert await reader.batch_read(first, max_count=np.int64(20)) == expected
+    assert [entry async for entry in reader.entries(first, last)] == expected

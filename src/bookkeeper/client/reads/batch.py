@@ -14,6 +14,7 @@ who reads batch after batch, or many at once, has all replicas busy, and who rea
 from __future__ import annotations
 
 import asyncio
+import operator
 from abc import ABC, abstractmethod
 from typing import Generic, TypeVar
 
@@ -48,7 +49,7 @@ class PackedBatchRead(ABC, Generic[T]):
         assert first >= 0
         assert max_count >= 1
         self._reads = reads
-        self._first = first
+        self._first = operator.index(first)  # compiled codecs reject NumPy integers
         self._max_count = max_count
         self._max_size = max_size
         self._ensemble = reads.current_metadata().ensemble_at(first)

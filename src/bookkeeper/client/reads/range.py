@@ -19,6 +19,7 @@ Theory of operation
 from __future__ import annotations
 
 import asyncio
+import operator
 from collections.abc import Iterable, Sequence
 
 from ...errors import BKError, ClientClosedError, DigestMismatchError, TooManyRequestsError, from_code
@@ -102,6 +103,7 @@ class RangeRead(ReadSink):
         self._reads = reads
         self._bookies = context.bookies
         self._digest = reads.digest
+        first, last = operator.index(first), operator.index(last)  # compiled codecs reject NumPy integers
         self._first = first
         self._end = last + 1  # entries from here on are not wanted (any more)
         self._next = first  # entries below were sent

@@ -14,6 +14,7 @@ One timer serves all such reads of a ledger: they have the same patience, so the
 from __future__ import annotations
 
 import asyncio
+import operator
 from collections.abc import Callable, Sequence
 
 from ...errors import BKError, ClientClosedError, DigestMismatchError, TooManyRequestsError
@@ -88,6 +89,7 @@ class SingleReads:
 
     def read(self, entry_id: int) -> asyncio.Future[Outcome]:
         """The entry, or its error. It is asked for when this turn of the loop ends."""
+        entry_id = operator.index(entry_id)  # compiled codecs reject NumPy integers
         ensemble = self._reads.current_metadata().ensemble_at(entry_id)
         turn = self._leaving.get(ensemble) or (self._reads.orders(ensemble), self._reads.run_length, {})
         orders, run, calls = turn
