@@ -3,7 +3,7 @@ SHELL  := /bin/bash
 PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
-INSTALL := $(BIN)/pip install --quiet --constraint constraints.txt
+INSTALL := BOOKKEEPER_COMPILED=0 $(BIN)/pip install --quiet --constraint constraints.txt
 FILE   ?=
 export FILE
 SEEDS  ?= 1000
@@ -17,6 +17,12 @@ WORKERS ?= 4
 TESTS ?= not interop and not long
 PYTEST_ARGS ?=
 PARALLEL = $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(PYTEST_ARGS)
+
+# pytest itself runs uncompiled, so that tests can patch internals; the programs that it starts run compiled.
+# With this prefix, pytest runs compiled too.
+COMPILED := BOOKKEEPER_COMPILED=$(or $(BOOKKEEPER_COMPILED),auto)
+BOTH_BUILDS := tests/unit/protocol tests/fuzz/test_protocol.py tests/fuzz/test_codec.py
+KILL_TESTS := tests/integration/test_kills.py tests/integration/test_stream_kills.py
 
 # The tests start hundreds of Python processes, which would each compile their modules again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -46,10 +52,14 @@ jdk: java
 	  exit 1; }
 
 $(VENV)/.base: pyproject.toml constraints.txt | python
-	@echo "setting up $(VENV) (60 MB)" >&2
+	@echo "setting up $(VENV) (200 MB)" >&2
 	$(PYTHON) -m venv $(VENV)
-	$(INSTALL) -e .
+	$(INSTALL) -e '.[compile]'
 	@touch $@
+
+.PHONY: compile
+compile: $(VENV)/.base ## compile the data path with mypyc if its source has changed (C compiler)
+	@$(BIN)/python hatch_build.py
 
 $(VENV)/.ready: $(VENV)/.base
 	@echo "installing test dependencies, including Spark (1 GB)" >&2
@@ -67,7 +77,7 @@ $(VENV)/.quick: $(VENV)/.ready tests/support/java_classes.py tests/support/compi
 	@touch $@
 
 .PHONY: setup
-setup: $(VENV)/.ready ## create .venv with the package and the test dependencies
+setup: $(VENV)/.ready compile ## create .venv with the package and the test dependencies
 
 .PHONY: lock
 lock: python ## update constraints.txt to the newest versions that pyproject.toml allows
@@ -78,16 +88,16 @@ lock: python ## update constraints.txt to the newest versions that pyproject.tom
 
 .PHONY: clean
 clean: ## remove the virtual environment, caches and build output
-	rm -rf $(VENV) .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage dist build
+	rm -rf $(VENV) .pytest_cache .mypy_cache .ruff_cache .hypothesis .coverage dist build src/bookkeeper/_native
 
 # --- Demos ---
 
 .PHONY: demo
-demo: $(VENV)/.base ## ingest a file, kill a bookie and the writer, and verify the data (FILE=...)
+demo: compile ## ingest a file, kill a bookie and the writer, and verify the data (FILE=...)
 	$(BIN)/bookkeeper demo $${FILE:+"$$FILE"}
 
 .PHONY: demo-heal
-demo-heal: $(VENV)/.base ## kill one bookie, wipe another, and watch autorecovery (FILE=...)
+demo-heal: compile ## kill one bookie, wipe another, and watch autorecovery (FILE=...)
 	$(BIN)/bookkeeper demo-heal $${FILE:+"$$FILE"}
 
 $(VENV)/.spark: $(VENV)/.base
@@ -95,27 +105,29 @@ $(VENV)/.spark: $(VENV)/.base
 	@touch $@
 
 .PHONY: demo-spark
-demo-spark: java $(VENV)/.spark ## read, export and scrub with Spark while a bookie is killed (FILE=...; JDK)
+demo-spark: java compile $(VENV)/.spark ## read, export and scrub with Spark while a bookie is killed (FILE=...; JDK)
 	$(BIN)/bookkeeper spark demo $${FILE:+"$$FILE"}
 
 .PHONY: demo-pipeline
-demo-pipeline: java $(VENV)/.spark ## stream files to Parquet while processes are killed (FILE=...; JDK)
+demo-pipeline: java compile $(VENV)/.spark ## stream files to Parquet while processes are killed (FILE=...; JDK)
 	$(BIN)/bookkeeper spark demo-pipeline $${FILE:+"$$FILE"}
 
 .PHONY: try-out
 try-out: DIR = /tmp/bookkeeper-try-out
-try-out: java $(VENV)/.spark ## run local bookies and a Spark cluster until Ctrl-C (DIR=...; JDK)
+try-out: java compile $(VENV)/.spark ## run local bookies and a Spark cluster until Ctrl-C (DIR=...; JDK)
 	$(BIN)/bookkeeper localbookie 3 --dir $(DIR) --spark 2
 
 # --- Tests ---
 
 .PHONY: test
 test: java setup lint $(VENV)/.quick ## lint, types and tests of every layer (about ten minutes; JDK)
-	$(PARALLEL) -m '$(TESTS)' --durations 20 -rfEs
+	$(PARALLEL) -m '$(TESTS)' --durations 20 -rfEs $(addprefix --ignore ,$(KILL_TESTS))
+	$(COMPILED) $(PARALLEL) -m '$(TESTS)' -rfEs $(KILL_TESTS) $(BOTH_BUILDS) || [ $$? = 5 ] # 5: none selected
 
 .PHONY: test-long
 test-long: jdk setup $(VENV)/.quick $(VENV)/.docs $(VENV)/.kafka ## tests at full size, mutation searches, demos, benchmarks, installs (hours; JDK, Maven)
-	FULL_TESTS=1 SPARK_FULL=1 $(PARALLEL) -m 'not interop' --ignore tests/long --timeout 3600; status=$$?; \
+	FULL_TESTS=1 SPARK_FULL=1 $(PARALLEL) -m 'not interop' $(addprefix --ignore ,tests/long $(KILL_TESTS)) --timeout 3600; status=$$?; \
+	  FULL_TESTS=1 $(COMPILED) $(PARALLEL) -m 'not interop' $(KILL_TESTS) $(BOTH_BUILDS) --timeout 3600 || status=1; \
 	  $(BIN)/pytest tests/long -m long --timeout 3600 $(PYTEST_ARGS) && exit $$status
 
 .PHONY: coverage
@@ -133,16 +145,16 @@ test-fast: setup ## unit tests that need no JDK
 
 .PHONY: test-interop
 test-interop: jdk setup ## test against Apache BookKeeper (PEER_VERSION=4.17.3; JDK, Maven)
-	$(PARALLEL) tests/interop -m 'interop and not long'
+	$(COMPILED) $(PARALLEL) tests/interop -m 'interop and not long'
 
 .PHONY: test-interop-history
 test-interop-history: jdk setup ## random operations on a mixed Java and Python cluster (ROUNDS=1000 SEED=1)
-	$(BIN)/pytest tests/interop/test_history.py -m interop --rounds $(ROUNDS) --seed $(SEED)
+	$(COMPILED) $(BIN)/pytest tests/interop/test_history.py -m interop --rounds $(ROUNDS) --seed $(SEED)
 
 .PHONY: compatibility
 compatibility: jdk setup ## test against 4.17.3 and 4.18.0 and regenerate docs/compatibility.md
 	for version in 4.17.3 4.18.0; do \
-	  PEER_VERSION=$$version $(BIN)/pytest tests/interop -m interop --rounds $(ROUNDS) --seed $(SEED) --record || exit; \
+	  PEER_VERSION=$$version $(COMPILED) $(BIN)/pytest tests/interop -m interop --rounds $(ROUNDS) --seed $(SEED) --record || exit; \
 	done
 
 .PHONY: ci
@@ -186,7 +198,7 @@ chaos: java setup ## inject random faults into a cluster of real processes (MINU
 .PHONY: kills
 kills: ROUNDS = 50
 kills: setup ## kill -9 bookies, ledger writers and readers (ROUNDS=50)
-	FULL_TESTS=1 KILL_ROUNDS=$(ROUNDS) $(BIN)/pytest tests/integration/test_kills.py --timeout 7200
+	FULL_TESTS=1 KILL_ROUNDS=$(ROUNDS) $(COMPILED) $(BIN)/pytest tests/integration/test_kills.py --timeout 7200
 
 .PHONY: stream-kills
 stream-kills: ROUNDS = 20

@@ -1,10 +1,10 @@
 # Build from the root of a clone: docker build -f deploy/Dockerfile -t bookkeeper-ledger .
 FROM python:3.13 AS build
 WORKDIR /source
-COPY pyproject.toml constraints.txt README.md LICENSE ./
+COPY pyproject.toml hatch_build.py constraints.txt README.md LICENSE ./
 COPY src src
 RUN python -m venv /opt/bookkeeper
-RUN /opt/bookkeeper/bin/pip install --constraint constraints.txt '.[zookeeper,etcd]'
+RUN env BOOKKEEPER_COMPILED=1 /opt/bookkeeper/bin/pip install --constraint constraints.txt '.[zookeeper,etcd]'
 
 FROM python:3.13-slim
 COPY --from=build /opt/bookkeeper /opt/bookkeeper

@@ -11,12 +11,16 @@ from typing import TYPE_CHECKING
 import pytest
 from hypothesis import HealthCheck, settings
 
-from bookkeeper.runtime.ports import PORTS_VARIABLE, bounds
+from tests.support.build import import_uncompiled
 from tests.support.java_classes import java_options
 from tests.support.scale import FULL, scaled
 
 if TYPE_CHECKING:
     from tests.support.zookeeper import ServerThread
+
+import_uncompiled()
+
+from bookkeeper.runtime.ports import PORTS_VARIABLE, bounds  # noqa: E402
 
 # No deadline, because load must not fail a test. Only the full run tries new examples each time.
 settings.register_profile(

@@ -16,6 +16,7 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 from typer.main import get_command, get_group
 
+from .. import compiled
 from ..version import __version__
 from .java_arguments import translate
 from .options import JsonOption
@@ -157,9 +158,10 @@ def version(as_json: JsonOption = False) -> None:
             name: importlib.metadata.version(name)
             for name in ("protobuf", "google-crc32c", "isal", "rocksdict", "uvloop")
         },
+        "build": compiled.describe(),
     }
     if as_json:
         print_json(parts)
     else:
         for name, number in parts.items():
-            console.print(f"{name} {number}")
+            console.print(f"{name} {number}", markup=False, soft_wrap=True)

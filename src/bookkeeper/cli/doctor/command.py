@@ -6,6 +6,7 @@ from typing import Annotated, Any
 
 import typer
 
+from ... import compiled
 from ...autorecovery.daemon import connected
 from ...doctor.findings import Finding, Severity, examine
 from ...doctor.look import look
@@ -85,6 +86,10 @@ def _show(picture: Picture, findings: list[Finding]) -> None:
         console.print(f"{MARKS[finding.severity]}: {finding.what}", markup=False, soft_wrap=True)
         if finding.advice:
             console.print(f"  {finding.advice}", markup=False, soft_wrap=True)
+    console.print(f"this installation runs {compiled.describe()}", markup=False, soft_wrap=True)
+    if compiled.problem and compiled.mode() != "0":
+        advice = "For full speed, reinstall with a C compiler and Python's headers, or run `make compile` in a clone."
+        console.print(f"  {advice}", markup=False, soft_wrap=True)
     if picture.initialised:
         summary = (
             f"{counted(len(picture.writable), 'writable bookie')}, {len(picture.read_only)} read-only, "
@@ -108,4 +113,5 @@ def _as_json(picture: Picture, findings: list[Finding]) -> dict[str, Any]:
         "ledgers": {"count": picture.ledgers.count, "open": picture.ledgers.open.count},
         "marked": picture.marked.count,
         "auditor": picture.auditor,
+        "build": compiled.describe(),
     }
