@@ -268,6 +268,14 @@ WARM ?= 30
 bench-compare: jdk setup ## full comparison with Apache BookKeeper (hours; PAIRS=3 MEASURED=10 WARM=30; JDK, Maven)
 	$(BIN)/python -m bench.compare --pairs $(PAIRS) --seconds $(MEASURED) --warm $(WARM) --json compare.json --svg compare.svg --table compare.md
 
+.PHONY: bench-main
+bench-main: jdk setup ## the main rows of the comparison, against 4.17.3 (JDK, Maven)
+	$(BIN)/python -m bench.compare --main --peers 4.17.3 --json compare.json --svg compare.svg --table compare.md
+
+.PHONY: bench-cpu
+bench-cpu: compile ## CPU time per append compared with another checkout (BASELINE=directory PAIRS=3)
+	$(BIN)/python -m bench.append_cpu "$${BASELINE:?name the other checkout}" --pairs $(PAIRS)
+
 .PHONY: bench-quick
 bench-quick: jdk setup ## short comparison with Apache BookKeeper and with the last run (JDK, Maven)
 	$(BIN)/python -m bench.compare --quick --json compare.json

@@ -42,6 +42,7 @@ from bookkeeper.config import ClientConfiguration
 from bookkeeper.errors import BookKeeperError
 from bookkeeper.protocol import messages as m
 from bookkeeper.protocol import v2, v3
+from bookkeeper.protocol.codec import AddEncoder
 from bookkeeper.protocol.digest import digest_for, master_key
 from bookkeeper.runtime import Runtime
 from bookkeeper.runtime.real import run
@@ -77,6 +78,10 @@ PAUSE = 0.005
 
 PIECE = 20.0
 """Seconds beside hostile connections, at most, until the good client is measured alone again."""
+
+
+def add_frame(entry: bytes) -> bytes:
+    return AddEncoder(m.V2, KEY, None).encode_packaged(0, 0, entry)  # v2 has the ids only in the entry
 
 
 def stated_memory(at_start: int) -> int:
@@ -140,7 +145,7 @@ async def never_reads(peer: Hostile) -> None:
 
 async def half_frames(peer: Hostile) -> None:
     """Begins the largest frame there is, and then nothing."""
-    body = v2.encode_add_request(KEY, peer.entry(1, 5_000_000))
+    body = add_frame(peer.entry(1, 5_000_000))
     await peer.send(body[: -1000 - peer.number])
     await peer.closed()
 
@@ -238,7 +243,7 @@ async def adds(peer: Hostile) -> None:
     """Adds as fast as they can be sent; the answers are never read."""
     ledger_id = FOREIGN + peer.number
     while True:
-        await peer.send(b"".join(v2.encode_add_request(KEY, peer.entry(ledger_id, 1000)) for _ in range(50)))
+        await peer.send(b"".join(add_frame(peer.entry(ledger_id, 1000)) for _ in range(50)))
 
 
 KINDS: dict[str, Callable[[Hostile], Awaitable[None]]] = {
@@ -437,12 +442,12 @@ class Bench:
             self._ledger = writer.id
         reader, sender = await asyncio.open_connection("127.0.0.1", self._bookie.port)
         for number in range(200):
-            sender.write(v2.encode_add_request(KEY, DIGEST.package(ROWS, number, number - 1, 0, bytes(60_000))))
+            sender.write(add_frame(DIGEST.package(ROWS, number, number - 1, 0, bytes(60_000))))
             await reader.readexactly(28)
         for number in range(30):  # one in each flush, with others behind it
             for ledger_id in (SCATTERED, SCATTERED + 1, SCATTERED + 2):
                 size = 20 if ledger_id == SCATTERED else 30_000
-                sender.write(v2.encode_add_request(KEY, DIGEST.package(ledger_id, number, number - 1, 0, bytes(size))))
+                sender.write(add_frame(DIGEST.package(ledger_id, number, number - 1, 0, bytes(size))))
                 await reader.readexactly(28)
             await asyncio.sleep(0.1)
         sender.close()

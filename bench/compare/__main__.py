@@ -10,6 +10,7 @@ Nothing is measured while bookies work off what they were given, garbage collect
 what a measurement of writes wrote is deleted and collected before the next one begins.
 
     python -m bench.compare --quick                   the rows that matter, one short pair each: below ten minutes
+    python -m bench.compare --main --peers 4.17.3     the main rows, in three short pairs on clients that stay warm
     python -m bench.compare --engine SortedLedgerStorage --only "1024 B"
     python -m bench.compare --list                    what the rows are called
     python -m bench.compare --row "add 100 B, 1 ledger, v2" --pairs 3
@@ -24,7 +25,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import os
-import platform
 import signal
 import sys
 import tempfile
@@ -35,23 +35,28 @@ from typing import Any, NoReturn
 
 from kazoo.client import KazooClient
 
+from bookkeeper import compiled
 from bookkeeper.bookie.storage.engines import DB, ENGINES, java_class
 from bookkeeper.metadata.zookeeper.local_server import LocalZooKeeper
 from bookkeeper.security.certificates import generate, pem_settings
 from tests.interop.support import peer
 from tests.interop.support.cluster import JAVA, OURS
 
+from ..load import interpreter
 from . import ceiling, history
 from .clients import Clients
 from .pairs import Comparison
 from .report import add_outputs, lines_of, show, write
-from .rows import Row, choose, rows
+from .rows import MAIN_ROWS, Row, choose, rows
 from .systems import Clusters
 
 ATTEMPTS, QUICK_ATTEMPTS = 3, 1
 ROUNDS, QUICK_ROUNDS = 5, 2
 QUICK = {"pairs": 1, "seconds": 3.0, "warm": 8.0}
 WHOLE = {"pairs": 3, "seconds": 10.0, "warm": 30.0}
+MAIN = {"pairs": 3, "seconds": 2.0, "warm": 15.0}
+MAIN_SETTINGS = {"flushInterval": "2000"}
+"""With a longer interval, flushes would fall between the short rounds and go unmeasured."""
 PEERS = "4.17.3,4.18.0"
 
 
@@ -62,8 +67,7 @@ def compare(arguments: argparse.Namespace, address: str, directory: Path) -> dic
     zk.start()
     tls, client_conf = set_up_tls(directory / "tls") if arguments.tls else ({}, None)
     clusters = Clusters(zk, address, directory, tls | settings_of(arguments))
-    clients = Clients(clusters, arguments.seconds, arguments.warm, QUICK_ROUNDS if arguments.quick else ROUNDS)
-    clients.conf = client_conf
+    clients = clients_of(arguments, clusters, client_conf)
     wanted = chosen(arguments, clients)
     ceilings = [ceiling.measure(directory)]
     try:
@@ -74,8 +78,9 @@ def compare(arguments: argparse.Namespace, address: str, directory: Path) -> dic
             QUICK_ATTEMPTS if arguments.quick else ATTEMPTS,
             arguments.quick,
         )
-        missing = [row.name for place, row in enumerate(wanted) if not comparison.measure(row, place)]
+        missing = measure_rows(comparison, clients, wanted, began + arguments.minutes * 60)
     finally:
+        clients.release(discard=False)
         clusters.end()
         zk.stop()
         zk.close()
@@ -83,7 +88,7 @@ def compare(arguments: argparse.Namespace, address: str, directory: Path) -> dic
     return {
         "machine": history.machine(),
         "peer": arguments.peers,
-        "python": platform.python_version(),
+        "python": f"{interpreter()}, {compiled.describe()}",
         "cpus": os.cpu_count(),
         "quick": arguments.quick,
         "pairs": arguments.pairs,
@@ -95,7 +100,28 @@ def compare(arguments: argparse.Namespace, address: str, directory: Path) -> dic
         "results": with_goals(lines_of(comparison.results), wanted, ceilings),
         "failures": comparison.failures,
         "missing": missing,
+        "warm_ups": clients.warm_ups,
     }
+
+
+def clients_of(arguments: argparse.Namespace, clusters: Clusters, conf: Path | None) -> Clients:
+    clients = Clients(clusters, arguments.seconds, arguments.warm, QUICK_ROUNDS if arguments.quick else ROUNDS)
+    clients.conf = conf
+    if arguments.main:
+        clients.reuse = True
+        clients.short_warm = min(arguments.warm, 3.0)
+    return clients
+
+
+def measure_rows(comparison: Comparison, clients: Clients, wanted: list[Row], deadline: float) -> list[str]:
+    """Measure the rows in order. Returns the names of those that failed or did not start before the deadline."""
+    missing = []
+    for place, row in enumerate(wanted):
+        if time.monotonic() > deadline or not comparison.measure(row, place):
+            missing.append(row.name)
+        for warm_up in clients.warm_ups:
+            warm_up.setdefault("what", row.name)
+    return missing
 
 
 def set_up_tls(directory: Path) -> tuple[dict[str, str], Path]:
@@ -122,6 +148,7 @@ def with_goals(lines: list[dict[str, Any]], wanted: list[Row], ceilings: list[fl
 def settings_of(arguments: argparse.Namespace) -> dict[str, str]:
     """The settings of bookies that were asked for, by name."""
     settings = {} if arguments.engine == DB else {"ledgerStorageClass": java_class(arguments.engine)}
+    settings |= MAIN_SETTINGS if arguments.main else {}
     for given in arguments.set:
         name, equals, value = given.partition("=")
         if not (name and equals):
@@ -167,7 +194,7 @@ def arguments_of(argv: list[str]) -> argparse.Namespace:
     )
     parser.add_argument("--pairs", type=int, help="pairs of runs, Java's and ours, of each row (3; quick: 1)")
     parser.add_argument("--seconds", type=float, help="measured time of one run (10; quick: 3)")
-    parser.add_argument("--warm", type=float, help="time before Java's client is measured (30; quick: 8)")
+    parser.add_argument("--warm", type=float, help="minimum warm-up of Java's client (30; main: 15; quick: 8)")
     parser.add_argument("--peers", default=PEERS, help="versions of Java's, with commas, the stable line first")
     parser.add_argument("--engine", choices=list(ENGINES), default=DB, help="storage engine of all bookies")
     parser.add_argument("--only", default="", help="rows whose name has this text")
@@ -178,11 +205,15 @@ def arguments_of(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--tls", action="store_true", help="use mutual TLS in both systems")
     parser.add_argument("--list", action="store_true", help="print the names of the rows, * for those of a quick run")
     parser.add_argument("--quick", action="store_true", help="the rows that matter, one short pair each")
+    parser.add_argument("--main", action="store_true", help="the main rows, in short pairs on clients that stay warm")
+    parser.add_argument("--minutes", type=float, default=float("inf"), help="start no further row after this time")
     parser.add_argument("--directory", type=Path, help="where the clusters' directories are made")
     parser.add_argument("--history", type=Path, default=history.PATH, help="the file that the run is added to")
     add_outputs(parser)
     arguments = parser.parse_args(argv)
-    for name, value in (QUICK if arguments.quick else WHOLE).items():
+    if arguments.main and not arguments.row:
+        arguments.row = [name for name in MAIN_ROWS if arguments.only in name]
+    for name, value in (MAIN if arguments.main else QUICK if arguments.quick else WHOLE).items():
         if getattr(arguments, name) is None:
             setattr(arguments, name, value)
     return arguments
@@ -210,7 +241,7 @@ def main(argv: list[str]) -> None:
     remember(report, arguments.history)
     print(f"\n{report['took_seconds']} seconds")
     if report["missing"]:
-        sys.exit(f"no figures, a pair failed in each attempt: {'; '.join(report['missing'])}")
+        sys.exit(f"no figures, because every attempt failed or time ran out: {'; '.join(report['missing'])}")
 
 
 if __name__ == "__main__":

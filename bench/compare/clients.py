@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import statistics
 import subprocess
@@ -15,6 +16,7 @@ from tests.interop.support import peer
 from tests.interop.support.cluster import JAVA
 
 from .. import processor_time
+from ..load import Driver, Load, warm_up
 from .systems import Clusters, System
 
 CLIENT_JVM = "-Xmx2g -XX:MaxDirectMemorySize=1g"
@@ -116,8 +118,8 @@ class ReadShape:
 class Clients:
     """The same measurements with either client. Results are in the terms of `Measurement`.
 
-    Each run is a new process, and a JVM's is slow until its code is compiled: for Java `warm` seconds go by before
-    anything counts. After 10 seconds the compiler still takes a third of a core, after 30 next to nothing.
+    A JVM is slow until its code is compiled, so Java's client runs for at least `warm` seconds before anything
+    counts. After 10 seconds the compiler still takes a third of a core, after 30 next to nothing.
     """
 
     def __init__(self, clusters: Clusters, seconds: float, warm: float, rounds: int = 5) -> None:
@@ -131,16 +133,78 @@ class Clients:
         self.seconds = seconds
         self.warm = warm
         self.short_warm = min(warm, SHORT_WARM_SECONDS)
+        self.reuse = False
+        """Keep warm drivers and their ledgers until the load changes. This is quicker, but needs more disk space."""
+        self.warm_ups: list[dict[str, Any]] = []
+        self._drivers: dict[tuple[str, str], Driver] = {}
+        self._load: object = None
+        self._cleanup = contextlib.ExitStack()
+
+    def release(self, *, discard: bool = True) -> None:
+        """Stop the drivers, and delete what they wrote if `discard` is set."""
+        while self._drivers:
+            self._drivers.popitem()[1].close()
+        if discard:
+            self._cleanup.close()
+
+    def _round(self, system: System, who: str, load: object, argv: list[str], rate: str) -> dict[str, Any]:
+        """Measure one round on a warm driver. `rate` names the figure that must be steady first."""
+        if load != self._load:
+            self.release()
+            self._load = load
+        key = (system.cluster.uri, who)
+        try:
+            if key not in self._drivers:
+                self._cleanup.callback(system.discard, system.log_bytes())
+                new = self._drivers[key] = Driver(argv, peer.environment(CLIENT_JVM, system.version))
+                found = warm_up(lambda seconds: new.run(seconds)[rate], self.warm if who == JAVA else self.short_warm)
+                self.warm_ups.append({"client": who, "bookies": system.name, **found})
+                print(f"  warm-up: {self.warm_ups[-1]}", flush=True)
+            driver = self._drivers[key]
+            own, bookies = processor_time.of_process(driver.pid), system.cpu()
+            # After a pause the caches are empty, and flushes would cost less than under sustained load.
+            figures = driver.run(self.seconds, lead_in=0.75 * self.seconds if self.reuse else 0.5)
+            figures |= {"cpu": processor_time.of_process(driver.pid) - own, "bookies_cpu": system.cpu() - bookies}
+        except RuntimeError:
+            self.release()
+            raise
+        if not self.reuse:
+            self.release()
+        return figures
+
+    def append(self, system: System, who: str, protocol: str, load: Load) -> dict[str, float]:
+        """Apply the same load with either client."""
+        system.grow(load.bookies)
+        if who == JAVA:
+            argv = self._java_argv(system, "write-bench", protocol, **load.options(), paced="true")
+        else:
+            settings = dict(line.split("=", 1) for line in self.conf.read_text().splitlines()) if self.conf else {}
+            settings |= {"protocol": protocol, "addEntryTimeoutSec": str(ADD_TIMEOUT_SECONDS)}
+            options = load.options() | {"uri": system.cluster.uri, "client-settings": json.dumps(settings)}
+            argv = [sys.executable, "-m", "bench.append_driver", *(f"--{key}={each}" for key, each in options.items())]
+        found = self._round(system, who, (protocol, load), argv, "adds_per_s")
+        if system.name == JAVA and load.ledgers == 1:
+            key = (protocol, load.sizes[0])
+            self.peer_rates[key] = max(found["adds_per_s"], self.peer_rates.get(key, 0.0))
+        return {
+            "rate": found["adds_per_s"],
+            "p50_ms": found["p50_ms"],
+            "p99_ms": found["p99_ms"],
+            "cpu_s_per_million": (found["cpu"] + found["bookies_cpu"]) / found["total"] * 1e6,
+            "bookies_s_per_million": found["bookies_cpu"] / found["total"] * 1e6,
+        }
 
     def java(self, system: System, command: str, protocol: str, **options: object) -> Run:
+        return client(*self._java_argv(system, command, protocol, **options), version=system.version)
+
+    def _java_argv(self, system: System, command: str, protocol: str, **options: object) -> list[str]:
         words = [f"{key}={value}" for key, value in options.items()]
         words += [f"conf.{line}" for line in self.conf.read_text().splitlines()] if self.conf else []
         v2 = str(protocol == "v2").lower()
-        return client(
+        return [
             *(str(peer.SCRIPT), "drive", command, f"uri={system.cluster.uri}", f"v2={v2}", "password=bench"),
             *(f"conf.addEntryTimeoutSec={ADD_TIMEOUT_SECONDS}", *words),
-            version=system.version,
-        )
+        ]
 
     def ours(self, system: System, command: str, protocol: str, *arguments: object) -> Run:
         return client(
@@ -152,7 +216,7 @@ class Clients:
     def write(
         self, system: System, who: str, protocol: str, size: int, ledgers: int, window: int, rate: int = 0
     ) -> dict[str, float]:
-        """New ledgers, deleted when they were measured."""
+        """Like `append`, but our side is `bookkeeper bench write`, with a task per ledger and a rate limit."""
         before, bookies = system.log_bytes(), system.cpu()
         warm = self.warm if who == JAVA else self.short_warm
         try:
@@ -162,8 +226,6 @@ class Clients:
         finally:
             system.discard(before)
         found = run.last["adds_per_s" if who == JAVA else "entries_per_second"]
-        if who == JAVA and ledgers == 1 and not rate:
-            self.peer_rates[protocol, size] = max(found, self.peer_rates.get((protocol, size), 0.0))
         return {
             "rate": found,
             "p50_ms": run.last["p50_ms"],
@@ -216,7 +278,7 @@ class Clients:
         scatter: bool = False,
         singly: bool = False,
     ) -> dict[str, float]:
-        """Warm: again and again after a first time that does not count (Java: the best of some rounds).
+        """Warm: again and again after a first time that does not count (Java's batch reads: the best round).
         Cold: once, from the disk, `COLD_ENTRIES` of them, by a client that has just started.
         Scattered: one entry a read, each far from the one before."""
         ledger, entries = self._readable(system, who, size)
@@ -231,10 +293,15 @@ class Clients:
         )
         if cold:
             system.forget_pages()
+        if who == JAVA and not (cold or batch):
+            argv = self._java_argv(system, "read-bench", protocol, **shape.for_java(), paced="true")
+            return {"rate": self._round(system, who, (protocol, size, scatter), argv, "reads_per_s")["reads_per_s"]}
         if who == JAVA:
             run = self.java(system, "read-bench", protocol, **shape.for_java(), rounds=1 if cold else self.rounds)
             return {"rate": max(line["reads_per_s"] for line in run.lines)}
-        run = self.ours(system, "read", protocol, *shape.for_us(), "--once", "-s", 60)
+        if cold or not self.reuse or ledger not in system.read_once:
+            run = self.ours(system, "read", protocol, *shape.for_us(), "--once", "-s", 60)
+            system.read_once.add(ledger)
         if not cold:
             run = self.ours(system, "read", protocol, *shape.for_us(), "-s", self.seconds)
         return {"rate": run.last["entries_per_second"]}

@@ -80,8 +80,7 @@ class Comparison:
         return list(versions_for(row, list(self.java), quick=self.quick))
 
     def _tried(self, row: Row, system: System, who: str, called: str) -> dict[str, float] | None:
-        for each in (*self.java.values(), self.ours):
-            each.wait_idle()
+        self.ours.wait_idle(*self.java.values())
         try:
             figures = row.run(system, who)
             if min(figures[figure] for figure in row.figures) <= 0:

@@ -111,10 +111,20 @@ def show(report: dict[str, Any]) -> None:
         print(
             f"{line['what']:<60} {line['ratio']:>7.2f}  ({line['least']:.2f} to {line['greatest']:.2f}){_asides(line)}"
         )
+        print("    " + "; ".join(f"{who} {_spread(line[who])}" for who in (JAVA, OURS)))
+    print(f"Python: {report['python']}")
+    for each in report.get("warm_ups", ()):
+        if not each["steady"]:
+            print("not steady after warm-up: {what}: client {client}, bookies {bookies}: {rates}".format_map(each))
     if "ceiling_mb_per_s" in report:
         print(f"the disk's ceiling, before and after: {report['ceiling_mb_per_s']} MB of payload a second")
     for failure in report["failures"]:
         print(f"a run failed: {failure['who']}: {failure['what']}: {failure.get('why', '')}")
+
+
+def _spread(values: Sequence[float]) -> str:
+    digits = 0 if min(values) >= 100 else 2
+    return f"{statistics.median(values):,.{digits}f} ({min(values):,.{digits}f} to {max(values):,.{digits}f})"
 
 
 def _asides(line: dict[str, Any]) -> str:

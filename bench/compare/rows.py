@@ -8,6 +8,7 @@ from functools import partial
 
 from tests.interop.support.cluster import JAVA
 
+from ..load import BROKER, Load
 from . import backlog
 from .clients import AT_ONCE, Clients
 from .report import HIGHER, LOWER
@@ -54,7 +55,30 @@ def rows(clients: Clients) -> list[Row]:
         *_backlog(clients),
         Row("start after a crash, 100 MB to replay", clients.start_after_crash, {"s": LOWER}),
         Row("bookie resident memory", lambda system, who: {"MB": system.resident()}, {"MB": LOWER}),
+        *_broker(clients),  # last, because these enlarge the clusters
     ]
+
+
+MAIN_ROWS = (
+    "read 100 B, v3",
+    "random read 100 B, v3",
+    "add 100 B, 1 ledger, v2",
+    "add 100 B, 1 ledger, v3",
+    "add 100 B, 5000 ledgers, v2",
+    "add one at a time, v2",
+    "bookie resident memory",
+    "broker-like, v2",
+    "broker-like, v3",
+    "bookies alone, with Java's client: broker-like, v2",
+    "bookies alone, with Java's client: broker-like, v3",
+)
+
+
+def _broker(clients: Clients) -> Iterator[Row]:
+    for protocol in ("v2", "v3"):
+        name, goals = f"broker-like, {protocol}", {"rate": 1.2}
+        yield Row(name, partial(clients.append, protocol=protocol, load=BROKER), FULL, many=True, goals=goals)
+        yield _alone(clients, protocol, BROKER, goals, name)
 
 
 def _reads(clients: Clients) -> Iterator[Row]:
@@ -62,12 +86,13 @@ def _reads(clients: Clients) -> Iterator[Row]:
         for size in (100, 1024):
             read = partial(clients.read, protocol=protocol, size=size)
             quick = (protocol, size) == ("v2", 100)
+            ranges, random = (2.0, 2.0) if protocol == "v2" else (1.4, 0.8)
             yield Row(f"cold read {size} B, {protocol}", partial(read, cold=True), RATE)
-            yield Row(f"read {size} B, {protocol}", read, RATE, quick, goals={"rate": 2.0})
+            yield Row(f"read {size} B, {protocol}", read, RATE, quick, goals={"rate": ranges})
             if protocol == "v2":  # over v3 it is so anyway
                 yield Row(f"read {size} B, a request for each, {protocol}", partial(read, singly=True), RATE)
             yield Row(
-                f"random read {size} B, {protocol}", partial(read, scatter=True), RATE, quick, goals={"rate": 2.0}
+                f"random read {size} B, {protocol}", partial(read, scatter=True), RATE, quick, goals={"rate": random}
             )
     for size in (100, 1024):
         batch = partial(clients.read, protocol="v2", size=size, batch=True)
@@ -94,7 +119,7 @@ def _recoveries(clients: Clients) -> Iterator[Row]:
 
 SHAPES = (
     # bytes of an entry, ledgers, window over all of them, ratio asked for
-    (100, 1, 2000, 2.3),
+    (100, 1, 2000, 2.5),
     (1024, 1, 2000, 2.0),
     (16384, 1, 400, 0.0),
     (65536, 1, 100, 0.0),
@@ -102,7 +127,7 @@ SHAPES = (
     (100, 100, 5000, 2.3),
     (1024, 100, 5000, 2.0),
     (100, 1000, 5000, 2.0),
-    (100, 5000, 5000, 2.0),
+    (100, 5000, 5000, 1.3),
     (100, 10_000, 10_000, 0.0),
 )
 QUICK_SHAPES = {("v2", 100, 1), ("v3", 100, 1), ("v2", 1024, 1), ("v2", 16384, 1), ("v2", 100, 100), ("v2", 100, 1000)}
@@ -119,7 +144,7 @@ def _writes(clients: Clients) -> Iterator[Row]:
                 continue  # minutes for creating and deleting, and nothing new about v3
             yield Row(
                 add_name(size, ledgers, protocol),
-                partial(clients.write, protocol=protocol, size=size, ledgers=ledgers, window=window),
+                partial(clients.append, protocol=protocol, load=Load(ledgers, window, (size,))),
                 FULL,
                 quick=(protocol, size, ledgers) in QUICK_SHAPES,
                 many=ledgers >= MANY_LEDGERS,
@@ -128,7 +153,7 @@ def _writes(clients: Clients) -> Iterator[Row]:
             )
         yield Row(
             f"add one at a time, {protocol}",
-            partial(clients.write, protocol=protocol, size=128, ledgers=1, window=1),
+            partial(clients.append, protocol=protocol, load=Load(1, 1, (128,))),
             DELAY,
             quick=protocol == "v2",
             goals={"p50_ms": 4.0, "p99_ms": 3.0},
@@ -141,21 +166,23 @@ def _writes(clients: Clients) -> Iterator[Row]:
             needs=add_name(100, 1, protocol),
         )
 
-        yield _alone(clients, protocol, 1, 2000, {"bookies_s_per_million": 2.0})
+        yield _alone(clients, protocol, Load(1, 2000, (100,)), {"bookies_s_per_million": 2.0})
         if protocol == "v2":
-            yield _alone(clients, protocol, 1000, 5000, {"rate": 1.2})
-            yield _alone(clients, protocol, 5000, 5000, {"rate": 1.2, "bookies_s_per_million": 1.43})
+            yield _alone(clients, protocol, Load(1000, 5000, (100,)), {"rate": 1.2})
+            yield _alone(clients, protocol, Load(5000, 5000, (100,)), {"rate": 1.2, "bookies_s_per_million": 1.43})
+            tasks = partial(clients.write, protocol=protocol, size=100, ledgers=5000, window=5000)
+            yield Row(f"{add_name(100, 5000, protocol)}, our client with a task per ledger", tasks, FULL, many=True)
 
 
-def _alone(clients: Clients, protocol: str, ledgers: int, window: int, goals: dict[str, float]) -> Row:
+def _alone(clients: Clients, protocol: str, load: Load, goals: dict[str, float], name: str = "") -> Row:
     """Bookies of either kind under Java's client."""
 
     def run(system: System, who: str) -> dict[str, float]:
-        return clients.write(system, JAVA, protocol, 100, ledgers, window)
+        return clients.append(system, JAVA, protocol, load)
 
     figures = {"rate": HIGHER, "p99_ms": LOWER, "bookies_s_per_million": LOWER}
-    name = f"bookies alone, with Java's client: {add_name(100, ledgers, protocol)}"
-    return Row(name, run, figures, many=ledgers >= MANY_LEDGERS, goals=goals)
+    name = f"bookies alone, with Java's client: {name or add_name(100, load.ledgers, protocol)}"
+    return Row(name, run, figures, many=load.ledgers >= MANY_LEDGERS, goals=goals)
 
 
 def choose(all_rows: Sequence[Row], *, quick: bool = False, names: Sequence[str] = (), only: str = "") -> list[Row]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import os
 import signal
@@ -12,7 +13,7 @@ from pathlib import Path
 
 from kazoo.client import KazooClient
 
-import bookkeeper.sync
+import bookkeeper
 from tests.interop.support.cluster import Bookie, Cluster
 from tests.support.waiting import wait_until
 
@@ -20,8 +21,8 @@ from .. import processor_time
 
 PAGE = os.sysconf("SC_PAGE_SIZE")
 
-IDLE_CPU = 0.10
-"""CPU seconds a second that count as nothing to do, for the bookies of one cluster together."""
+IDLE_CPU = 0.035
+"""CPU seconds a second that count as nothing to do, for each bookie."""
 IDLE_LIMIT_SECONDS = 60.0
 
 BOOKIE_JVM = "-Xmx1g -XX:MaxDirectMemorySize=1g"
@@ -59,6 +60,8 @@ class System:
     """How long it took until all of its bookies took requests."""
     readable: dict[int, tuple[int, int]] = field(default_factory=dict)
     """Entry size -> a closed ledger to read, and how many entries it has."""
+    read_once: set[int] = field(default_factory=set)
+    """Ledgers that have been read into the caches."""
     large: int = -1
     """A ledger of which no run reads more than a small part; -1: it is not written yet."""
 
@@ -70,6 +73,12 @@ class System:
     @property
     def bookies(self) -> list[Bookie]:
         return self.cluster.bookies
+
+    def grow(self, count: int) -> None:
+        """Add bookies until there are `count`."""
+        assert count >= len(self.bookies), "rows that need more bookies must come last"
+        if missing := count - len(self.bookies):
+            self.cluster.start(self.cluster.add(*[self.name] * missing))
 
     def cpu(self) -> float:
         """CPU seconds that the bookies have used."""
@@ -100,21 +109,24 @@ class System:
         """Delete the ledgers that are not to be read, and wait until garbage collection is through with them:
         `log_bytes` is what there was before they were written."""
         kept = {ledger for ledger, _ in self.readable.values()} | {self.large}
-        with bookkeeper.sync.connect(self.cluster.uri) as bk:
-            for ledger in list(bk.list_ledgers()):
-                if ledger not in kept:
-                    bk.delete_ledger(ledger)
+        asyncio.run(self._delete_except(kept))
         most = log_bytes + 2 * LOG_BYTES * len(self.bookies)
         collected = f"{self.name}: deleted ledgers are collected"
         wait_until(lambda: self.log_bytes() <= most, collected, COLLECTION_LIMIT_SECONDS)
 
-    def wait_idle(self) -> None:
-        """Until the bookies have worked off what they were given."""
+    async def _delete_except(self, kept: set[int]) -> None:
+        async with bookkeeper.connect(self.cluster.uri) as bk:
+            ledgers = [ledger async for ledger in bk.list_ledgers() if ledger not in kept]
+            for first in range(0, len(ledgers), 100):
+                await asyncio.gather(*map(bk.delete_ledger, ledgers[first : first + 100]))
+
+    def wait_idle(self, *others: System) -> None:
+        """Wait until the bookies, and those of `others`, have finished their background work."""
         deadline = time.monotonic() + IDLE_LIMIT_SECONDS
         while time.monotonic() < deadline:
-            before = self.cpu()
+            before = [(each, each.cpu()) for each in (self, *others)]
             time.sleep(1)
-            if self.cpu() - before <= IDLE_CPU:
+            if all(each.cpu() - used <= IDLE_CPU * len(each.bookies) for each, used in before):
                 return
 
 

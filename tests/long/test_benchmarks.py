@@ -13,6 +13,7 @@ from bookkeeper.runtime.real import RealRuntime
 from .process import ROOT, run
 
 STANDALONE = {
+    "append_cpu": f"{shlex.quote(str(ROOT))} --pairs 1 --seconds 0.3 --only '100 B, 100'",
     "audit": "--ledgers 200",
     "bookie_add": "--batch 100 --batches 5",
     "client": "",
@@ -21,7 +22,6 @@ STANDALONE = {
     "hostile": "--seconds 0.5 --connections 3",
     "instances": "--seconds 1 --instances 2 --clients 1",
     "journal": "--seconds 0.1",
-    "least_reads": "--seconds 0.3 --rounds 1",
     "lone_append": "--seconds 0.3 --rounds 1",
     "many_ledgers": "--ledgers 10",
     "memory": "1",
@@ -40,7 +40,6 @@ WITH_JAVA = {
     "connector.volume": "--gb 0.01",
     "heal": "--ledgers 20 --megabytes 2",
     "kafka": "--seconds 1 --json k.json --svg k.svg --table k.md",
-    "least_bookie": "--seconds 1 --warm 1 --rounds 1",
     "spark": "--small",
 }
 
@@ -53,7 +52,7 @@ def benchmark(name, arguments, directory):
 def test_every_benchmark_is_listed():
     programs = {path.stem for path in ROOT.glob("bench/[a-z]*.py") if '"__main__"' in path.read_text()}
     programs |= {path.parent.name for path in ROOT.glob("bench/*/__main__.py")}
-    assert programs <= {*STANDALONE, *WITH_JAVA, "recovery"}
+    assert programs <= {*STANDALONE, *WITH_JAVA, "recovery", "append_driver"}  # append_cpu and compare run the driver
 
 
 @pytest.mark.long
