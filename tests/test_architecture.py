@@ -14,6 +14,7 @@ ROOT = Path(__file__).parent.parent / "src" / "bookkeeper"
 LAYERS: dict[str, int] = {
     "types": 0,
     "errors": 0,
+    "compiled": 0,
     "config": 0,
     "promises": 0,
     "properties": 0,
@@ -48,6 +49,7 @@ SIDE_EFFECT_MODULES = {
 }  # fmt: skip
 
 SIDE_EFFECTS_ALLOWED = (
+    "compiled.py",
     "runtime/",
     "cli/",
     "spark/",

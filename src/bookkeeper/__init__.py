@@ -9,6 +9,8 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from . import compiled as _compiled
+
 if TYPE_CHECKING:
     from .client.client import BookieInfo, BookKeeper, connect
     from .client.entry import LastConfirmedAndEntry, LedgerEntry
@@ -116,6 +118,8 @@ if TYPE_CHECKING:
     from .streams.writer import StreamWriter
     from .types import BookieId, DigestType, LedgerState, WriteFlag
     from .version import __version__
+
+_compiled.activate()
 
 _PUBLIC = {
     "client.client": ("BookKeeper", "BookieInfo", "connect"),
