@@ -15,7 +15,7 @@ from __future__ import annotations
 import hashlib
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from functools import cache, lru_cache
+from functools import cache
 from struct import Struct
 from typing import ClassVar
 
@@ -37,9 +37,6 @@ VerifiedRunEntry = tuple[int, int, int, bytes]
 
 _SIZE = 4
 """Of the size in front of each entry of a batch read."""
-
-CHECKED_TOGETHER = 256
-"""Entries of a run whose columns are in memory at once, so that they are in the processor's cache."""
 
 
 def master_key(password: bytes) -> bytes:
@@ -82,9 +79,6 @@ class Digest(ABC):
 
     size: ClassVar[int]
     """Bytes of the digest."""
-    format: ClassVar[str]
-    """The digest as a `struct` field."""
-
     field: ClassVar[Struct]
     """The digest alone."""
     _entry_head: ClassVar[Struct]
@@ -94,7 +88,6 @@ class Digest(ABC):
     _lac_packet: ClassVar[Struct]
 
     def __init_subclass__(cls, field: str) -> None:
-        cls.format = field
         cls.field = Struct(">" + field)
         cls._entry_head = Struct(">qqqq" + field)
         cls._sized_entry_head = Struct(">iqqqq" + field)
@@ -154,39 +147,6 @@ class Digest(ABC):
         """Check the entries of a batch read. Returns ledger lengths and payloads up to the first bad entry."""
         return self.checker.verify_batch(ledger_id, first_entry_id, bytes(body))
 
-    def verify_even_run(
-        self, ledger_id: int, first_entry_id: int, body: Packed
-    ) -> tuple[list[int], list[bytes]] | None:
-        """Check the entries of a batch read as `verify_run` does, where all have the same size, and all at once.
-
-        Returns the length of the ledger with each of them, and their payloads. None if they have not, if one is bad, or
-        if they are too large to be joined: for `verify_run` then.
-        """
-        size = int.from_bytes(body[:_SIZE], "big")
-        pitch = _SIZE + size
-        payload_size = size - self._entry_head.size
-        if not 0 <= payload_size < JOIN_BELOW or len(body) % pitch:
-            return None
-        all_fields, headers_alone = _even_layout(self.format, payload_size)
-        all_lengths: list[int] = []
-        all_payloads: list[bytes] = []
-        view = memoryview(body)
-        for at in range(0, len(body), CHECKED_TOGETHER * pitch):
-            piece = view[at : at + CHECKED_TOGETHER * pitch]
-            sizes, ledger_ids, entry_ids, _, lengths, digests, payloads = zip(
-                *all_fields.iter_unpack(piece), strict=True
-            )
-            first = first_entry_id + len(all_lengths)
-            if entry_ids != (*range(first, first + len(sizes)),) or {*sizes, *ledger_ids} != {size, ledger_id}:
-                return None
-            headers = headers_alone.iter_unpack(piece)
-            sums = [self.sum(header + payload) for (header,), payload in zip(headers, payloads, strict=True)]
-            if (*sums,) != digests:
-                return None
-            all_lengths += lengths
-            all_payloads += payloads
-        return all_lengths, all_payloads
-
     def verify_run(self, ledger_id: int, first_entry_id: int, body: bytes) -> tuple[list[VerifiedRunEntry], bool]:
         """Check the entries of a batch read, each an int32 size and the entry, with ids from `first_entry_id` on.
 
@@ -234,16 +194,6 @@ class Digest(ABC):
         if found_ledger != ledger_id:
             raise DigestMismatchError(f"the LAC packet is of ledger {found_ledger}", ledger_id=ledger_id)
         return int(lac)
-
-
-@lru_cache(maxsize=1024)
-def _even_layout(digest_format: str, payload_size: int) -> tuple[Struct, Struct]:
-    """An entry of a run, behind its size: all of its fields, and its header alone."""
-    digest_size = Struct(">" + digest_format).size
-    return (
-        Struct(f">iqqqq{digest_format}{payload_size}s"),
-        Struct(f"{_SIZE}x{HEADER_SIZE}s{digest_size + payload_size}x"),
-    )
 
 
 class DummyDigest(Digest, field="0s"):

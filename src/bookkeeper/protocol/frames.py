@@ -11,13 +11,10 @@ one socket chunk, not more.
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
 from struct import Struct
-from typing import Any, ClassVar, Final, final
+from typing import Final, final
 
 from librt.strings import read_u32_be
-from mypy_extensions import mypyc_attr
 
 from ..errors import FrameTooLargeError, ProtocolError
 from .messages import V2, V3
@@ -46,27 +43,6 @@ def version_of(body: bytes) -> int:
     if not body:
         raise ProtocolError("empty frame")
     return V2 if body[0] < _FIRST_V3_BYTE else V3
-
-
-MIXED_FROM = 16
-"""Adds of a row at least that are taken by columns: to find out costs as much as some adds."""
-
-LOOKED_AT = 64
-"""Bodies of a row that are looked at to see whether it is mixed."""
-
-
-def begin_alike(bodies: Sequence[bytes], head_at: slice, head: bytes) -> bool:
-    """Whether `MIXED_FROM` bodies at least have this at `head_at`, with nothing else between them."""
-    first = bodies[:MIXED_FROM]
-    return len(first) == MIXED_FROM and all(body[head_at] == head for body in first)
-
-
-def are_mixed(bodies: Sequence[bytes], ledger_at: slice) -> bool:
-    """Whether more than half of the first of these bodies, two at least, differ in what stands at `ledger_at`."""
-    if bodies[0][ledger_at] == bodies[1][ledger_at]:
-        return False
-    first = bodies[:LOOKED_AT]
-    return 2 * len({body[ledger_at] for body in first}) > len(first)
 
 
 @final
@@ -174,61 +150,3 @@ class FrameSplitter:
             assert self.error is not None or needed > self._held
         else:
             self._needed = 0
-
-
-Acks = list[tuple[int, int]]
-"""Ledger and entry ids of adds that succeeded."""
-
-PackedAcks = Any
-"""Acknowledgements as a stream gives them: a sequence that can be cut at multiples of the stream's `unit`, joined with
-others of its kind and compared with them; read by the stream's `unpack`."""
-
-
-@mypyc_attr(native_class=False)
-class ResponseStream(ABC):
-    """What a bookie sends to a client: acknowledgements of adds, taken out by the hundred, and the rest in frames.
-
-    A bookie answers the adds of one journal write together, so a chunk mostly is a row of frames that differ in their
-    numbers only. How such a row is recognised and read is each version's.
-    """
-
-    __slots__ = ("_splitter",)
-
-    unit: ClassVar[int]
-    """Items of packed acknowledgements that are one."""
-    _no_acks: ClassVar[PackedAcks]
-    _max_ack_size: ClassVar[int]
-    """No acknowledgement is longer, its length field included."""
-
-    def __init__(self, max_frame_size: int = DEFAULT_MAX_FRAME_SIZE) -> None:
-        self._splitter = FrameSplitter(max_frame_size)
-
-    @property
-    def error(self) -> ProtocolError | None:
-        """As in `FrameSplitter`: set when the stream broke; what was returned so far is good."""
-        return self._splitter.error
-
-    def feed(self, data: bytes) -> tuple[PackedAcks, list[bytes]]:
-        """The adds that succeeded, packed, and the bodies of all other responses.
-
-        `bodies` may hold add responses too: failed ones, and those behind other responses. Order within each list is
-        that of arrival. Raises the `ProtocolError` of a stream that is broken already.
-        """
-        splitter = self._splitter
-        held = splitter.pending
-        if splitter.error is not None or held >= self._max_ack_size:
-            return self._no_acks, splitter.feed(data)
-        if held:
-            data = splitter.take_pending() + data
-        acks, end = self._leading_acks(data)
-        rest = data[end:]
-        return acks, splitter.feed(rest) if rest else []
-
-    @staticmethod
-    @abstractmethod
-    def unpack(packed: PackedAcks) -> Iterator[tuple[int, int]]:
-        """The same as `Acks`, one by one."""
-
-    @abstractmethod
-    def _leading_acks(self, data: bytes) -> tuple[PackedAcks, int]:
-        """The complete acknowledgements that `data` begins with, and where they end."""

@@ -1,15 +1,13 @@
 """What clients and bookies say to each other, independent of how it is written.
 
-The codecs (`v2`, `v3`) turn bytes into these values and back. One class per message; plain slotted classes, because
-an add request and its response are made for every entry. Everything a version cannot say is left at its default.
+The codecs (`v2`, `v3`) turn bytes into these values and back. One class per message; the data path uses `batches`
+instead. Everything a version cannot say is left at its default.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum, IntFlag
-from itertools import repeat
 from typing import Final
 
 
@@ -115,93 +113,6 @@ class AddRequest(Urgency):
     master_key: bytes = field(repr=False)
     flags: int = 0
     write_flags: int = 0
-
-
-@dataclass(slots=True)
-class AddRun:
-    """Adds of one ledger, with the same key and flags, that arrived together: a bookie's unit of work.
-
-    Only adds whose form is beyond doubt are in a run: ids are not negative, every entry has at least 24 bytes, and the
-    ids are those inside the entry. Whatever is not so comes out of the codec as a single `AddRequest`.
-    """
-
-    ledger_id: int
-    master_key: bytes = field(repr=False)
-    flags: int
-    write_flags: int
-    version: int
-    entry_ids: list[int] = field(default_factory=list)
-    entries: list[bytes] = field(default_factory=list)
-    """The packaged entry of each id, what is stored."""
-    txn_tokens: list[bytes] = field(default_factory=list)
-    """v3: the transaction id of each add, as it stands on the wire (`v3.txn_token`). Not used in v2."""
-
-
-@dataclass(slots=True)
-class MixedAdds:
-    """Adds of many ledgers that arrived together, hardly two of one: columns, as a run for each would cost more than
-    the add itself.
-
-    As to their form they are what is said of runs, and they are plain: without flags, and with keys of 20 bytes. Adds
-    of one ledger are in the order in which they came.
-    """
-
-    version: int
-    ledger_ids: Sequence[int]
-    master_keys: Sequence[bytes] = field(repr=False)
-    entry_ids: Sequence[int]
-    lacs: Sequence[int]
-    """The LAC field of each entry."""
-    entries: Sequence[bytes]
-    txn_tokens: Sequence[bytes]
-    """As in runs."""
-
-    def runs(self) -> list[AddRun]:
-        """The same as runs, one for each ledger and key, in the order in which they begin."""
-        runs: dict[tuple[int, bytes], AddRun] = {}
-        tokens = self.txn_tokens or repeat(b"")
-        columns = zip(self.ledger_ids, self.master_keys, self.entry_ids, self.entries, tokens, strict=False)
-        for ledger_id, key, entry_id, entry, token in columns:
-            run = runs.get((ledger_id, key))
-            if run is None:
-                run = runs[ledger_id, key] = AddRun(ledger_id, key, 0, 0, self.version)
-            run.entry_ids.append(entry_id)
-            run.entries.append(entry)
-            if self.txn_tokens:
-                run.txn_tokens.append(token)
-        return [*runs.values()]
-
-    def at(self, places: Sequence[int]) -> MixedAdds:
-        """Those at these places, of which there is one at least."""
-        return MixedAdds(
-            self.version,
-            [self.ledger_ids[place] for place in places],
-            [self.master_keys[place] for place in places],
-            [self.entry_ids[place] for place in places],
-            [self.lacs[place] for place in places],
-            [self.entries[place] for place in places],
-            [self.txn_tokens[place] for place in places] if self.txn_tokens else (),
-        )
-
-
-@dataclass(slots=True)
-class ReadRun:
-    """Reads of entries of one ledger, by their ids and without anything else, that arrived together."""
-
-    ledger_id: int
-    version: int
-    entry_ids: list[int] = field(default_factory=list)
-    txn_tokens: list[bytes] = field(default_factory=list)
-    """v3: the transaction id of each read, as it stands on the wire (`v3.txn_token`). Not used in v2."""
-
-    def part(self, start: int, end: int | None = None) -> ReadRun:
-        """Those from `start` on, up to `end`."""
-        return ReadRun(self.ledger_id, self.version, self.entry_ids[start:end], self.txn_tokens[start:end])
-
-    def only(self, places: Sequence[int]) -> ReadRun:
-        """Those at these places."""
-        tokens = [self.txn_tokens[place] for place in places] if self.txn_tokens else []
-        return ReadRun(self.ledger_id, self.version, [self.entry_ids[place] for place in places], tokens)
 
 
 @dataclass(slots=True)
