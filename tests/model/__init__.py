@@ -6,3 +6,7 @@ invariants.py       what must hold in every state
 configurations.py   the table of spec safety §2.2
 __main__.py         `python -m tests.model`: run the table, print it
 """
+
+from tests.support.build import import_uncompiled
+
+import_uncompiled()  # mutations patch the data path
