@@ -14,7 +14,7 @@ Theory of operation
   its input as arguments, does blocking things through `Files` and `KeyValueStore`, and returns a result that
   is delivered on the loop. It touches no state of the loop. Between construction and serving (boot, replay,
   offline tools) blocking calls may be made directly; and a journal makes small writes on the loop, which only reach
-  the page cache (`bookie.journal.lanes`).
+  the page cache (`bookie.journal.writer`).
 - A `Workers` of one is a lane: its calls run strictly one after the other, in the order they were handed in.
 - In the simulation a worker's function runs at some virtual moment in one piece, unless the simulated machine
   crashes in it: then it is cut at one of its file calls, and its result is never delivered.

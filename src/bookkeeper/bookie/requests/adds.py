@@ -67,7 +67,7 @@ class AddPath:
         assert len(handles) == len(batch)
         if not handles:
             return None
-        if not self._has_capacity(caller, batch):
+        if not self._has_capacity(caller, batch) or self._runtime.buggify("adds wait for capacity", 0.02):
             return batch
         try:
             self._storage.add_batch(batch)
