@@ -1,24 +1,33 @@
-"""Reports how many simulation seeds reach each line of the client's add and acknowledgement path.
+"""Reports how often simulation reaches the add path: each line in the client, and each function in the bookie.
 
     python -m tests.simulation.add_coverage [SEEDS]
 
-Needs the uncompiled build. Exits with 1 if a line is never reached.
+Runs random seeds, and a script for faults that they rarely combine. Exits with 1 if a part is never reached.
 """
 
+import asyncio
 import linecache
 import sys
 from collections import Counter
 
 import pytest
 
+from bookkeeper.bookie.journal.journal import Journal
+from bookkeeper.bookie.journal.writer import JournalWriter
+from bookkeeper.bookie.requests.adds import AddPath
+from bookkeeper.bookie.requests.held import HeldAdds
+from bookkeeper.bookie.storage.write_cache import LedgerBuffer, WriteCache
 from bookkeeper.client.adds.sender import AddSender
 from bookkeeper.client.wire import connection
 from bookkeeper.client.wire.add_channel import AddChannel, AddRoute
 from bookkeeper.client.wire.send_queue import SendQueue
 from bookkeeper.quorum.window import PendingWindow
 from bookkeeper.simulation.run import run_seed
+from bookkeeper.simulation.world.network import SimulatedTransport
 
-PATH = {
+from .scenario import play
+
+CLIENT = {
     AddSender: "push on_add_responses _confirm resend close",
     PendingWindow: "push ack confirm _last_complete _complete _settle_if_answered fail revoke resend drain",
     AddChannel: "send lose",
@@ -26,28 +35,84 @@ PATH = {
     SendQueue: "put cancel take",
     connection: "deliver_acks",
 }
-FUNCTIONS = [(owner, name, getattr(owner, name)) for owner, names in PATH.items() for name in names.split()]
+BOOKIE = {  # without Journal._linger_expired, which only unit tests reach
+    AddPath: "partition add _admit _journal _acknowledge reject _has_capacity wait_for_capacity",
+    HeldAdds: "hold _retry_first",
+    Journal: "append force _advance _end_of_iteration _write _completed _run_callbacks _rolled",
+    JournalWriter: "write_and_sync write_then_sync",
+    WriteCache: "add_batch",
+    LedgerBuffer: "put",
+}
 
 UNIT_TESTED = {
+    "AddChannel.send: return",  # the client is closed
+    "PendingWindow.fail: continue",  # a repeated or unknown refusal
+    "AddSender.on_add_responses: return",  # a response on a closed channel
     "AddSender.on_add_responses: except Exception as error:",
     "AddSender.on_add_responses: self._supervisor.on_unexpected(error)",
 }
-"""Guards that a correct run does not reach."""
+"""Guards that only unit tests reach."""
 
 
 def describe(code, line):
     return f"{code.co_qualname}: {linecache.getline(code.co_filename, line).strip()}"
 
 
-def all_lines():
-    """The (code, line number) pairs that simulation must reach."""
-    codes = [function.__code__ for _, _, function in FUNCTIONS]
-    lines = {(code, line) for code in codes for _, _, line in code.co_lines() if line and line > code.co_firstlineno}
-    return {line for line in lines if describe(*line) not in UNIT_TESTED}
+def functions(path):
+    return [(owner, name, getattr(owner, name)) for owner, names in path.items() for name in names.split()]
 
 
-def reached_by(seed):
-    """The lines that one seed executes. Tracing is on only inside the path."""
+def targets(path):
+    """The (code, line number) pairs that simulation must reach. A function's first line stands for a call."""
+    found = set()
+    for owner, _, function in functions(path):
+        code = function.__code__
+        lines = [line for _, _, line in code.co_lines() if line] if owner in CLIENT else [code.co_firstlineno]
+        found |= {(code, line) for line in lines if describe(code, line) not in UNIT_TESTED}
+    return found
+
+
+async def rare_faults(s):
+    """A timeout of confirmed entries, a slow ensemble change with a lagging bookie, then duplicate acks in a burst."""
+    writer = await s.create(await s.connect("w", addEntryTimeoutSec=10), 3, 3, 1)
+    failing, lagging, healthy = (bookie.partition(":")[0] for bookie in s.stored(writer).last_ensemble[1])
+    await s.append(writer)
+    await s.until(lambda: not writer._window.open)
+    s.mute("w", failing)
+    await s.append(writer)
+    await asyncio.sleep(8)
+    s.mute(lagging, "w")
+    await s.append(writer)
+    await s.until(lambda: writer._keeper.delayed)
+
+    s.cut("w", "store")
+    (append,) = s.push(writer)
+    await asyncio.sleep(0.5)
+    assert not append.done()
+    s.cut("w", "store", False)
+    await s.wait(append)
+    s.mute(lagging, "w", False)
+    assert list(s.stored(writer).ensembles) == [0, 3]
+
+    write = SimulatedTransport.write
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(SimulatedTransport, "write", lambda t, data: write(t, data * (1 + (t.peer_machine == healthy))))
+        await s.append(writer, 100)
+    await s.append(writer)
+    await s.recover(await s.connect("r"), writer.id)
+
+
+def random_run(seed):
+    report = run_seed(seed)
+    assert report.violation is None, f"{report.violation}\nreplay: make simulate SEED={seed}"
+
+
+def scripted_run():
+    play(rare_faults, bookies=4)
+
+
+def reached_by(run, *arguments):
+    """The targets that a run reaches. Tracing is on only inside the path."""
     reached = set()
 
     def traced(function):
@@ -57,30 +122,32 @@ def reached_by(seed):
             reached.add((frame.f_code, frame.f_lineno))
             return trace
 
-        def call(*arguments):
+        def call(*arguments, **keywords):
+            reached.add((function.__code__, function.__code__.co_firstlineno))
             before = sys.gettrace()
             sys.settrace(trace)
             try:
-                return function(*arguments)
+                return function(*arguments, **keywords)
             finally:
                 sys.settrace(before)
 
         return call
 
     with pytest.MonkeyPatch.context() as patch:
-        for owner, name, function in FUNCTIONS:
+        for owner, name, function in functions(CLIENT | BOOKIE):
             patch.setattr(owner, name, traced(function))
-        report = run_seed(seed)
-    assert report.violation is None, f"{report.violation}\nreplay: make simulate SEED={seed}"
+        run(*arguments)
     return reached
 
 
 def main(seeds):
-    counts = Counter(line for seed in range(seeds) for line in reached_by(seed))
-    rows = sorted((counts[line], describe(*line), line[1]) for line in all_lines())
-    for count, text, number in rows:
-        print(f"{count:4} of {seeds} seeds  line {number:3}  {text}")
-    return int(rows[0][0] == 0)
+    scripted = reached_by(scripted_run)
+    counts = Counter(line for seed in range(seeds) for line in reached_by(random_run, seed))
+    rows = sorted((counts[line], line in scripted, describe(*line), line[1]) for line in targets(CLIENT | BOOKIE))
+    print("seeds script line")
+    for count, in_script, text, number in rows:
+        print(f"{count:5} {'yes' if in_script else 'no':6} {number:4} {text}")
+    return int(rows[0][:2] == (0, False))
 
 
 if __name__ == "__main__":
