@@ -108,6 +108,7 @@ async def start_bookie(runtime: RealRuntime, directory: Path) -> Bookie:
             "allowLoopback": True,
             "journalDirectories": [str(directory / "journal")],
             "ledgerDirectories": [str(directory / "ledgers")],
+            "flushInterval": 3_600_000,
             "diskUsageThreshold": 0.999,
             "diskUsageWarnThreshold": 0.998,
         }
@@ -145,6 +146,7 @@ async def measure(bookie: Bookie, reads: list[tuple[bytes, int]], window: int) -
     acknowledged = time.process_time()
     await bookie.storage.flush()
     connection.connection_lost(None)
+    assert not bookie.stats.ADD_ENTRY.failed, "adds were rejected"
     return acknowledged - started, time.process_time() - acknowledged
 
 
@@ -155,7 +157,10 @@ async def main(runtime: RealRuntime, options: argparse.Namespace) -> None:
     with tempfile.TemporaryDirectory(dir=options.dir) as directory:
         bookie = await start_bookie(runtime, Path(directory))
         for name, codec in (("v2", v2), ("v3", v3)):
-            rounds = [await measure(bookie, workload(codec, options, next_ids), window) for _ in range(options.rounds)]
+            rounds = []
+            for _ in range(options.rounds):  # on a thread, so that the metadata session stays alive
+                reads = await asyncio.to_thread(workload, codec, options, next_ids)
+                rounds.append(await measure(bookie, reads, window))
             add, flush = (
                 statistics.median(stage) * 1e6 / options.batch / options.batches for stage in zip(*rounds, strict=True)
             )
