@@ -34,6 +34,7 @@ from ...protocol import codec, v2, v3
 from ...protocol import messages as m
 from ...protocol.auth import AUTH_DISABLED_PLUGIN
 from ...protocol.batches import AddBatch
+from ...protocol.frames import version_of
 from ...protocol.messages import V2, V3, Status
 from ..sharing.log_rate import LogRate
 from ..sharing.memory import REQUEST_COST, Peer
@@ -296,7 +297,7 @@ class BookieConnection(asyncio.Protocol):
 
     def _dispatch(self, body: bytes) -> None:
         """Handle a request that is not an ordinary add."""
-        if body[0] < 8:
+        if version_of(body) == V2:
             protocol, request = V2, v2.decode_request(body)
         else:
             protocol, request = V3, v3.decode_request(body)
