@@ -71,13 +71,14 @@ def measure(driver: Driver, seconds: float) -> dict[str, float]:
 
 
 def compare(name: str, options: argparse.Namespace) -> None:
-    drivers = []
+    drivers, labels = [], []
     rounds: tuple[list[dict[str, float]], ...] = ([], [])
     with contextlib.ExitStack() as stack:
         for checkout in (options.baseline.resolve(), ROOT):
             drivers.append(start(checkout, *ROWS[name]))
             stack.callback(drivers[-1].close, grace=120)
-        labels = ["{package}, {build}".format_map(driver.run(options.seconds / 2)) for driver in drivers]
+            # Warm up before the next cluster starts, or both could choose the same ports.
+            labels.append("{package}, {build}".format_map(drivers[-1].run(options.seconds / 2)))
         for driver in drivers:
             wait_flushed(driver)
         for pair in range(options.pairs):

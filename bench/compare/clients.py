@@ -261,7 +261,7 @@ class Clients:
     def _readable(self, system: System, who: str, size: int) -> tuple[int, int]:
         """A ledger to read, written when it is first asked for; and how many entries it has."""
         if size not in system.readable:
-            last = self._write(system, who, "v2", size, 1, 2000, self.short_warm).last
+            last = self._write(system, who, "v2", size, 1, 2000, min(self.warm, SHORT_WARM_SECONDS)).last
             system.readable[size] = (last["ledger"] if who == JAVA else last["ledgers"][0], last["total"])
             system.wait_idle()
         return system.readable[size]

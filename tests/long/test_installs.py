@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import sys
 import tomllib
+import zipfile
 from pathlib import Path
 from urllib.parse import quote
 
@@ -14,6 +15,7 @@ from .process import ROOT, run
 
 pytestmark = pytest.mark.long
 
+NO_COMPILER = {"CC": "/nonexistent/cc"}
 TEST_TOOLS = ("pytest", "pytest-asyncio", "pytest-timeout", "hypothesis", "prometheus-client")
 LIBRARY_TESTS = (
     "tests/conformance/test_ledgers.py",
@@ -43,11 +45,12 @@ class Environment:
         self.python = directory / "venv" / "bin" / "python"
         run(python, "-m", "venv", directory / "venv")
 
-    def install(self, *arguments):
-        run(self.python, "-m", "pip", "install", "--no-compile", *arguments)
+    def install(self, *arguments, **environ):
+        run(self.python, "-m", "pip", "install", "--no-compile", *arguments, **environ)
 
-    def check_commands(self):
+    def check_commands(self, build="compiled"):
         command = self.python.with_name("bookkeeper")
+        assert f"build {build}" in run(command, "version", cwd=self.directory)
         for words in ([], ["ledger"], ["stream", "append"], ["shell", "recover"]):
             assert "Usage" in run(command, *words, "--help", cwd=self.directory)
         source = self.directory / "input.txt"
@@ -83,16 +86,32 @@ def wheel(tmp_path_factory):
 
 def test_install_from_a_wheel(wheel, tmp_path):
     environment = Environment(tmp_path)
-    environment.install(wheel)
+    assert f"-cp3{sys.version_info.minor}-" in wheel.name
+    environment.install(wheel, **NO_COMPILER)
     environment.check_commands()
 
 
-def test_install_from_a_git_url(tmp_path):
+def test_broken_compiler_builds_a_pure_wheel(tmp_path):
+    environment = Environment(tmp_path)
+    run(environment.python, "-m", "pip", "wheel", "--no-deps", "--wheel-dir", tmp_path, ROOT, CC="false")
+    (built,) = tmp_path.glob("*-py3-none-any.whl")
+    with zipfile.ZipFile(built) as archive:
+        assert not [name for name in archive.namelist() if name.endswith(".so")]
+    environment.install(built)
+    environment.check_commands("uncompiled (compiling failed")
+
+
+@pytest.mark.parametrize(
+    ("environ", "build"),
+    [({}, "compiled"), (NO_COMPILER, "uncompiled (it was built without a C compiler)")],
+    ids=["compiler", "no_compiler"],
+)
+def test_install_from_a_git_url(tmp_path, environ, build):
     """This installs the last commit, not the working tree."""
     environment = Environment(tmp_path)
-    environment.install(f"bookkeeper-ledger[zookeeper] @ git+file://localhost{quote(str(ROOT))}")
+    environment.install(f"bookkeeper-ledger[zookeeper] @ git+file://localhost{quote(str(ROOT))}", **environ)
     run(environment.python, "-c", "import bookkeeper.metadata.zookeeper", cwd=tmp_path)
-    environment.check_commands()
+    environment.check_commands(build)
 
 
 def test_lowest_declared_versions(wheel, tmp_path):
@@ -106,8 +125,8 @@ def test_lowest_declared_versions(wheel, tmp_path):
     environment.check_tests(*LIBRARY_TESTS)
 
 
-def test_newest_python(wheel, tmp_path):
+def test_newest_python(tmp_path):
     environment = Environment(tmp_path, newest_python())
-    environment.install(f"{wheel}[spark]")
+    environment.install(f"{ROOT}[spark]")  # a compiled wheel fits only one version of Python
     environment.check_commands()
     environment.check_tests(*LIBRARY_TESTS, "tests/unit/runtime", "tests/simulation/test_seeds.py")

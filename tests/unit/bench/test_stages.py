@@ -16,7 +16,8 @@ async def test_ledgers_are_measured_on_a_cluster_that_is_started_for_it(capsys: 
     assert "metadata" in STAGES, "it is started without arguments"
     await metadata.main(RealRuntime(), ["--count", "20", "--at-once", "5", "--rounds", "1"])
     rates = json.loads(capsys.readouterr().out)
-    assert rates.keys() == {"created", "closed", "opened", "deleted"}
+    steps = ("created", "closed", "opened", "deleted")
+    assert rates.keys() == {*steps, *(f"{step}_cpu_us" for step in steps)}
     assert min(rates.values()) > 0
 
 
