@@ -43,6 +43,7 @@ class Client:
     def writer(self, ledger_id, ensemble="abc", write_quorum=3):
         """A sender's supervisor, with the sender and its keeper as attributes."""
         w = Mock(keeper=new_keeper(CONFIG, Distribution(3, write_quorum, 2), ensemble))
+        w.on_unexpected.return_value = w.on_channel_lost.return_value = None  # compiled callers check the type
         w.open_channel = lambda bookie: self.pool.open_add_channel(bookie, ledger_id, w.sender, version=self.version)
         encoder = add_encoder(self.version, digest_for(DigestType.CRC32C, b""), bytes(20))
         w.sender = AddSender(ledger_id, w.keeper, encoder, SharedClock(RealRuntime(), 1, "adds"), w)
