@@ -16,12 +16,20 @@ from importlib.machinery import EXTENSION_SUFFIXES, ModuleSpec
 from importlib.util import spec_from_file_location
 
 SOURCES = (
+    "bookie/ledgers.py",
+    "bookie/requests/adds.py",
+    "bookie/storage/packing.py",
+    "bookie/storage/write_cache.py",
+    "client/adds/sender.py",
+    "client/wire/add_channel.py",
+    "client/wire/send_queue.py",
     "protocol/batches.py",
     "protocol/checked_entries.py",
     "protocol/codec.py",
     "protocol/frames.py",
     "protocol/v2_bulk.py",
     "protocol/v3/bulk.py",
+    "quorum/window.py",
 )
 """The compiled modules. None may define a public class: compiled classes cannot be patched or subclassed."""
 
