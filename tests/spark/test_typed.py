@@ -80,9 +80,10 @@ def test_random_rows_are_exact_in_spark_python_and_java(spark, streams, seed, ut
     assert frame.schema == spark_type(kind)
 
     def as_text(batches):
-        return (pa.record_batch({"text": list(map(repr, batch.to_pylist()))}) for batch in batches)
+        return (pa.record_batch({"text": list(map(repr, batch.column(0).to_pylist()))}) for batch in batches)
 
-    assert [row.text for row in frame.mapInArrow(as_text, "text string").collect()] == exact(table)
+    texts = frame.selectExpr("struct(*) as whole").mapInArrow(as_text, "text string")
+    assert [row.text for row in texts.collect()] == exact(table)
 
     schema = streams.do(lambda namespace: namespace.schema(name))
     decoder, encoder = java_decoder(spark, schema)
