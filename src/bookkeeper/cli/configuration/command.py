@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 from ..options import JsonOption
-from ..output import EXIT_ERROR, EXIT_USAGE, console, execute, fail, print_json, print_table
+from ..output import EXIT_ERROR, EXIT_USAGE, complain, console, execute, fail, print_json, print_table
 from ..settings import ConfOption, Sources
 from .report import Report, examine
 
@@ -52,8 +52,11 @@ def _print(report: Report) -> None:
         "Ignored by Java": ", ".join(report.ignored_by_java),
     }
     lines = [f"{name}: {value}" for name, value in facts.items() if value]
-    lines += [*(f"warning: {text}" for text in report.warnings), *(f"error: {text}" for text in report.errors)]
-    lines.append("The bookie would not start." if report.errors else "The settings are valid.")
+    for line in (*lines, *(f"warning: {text}" for text in report.warnings)):
+        console.print(line, soft_wrap=True)
+    for text in report.errors:
+        complain(text)
+    lines = ["The bookie would not start." if report.errors else "The settings are valid."]
     if report.java_obstacles:
         lines += ["Going back to Java is NOT safe:", *(f"  - {text}" for text in report.java_obstacles)]
     elif not report.errors:
