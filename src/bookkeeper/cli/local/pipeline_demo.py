@@ -117,9 +117,10 @@ class _Stage:
 
     async def until(self, condition: Callable[[], Awaitable[bool]]) -> None:
         """Wait, show what happens meanwhile, and start a driver again that ends by itself."""
-        moved = self.runtime.now()
+        moved, commits = self.runtime.now(), 0
         while not await condition():
-            if await self.look():
+            before, commits = commits, len(list(self.directory.glob("checkpoints/*/commits/[0-9]*")))
+            if await self.look() or commits > before:  # the queries' first batches add no records
                 moved = self.runtime.now()
             if self.driver is not None and self.driver.returncode is not None:
                 self.say("the driver exited unexpectedly; restarting it")
