@@ -115,7 +115,7 @@ class _JaasLogin(Generic[T]):
             )
         self._path, self._sections, self._build = path, sections, build
         self._lock = threading.Lock()
-        self._version = file_version(path)
+        self._version = self._reported = file_version(path)
         self._login = self._load()
 
     def _load(self) -> T:
@@ -127,11 +127,12 @@ class _JaasLogin(Generic[T]):
     def current(self) -> T:
         with self._lock:
             if (version := file_version(self._path)) != self._version:
-                self._version = version
                 try:
-                    self._login = self._load()
-                except ConfigurationError as error:
-                    log.warning("keeping the previous SASL credentials: %s", error)
+                    self._login, self._version = self._load(), version
+                except ConfigurationError as error:  # may be transient, so the next connection tries again
+                    if version != self._reported:
+                        log.warning("keeping the previous SASL credentials: %s", error)
+                self._reported = version
             return self._login
 
 

@@ -361,6 +361,10 @@ async def test_passwords(tmp_path):
                 assert (await asyncio.wait_for(anext(watch), 60)).data == b"x"
             for command in ("user delete bk", "user add bk:s3cret", "user grant-role bk bk"):
                 await server.ctl("--user=root:root", *command.split())
+        (tmp_path / "password").write_text("rotated\n")
+        for command in ("user delete bk", "user add bk:rotated", "user grant-role bk bk"):
+            await server.ctl("--user=root:root", *command.split())
+        await driver.tree.create("/after-rotation", b"x")
         for uri, settings, message in (
             (server.uri, {}, "user name is empty"),
             (server.uri, {"etcdUser": "bk", "etcdPassword": "wrong"}, "authentication failed"),

@@ -8,6 +8,7 @@ of its own.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -22,6 +23,8 @@ from .messages import AUTHENTICATE, Fields, Method
 
 if TYPE_CHECKING:
     from ...security.tls import TlsContext
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -47,6 +50,7 @@ class Connection:
         self._timeout = timeout
         self._tasks = TaskScope(runtime, "etcd-calls", on_error=lambda _name, _error: None)  # callers get the errors
         self._tls = _tls(conf)
+        self._conf = conf
         self._credentials = _credentials(conf)
         self._token: str | None = None
         self._login = asyncio.Lock()
@@ -143,6 +147,10 @@ class Connection:
         if self._credentials is not None and self._token is None:
             async with self._login:
                 if self._token is None:
+                    try:
+                        self._credentials |= _credentials(self._conf) or {}  # the password file may have changed
+                    except ConfigurationError as error:
+                        log.warning("keeping the previous etcd password: %s", error)
                     try:
                         self._token = (await self.call(AUTHENTICATE, self._credentials)).token
                     except _AuthenticationOff:
