@@ -73,6 +73,8 @@ def restored(picture: Picture) -> Finding | None:
         advice = "start all bookies, then run `bookkeeper doctor` again"
     else:
         advice = "every ledger on the bookies has metadata; run `bookkeeper metadata resume-gc`"
+    if status.id_warning:
+        advice += f". Note that {status.id_warning}"
     severity = Severity.DANGER if at_risk else Severity.WARNING
     return Finding("metadata-restored", severity, "; ".join([what, *status.risks()]), advice)
 

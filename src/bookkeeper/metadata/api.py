@@ -319,6 +319,9 @@ class ClusterAdmin(Protocol):
 class RestoreStore(Protocol):
     """What backup and restore need beyond the other contracts."""
 
+    id_warning: str | None
+    """What operators must be told after a restore, if `skip_ids` cannot protect all clients."""
+
     @property
     def directory(self) -> str:
         """The tree path of the records of `metadata.restores`."""

@@ -55,6 +55,7 @@ class HoldStatus:
     hold: Versioned[Hold]
     reports: dict[BookieId, Witness]
     unreported: list[BookieId]
+    id_warning: str | None = None
 
     def risks(self) -> list[str]:
         """What garbage collection could destroy if it were resumed now."""
@@ -104,7 +105,7 @@ class RestoreRecords:
         hold = await self.hold()
         if hold is None:
             return None
-        status = HoldStatus(hold, {}, [])
+        status = HoldStatus(hold, {}, [], self._driver.restores.id_warning)
         listing = await self._tree.children(self._directory)
         names = listing.names if listing else ()
         members = (await self._driver.discovery.list_all()).value

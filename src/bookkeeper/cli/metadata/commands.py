@@ -69,7 +69,10 @@ def restore_command(file: FileArgument, cluster: ClusterOptions) -> None:
 
         async def main(runtime: Runtime) -> list[str]:
             async with store_of(cluster, runtime, create=True) as driver:
-                return await restore(runtime, driver, uri, opened, contents)
+                kept = await restore(runtime, driver, uri, opened, contents)
+                if driver.restores.id_warning:
+                    remark(f"warning: {driver.restores.id_warning}")
+                return kept
 
         for path in execute(main):
             remark(f"kept namespace {path} as the store has it; it may refer to ledgers created after the backup")
@@ -100,6 +103,8 @@ def resume_gc_command(
             if status is None:
                 _print(f"garbage collection is not suspended at {uri}")
                 return
+            if status.id_warning:
+                remark(f"warning: {status.id_warning}")
             for risk in (risks := status.risks()):
                 remark(risk)
             if risks and not force:

@@ -169,6 +169,11 @@ class EtcdIds(LedgerIds):
 class EtcdRestores(Restores):
     """Component `restores`, with etcd's id counter."""
 
+    id_warning: str | None = (
+        "after a restore, Java clients on etcd can be given the ids of deleted or lost ledgers: if you have Java "
+        "clients, read 'With Java' in docs/etcd.md before you start them"
+    )
+
     def __init__(self, link: StoreClient, layout: LedgerLayout, ids: EtcdIds) -> None:
         super().__init__(link, layout)
         self._ids = ids

@@ -18,6 +18,7 @@ class Restores:
     """Component `restores`."""
 
     directory = "/.restore"
+    id_warning: str | None = None
 
     def __init__(self, link: StoreClient, layout: LedgerLayout) -> None:
         self._link = link

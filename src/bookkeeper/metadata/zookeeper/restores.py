@@ -17,6 +17,8 @@ from .session.client import NodeExists, NoNode, ZooKeeper
 class ZooKeeperRestores:
     """Component `restores`."""
 
+    id_warning: str | None = None
+
     def __init__(
         self,
         zk: ZooKeeper,

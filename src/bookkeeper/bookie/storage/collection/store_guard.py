@@ -179,6 +179,8 @@ class StoreGuard:
             "garbage collection is suspended because the metadata store was restored (%s); run `bookkeeper doctor`",
             hold.reason,
         )
+        if self._driver.restores.id_warning:
+            log.warning("%s", self._driver.restores.id_warning)
         orphans, unlisted, diverged = [], [], []
         ordered = sorted(local)
         for start in range(0, len(ordered), AT_ONCE):
