@@ -7,6 +7,7 @@ its own, as it outlives the loops of the tests. Without a JDK 17+ the tests that
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import socket
 import threading
@@ -17,6 +18,7 @@ from typing import Any, TypeVar
 
 from kazoo.client import KazooClient
 from kazoo.exceptions import ConnectionLoss
+from kazoo.handlers.threading import KazooTimeoutError
 
 from bookkeeper.metadata import open_driver
 from bookkeeper.metadata.zookeeper import ZooKeeperDriver
@@ -96,14 +98,25 @@ def zookeeper_driver(uri: str, **conf: Any) -> ZooKeeperDriver:
 async def expire_session(driver: ZooKeeperDriver) -> None:
     """End the driver's session at the server, as its timeout would; returns when the driver has a new one."""
     generation = driver.zk.generation
-    twin = KazooClient(hosts=driver.zk.addresses, client_id=driver.zk._kazoo.client_id, timeout=10.0)
+    session = driver.zk._kazoo.client_id
 
     def end() -> None:
-        twin.start()
-        twin.stop()
-        twin.close()
+        twin = KazooClient(hosts=driver.zk.addresses, client_id=session, timeout=10.0)
+        try:
+            twin.start(5)
+        finally:
+            twin.stop()
+            twin.close()
 
-    await asyncio.to_thread(end)
+    # The twin and the driver take the session from each other, so the twin can lose it before it has closed it.
+    for _ in range(20):
+        with contextlib.suppress(KazooTimeoutError):
+            await asyncio.to_thread(end)
+        for _ in range(500):
+            if driver.zk.generation == generation:
+                await asyncio.sleep(0.01)
+        if driver.zk.generation > generation:
+            break
     await until(lambda: driver.zk.generation > generation and driver.zk.connected, "a new session")
 
 
