@@ -84,7 +84,7 @@ async def examine(runtime: Runtime, sources: Sources, *, defaults: bool) -> Repo
         validate(config)
         warn(config)
     with report.step():
-        BookieSecurity(config)
+        BookieSecurity(config).warn(config)
     with report.step():
         await check_clients(runtime, config)
     with report.step():
