@@ -173,7 +173,8 @@ class SnapshotTransaction(Transaction):
         found = scan.found[:count]
         if tracked:
             self.scanned.add(span)
-            self.reads.update(found)
+            for key, value in found:
+                self.reads.setdefault(key, value)  # keeps the lease, which etcd 3.7 omits from keys-only ranges
         if own:
             merged: Writes = {**dict(found), **{key: self.writes[key] for key in own}}
             found = sorted((key, value) for key, value in merged.items() if value is not None)
