@@ -77,3 +77,7 @@ def test_errors(text, cause):
     report = json.loads(result.stdout)
     assert (result.exit_code, report["valid"], report["safe_for_java"]) == (1, False, False)
     assert cause in report["errors"][0]
+
+
+def test_ineffective_security_settings_are_reported():
+    assert "TLS is off" in " ".join(json.loads(check(DB + "tlsKeyStore=bookie.key", "--json").stdout)["warnings"])
