@@ -3,7 +3,10 @@ name: bookkeeper
 
 x-environment: &environment
   BK_metadataServiceUri: zk+hierarchical://zookeeper:2181/ledgers
-  BK_httpServerHost: 0.0.0.0
+  # Serve only /metrics, for the console and Prometheus. The admin API would need a token.
+  BK_httpServerEnabled: "false"
+  BK_statsProviderClass: org.apache.bookkeeper.stats.prometheus.PrometheusMetricsProvider
+  BK_prometheusStatsHttpPort: "8080"
   BK_directMemoryBudgetMb: "256"
 
 x-service: &service

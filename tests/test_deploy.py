@@ -12,7 +12,11 @@ from pathlib import Path
 import pytest
 import yaml
 
+from bookkeeper.bookie.node.identity import registration
 from bookkeeper.config import ServerConfiguration
+from bookkeeper.console.scrape import metrics_endpoint
+from bookkeeper.doctor.findings import unauthenticated_http
+from bookkeeper.doctor.picture import Picture
 from bookkeeper.runtime.ports import free_port
 from tests.support.programs import require
 from tests.support.waiting import wait_until
@@ -53,6 +57,19 @@ def test_compose_file():
         (volume,) = service["volumes"]
         assert config.advertisedAddress == volume["source"] == name
         assert all(path.startswith(volume["target"]) for path in config.ledgerDirectories + config.journalDirectories)
+
+
+def test_compose_bookies_pass_doctor_and_can_be_scraped():
+    path = DEPLOY / "bk_server.conf"
+    configs = {
+        name: ServerConfiguration.from_file(str(path), text=path.read_text(), environ=service.get("environment", {}))
+        for name, service in yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"].items()
+    }
+    bookies = {name: registration(config, name, 3181, "") for name, config in configs.items() if "bookie" in name}
+    assert unauthenticated_http(Picture(services=bookies)) is None
+    endpoints = [metrics_endpoint(configs["console"], bookies, name) for name in bookies]
+    (job,) = yaml.safe_load((DEPLOY / "monitoring/prometheus.yml").read_text())["scrape_configs"]
+    assert [f"{each.host}:{each.port}" for each in endpoints] == job["static_configs"][0]["targets"]
 
 
 def test_helm_chart(tmp_path):

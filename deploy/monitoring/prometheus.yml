@@ -10,7 +10,7 @@ rule_files:
 scrape_configs:
   - job_name: bookkeeper
     static_configs:
-      - targets: ["bookie1:8080", "bookie2:8080", "bookie3:8080"]
+      - targets: ["bookie1:8080", "bookie2:8080", "bookie3:8080", "bookie4:8080"]
     # For a secured HTTP API:
     # authorization: {credentials_file: /etc/prometheus/bookkeeper.token}
     # scheme: https
