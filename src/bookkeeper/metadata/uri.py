@@ -30,6 +30,7 @@ ETCD_EXAMPLE = "etcd://etcd1:2379;etcd2:2379/ledgers"
 PULSAR_PREFIX = "metadata-store:"
 PULSAR_ROOT = "/ledgers"
 _OTHER_PULSAR_STORES = ("etcd:", "oxia:", "rocksdb:", "memory:")
+_PULSAR_TUNING = ("batching", "numSerDesThreads")
 
 _MANAGER_OF_CLASS = {
     "org.apache.bookkeeper.meta.HierarchicalLedgerManagerFactory": "hierarchical",
@@ -112,9 +113,12 @@ def _from_pulsar(store: str, wrong: _Wrong) -> str:
     """Pulsar takes the path as a chroot, ignores `zkLedgersRootPath`, and always uses the hierarchical layout."""
     if store.lower().startswith(_OTHER_PULSAR_STORES):
         raise wrong(f"Pulsar's {store.partition(':')[0]} layout is not supported, only metadata-store:zk:HOST:PORT")
-    servers = store.removeprefix("zk:")  # ZooKeeper is also Pulsar's default
-    if not servers or servers.startswith("/") or "?" in servers or "://" in servers:
+    servers, _, query = store.removeprefix("zk:").partition("?")  # ZooKeeper is also Pulsar's default
+    if not servers or servers.startswith("/") or "://" in servers:
         raise wrong("expected metadata-store:zk:HOST:PORT[;HOST:PORT][/CHROOT]")
+    for name, _ in parse_qsl(query, keep_blank_values=True):
+        if not name.startswith(_PULSAR_TUNING):
+            raise wrong(f"Pulsar's parameter {name} is not supported; use the zk* settings, such as zkTimeout")
     return f"zk+hierarchical://{servers.rstrip('/')}{PULSAR_ROOT}"
 
 

@@ -133,6 +133,7 @@ def test_a_missing_library_is_named_with_the_command_that_installs_it(monkeypatc
     ("store", "hosts", "chroot"),
     [
         ("zk:a:2181", ("a:2181",), ""),
+        ("zk:a:2181/p?batchingMaxSizeKb=256&numSerDesThreads=4", ("a:2181",), "/p"),
         ("a:2181,b:2181/", ("a:2181", "b:2181"), ""),
         ("zk:a:2181;b:2181/pulsar/east", ("a:2181", "b:2181"), "/pulsar/east"),
         ("zk:a:2181/ledgers", ("a:2181",), "/ledgers"),
@@ -148,3 +149,8 @@ def test_a_pulsar_address_has_its_ledgers_below_the_chroot(store, hosts, chroot)
 def test_other_pulsar_addresses_are_refused(store):
     with pytest.raises(ConfigurationError, match="metadata-store:zk:HOST:PORT"):
         parse_service_uri(f"metadata-store:{store}")
+
+
+def test_a_pulsar_parameter_that_changes_behaviour_is_refused():
+    with pytest.raises(ConfigurationError, match="parameter configFilePath"):
+        parse_service_uri("metadata-store:zk:a:2181?batchingEnabled=true&configFilePath=tls.conf")
