@@ -7,6 +7,7 @@ implement, in escapes, continued lines and repeated keys, and it adds includes a
 from __future__ import annotations
 
 import codecs
+import os
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
@@ -102,10 +103,12 @@ class Properties:
 
     def _include(self, definition: Definition, directory: Path, *, optional: bool) -> None:
         name = self._expand("include", definition, [], strict=not optional)
+        if "\0" in name:
+            raise ConfigurationError(f"{definition.origin}: a file name cannot contain \\u0000")
         path = directory / re.sub("^file:(//)?", "", name)
-        if not path.exists() and Path(name).exists():
+        if _missing(path) and os.path.exists(name):  # the working directory may be inaccessible
             path = Path(name)
-        if optional and not path.is_file():
+        if optional and (_missing(path) or os.path.isdir(path)):
             return
         if len(self.included) == MAX_INCLUDES:
             raise ConfigurationError(f"{definition.origin}: more than {MAX_INCLUDES} includes; check for a cycle")
@@ -175,6 +178,15 @@ class Properties:
         self.referenced.add(name)
         text = ",".join(definition.text for definition in self.definitions[name])
         return text if whole_list else text.partition(",")[0].strip()
+
+
+def _missing(path: Path) -> bool:
+    """Whether a file is known not to exist. One that is only inaccessible may hold security settings."""
+    try:
+        os.stat(path)
+    except OSError as error:
+        return isinstance(error, FileNotFoundError | NotADirectoryError)
+    return False
 
 
 def _system_properties(environ: Mapping[str, str]) -> dict[str, str]:

@@ -26,11 +26,15 @@ def check(
 
     Changes nothing and does not contact the cluster. Exits with 1 if the bookie would not start.
     """
-    sources = Sources(conf, EXIT_ERROR)
+    loading = Report()
+    with loading.step():
+        sources = Sources(conf, EXIT_ERROR)
     if sources.empty:
-        fail("no settings: pass --conf, or set BOOKIE_CONF or variables BK_<key>", EXIT_USAGE)
+        hint = "no settings: pass --conf, or set BOOKIE_CONF or variables BK_<key>"
+        fail("; ".join([hint, *loading.warnings]), EXIT_USAGE)
     report: Report = execute(lambda runtime: examine(runtime, sources, defaults=defaults))
-    safe = not report.errors and not report.java_obstacles
+    report.warnings += loading.warnings
+    safe = report.has_data and not report.errors and not report.java_obstacles
     if as_json:
         print_json({**asdict(report), "valid": not report.errors, "safe_for_java": safe})
     else:
@@ -59,6 +63,8 @@ def _print(report: Report) -> None:
     lines = ["The bookie would not start." if report.errors else "The settings are valid."]
     if report.java_obstacles:
         lines += ["Going back to Java is NOT safe:", *(f"  - {text}" for text in report.java_obstacles)]
+    elif not report.errors and not report.has_data:
+        lines.append("Going back to Java was not checked: no data found. Check the working directory and the mounts.")
     elif not report.errors:
         lines.append("Going back to Java is safe after a clean stop.")
     console.print("\n".join(lines), soft_wrap=True)

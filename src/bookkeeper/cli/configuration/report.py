@@ -13,7 +13,7 @@ from logging.handlers import BufferingHandler
 from ...bookie.file_names import VERSION_FILE, current
 from ...bookie.node.directories import Directories
 from ...bookie.node.identity import identify
-from ...bookie.node.validate import validate, warn
+from ...bookie.node.validate import check_user, validate, warn
 from ...bookie.storage.engines import choose_engine
 from ...config import IGNORED_KEYS, ClientConfiguration, ServerConfiguration, StoreSettings, is_secret
 from ...errors import BookKeeperError, ConfigurationError
@@ -45,6 +45,7 @@ class Value:
 class Report:
     settings: dict[str, Value] = field(default_factory=dict)
     bookie_id: str | None = None
+    has_data: bool = False
     engine_on_disk: str | None = None
     engine: str | None = None
     java_engine: str | None = None
@@ -83,6 +84,8 @@ async def examine(runtime: Runtime, sources: Sources, *, defaults: bool) -> Repo
     with report.step():
         validate(config)
         warn(config)
+        check_user(config, runtime.user_name())
+        _check_ports(config)
     with report.step():
         BookieSecurity(config).warn(config)
     with report.step():
@@ -118,6 +121,18 @@ def _values(sources: Sources, config: ServerConfiguration, *, defaults: bool) ->
     return values
 
 
+def _check_ports(config: ServerConfiguration) -> None:
+    if config.httpServerEnabled:
+        key, host = "httpServerPort", config.httpServerHost
+    elif config.statsProviderClass and config.prometheusStatsHttpEnable:
+        key, host = "prometheusStatsHttpPort", config.prometheusStatsHttpAddress
+    else:
+        return
+    overlap = not config.listeningInterface or host in ("", "0.0.0.0", "::")
+    if overlap and config.bookiePort == getattr(config, key) != 0:
+        raise ConfigurationError(f"bookiePort and {key} are both {config.bookiePort}: change {key}")
+
+
 def _check_directories(runtime: Runtime, config: ServerConfiguration, report: Report) -> None:
     assert report.bookie_id is not None
     roots = Directories.of(config).all
@@ -140,7 +155,8 @@ def _check_directories(runtime: Runtime, config: ServerConfiguration, report: Re
         elif has_cookie(root):
             report.java_obstacles.append(f"{root} is used with --instances: give each instance its own file")
     unused = [root for root in roots if not has_cookie(root)]
-    if len(unused) == len(roots):
+    report.has_data = len(unused) < len(roots)
+    if not report.has_data:
         report.warnings.append("the directories hold no data: this would start as a new bookie")
     elif unused and not (config.allowStorageExpansion or config.dataIntegrityStampMissingCookies):
         raise ConfigurationError(f"no cookie in {', '.join(unused)}: check that the disk is mounted")
