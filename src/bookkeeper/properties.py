@@ -7,11 +7,11 @@ implement, in escapes, continued lines and repeated keys, and it adds includes a
 from __future__ import annotations
 
 import codecs
-import os
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from stat import S_ISDIR
 
 from .errors import ConfigurationError
 
@@ -106,9 +106,9 @@ class Properties:
         if "\0" in name:
             raise ConfigurationError(f"{definition.origin}: a file name cannot contain \\u0000")
         path = directory / re.sub("^file:(//)?", "", name)
-        if _missing(path) and os.path.exists(name):  # the working directory may be inaccessible
+        if _is_file(path) is False and _is_file(Path(name)):  # the working directory may be inaccessible
             path = Path(name)
-        if optional and (_missing(path) or os.path.isdir(path)):
+        if optional and _is_file(path) is False:
             return
         if len(self.included) == MAX_INCLUDES:
             raise ConfigurationError(f"{definition.origin}: more than {MAX_INCLUDES} includes; check for a cycle")
@@ -180,13 +180,12 @@ class Properties:
         return text if whole_list else text.partition(",")[0].strip()
 
 
-def _missing(path: Path) -> bool:
-    """Whether a file is known not to exist. One that is only inaccessible may hold security settings."""
+def _is_file(path: Path) -> bool | None:
+    """None if the path is inaccessible. Such an include must not be skipped: it may hold security settings."""
     try:
-        os.stat(path)
+        return not S_ISDIR(path.stat().st_mode)
     except OSError as error:
-        return isinstance(error, FileNotFoundError | NotADirectoryError)
-    return False
+        return False if isinstance(error, FileNotFoundError | NotADirectoryError) else None
 
 
 def _system_properties(environ: Mapping[str, str]) -> dict[str, str]:
