@@ -436,6 +436,8 @@ def _repair(picture: Picture) -> str:
         return "enable autorecovery: `bookkeeper shell autorecovery -enable`"
     if picture.auditor is None:
         return "restart the lost bookies, or run `bookkeeper autorecovery` to re-replicate their ledgers"
+    if len(picture.gone) > len(picture.writable | picture.read_only):  # the auditor suspects a partition
+        return "autorecovery waits while most bookies are down: restart them, or run `bookkeeper shell triggeraudit`"
     return "autorecovery re-replicates them after the recovery delay; `bookkeeper shell triggeraudit` starts now"
 
 

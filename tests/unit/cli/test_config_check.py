@@ -1,6 +1,7 @@
 """`bookkeeper config check`."""
 
 import json
+import os
 from pathlib import Path
 
 import pytest
@@ -64,6 +65,8 @@ def test_going_back_is_unsafe(text, obstacle):
     ("text", "cause"),
     [
         ("ledgerStorageClass=org.apache.bookkeeper.bookie.SortedLedgerStorage", "DbLedgerStorage"),
+        ("permittedStartupUsers=somebody-else", "permittedStartupUsers"),
+        ("httpServerEnabled=true\nhttpServerPort=3181", "both 3181"),
         ("bookieId=other", "other"),
         ("bookiePort=x", "line 1"),
         ("journalAlignmentSize=7", "512"),
@@ -81,3 +84,28 @@ def test_errors(text, cause):
 
 def test_ineffective_security_settings_are_reported():
     assert "TLS is off" in " ".join(json.loads(check(DB + "tlsKeyStore=bookie.key", "--json").stdout)["warnings"])
+
+
+def test_the_wrong_working_directory_is_not_declared_safe(monkeypatch):
+    monkeypatch.chdir("j")
+    result = check(DB, "--java")
+    assert (result.exit_code, check(DB).exit_code) == (1, 0)
+    assert "no data found" in result.stdout
+
+
+def test_a_misspelt_variable_is_in_the_report(monkeypatch):
+    monkeypatch.setenv("BK_jurnalDirectories", "x")
+    (warning,) = json.loads(check(DB, "--json").stdout)["warnings"]
+    assert "did you mean BK_journalDirectories" in warning
+
+
+def test_an_optional_include_with_an_inaccessible_working_directory(monkeypatch):
+    def stat(path, real=os.stat, **options):
+        if str(path) == "security.conf":
+            raise PermissionError(13, "Permission denied")
+        return real(path, **options)
+
+    Path("j/more.conf").write_text("includeoptional=security.conf")
+    monkeypatch.setattr(os, "stat", stat)
+    assert check(DB + "include=j/more.conf").exit_code == 0
+    assert "cannot read security.conf" in check(DB + "includeoptional=security.conf").stderr
