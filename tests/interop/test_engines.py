@@ -7,10 +7,12 @@ import sys
 import pytest
 
 from bookkeeper.bookie.storage.engines import DB, INTERLEAVED, SORTED, java_class
+from bookkeeper.bookie.storage.entry_log import format as fmt
 from tests.interop.support import peer
 from tests.interop.support.clients import expected
 from tests.interop.support.cluster import JAVA, OURS, SETTINGS
 from tests.interop.support.report import verifies
+from tests.support.waiting import until
 
 ENTRIES = 1100
 """More than one index page."""
@@ -104,3 +106,29 @@ async def test_conversions(new_cluster, connect, tmp_path):
         bookie.configure(settings | changes)
         await asyncio.to_thread(bookie.start, kind)
         await workload.step()
+
+
+@pytest.mark.long
+@verifies("Disk", "Java serves entry logs in the form that truncation leaves; Python restores Java's lost index files")
+async def test_truncated_logs_and_lost_index_files(new_cluster, connect, tmp_path):
+    running = new_cluster(OURS, ledgerDirectories=f"{tmp_path}/a", gcWaitTime=500)
+    workload = await Workload.start(running, connect)
+    (bookie,) = running.bookies
+    await workload.step()
+    await asyncio.to_thread(bookie.stop)
+    live, emptied = tmp_path / "a/current/0.log", tmp_path / "a/current/1.log"
+    data, unsealed = bytearray(live.read_bytes()), fmt.seal_fields(0, 0)
+    del data[fmt.parse_header(bytes(data[: fmt.HEADER_SIZE])).map_offset :]
+    data[fmt.SEAL_OFFSET : fmt.SEAL_OFFSET + len(unsealed)] = unsealed
+    live.write_bytes(data)
+    emptied.write_bytes(data[: fmt.HEADER_SIZE])
+    (tmp_path / "a/current/lastId").write_text("1\n")
+    await asyncio.to_thread(bookie.start, JAVA)
+    await workload.step()
+    await until(lambda: not emptied.exists(), "Java has scanned both logs", pause=0.1)
+    assert live.exists()
+    await asyncio.to_thread(bookie.stop)
+    for path in list((tmp_path / "a").rglob("*.idx")):
+        path.unlink()
+    await asyncio.to_thread(bookie.start, OURS)
+    await workload.step()

@@ -39,6 +39,7 @@ from .integrity.peers import OpenPeers
 from .integrity.protection import protect
 from .integrity.repair import repair
 from .integrity.status import announce_refill
+from .integrity.takeover import check_index, record_takeover
 from .journal.apply import RecordApplier
 from .journal.journals import Journals
 from .journal.replay import Damage
@@ -293,6 +294,7 @@ class Bookie:
         if emptied:
             log.info("no data from an earlier run in %s: checking all ledgers before serving", ", ".join(emptied))
             self._record_loss()
+        record_takeover(runtime.files, self._config)
         if dirty.FILES in dirty.may_be_lost(runtime.files, directories.ledger):
             worker = runtime.workers("index-rebuild")
             try:
@@ -312,6 +314,7 @@ class Bookie:
             await journal.replay(replayer.apply, damage)
         try:
             await parts.checkpointer.flush(compact=True)  # a full disk has room for the next journal then
+            await check_index(self._runtime, self._config, parts.driver, parts.storage, self.bookie_id)
         except (NoWritableLedgerDirError, OSError) as error:  # the journals have all of it still
             log.error("cannot flush after journal replay, will retry: %s", error)
             parts.state.no_space("the ledger directories are full")

@@ -36,5 +36,6 @@ protection  fence and limbo, before anything is served
 full_check  recover, copy, leave limbo
 repair      when the full check runs
 status      the record that shows a refill to operators
+takeover    the check of index files that Java wrote
 peers       what it needs of other bookies: the contract
 """

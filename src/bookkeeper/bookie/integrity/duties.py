@@ -42,3 +42,16 @@ def missing(metadata: LedgerMetadata, bookie: BookieId, held: Sequence[int], fir
     """Those of `owed` that are not among `held`, which ascends."""
     here = frozenset(held[bisect_left(held, first) : bisect_left(held, stop)])
     return [entry_id for entry_id in owed(metadata, bookie, first, stop) if entry_id not in here]
+
+
+def count(metadata: LedgerMetadata, bookie: BookieId, stop: int) -> int:
+    """How many ids below `stop` have the bookie in their write set, without visiting each."""
+    distribution = Distribution(*metadata.quorums)
+    firsts = [*metadata.ensembles, stop]
+    total = 0
+    for number, members in enumerate(metadata.ensembles.values()):
+        if bookie in members:
+            ids = range(firsts[number], min(stop, firsts[number + 1]))
+            stripes = (ids[offset :: len(members)] for offset in range(len(members)))
+            total += sum(len(each) for each in stripes if distribution.has_entry(each.start, members.index(bookie)))
+    return total

@@ -104,10 +104,19 @@ async def protect(
     return count
 
 
-def _apply(storage: LedgerStorage, ledger_id: int, password: bytes | None, protection: Protection) -> bool:
-    """Returns whether the ledger was put in limbo. A lost key is derived from the password, if the record has one."""
-    if any(protection) and not any(storage.master_key(ledger_id) or b""):
+def restore_key(storage: LedgerStorage, ledger_id: int, password: bytes | None) -> None:
+    """Create the ledger if it is unknown. A lost key is derived from the password, if the metadata has one."""
+    if not any(storage.master_key(ledger_id) or b""):
         storage.set_master_key(ledger_id, b"" if password is None else master_key(password))
+
+
+def _apply(storage: LedgerStorage, ledger_id: int, password: bytes | None, protection: Protection) -> bool:
+    """Returns whether the ledger was put in limbo."""
+    if protection.fence and not protection.limbo and not storage.ledger_exists(ledger_id):
+        for directory in storage.directories:
+            directory.locations.expect_only_fence(ledger_id)
+    if any(protection):
+        restore_key(storage, ledger_id, password)
     if protection.fence:
         storage.set_fenced(ledger_id)
     if protection.limbo:

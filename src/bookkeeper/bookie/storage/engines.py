@@ -54,7 +54,9 @@ def java_class(name: str) -> str:
 
 
 def convert_command(target: str) -> str:
-    return f"`bookkeeper shell convert-to-{'db' if target == DB else 'interleaved'}-storage`"
+    if target == DB:
+        return "`bookkeeper shell convert-to-db-storage`"
+    return "`bookkeeper shell convert-to-interleaved-storage`"
 
 
 def choose_engine(files: Files, config: ServerConfiguration) -> EngineChoice:

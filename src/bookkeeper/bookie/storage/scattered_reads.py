@@ -27,7 +27,7 @@ from .directory_jobs import OpenLog, read_cold
 from .entry_log import format as fmt
 from .entry_log.reader import read_record
 from .entry_log.writer import EntryLogWriter
-from .index.api import StorageIndex
+from .index.api import IndexDamagedError, StorageIndex
 
 ENTRIES_AT_ONCE = 16
 """Entries that one job reads: the way to the thread and back, shared by so many, is less than the read itself."""
@@ -171,7 +171,12 @@ class _Outcome(NamedTuple):
 def read_each(where: _Where, requests: Sequence[_Request]) -> _Outcome:
     """Look entries up together and read each by itself. For a worker."""
     keys = [(request.ledger_id, entry_id) for request in requests for entry_id in request.entry_ids]
-    locations = iter(where.locations.get_many(keys))
+    try:
+        locations = iter(where.locations.get_many(keys))
+    except IndexDamagedError as error:
+        if len(requests) == 1:
+            return _Outcome([[error] * len(keys)], {})
+        return _Outcome([read_each(where, [request]).found[0] for request in requests], {})  # spare other ledgers
     outcome = _Outcome([], {})
     for request in requests:
         places = list(islice(locations, len(request.entry_ids)))

@@ -97,6 +97,9 @@ class StorageIndex(ABC):
         """The approximate number of indexed entries, or None if it is unknown. Does not block."""
         return None
 
+    def expect_only_fence(self, ledger_id: int) -> None:  # noqa: B027 - optional
+        """A hint that this new ledger is closed and stored elsewhere, so Java need not see it. Does not block."""
+
     def repair(self) -> None:  # noqa: B027 - optional
         """Rebuild the parts that lookups found damaged. The entry logs must hold no unsynced record."""
 

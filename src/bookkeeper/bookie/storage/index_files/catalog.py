@@ -18,7 +18,8 @@ from ..index import ledger_data, ledgers
 CATALOG = "index-catalog"
 VERSION = 1
 
-_HEAD = Struct(">B?iqqq")  # version, damaged, page size, last entry, entries, checksum; the attributes follow
+_HEAD = Struct(">BBiqqq")  # version, flags, page size, last entry, entries, checksum; the attributes follow
+_DAMAGED, _FILELESS = 1, 2
 _UNKNOWN = -1
 _OPTIONS = {"compression": "snappy", "block_cache": 4 << 20, "write_buffer": 4 << 20}
 
@@ -43,6 +44,7 @@ class Record(NamedTuple):
     summary: Summary | None
     """None for a file that Java wrote and that has not been read yet."""
     damaged: bool = False
+    fileless: bool = False
 
 
 def find_catalog(files: Files, directories: Sequence[str]) -> str | None:
@@ -114,12 +116,14 @@ class Catalog:
     def _encode(self, record: Record) -> bytes:
         last, entries, checksum = record.summary or (_UNKNOWN, _UNKNOWN, None)
         stored = _UNKNOWN if checksum is None else checksum
-        return _HEAD.pack(VERSION, record.damaged, self._page_size, last, entries, stored) + record.attributes
+        flags = _DAMAGED * record.damaged | _FILELESS * record.fileless
+        return _HEAD.pack(VERSION, flags, self._page_size, last, entries, stored) + record.attributes
 
     def _decode(self, value: bytes) -> Record:
         if len(value) < _HEAD.size or value[0] != VERSION:
             raise CorruptStorageError(f"the index catalog has a record of an unknown format: {value[:8].hex()}")
-        _, damaged, page_size, last, entries, checksum = _HEAD.unpack_from(value)
+        _, flags, page_size, last, entries, checksum = _HEAD.unpack_from(value)
         if checksum == _UNKNOWN or page_size != self._page_size:
             checksum = None
-        return Record(value[_HEAD.size :], None if entries == _UNKNOWN else Summary(last, entries, checksum), damaged)
+        summary = None if entries == _UNKNOWN else Summary(last, entries, checksum)
+        return Record(value[_HEAD.size :], summary, bool(flags & _DAMAGED), bool(flags & _FILELESS))

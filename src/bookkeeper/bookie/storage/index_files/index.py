@@ -122,10 +122,32 @@ class FileIndex(StorageIndex):
             for entry_id, location in self.places(ledger_id, 0):
                 yield ledger_id, entry_id, location
 
+    def count(self, ledger_id: int, stop: int) -> int:
+        """The number of entries with an id below `stop`."""
+        summary = self._read(ledger_id, IndexFile.summarize, stop - 1)
+        return summary.entries if summary else 0
+
     # --- changes ---
 
+    def expect_only_fence(self, ledger_id: int) -> None:
+        self.table.fileless.add(ledger_id)
+
+    def fill_empty(self, ledger_id: int, places: Sequence[int]) -> int:
+        """Set the empty slots among alternating entry ids and locations; the last copy wins. Returns how many."""
+        filled = 0
+        for start in reversed(range(0, len(places), 2 * CHUNK)):
+            part = places[start : start + 2 * CHUNK]
+            newest = dict(zip(part[::2], part[1::2], strict=True))
+            slots = self.get_many([(ledger_id, entry_id) for entry_id in newest])
+            if empty := sorted(entry_id for entry_id, location in zip(newest, slots, strict=True) if not location):
+                self.table.allow_overwrites([ledger_id])
+                self.table.write(ledger_id, empty, [newest[entry_id] for entry_id in empty])
+                filled += len(empty)
+        return filled
+
     def growth(self, entries: int, deleted: Sequence[int], changes: Changes) -> int:
-        new_files = sum(value is not None and each not in self.table.ledgers for each, value in changes.items())
+        new = (each for each, value in changes.items() if value is not None and each not in self.table.ledgers)
+        new_files = sum(each not in self.table.fileless for each in new)
         pages = entries * fmt.SLOT + min(entries, new_files) * self.table.options.page_size
         return super().growth(0, deleted, changes) + pages + new_files * FILE_OVERHEAD
 

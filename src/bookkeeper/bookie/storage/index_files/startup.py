@@ -42,7 +42,7 @@ def load(table: FileTable, *, trust_catalog: bool) -> list[int]:
             table.set_attributes(ledger_id, state.attributes)
         if not trust_catalog:
             table.pending.add(ledger_id)
-        elif record is None or record.attributes != state.attributes:
+        elif record is None or record.fileless or record.attributes != state.attributes:
             table.mark_created(ledger_id)
         if record is not None and record.damaged:
             table.mark_damaged(ledger_id, "is incomplete")
@@ -51,6 +51,10 @@ def load(table: FileTable, *, trust_catalog: bool) -> list[int]:
         elif summary is None and size == fmt.HEADER_SIZE:
             empty.append(ledger_id)
     for ledger_id, record in records.items():
+        if record.fileless:
+            table.ledgers[ledger_id] = FileState(record.attributes, EMPTY)
+            table.fileless.add(ledger_id)
+            continue
         table.pending.add(ledger_id)
         if trust_catalog:
             table.ledgers[ledger_id] = FileState(record.attributes, record.summary)
@@ -75,7 +79,8 @@ def _from_header(record: Record | None, header: LedgerData | None) -> LedgerData
     known = LedgerData() if record is None else ledger_data.decode(record.attributes)
     if header is None:
         return replace(known, fenced=True)  # it may have been
-    return replace(header, limbo=known.limbo, rewritten=known.rewritten)
+    fenced = header.fenced or (record is not None and record.fileless and known.fenced)  # Java never saw that fence
+    return replace(header, fenced=fenced, limbo=known.limbo, rewritten=known.rewritten)
 
 
 def _find_files(files: Files, directories: Sequence[str]) -> dict[int, str]:

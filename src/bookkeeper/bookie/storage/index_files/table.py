@@ -71,6 +71,8 @@ class FileTable:
         """Ledgers that await repair. None of their slots can be trusted."""
         self.incomplete: set[int] = set()
         """Ledgers that a repair could not restore fully. Their empty slots prove nothing."""
+        self.fileless: set[int] = set()
+        """Closed ledgers of other bookies. Until one gets an entry, its fence is only in the catalog."""
         self.sync_unfinished = False
         """A `sync` has taken ledgers from `pending`, but has not made them durable yet."""
         self.damage_count = 0
@@ -91,7 +93,10 @@ class FileTable:
 
     def record(self, ledger_id: int) -> Record:
         state = self.ledgers[ledger_id]
-        return Record(state.attributes, state.summary, self._is_unsound(ledger_id))
+        return Record(state.attributes, state.summary, self._is_unsound(ledger_id), self._is_fileless(ledger_id))
+
+    def _is_fileless(self, ledger_id: int) -> bool:
+        return ledger_id in self.fileless and self.ledgers[ledger_id].directory is None
 
     def _is_unsound(self, ledger_id: int) -> bool:
         return ledger_id in self.damaged or ledger_id in self.incomplete
@@ -159,6 +164,7 @@ class FileTable:
             files.unlink(path)
             raise
         state.directory = directory
+        self.fileless.discard(ledger_id)
         self.mark_created(ledger_id)
         return file
 
@@ -247,7 +253,7 @@ class FileTable:
     def clear(self, ledger_ids: Collection[int]) -> None:
         """Drop all entries of these ledgers, but keep their headers: a fence must survive a crash at any point."""
         stored = {ledger_id: self.catalog.get(ledger_id) for ledger_id in ledger_ids}
-        self.catalog.write({ledger_id: Record(old.attributes, EMPTY) for ledger_id, old in stored.items() if old})
+        self.catalog.write({i: old._replace(summary=EMPTY, damaged=False) for i, old in stored.items() if old})
         for ledger_id in ledger_ids:
             with self.lock(ledger_id):
                 if (file := self._open_raw(ledger_id)) is not None:
@@ -267,6 +273,7 @@ class FileTable:
                     self.runtime.files.unlink(self.path(ledger_id))
                     self._unsynced_directories.add(self.path(ledger_id).rpartition("/")[0])
                 del self.ledgers[ledger_id]
+                self.fileless.discard(ledger_id)
                 self.pending.add(ledger_id)
                 self._forget(ledger_id)
 
@@ -309,7 +316,7 @@ class FileTable:
         if state is None:
             return None
         with self.lock(ledger_id):
-            if state.unsynced:
+            if state.unsynced and not self._is_fileless(ledger_id):
                 with self._open_raw(ledger_id) or self._create(ledger_id) as file:
                     if state.header_stale:
                         self._write_header(state, file)

@@ -64,6 +64,7 @@ def _convert(conf: Path | None, target: str, as_json: bool) -> None:
         return
     if converted:
         print(f"Converted {counted(ledgers, 'ledger')} with {entries_text(entries)}")
+        print("Entries that are only in the journal are not counted; the next start replays them")
     print(f"The directories are ready for ledgerStorageClass={java_class(target)}")
     print("Put that line in the bookie's settings before you start it")
 
