@@ -223,3 +223,9 @@ async def test_a_cluster_is_seen_as_it_is(tmp_path: Path) -> None:
         assert not names & {"unreadable", "last-copy", "under-replicated", "silent-bookies", "not-initialised"}
         await written.close()
     await cluster.close()
+
+
+def test_repair_is_not_promised_while_most_bookies_are_down() -> None:
+    picture = replace(SOUND, writable=frozenset({A}), ledgers=Ledgers())
+    sort_in(picture.ledgers, 7, ledger({0: (A, B, C)}, 3, 2, 5), picture.writable)
+    assert "autorecovery waits" in str(examine(picture))
