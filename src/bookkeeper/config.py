@@ -140,6 +140,9 @@ class Settings(BaseModel):
             for key in properties.definitions
             if key not in given
         }
+        for key in filter(is_secret, sorted(known & values.keys())):  # any other ${ may be part of a password
+            if unset := re.search(r"\$\{(env|sys):[\w.-]+\}", values[key]):
+                raise ConfigurationError(f"{properties.origin(key)}: {key}: {unset[0]} is not defined; set it")
         for key in [key for key in values if key not in known]:
             value = values.pop(key)
             if not quiet and key not in properties.referenced:
