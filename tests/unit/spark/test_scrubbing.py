@@ -195,7 +195,7 @@ def test_places_that_are_no_state(tmp_path: Path) -> None:
     for place, why in (
         (tmp_path, "holds other files"),
         (tmp_path / "file", "is a file"),
-        ("gopher://x/y", "cannot open the location"),
+        ("gopher://x/y", "unsupported location"),
     ):
         with pytest.raises(BookKeeperError, match=why):
             State(str(place))
