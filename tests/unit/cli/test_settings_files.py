@@ -14,6 +14,7 @@ from bookkeeper.cli.java_arguments import translate
 from bookkeeper.cli.logs import JsonFormatter, TextFormatter
 from bookkeeper.cli.settings import Sources
 from bookkeeper.config import parse_properties
+from bookkeeper.errors import ConfigurationError
 from bookkeeper.properties import escape
 from tests.support.settings_files import ENVIRONMENT, FORMS, write
 
@@ -161,3 +162,9 @@ def test_log_records_cannot_be_forged():
     assert line.isprintable()
     assert json.loads(line).items() >= {"message": f"stream {name}", "exception": "OSError: disk"}.items()
     assert TextFormatter().format(record).endswith("stream a\n    2026 ERROR \\x1b[2J\n    OSError: disk")
+
+
+def test_an_undefined_variable_does_not_become_a_password(tmp_path):
+    (tmp_path / "secret.conf").write_text("zkAuth=digest:user:${env:UNSET_PASSWORD}")
+    with pytest.raises(ConfigurationError, match=r"line 1: zkAuth: .*UNSET_PASSWORD. is not defined"):
+        Sources(tmp_path / "secret.conf").resolve()
