@@ -1,5 +1,6 @@
 """Index files: Java's format, bounded caches, and the detection and repair of damage."""
 
+import asyncio
 import errno
 import os
 import random
@@ -299,3 +300,11 @@ async def test_background_work_waits_for_the_repair(tmp_path, index_file):
     async with opened(tmp_path, **SMALL) as storage:
         assert await storage.has_entries(7)
         assert list(await storage.held_entries(7)) == STRIPED
+
+
+async def test_a_damaged_file_does_not_fail_concurrent_reads_of_other_ledgers(tmp_path, index_file):
+    patch(index_file, slot(20), bytes(8))
+    async with opened(tmp_path, **SMALL) as storage:
+        bad, good = await asyncio.gather(storage.read_entry(7, 20), storage.read_entry(8, 3), return_exceptions=True)
+        assert isinstance(bad, IndexDamagedError)
+        assert good == entry(8, 3)
