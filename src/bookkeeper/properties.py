@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
+from stat import S_ISDIR
 
 from .errors import ConfigurationError
 
@@ -102,10 +103,12 @@ class Properties:
 
     def _include(self, definition: Definition, directory: Path, *, optional: bool) -> None:
         name = self._expand("include", definition, [], strict=not optional)
+        if "\0" in name:
+            raise ConfigurationError(f"{definition.origin}: a file name cannot contain \\u0000")
         path = directory / re.sub("^file:(//)?", "", name)
-        if not path.exists() and Path(name).exists():
+        if _is_file(path) is False and _is_file(Path(name)):  # the working directory may be inaccessible
             path = Path(name)
-        if optional and not path.is_file():
+        if optional and _is_file(path) is False:
             return
         if len(self.included) == MAX_INCLUDES:
             raise ConfigurationError(f"{definition.origin}: more than {MAX_INCLUDES} includes; check for a cycle")
@@ -175,6 +178,14 @@ class Properties:
         self.referenced.add(name)
         text = ",".join(definition.text for definition in self.definitions[name])
         return text if whole_list else text.partition(",")[0].strip()
+
+
+def _is_file(path: Path) -> bool | None:
+    """None if the path is inaccessible. Such an include must not be skipped: it may hold security settings."""
+    try:
+        return not S_ISDIR(path.stat().st_mode)
+    except OSError as error:
+        return False if isinstance(error, FileNotFoundError | NotADirectoryError) else None
 
 
 def _system_properties(environ: Mapping[str, str]) -> dict[str, str]:

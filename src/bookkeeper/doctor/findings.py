@@ -73,6 +73,8 @@ def restored(picture: Picture) -> Finding | None:
         advice = "start all bookies, then run `bookkeeper doctor` again"
     else:
         advice = "every ledger on the bookies has metadata; run `bookkeeper metadata resume-gc`"
+    if status.id_warning:
+        advice += f". Note that {status.id_warning}"
     severity = Severity.DANGER if at_risk else Severity.WARNING
     return Finding("metadata-restored", severity, "; ".join([what, *status.risks()]), advice)
 
@@ -434,6 +436,8 @@ def _repair(picture: Picture) -> str:
         return "enable autorecovery: `bookkeeper shell autorecovery -enable`"
     if picture.auditor is None:
         return "restart the lost bookies, or run `bookkeeper autorecovery` to re-replicate their ledgers"
+    if len(picture.gone) > len(picture.writable | picture.read_only):  # the auditor suspects a partition
+        return "autorecovery waits while most bookies are down: restart them, or run `bookkeeper shell triggeraudit`"
     return "autorecovery re-replicates them after the recovery delay; `bookkeeper shell triggeraudit` starts now"
 
 
