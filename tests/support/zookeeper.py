@@ -7,7 +7,6 @@ its own, as it outlives the loops of the tests. Without a JDK 17+ the tests that
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import itertools
 import socket
 import threading
@@ -15,10 +14,10 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeVar
+from unittest import mock
 
 from kazoo.client import KazooClient
 from kazoo.exceptions import ConnectionLoss
-from kazoo.handlers.threading import KazooTimeoutError
 
 from bookkeeper.metadata import open_driver
 from bookkeeper.metadata.zookeeper import ZooKeeperDriver
@@ -98,25 +97,25 @@ def zookeeper_driver(uri: str, **conf: Any) -> ZooKeeperDriver:
 async def expire_session(driver: ZooKeeperDriver) -> None:
     """End the driver's session at the server, as its timeout would; returns when the driver has a new one."""
     generation = driver.zk.generation
-    session = driver.zk._kazoo.client_id
+    twin = KazooClient(hosts=driver.zk.addresses, client_id=driver.zk._kazoo.client_id, timeout=10.0)
 
     def end() -> None:
-        twin = KazooClient(hosts=driver.zk.addresses, client_id=session, timeout=10.0)
-        try:
-            twin.start(5)
-        finally:
-            twin.stop()
-            twin.close()
+        twin.start(60)
+        twin.stop()
+        twin.close()
 
-    # The twin and the driver take the session from each other, so the twin can lose it before it has closed it.
-    for _ in range(20):
-        with contextlib.suppress(KazooTimeoutError):
+    def connect_later(*args, **kwargs):
+        ended.wait()
+        return connect(*args, **kwargs)
+
+    # Hold back the driver, which would otherwise reconnect and take its session from the twin.
+    handler, ended = driver.zk._handler, threading.Event()
+    connect = handler.create_connection
+    with mock.patch.object(handler, "create_connection", connect_later):
+        try:
             await asyncio.to_thread(end)
-        for _ in range(500):
-            if driver.zk.generation == generation:
-                await asyncio.sleep(0.01)
-        if driver.zk.generation > generation:
-            break
+        finally:
+            ended.set()
     await until(lambda: driver.zk.generation > generation and driver.zk.connected, "a new session")
 
 
