@@ -21,7 +21,9 @@ PARALLEL = $(BIN)/pytest -n $(WORKERS) --dist loadfile --no-loadscope-reorder $(
 # pytest itself runs uncompiled, so that tests can patch internals; the programs that it starts run compiled.
 # With this prefix, pytest runs compiled too.
 COMPILED := BOOKKEEPER_COMPILED=$(or $(BOOKKEEPER_COMPILED),auto)
-BOTH_BUILDS := tests/unit/protocol tests/fuzz/test_protocol.py tests/fuzz/test_codec.py
+BOTH_BUILDS := tests/unit/protocol tests/fuzz/test_protocol.py tests/fuzz/test_codec.py \
+  $(patsubst %,tests/unit/client/test_%.py,sender connections rows streams batch_reads appends) \
+  tests/unit/bookie/test_server_adds.py
 KILL_TESTS := tests/integration/test_kills.py tests/integration/test_stream_kills.py
 
 # The tests start hundreds of Python processes, which would each compile their modules again.
