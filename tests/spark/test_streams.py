@@ -682,3 +682,25 @@ def ended(spark: SparkSession) -> Iterator[None]:
     yield
     for query in spark.streams.active:
         query.stop()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["replayed", "replayed_in_function"])
+def test_a_replay_with_random_values_does_not_stop_a_query(spark, streams, tmp_path, name):
+    (tmp_path / "in").mkdir()
+    (tmp_path / "in/a").write_text("a\nb\n")
+    options = {"uri": streams.where, "stream": name}
+
+    def write(rows, epoch):
+        rows.write.format("bookkeeper").save(mode="append", sinkId=name, epoch=epoch, **options)
+
+    spark.conf.set("spark.sql.streaming.checkpointLocation", str(tmp_path))
+    try:
+        for _ in range(2):
+            query = spark.readStream.text(str(tmp_path / "in")).selectExpr("uuid() value").writeStream.queryName(name)
+            query = query.format("bookkeeper").options(**options) if name == "replayed" else query.foreachBatch(write)
+            query.trigger(availableNow=True).start().awaitTermination()
+            shutil.rmtree(tmp_path / name / "commits")
+    finally:
+        spark.conf.unset("spark.sql.streaming.checkpointLocation")
+    assert len(streams.payloads(name)) == 2

@@ -1,6 +1,8 @@
 """Runs the Spark sink's tasks and commit on a namespace, without Spark."""
 
 import uuid
+from dataclasses import replace
+from types import SimpleNamespace
 
 import pyarrow as pa
 from pyspark.sql.pandas.types import from_arrow_schema
@@ -11,20 +13,21 @@ from bookkeeper.spark.writing.sink_options import Delivery, SinkOptions
 from bookkeeper.spark.writing.tasks import UNCOUNTED, Batch
 
 
-async def write(namespace, *partitions, query=None, overwrite=False, **given):
+async def write(namespace, *partitions, query=None, overwrite=False, properties=(), **given):
     """Write one batch, by default to stream `a`. Each partition is a dictionary of columns."""
     texts = {name: str(value) for name, value in given.items() if value is not None}
     options = SinkOptions.parse({"uri": "unused", "stream": "a", **texts}, streaming=False)
     counted = options.epoch is not None
     batch = Batch(options.sink_id or UNCOUNTED, options.epoch or 0, uuid.uuid4().hex, query, counted, options.reset)
     messages = []
+    origin = writers._origin(options, SimpleNamespace(getLocalProperty=dict(properties).get))
     for number, rows in enumerate(map(pa.record_batch, partitions)):
         layout = writers.plan(options, from_arrow_schema(rows.schema), overwrite)
         task = writers._task(namespace, options, batch)
         await task.begin()
         try:
             await task.add(rows_of(rows, layout, options.stream))
-            messages.append(await task.finish(number))
+            messages.append(replace(await task.finish(number), origin=origin))
         finally:
             await task.abort()
     if options.delivery is Delivery.EXACTLY_ONCE:

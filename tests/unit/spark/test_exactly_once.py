@@ -56,6 +56,33 @@ async def test_a_known_input_decides_for_the_same_streams(namespace, query):
     assert await letters(namespace) == "a"
 
 
+def started(run, query="q", batch="0"):
+    return {"sql.streaming.queryId": query, "streaming.sql.batchId": batch, "spark.jobGroup.id": run}
+
+
+@pytest.mark.parametrize("query", [None, "q"])
+async def test_a_restarted_query_may_replay_other_values(namespace, query, caplog):
+    await send(namespace, "ab", query=query, properties=started("1"))
+    await send(namespace, "x", "y", query=query, properties=started("2"))
+    assert "as many rows but other values" in caplog.text
+    for rows, properties, strict in [
+        ("xyz", started("2"), None),
+        ("xy", started("1"), None),
+        ("xy", started("2", query="other"), None),
+        ("xy", started("2", batch="1"), None),
+        ("xy", started("2"), "true"),
+    ]:
+        with pytest.raises(EpochConflictError, match="its rows were different"):
+            await send(namespace, rows, query=query, properties=properties, strictReplay=strict)
+    assert await letters(namespace) == "ab"
+
+
+async def test_equal_counts_do_not_override_a_known_input(namespace):
+    await send(namespace, "a", query="q", fingerprint="one", properties=started("1"))
+    with pytest.raises(EpochConflictError, match="its input was different"):
+        await send(namespace, "b", query="q", fingerprint="two", properties=started("2"))
+
+
 async def test_publish_segments_refuses_an_epoch_for_another_stream(namespace):
     await send(namespace, "a")
     staging = await namespace.stage("job", 0)
@@ -99,13 +126,17 @@ async def test_markers_without_a_digest_are_compared_with_the_stream(namespace, 
     await send(namespace, "b", "a", query="q", fingerprint=given)
     with pytest.raises(EpochConflictError, match="its rows were different"):
         await send(namespace, "ac", query="q", fingerprint=given)
+    await send(namespace, "xy", query="q", fingerprint=given, properties=started("2"))
+    with pytest.raises(EpochConflictError, match="its rows were different"):
+        await send(namespace, "abc", query="q", fingerprint=given, properties=started("2"))
     await send(namespace, "c", query="q", epoch=1)
     assert await letters(namespace) == "abc"
 
 
 @pytest.mark.parametrize("name", ["9", "9.compact"])
 def test_the_fingerprint_of_a_file_source_covers_its_files(tmp_path, name):
-    (tmp_path / "offsets").mkdir()
+    tmp_path /= "run 12:00"
+    (tmp_path / "offsets").mkdir(parents=True)
     (tmp_path / "sources/1").mkdir(parents=True)
     (tmp_path / "offsets/3").write_text('v1\n{}\n-\n{"logOffset":9}')
     found = [read_fingerprint(str(tmp_path), 3)]

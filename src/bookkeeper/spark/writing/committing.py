@@ -154,9 +154,13 @@ async def _key(
 ) -> PublishKey:
     """Return the marker's own key for a replay, else a new one. Raises `EpochConflictError`."""
     sums: Counter[str] = Counter()
+    counts: Counter[str] = Counter()
+    origin = None
     for message in filter(None, messages):
         sums.update(message.sums)
-    identity = Identity(fingerprint, sums, explicit=fingerprint is not None and batch.query is None)
+        counts.update(message.counts)
+        origin = message.origin
+    identity = Identity(fingerprint, sums, fingerprint is not None and batch.query is None, counts, origin)
     key = PublishKey(batch.sink, batch.epoch, str(identity), batch.query)
     marker = await namespace.last_published(batch.sink)
     if marker is not None and marker.state is State.PUBLISHING:

@@ -35,11 +35,14 @@ def read_fingerprint(checkpoint: str | None, batch: int) -> str | None:
     if checkpoint is None:
         return None
     import pyarrow as pa
-    from pyarrow import fs
+
+    from ...streams.archive.location import Location, LocationError
 
     try:
-        files, root = fs.FileSystem.from_uri(checkpoint) if ":" in checkpoint else (fs.LocalFileSystem(), checkpoint)
-        root = root.rstrip("/")
+        location = Location.parse(checkpoint)
+        if location.scheme == "s3a":
+            return None  # this process lacks the session's endpoint and credentials
+        files, root = location.open()
         with files.open_input_stream(f"{root}/offsets/{batch}") as stream:
             offsets = stream.read()
         found = fingerprint_of(offsets)
@@ -51,6 +54,6 @@ def read_fingerprint(checkpoint: str | None, batch: int) -> str | None:
                 ) as listed:
                     found += "+" + hashlib.file_digest(listed, "sha256").hexdigest()[:32]
         return found
-    except (OSError, pa.ArrowException, ValueError) as error:
+    except (OSError, pa.ArrowException, ValueError, LocationError) as error:
         log.info("batch %d is identified by its rows, because its checkpoint cannot be read: %s", batch, error)
         return None

@@ -3,16 +3,22 @@
 The marker's fingerprint is `INPUT rows=DIGEST`. If both batches have a known input, that decides, so a query may
 compute random values or times. Otherwise the digest of the rows decides. For a marker without a digest, it is computed
 from the published segments. In all cases the streams must be the same ones.
+
+A restarted query may repeat a micro-batch with other random values while its input is unknown, as in `foreachBatch`.
+For this case ` counts=DIGEST run=DIGEST` follows. A restored checkpoint makes the batch start at the same offsets, so
+any further input normally shows in the number of rows.
 """
 
 from __future__ import annotations
 
 import hashlib
+import logging
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from typing import NamedTuple
 
 import google_crc32c
 import numpy as np
@@ -22,7 +28,21 @@ from ...streams.errors import TruncatedError
 from ...streams.namespace import Namespace
 from ...streams.publishing.marker import Marker, State
 
-_STORED = re.compile(r"(?P<input>.*?)(?: rows=(?P<rows>[0-9a-f]{32}))?(?: reset=\w+)?", re.DOTALL)
+log = logging.getLogger(__name__)
+
+_STORED = re.compile(
+    r"(?P<input>.*?)(?: rows=(?P<rows>[0-9a-f]{32})(?: counts=(?P<counts>\w+) run=(?P<run>\w+))?)?(?: reset=\w+)?",
+    re.DOTALL,
+)
+
+
+class MicroBatch(NamedTuple):
+    """The batch of a streaming query that a write belongs to, also within `foreachBatch`."""
+
+    query: str
+    number: str
+    run: str
+    """Changes with every start of the query."""
 
 
 def row_sum(payloads: Iterable[bytes], txids: Sequence[int | None] | None = None) -> int:
@@ -37,7 +57,10 @@ def row_sum(payloads: Iterable[bytes], txids: Sequence[int | None] | None = None
 
 
 def _digest(sums: Mapping[str, int]) -> str:
-    text = "\n".join(f"{name} {total % (1 << 64)}" for name, total in sorted(sums.items()))
+    return _hash("\n".join(f"{name} {total % (1 << 64)}" for name, total in sorted(sums.items())))
+
+
+def _hash(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:32]
 
 
@@ -50,9 +73,19 @@ class Identity:
     """The `row_sum` of each stream."""
     explicit: bool = False
     """The input is the user's `fingerprint` option, which is stored as it is."""
+    counts: Mapping[str, int] = field(default_factory=dict)
+    """The number of rows of each stream."""
+    origin: MicroBatch | None = None
 
     def __str__(self) -> str:
-        return (self.input or "") + ("" if self.explicit else f" rows={_digest(self.sums)}")
+        if self.explicit:
+            return self.input or ""
+        counts = f" counts={self.counted()} run={_hash(self.origin.run)}" if self.origin else ""
+        return f"{self.input or ''} rows={_digest(self.sums)}{counts}"
+
+    def counted(self) -> str:
+        assert self.origin is not None
+        return _hash(f"{self.origin.query} {self.origin.number} {_digest(self.counts)}")
 
 
 async def difference(namespace: Namespace, marker: Marker, batch: Identity) -> str | None:
@@ -70,12 +103,26 @@ async def difference(namespace: Namespace, marker: Marker, batch: Identity) -> s
             return None
         if stored["rows"] or batch.explicit or stored["input"] != batch.input.partition("+")[0]:
             return "its input was different"
+    origin = batch.origin
     if stored["rows"]:
-        return None if stored["rows"] == _digest(batch.sums) else "its rows were different"
-    try:
-        return None if _digest(batch.sums) in await _published_digests(namespace, marker) else "its rows were different"
-    except TruncatedError:
-        return "its rows were truncated and cannot be compared"
+        digests = [stored["rows"]]
+        repeated = origin is not None and stored["counts"] == batch.counted() and stored["run"] != _hash(origin.run)
+    else:
+        try:
+            digests, counts = await _published(namespace, marker)
+        except TruncatedError:
+            return "its rows were truncated and cannot be compared"
+        repeated = origin is not None and marker.query == origin.query and counts == batch.counts
+    if _digest(batch.sums) in digests:
+        return None
+    if not repeated:
+        return "its rows were different"
+    log.warning(
+        "the restarted query repeats epoch %d with as many rows but other values, and its input is unknown: keeping "
+        "the published rows. strictReplay=true refuses such a batch",
+        marker.epoch,
+    )
+    return None
 
 
 async def _still_exists(namespace: Namespace, marker: Marker, name: str) -> bool:
@@ -86,14 +133,16 @@ async def _still_exists(namespace: Namespace, marker: Marker, name: str) -> bool
     return marker.parts > 0 or all(each.completed_ms == marker.time for each in segments if each.number == last)
 
 
-async def _published_digests(namespace: Namespace, marker: Marker) -> tuple[str, str]:
-    """Without and with transaction ids: a marker does not record whether the rows had their own."""
+async def _published(namespace: Namespace, marker: Marker) -> tuple[list[str], Mapping[str, int]]:
+    """The digests without and with transaction ids, as the rows may have had their own, and the row counts."""
+    counts: Counter[str] = Counter()
     plain: Counter[str] = Counter()
     stamped: Counter[str] = Counter()
     for name, (first, last) in marker.streams.items():
         opening = namespace.open_reader(name, DLSN(first, 0, 0), until=DLSN(last + 1, 0, 0), tail=False)
         async with opening as reader, aclosing(reader.batches()) as batches:
             async for batch in batches:
+                counts[name] += len(batch.stored.payloads)
                 plain[name] += row_sum(batch.stored.payloads)
                 stamped[name] += row_sum(batch.stored.payloads, batch.stored.txids)
-    return _digest(plain), _digest(stamped)
+    return [_digest(plain), _digest(stamped)], counts

@@ -47,10 +47,20 @@ NAMES = {
         "omitColumns",
         "fingerprint",
         "skipEpoch",
+        "strictReplay",
         *ROLES,
     )
 }
-OF_EXACTLY_ONCE = ("sinkId", "epoch", "sinkIdReset", "fingerprint", "skipEpoch", "mergeTargetBytes", "mergeMaxBytes")
+OF_EXACTLY_ONCE = (
+    "sinkId",
+    "epoch",
+    "sinkIdReset",
+    "fingerprint",
+    "skipEpoch",
+    "strictReplay",
+    "mergeTargetBytes",
+    "mergeMaxBytes",
+)
 """Options without a meaning where tasks append."""
 
 PAYLOADS = ("payload", "value")
@@ -118,6 +128,8 @@ class SinkOptions:
     """The user's identifier of a batch write's input."""
     skip_epoch: int | None = None
     """An epoch that the user declares to be a replay, whatever its rows."""
+    strict_replay: bool = False
+    """Whether a replay with an unknown input must have the same rows, even after the restart of a query."""
 
     @classmethod
     def parse(cls, options: Mapping[str, str], *, streaming: bool) -> SinkOptions:
@@ -151,6 +163,7 @@ class SinkOptions:
             tuple(name.strip() for name in given.get("omitcolumns", "").split(",") if name.strip()),
             given.get("fingerprint") or None,
             number(given, "skipEpoch", None, least=0),
+            flag(given, "strictReplay", False),
         )
         made.configuration()
         return made

@@ -38,7 +38,7 @@ from ...streams.rows.types import DataType
 from ..errors import OptionError
 from .bodies import are_worth_it, bodies
 from .framing import Framing, Given
-from .replay import row_sum
+from .replay import MicroBatch, row_sum
 from .shapes import Column
 
 log = logging.getLogger(__name__)
@@ -91,6 +91,9 @@ class Written:
     """For a counted batch, the `row_sum` of each stream."""
     types: Mapping[str, DataType | None] = field(default_factory=dict)
     """The row type of each stream; None for untyped records."""
+    counts: Mapping[str, int] = field(default_factory=dict)
+    """For a counted batch, the number of rows of each stream."""
+    origin: MicroBatch | None = None
 
 
 def is_published(marker: Marker | None, batch: Batch) -> bool:
@@ -160,6 +163,7 @@ class TaskWriter:
         self._open: dict[str, StagedSegment] = {}
         self._rows = 0
         self._sums: Counter[str] = Counter()
+        self._counts: Counter[str] = Counter()
         self.skips = False
         """Whether the batch is published already: its rows are not written then."""
 
@@ -181,6 +185,7 @@ class TaskWriter:
             payloads, txids = await self._framing.records(stream, records)
             if payloads and self._batch.counted:
                 self._sums[stream_name(stream)] += row_sum(payloads, txids)
+                self._counts[stream_name(stream)] += len(payloads)
             if payloads and not self.skips:
                 await self._append(stream, payloads, txids)
 
@@ -189,9 +194,9 @@ class TaskWriter:
         drafts = [(name, (await segment.finish()).to_json()) for name, segment in self._open.items()]
         await self._tasks.close()
         path = self._staging.path if self._staging is not None else None
-        keyed = sorted(self._framing.made)
+        keyed, types = sorted(self._framing.made), self._framing.types
         return Written(
-            self._batch, partition, path, drafts, self._rows, keyed, self.skips, self._sums, self._framing.types
+            self._batch, partition, path, drafts, self._rows, keyed, self.skips, self._sums, types, self._counts
         )
 
     async def abort(self) -> None:

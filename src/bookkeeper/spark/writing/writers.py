@@ -11,6 +11,7 @@ import logging
 import uuid
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
+from dataclasses import replace
 
 import pyarrow as pa
 from pyspark import TaskContext
@@ -26,6 +27,7 @@ from ..typed import stored_type
 from .appending import TaskAppender
 from .committing import commit, end_runs
 from .fingerprint import read_fingerprint
+from .replay import MicroBatch
 from .shapes import rows_of
 from .sink_options import Delivery, Layout, SinkOptions, is_typed, layout, typed_layout
 from .tasks import UNCOUNTED, Batch, TaskWriter, Written
@@ -71,6 +73,13 @@ def _task(namespace: Namespace, options: SinkOptions, batch: Batch) -> TaskWrite
     )
 
 
+def _origin(options: SinkOptions, context: TaskContext) -> MicroBatch | None:
+    """Spark uses a query's run id as the job group."""
+    keys = "sql.streaming.queryId", "streaming.sql.batchId", "spark.jobGroup.id"
+    query, number, run = map(context.getLocalProperty, keys)
+    return MicroBatch(query, number, run) if query and number and run and not options.strict_replay else None
+
+
 def _write(options: SinkOptions, columns: Layout, batch: Batch, rows: Iterator[pa.RecordBatch]) -> TaskMessage:
     """One task."""
     context = TaskContext.get()
@@ -81,7 +90,8 @@ def _write(options: SinkOptions, columns: Layout, batch: Batch, rows: Iterator[p
         try:
             for some in rows:
                 connected.run(writer.add(rows_of(some, columns, options.stream)))
-            return TaskMessage(connected.run(writer.finish(context.partitionId())))
+            written = connected.run(writer.finish(context.partitionId()))
+            return TaskMessage(replace(written, origin=_origin(options, context)))
         except BaseException:
             try:
                 connected.run(writer.abort())
