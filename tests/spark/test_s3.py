@@ -66,6 +66,21 @@ def test_ingest_offload_read_and_export_a_stream(spark, streams, s3):
     assert pq.read_table(f"{BUCKET}/copy", filesystem=s3)["payload"].to_pylist() == [b"1", b"2"]
 
 
+@pytest.mark.long
+def test_a_read_starts_and_ends_at_times_in_the_archive(spark, streams, s3):
+    async def write(namespace):
+        for first in 10, 20, 30:
+            async with namespace.open_writer("timed", create=True) as writer:
+                for txid in range(first, first + 3):
+                    await writer.append(b"x", txid=txid)
+
+    streams.do(write)
+    bookkeeper.spark.offload(spark, streams.where, f"s3a://{BUCKET}/t", stream="timed", delete=True, apply=True)
+    reader = spark.read.format("bookkeeper").options(uri=streams.where, stream="timed")
+    for first, stop, expected in (11, 22, [11, 12, 20, 21]), (15, 21, [20]):
+        assert [row.txid for row in reader.load(startingTimestamp=first, endingTimestamp=stop).collect()] == expected
+
+
 def test_wrong_credentials_are_refused_during_planning(spark, streams, s3):
     streams.append("kept", [b"1"])
     key = f"fs.s3a.bucket.{BUCKET}.secret.key"

@@ -23,6 +23,9 @@ class ArchivedRange:
     """Of payload; an estimate."""
     sums: str | None = None
     """The checksums that the file's footer must have."""
+    first_txid: int | None = None
+    stop_txid: int | None = None
+    """Bounds that the planner has left to the task. The stop is exclusive."""
 
     def parts(self, wanted: int) -> list[ArchivedRange]:
         """The same in pieces of about so many bytes."""

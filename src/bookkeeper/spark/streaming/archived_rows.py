@@ -50,16 +50,18 @@ class ArchiveReader:
     def _of(self, piece: ArchivedRange) -> Iterator[pa.RecordBatch]:
         with open_copy(piece.uri, piece.rows, piece.sums, setting) as parquet:
             groups = row_groups(parquet.metadata, piece.first, piece.last)
-            for batch in parquet.iter_batches(self._max_rows, row_groups=groups, columns=self._wanted()):
+            for batch in parquet.iter_batches(self._max_rows, row_groups=groups, columns=self._wanted(piece)):
                 rows = batch.filter(_within(batch, piece))
                 if rows.num_rows:
                     yield pa.RecordBatch.from_arrays(
                         [self._column(rows, name) for name in self._columns], schema=self.schema
                     )
 
-    def _wanted(self) -> list[str]:
+    def _wanted(self, piece: ArchivedRange) -> list[str]:
         """Of the file."""
         wanted = {"entry_id": None, "slot": None}
+        if piece.first_txid is not None or piece.stop_txid is not None:
+            wanted["txid"] = None
         for name in self._columns:
             wanted.update(dict.fromkeys(_MADE[name][0] if name in _MADE else (self._renamed.get(name, name),)))
         return list(wanted)
@@ -77,6 +79,9 @@ def _within(batch: pa.RecordBatch, piece: ArchivedRange) -> pa.Array:
         pc.greater(entry, piece.first),
         pc.and_(pc.equal(entry, piece.first), pc.greater_equal(slot, piece.first_slot)),
     )
+    for txid, compare in (piece.first_txid, pc.greater_equal), (piece.stop_txid, pc.less):
+        if txid is not None:
+            begun = pc.and_(begun, compare(batch.column("txid"), txid))
     if piece.stop_slot is None:
         return pc.and_(begun, pc.less_equal(entry, piece.last))
     ended = pc.and_(pc.equal(entry, piece.last), pc.less(slot, piece.stop_slot))

@@ -22,7 +22,7 @@ from ..bounds import ALL
 from ..errors import OptionError
 from ..planning import EntryRange, Snapshot, counted, cut, into_partitions
 from .admission import UNLIMITED, admit, waiting
-from .looking import Seen, Sight
+from .looking import Deferred, Seen, Sight
 from .offsets import STREAMS, Offset
 from .record_limit import limit_records
 from .spans import Log, Place, Reach, between, latest, resume, was_recreated
@@ -96,7 +96,7 @@ class Follower:
         """Where a new query starts. Raises `StreamNotFoundError`, `NoSuchLedgerOnMetadataError`."""
         return Offset(self._options.kind, await self.places(self._options.starting), first=True)
 
-    async def places(self, wanted: Starting) -> dict[str, Place]:
+    async def places(self, wanted: Starting, deferred: Deferred | None = None) -> dict[str, Place]:
         """What the options say, as places.
 
         Raises `OptionError` for a time that no record is as late as, `StreamNotFoundError`,
@@ -108,7 +108,7 @@ class Follower:
         found: dict[str, Place] = {}
         for name in await self._names():
             try:
-                found[name] = await self._place(name, wanted)
+                found[name] = await self._place(name, wanted, deferred)
             except StreamNotFoundError:
                 if self._options.pattern is None:
                     raise  # else it was deleted after it was listed
@@ -122,11 +122,11 @@ class Follower:
         check_count(names)
         return names
 
-    async def _place(self, name: str, wanted: Starting) -> Place:
+    async def _place(self, name: str, wanted: Starting, deferred: Deferred | None = None) -> Place:
         begin = wanted.of(name)
         if isinstance(begin, AtSequenceId):
             begin = await self._sight.find_sequence_id(name, begin.number)
-        position = await self._sight.find(name, begin.txid) if isinstance(begin, AtTxid) else None
+        position = await self._sight.find(name, begin.txid, deferred) if isinstance(begin, AtTxid) else None
         log = await self._sight.look(name, None)
         assert log is not None
         match begin:
@@ -257,6 +257,17 @@ class Follower:
         reached = view.ends
         within = all(name in reached and end.where <= reached[name].where for name, end in ends.items())
         return view if within else None
+
+    async def batch_work(self) -> list[Work]:
+        """Return the tasks of a batch read."""
+        first, stop = Deferred(ending=False), Deferred(ending=True)
+        starts = await self.places(self._options.starting, first)
+        works = await self.work_between(starts, await self.places(self._options.ending, stop))
+
+        def bounded(piece: ArchivedRange) -> ArchivedRange:
+            return replace(piece, first_txid=first.txids.get(piece.uri), stop_txid=stop.txids.get(piece.uri))
+
+        return [replace(work, archived=tuple(map(bounded, work.archived))) for work in works]
 
     async def work_between(self, starts: Mapping[str, Place], ends: Mapping[str, Place]) -> list[Work]:
         """The tasks that read from one place of each log to another."""

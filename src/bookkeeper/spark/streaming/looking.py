@@ -11,7 +11,7 @@ import logging
 from bisect import bisect_left
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from operator import attrgetter
 
 from ...client.client import BookKeeper
@@ -47,6 +47,15 @@ class Seen:
     """None: a raw ledger."""
     copy: Offloaded | None = None
     """In the archive."""
+
+
+@dataclass(frozen=True, slots=True)
+class Deferred:
+    """Collects the transaction ids that tasks compare, because only they get the session's S3 credentials."""
+
+    ending: bool
+    txids: dict[str, int] = field(default_factory=dict)
+    """By the address of the file."""
 
 
 async def schemas_of(namespace: Namespace, options: StreamOptions) -> dict[str, StreamSchema | None]:
@@ -163,15 +172,20 @@ class Sight:
         except BookKeeperError as error:
             log.warning("%s: cannot store the position of subscriber %s: %s", name, subscriber, error)
 
-    async def find(self, name: str, txid: int) -> DLSN:
+    async def find(self, name: str, txid: int, deferred: Deferred | None = None) -> DLSN:
         """Where the first record of a stream is with this transaction id or a higher one, or would be. Raises
-        `StreamNotFoundError`, `ArchiveError`."""
+        `StreamNotFoundError`, `ArchiveError`. With `deferred`, a position on S3 is widened to its whole segment."""
         assert self._namespace is not None  # ledgers have no transaction ids
         segments = await self._segments(self._namespace, name)
         copies = await self._copies(self._namespace, name, segments)
         for segment in with_copies(segments, copies):
             copy = copies.get(segment.number)
             if copy is not None and segment.last_txid >= txid and self._in_archive(segment, copy, segments):
+                if txid <= segment.first_txid:
+                    return DLSN(segment.number, segment.first.entry, segment.first.slot)
+                if deferred is not None and copy.uri.startswith(("s3://", "s3a://")):
+                    deferred.txids[copy.uri] = txid
+                    return DLSN(segment.number, copy.entries if deferred.ending else 0, 0)
                 found = await find_txid(self._client.context.runtime, copy, txid)
                 if found is not None:
                     return found

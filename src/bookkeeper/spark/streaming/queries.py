@@ -140,14 +140,8 @@ class RecordReader(DataSourceReader):
 
     def partitions(self) -> list[InputPartition]:
         """Plans the read: what is read is fixed here."""
-        options = self._options
-
-        async def plan(follower: Follower) -> list[Work]:
-            starts = await follower.places(options.starting)
-            return await follower.work_between(starts, await follower.places(options.ending))
-
-        driver = _Driver(options)
-        works = driver.run(plan)
+        driver = _Driver(self._options)
+        works = driver.run(lambda follower: follower.batch_work())
         return [ReadWork(driver.cluster, work) for work in works]
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:

@@ -67,7 +67,10 @@ def open_copy(uri: str, rows: int, sums: str | None = None, setting: Setting | N
             yield parquet
     except (pa.ArrowException, OSError, LocationError, KeyError, UnicodeDecodeError) as error:
         # The last two come from a damaged schema.
-        raise ArchiveError(f"the segment that was offloaded to {uri} cannot be read: {error}") from error
+        hint = ""
+        if setting is None and "ACCESS_DENIED" in str(error):
+            hint = "; this read uses no Spark settings, so set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
+        raise ArchiveError(f"the segment that was offloaded to {uri} cannot be read: {error}{hint}") from error
 
 
 def row_groups(metadata: pq.FileMetaData, first: int, last: int) -> list[int]:
