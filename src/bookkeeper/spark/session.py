@@ -22,7 +22,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from ..client import client as aio
 from ..config import ClientConfiguration
-from ..errors import ZKError
+from ..errors import NamespaceNotBoundError, ZKError
 from ..runtime.loop_thread import LoopThread
 from ..runtime.real import RealRuntime
 from ..streams.ledgers import Replication
@@ -205,7 +205,11 @@ def namespace_session(
 
     def opened() -> Connected[Namespace]:
         opening = open_namespace(where, config=_tuned(config), replication=replication)
-        return Connected(where, opening, timeout)
+        try:
+            return Connected(where, opening, timeout)
+        except NamespaceNotBoundError as error:
+            cause = str(error).removesuffix(": open it with create=True")
+            raise NamespaceNotBoundError(f"{cause}: check the URI, or run `bookkeeper stream create NAME`") from None
 
     with _CACHE.lease((where, timeout, config.model_dump_json(), replication), opened) as leased:
         yield leased

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from bookkeeper import ClientConfiguration, NamespaceNotBoundError
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.spark import session
 
@@ -36,3 +37,16 @@ def test_what_a_process_of_spark_has_loaded_is_left_out_of_collections(
         with kept.lease((key,), Silent):
             assert len(frozen) == times
     kept.close()
+
+
+def test_a_missing_namespace_names_the_command_that_creates_it(monkeypatch):
+    def refuse(*_):
+        raise NamespaceNotBoundError("there is no namespace at /a or above it: open it with create=True")
+
+    monkeypatch.setattr(session, "Connected", refuse)
+    monkeypatch.setattr(session, "open_namespace", lambda *_, **__: None)
+    with (
+        pytest.raises(NamespaceNotBoundError, match="above it: check the URI, or run `bookkeeper stream create"),
+        session.namespace_session("distributedlog-memory://x/ledgers?namespace=/a", ClientConfiguration(), 1),
+    ):
+        pass
