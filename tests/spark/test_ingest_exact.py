@@ -9,6 +9,7 @@ from decimal import Decimal
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
+from pyarrow import orc
 
 import bookkeeper.spark
 from bookkeeper.spark.errors import ExportError, JobError, OptionError
@@ -185,3 +186,14 @@ def test_tasks_keep_the_file_order_after_an_empty_batch(folder, monkeypatch):
     files = {"1": "n\n1\n", "2": "n\n" + "2\n" * 5000, "10": "n\n2.5\n"}
     folder.ingest(files, format="csv", reading={"header": True, "inferSchema": True})
     assert [row["n"] for row in folder.json()] == [1, *[2] * 5000, 2.5]
+
+
+@pytest.mark.long
+def test_orc_nanoseconds_are_refused_or_kept_as_text(folder):
+    nanos = pa.timestamp("ns")
+    nested = pa.array([[{"n": 1, "at": 123456000}]], pa.list_(pa.struct({"n": pa.int32(), "at": nanos})))
+    orc.write_table(pa.table({"nested": nested, "at": pa.array([123456789], nanos)}), folder.source / "a.orc")
+    with pytest.raises(JobError, match=r"a\.orc: the column at has nanoseconds"):
+        folder.ingest(format="orc")
+    folder.ingest(format="orc", schema="at string")
+    assert json.loads(folder.records()[0].payload)["at"].endswith(":00.123456789")

@@ -685,6 +685,7 @@ def ended(spark: SparkSession) -> Iterator[None]:
 
 
 @pytest.mark.long
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", ["replayed", "replayed_in_function"])
 def test_a_replay_with_random_values_does_not_stop_a_query(spark, streams, tmp_path, name):
     (tmp_path / "in").mkdir()

@@ -271,3 +271,14 @@ def test_a_file_that_grows_during_the_run_is_refused(tmp_path):
     (tmp_path / "a").write_text("half a line")
     with pytest.raises(JobError, match="changed during the ingest"):
         list(Scanner(options).batches(file, pa.schema([]), pytest.fail))
+
+
+def test_partition_values_of_text_columns_keep_leading_zeros(tmp_path):
+    for code in "007", "x":
+        directory = tmp_path / f"month=03/ZIP=01234/code={code}"
+        directory.mkdir(parents=True)
+        (directory / "a.json").write_text("{}")
+    options = ReaderOptions.parse("json", {})
+    first, _ = Listing(str(tmp_path), options, "", {"zip"}).files
+    (batch,) = Scanner(options).batches(first, pa.schema([]), print)
+    assert batch[TEXT].to_pylist() == [b'{"month":3,"ZIP":"01234","code":"007"}']

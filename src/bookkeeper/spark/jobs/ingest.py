@@ -196,11 +196,13 @@ class _Run:
         self._declared = self._parse_schema()
         self._frames: FileFrames | None = None
         self._new_bytes = 0
-        if plan.format != "jdbc":
-            self._options = ReaderOptions.parse(plan.format, plan.reading)
-            self._listing = Listing(plan.source, self._options, plan.checkpoint or "")
         stored = self._call(lambda namespace: namespace.schema(plan.stream)) if self._exists(plan.stream) else None
         self._stored = pa.schema([]) if stored is None else arrow_schema(stored)
+        if plan.format != "jdbc":
+            types = {each.name: each.type for each in self._stored} | dict(self._declared)
+            texts = {name.lower() for name, kind in types.items() if kind == pa.string()}
+            self._options = ReaderOptions.parse(plan.format, plan.reading)
+            self._listing = Listing(plan.source, self._options, plan.checkpoint or "", texts)
         typed = plan.typed or (stored is not None and not plan.payload)
         self.shape = RecordShape(plan.payload, typed, plan.key, plan.event_time, plan.dead_letters)
 

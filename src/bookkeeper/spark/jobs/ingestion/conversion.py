@@ -27,6 +27,10 @@ _TIME = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d([.,]\d{1,6}0*)?)? ?(Z|[
 _FLOAT_OVERFLOW = 2.0**128 - 2.0**103
 
 
+class _SkippedTimeError(ValueError):
+    """A local time that a clock change skips."""
+
+
 def converter(kind: pa.DataType, zone: tzinfo, *, rounding: bool = False) -> Converter:
     """Return a function that converts a value or raises `ValueError`. Raises `OptionError` for an unsupported type.
 
@@ -49,6 +53,8 @@ def converter(kind: pa.DataType, zone: tzinfo, *, rounding: bool = False) -> Con
         text = value if isinstance(value, str) else json_text(value)
         try:
             return parse(text.strip())
+        except _SkippedTimeError:
+            raise
         except (ValueError, ArithmeticError, KeyError):
             raise ValueError(f"{text[:60]!r} is not {expected}") from None
 
@@ -149,7 +155,12 @@ def _timestamp(zone: tzinfo | None, text: str) -> datetime:
     if zone is None:
         _require(time.tzinfo is None)
         return time
-    return time.replace(tzinfo=time.tzinfo or zone).astimezone(UTC)
+    instant = time.replace(tzinfo=time.tzinfo or zone).astimezone(UTC)
+    if time.tzinfo is None and instant.astimezone(zone).replace(tzinfo=None) != time:
+        raise _SkippedTimeError(
+            f"{text!r} does not exist in {zone}; set spark.sql.session.timeZone or use timestamp_ntz"
+        )
+    return instant
 
 
 def _members(value: Any) -> dict[str, Any]:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from posixpath import basename, dirname
 from typing import Any
@@ -68,9 +68,12 @@ def spark_log(files: fs.FileSystem, directory: str) -> Iterator[dict[str, Any]]:
 
 
 class Listing:
-    """The files of a file name, directory or glob pattern. Raises `JobError` if nothing has that name."""
+    """The files of a file name, directory or glob pattern. Raises `JobError` if nothing has that name.
 
-    def __init__(self, source: str, options: ReaderOptions, checkpoint: str) -> None:
+    `texts` are the lower-case names of the columns that are known to be strings.
+    """
+
+    def __init__(self, source: str, options: ReaderOptions, checkpoint: str, texts: Collection[str] = ()) -> None:
         self.files: list[SourceFile] = []
         self.skipped: dict[str, str] = {}
         """Reasons by name."""
@@ -88,6 +91,7 @@ class Listing:
         else:
             self._match(path)
         self._order()
+        self._normalize_numbers(texts)
 
     def clean(self, stored: Sequence[SourceFile]) -> None:
         """Apply `cleanSource` to stored files that have not changed since they were listed."""
@@ -168,6 +172,17 @@ class Listing:
     def _skip(self, info: fs.FileInfo, reason: str) -> None:
         self.skipped[self._location.at(info.path).name] = reason
 
+    def _normalize_numbers(self, texts: Collection[str]) -> None:
+        """As in Spark, `month=03` is the number 3, unless the column holds text."""
+        pairs = {pair for file in self.files for pair in file.partition}
+        kept = {name for name, value in pairs if name.lower() in texts or (value and not value.isdecimal())}
+        plain: dict[object, tuple[str, str | None]] = {
+            (name, value): (name, str(int(value))) for name, value in pairs if value and name not in kept
+        }
+        self.files = [
+            replace(file, partition=tuple(plain.get(pair, pair) for pair in file.partition)) for file in self.files
+        ]
+
     def _order(self) -> None:
         oldest = max((file.modified for file in self.files), default=0) - 1000 * self._options.max_age
         self.skipped |= {file.name: "older than maxFileAge" for file in self.files if file.modified < oldest}
@@ -177,9 +192,13 @@ class Listing:
             self.files.sort(key=lambda file: file.modified, reverse=self._options.flag("latestFirst"))
 
 
+def is_number(value: str) -> bool:
+    """Whether a partition value is an integer that prints as the same text."""
+    return value.isdecimal() and str(int(value)) == value
+
+
 def _partition_value(text: str) -> str | None:
-    """As in Spark, `month=03` is the number 3."""
-    return None if text == "__HIVE_DEFAULT_PARTITION__" else str(int(text)) if text.isdecimal() else text
+    return None if text == "__HIVE_DEFAULT_PARTITION__" else text
 
 
 def _alternatives(pattern: str) -> list[str]:

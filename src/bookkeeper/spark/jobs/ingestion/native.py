@@ -4,18 +4,28 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from urllib.parse import unquote
 
 import pyarrow as pa
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F  # noqa: N812
 from pyspark.sql.pandas.types import from_arrow_type
-from pyspark.sql.types import NumericType, StringType, StructField, StructType
+from pyspark.sql.types import (
+    ArrayType,
+    DataType,
+    MapType,
+    NumericType,
+    StringType,
+    StructField,
+    StructType,
+    TimestampType,
+)
 
 from ...errors import JobError, OptionError
 from ...files import locate
 from .columns import Types
 from .csv_rows import CsvFile
-from .listing import SourceFile
+from .listing import SourceFile, is_number
 from .reader_options import LISTING, ReaderOptions
 from .records import RecordShape, column, flagged
 from .scanning import FILE, HADOOP_CODECS, LINE, PROBLEM, TEXT, chunks_of, opened
@@ -61,13 +71,16 @@ def read_files(
     schema: StructType | None = None
     if options.format != "csv":  # whose columns a shared schema would match by position
         schema = spark.read.options(**strict | given).load(paths, options.format).schema
+        if options.format == "orc":
+            schema = _exact_orc_schema(spark, paths, schema, declared)
+    texts = {name for file in files for name, value in file.partition if value and not is_number(value)}
     frames = []
     for file, path in zip(files, paths, strict=True):
         dialect, own = _detected(file, options, declared)
         rows = spark.read.options(**strict | dialect | given).load(path, options.format, own or schema)
         for name, value in file.partition:
             if name not in rows.columns:
-                rows = rows.withColumn(name, F.lit(int(value) if value and value.isdecimal() else value))
+                rows = rows.withColumn(name, F.lit(int(value) if value and name not in texts else value))
         rows = with_origin(rows, file.name, declared)
         if options.format == "text":
             rows = rows.withColumn(TEXT, F.col("value").cast("binary"))
@@ -83,6 +96,36 @@ def padded(rows: DataFrame, stored: pa.Schema) -> DataFrame:
     present = {each.lower() for each in rows.columns}
     missing = (each for each in stored if each.name.lower() not in present)
     return rows.select("*", *(F.lit(None).cast(from_arrow_type(each.type, True)).alias(each.name) for each in missing))
+
+
+def _exact_orc_schema(spark: SparkSession, paths: list[str], schema: StructType, declared: Types) -> StructType:
+    """Raises `JobError` for times with nanoseconds, unless declared as text, for which ORC keeps all digits."""
+    texts = {name.lower() for name, kind in declared.items() if kind == pa.string()}
+    exact = {each.name for each in schema if each.name.lower() in texts and each.dataType == TimestampType()}
+    schema = StructType([StructField(each.name, StringType()) if each.name in exact else each for each in schema])
+    times = _times_as_text(schema)
+    if isinstance(times, StructType):
+        cut = (F.when(column(name).cast("string").rlike(r":\d\d\.\d{6}0*[1-9]"), name) for name in times.names)
+        rows = spark.read.load(paths, "orc", times).select(F.input_file_name(), F.coalesce(*cut).alias("name"))
+        if found := rows.where("name is not null").first():
+            raise JobError(
+                f"{unquote(found[0])}: the column {found[1]} has nanoseconds, which a Spark timestamp cannot hold; "
+                "declare it as string in the schema, or convert it if it is nested"
+            )
+    return schema
+
+
+def _times_as_text(kind: DataType) -> DataType | None:
+    """Only the timestamps within a type, as strings. None if it has none."""
+    if isinstance(kind, StructType):
+        fields = [StructField(each.name, text) for each in kind if (text := _times_as_text(each.dataType))]
+        return StructType(fields) if fields else None
+    if isinstance(kind, ArrayType):
+        return ArrayType(element) if (element := _times_as_text(kind.elementType)) else None
+    if isinstance(kind, MapType):
+        key, value = _times_as_text(kind.keyType), _times_as_text(kind.valueType)
+        return MapType(key or kind.keyType, value or kind.valueType) if key or value else None
+    return StringType() if isinstance(kind, TimestampType) else None
 
 
 def _detected(file: SourceFile, options: ReaderOptions, declared: Types) -> tuple[dict[str, str], StructType | None]:

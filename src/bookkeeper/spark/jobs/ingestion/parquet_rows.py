@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Iterator
 
 import pyarrow as pa
+import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 BATCH_ROWS, BATCH_BYTES = 8192, 4 << 20
@@ -38,28 +39,62 @@ def parquet_columns(stream: pa.NativeFile, warn: Callable[[str], None]) -> dict[
     columns = {field.name: _spark_type(field.type, int96) for field in file.schema_arrow}
     if len(columns) < len(file.schema_arrow):
         raise ValueError("two columns have the same name")
-    for field in file.schema_arrow:
-        if pa.types.is_timestamp(field.type) and field.type.unit == "ns" and not int96:
-            try:
-                for batch in file.iter_batches(columns=[field.name]):
-                    batch.column(0).cast(columns[field.name])
-            except pa.ArrowInvalid:
-                warn(
-                    f"the column {field.name} has nanoseconds, which a Spark timestamp cannot hold; it is read as text"
-                )
-                columns[field.name] = pa.string()
+    times = [field.name for field in file.schema_arrow if pa.types.is_timestamp(field.type) and field.type.unit == "ns"]
+    for batch in parquet_batches(stream, times) if times else ():
+        for name in times:
+            values = batch[name]
+            if columns[name] != pa.string() and (
+                values.type == pa.string() or _any_nanos(values.cast(columns[name], safe=False), values)
+            ):
+                warn(f"the column {name} has nanoseconds, which a Spark timestamp cannot hold; it is read as text")
+                columns[name] = pa.string()
     return columns
 
 
-def parquet_batches(stream: pa.NativeFile) -> Iterator[pa.RecordBatch]:
-    """Yield the rows in file order. INT96 is read in microseconds, because nanoseconds overflow after the year 2262."""
-    file = pq.ParquetFile(
-        stream, coerce_int96_timestamp_unit="us", page_checksum_verification=True, buffer_size=1 << 20, pre_buffer=False
-    )
+def parquet_batches(stream: pa.NativeFile, columns: list[str] | None = None) -> Iterator[pa.RecordBatch]:
+    """Yield the rows in file order. Raises `ValueError`.
+
+    INT96 is read twice: microseconds lack the last digits, and nanoseconds wrap around after the year 2262. Where a
+    batch uses those digits, the column is text.
+    """
+    options = {"page_checksum_verification": True, "buffer_size": 1 << 20, "pre_buffer": False}
+    file, fine = (pq.ParquetFile(stream, coerce_int96_timestamp_unit=unit, **options) for unit in ("us", "ns"))
+    fields = zip(file.schema_arrow, fine.schema_arrow, strict=True)
+    int96 = [one.name for one, other in fields if one.type != other.type and (columns is None or one.name in columns)]
     for number in range(file.num_row_groups):
         group = file.metadata.row_group(number)
         rows = max(1, min(BATCH_ROWS, BATCH_BYTES * group.num_rows // max(1, group.total_byte_size)))
-        yield from file.iter_batches(rows, row_groups=[number], use_threads=False)
+        nanos = fine.iter_batches(rows, [number], int96, use_threads=False)
+        for batch in file.iter_batches(rows, [number], columns, use_threads=False):
+            yield _with_nanos(batch, next(nanos).select(int96)) if int96 else batch
+
+
+def _with_nanos(batch: pa.RecordBatch, nanos: pa.RecordBatch) -> pa.RecordBatch:
+    for name in nanos.schema.names:
+        if not _any_nanos(batch[name], nanos[name]):
+            continue
+        if pa.types.is_nested(batch[name].type):
+            raise ValueError(f"the column {name} has nested times with nanoseconds; convert them to text or round them")
+        digits = pc.utf8_lpad(_remainder(batch[name], nanos[name]).cast(pa.string()), 3, "0")
+        text = pc.binary_join_element_wise(batch[name].cast(pa.timestamp("us")).cast(pa.string()), digits, "")
+        batch = batch.set_column(batch.schema.get_field_index(name), name, text)
+    return batch
+
+
+def _any_nanos(micros: pa.Array, nanos: pa.Array) -> bool:
+    """Whether two readings of a column differ, at any depth."""
+    if pa.types.is_struct(nanos.type):
+        return any(map(_any_nanos, micros.flatten(), nanos.flatten()))
+    if pa.types.is_nested(nanos.type):
+        return _any_nanos(micros.values, nanos.values)
+    if not pa.types.is_timestamp(nanos.type) or micros.type.unit == nanos.type.unit:
+        return False
+    return bool(pc.any(pc.not_equal(_remainder(micros, nanos), 0)).as_py())
+
+
+def _remainder(micros: pa.Array, nanos: pa.Array) -> pa.Array:
+    """The product wraps around just as the nanoseconds did."""
+    return pc.subtract(nanos.cast(pa.int64()), pc.multiply(micros.cast(pa.int64()), 1000))
 
 
 def common_type(one: pa.DataType, other: pa.DataType) -> pa.DataType:

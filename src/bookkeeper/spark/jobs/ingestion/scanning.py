@@ -22,7 +22,7 @@ from .conversion import Converter, convert_object, converter
 from .csv_rows import CsvFile
 from .inference import Observed
 from .json_rows import Number, json_rows, json_text
-from .listing import SourceFile, modified_ms
+from .listing import SourceFile, is_number, modified_ms
 from .parquet_rows import cast, needs_spark, parquet_batches, parquet_columns
 from .reader_options import ReaderOptions
 from .text import CHUNK_BYTES, MAX_ROW_BYTES, NOT_UTF8, InputError, decoded, is_utf8, lines, peek
@@ -225,6 +225,6 @@ def _with_partition(row: _Row, file: SourceFile) -> _Row:
     assert isinstance(text, bytes)
     for name, given in file.partition if isinstance(value, dict) else ():
         if name not in value and given is not None:
-            comma, value[name] = "," if value else "", Number(given) if given.isdecimal() else given
+            comma, value[name] = "," if value else "", Number(given) if is_number(given) else given
             text = text.rstrip()[:-1] + f"{comma}{json_text(name)}:{json_text(value[name])}}}".encode()
     return line, text, value, problem
