@@ -62,15 +62,15 @@ def started(run, query="q", batch="0"):
 
 @pytest.mark.parametrize("query", [None, "q"])
 async def test_a_restarted_query_may_replay_other_values(namespace, query, caplog):
-    await send(namespace, "ab", query=query, properties=started("1"))
-    await send(namespace, "x", "y", query=query, properties=started("2"))
+    await send(namespace, "ab", query=query, properties=started("1"), strictReplay="false")
+    await send(namespace, "x", "y", query=query, properties=started("2"), strictReplay="false")
     assert "as many rows but other values" in caplog.text
     for rows, properties, strict in [
-        ("xyz", started("2"), None),
-        ("xy", started("1"), None),
-        ("xy", started("2", query="other"), None),
-        ("xy", started("2", batch="1"), None),
-        ("xy", started("2"), "true"),
+        ("xyz", started("2"), "false"),
+        ("xy", started("1"), "false"),
+        ("xy", started("2", query="other"), "false"),
+        ("xy", started("2", batch="1"), "false"),
+        ("xy", started("2"), None),
     ]:
         with pytest.raises(EpochConflictError, match="its rows were different"):
             await send(namespace, rows, query=query, properties=properties, strictReplay=strict)
@@ -78,9 +78,9 @@ async def test_a_restarted_query_may_replay_other_values(namespace, query, caplo
 
 
 async def test_equal_counts_do_not_override_a_known_input(namespace):
-    await send(namespace, "a", query="q", fingerprint="one", properties=started("1"))
+    await send(namespace, "a", query="q", fingerprint="one", properties=started("1"), strictReplay="false")
     with pytest.raises(EpochConflictError, match="its input was different"):
-        await send(namespace, "b", query="q", fingerprint="two", properties=started("2"))
+        await send(namespace, "b", query="q", fingerprint="two", properties=started("2"), strictReplay="false")
 
 
 async def test_publish_segments_refuses_an_epoch_for_another_stream(namespace):
@@ -126,9 +126,9 @@ async def test_markers_without_a_digest_are_compared_with_the_stream(namespace, 
     await send(namespace, "b", "a", query="q", fingerprint=given)
     with pytest.raises(EpochConflictError, match="its rows were different"):
         await send(namespace, "ac", query="q", fingerprint=given)
-    await send(namespace, "xy", query="q", fingerprint=given, properties=started("2"))
+    await send(namespace, "xy", query="q", fingerprint=given, properties=started("2"), strictReplay="false")
     with pytest.raises(EpochConflictError, match="its rows were different"):
-        await send(namespace, "abc", query="q", fingerprint=given, properties=started("2"))
+        await send(namespace, "abc", query="q", fingerprint=given, properties=started("2"), strictReplay="false")
     await send(namespace, "c", query="q", epoch=1)
     assert await letters(namespace) == "abc"
 

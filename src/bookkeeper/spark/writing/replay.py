@@ -5,8 +5,8 @@ compute random values or times. Otherwise the digest of the rows decides. For a 
 from the published segments. In all cases the streams must be the same ones.
 
 A restarted query may repeat a micro-batch with other random values while its input is unknown, as in `foreachBatch`.
-For this case ` counts=DIGEST run=DIGEST` follows. A restored checkpoint makes the batch start at the same offsets, so
-any further input normally shows in the number of rows.
+With `strictReplay=false`, ` counts=DIGEST run=DIGEST` follows, and equal row counts are accepted as a replay. That is
+not proof, because a restored checkpoint can give as many rows from other input.
 """
 
 from __future__ import annotations

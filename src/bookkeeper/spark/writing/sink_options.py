@@ -128,7 +128,7 @@ class SinkOptions:
     """The user's identifier of a batch write's input."""
     skip_epoch: int | None = None
     """An epoch that the user declares to be a replay, whatever its rows."""
-    strict_replay: bool = False
+    strict_replay: bool = True
     """Whether a replay with an unknown input must have the same rows, even after the restart of a query."""
 
     @classmethod
@@ -163,7 +163,7 @@ class SinkOptions:
             tuple(name.strip() for name in given.get("omitcolumns", "").split(",") if name.strip()),
             given.get("fingerprint") or None,
             number(given, "skipEpoch", None, least=0),
-            flag(given, "strictReplay", False),
+            flag(given, "strictReplay", True),
         )
         made.configuration()
         return made
