@@ -13,6 +13,7 @@ from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.types import BookieId
 from tests.support.bookie import KEY, PASSWORD, entry, running_bookie
+from tests.support.storage import batch_of
 
 ME, OTHER = BookieId("bookie-under-test"), BookieId("other")
 ENTRIES = list(range(0, 60, 2))
@@ -51,7 +52,7 @@ async def left_by_java(start, current, closed=True):
         await create(bookie, 9, (OTHER,))
         for ledger_id in (7, 8, 9):
             bookie.storage.set_master_key(ledger_id, KEY)
-            bookie.storage.add_entries(ledger_id, ENTRIES, [entry(ledger_id, each) for each in ENTRIES])
+            bookie.storage.add_batch(batch_of([entry(ledger_id, each) for each in ENTRIES]))
     for name in ("index-catalog", "0/8", "0/9"):
         shutil.rmtree(current / name)
     os.truncate(current / "lastMark", 16)
@@ -100,7 +101,7 @@ async def test_a_ledger_stored_elsewhere_is_fenced_without_a_file(start, current
         await protect(bookie.metadata, bookie.storage, ME)
     async with start() as bookie:
         assert not list(current.rglob("*.idx"))
-        bookie.storage.add_entries(1, [0], [entry(1, 0)])
+        bookie.storage.add_entry(1, 0, entry(1, 0))
         bookie.storage.delete_ledger(4)
     assert fmt.decode_header((current / "0/1/1.idx").read_bytes()).fenced
     (current / "0/2").mkdir()
