@@ -16,6 +16,8 @@ from ..types import MAX_LEDGER_ID, DigestType, Quorums, WriteFlag
 
 Payload = bytes | bytearray | memoryview
 
+MAX_ENTRY_ID = 2**63 - 1
+
 
 def payload_bytes(data: Payload) -> bytes:
     """The bytes of a payload that is not `bytes` itself, copied. Raises `WrongTypeError`."""
@@ -70,6 +72,13 @@ def check_new_ledger_id(ledger_id: int | None) -> None:
     check_integer("the ledger id", ledger_id)
     if not 0 <= ledger_id <= MAX_LEDGER_ID:
         raise IncorrectParameterError(f"{ledger_id} is not a valid ledger id")
+
+
+def check_new_entry_id(entry_id: int) -> None:
+    """Raises `WrongTypeError`, and `IncorrectParameterError` for an id too large for the wire."""
+    check_integer("the entry id", entry_id)
+    if entry_id > MAX_ENTRY_ID:
+        raise IncorrectParameterError(f"{entry_id} is not a valid entry id: it must be below 2^63")
 
 
 def check_write_flags(write_flags: object) -> None:

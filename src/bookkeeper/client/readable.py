@@ -41,6 +41,7 @@ from ..protocol.digest import Digest
 from ..runtime.waiting.backoff import Backoff, Pauses
 from ..types import INVALID_ENTRY_ID
 from ..version import install_hint
+from .arguments import MAX_ENTRY_ID
 from .context import ClientContext
 from .deprecated import poll_timeout_argument
 from .entry import LastConfirmedAndEntry, LedgerEntry
@@ -159,6 +160,7 @@ class ReadableLedger(LedgerHandle):
         """
         self._check_range(first, last)
         self._check_open()
+        self._check_encodable(last)
         entries, error = await self._read_once(first, last)
         return entries if error is None else await self._read_again(first, last, error)
 
@@ -180,7 +182,8 @@ class ReadableLedger(LedgerHandle):
         self._check_batch(start, max_count)
         if max_size < 0:
             raise IncorrectParameterError(f"max_size {max_size} is negative", ledger_id=self.id)
-        return await self._batch(start, max_count, max_size)
+        self._check_encodable(start)
+        return await self._batch(start, min(max_count, MAX_ENTRY_ID - int(start) + 1), max_size)
 
     def entries(
         self, first: int = 0, last: int | None = None, *, window: int = 1024, window_bytes: int = 4 << 20
@@ -396,6 +399,11 @@ class ReadableLedger(LedgerHandle):
     def _check_batch(self, start: int, max_count: int) -> None:
         if start < 0 or max_count < 1:
             raise IncorrectParameterError(f"cannot read {max_count} entries from {start} on", ledger_id=self.id)
+
+    def _check_encodable(self, entry_id: int) -> None:
+        """An id that cannot be encoded would also fail the reads that are batched with it."""
+        if entry_id > MAX_ENTRY_ID:
+            raise NoSuchEntryError("entry ids are below 2^63", ledger_id=self.id, entry_id=entry_id)
 
     def _check_confirmed(self, entry_id: int) -> None:
         if entry_id > self.last_add_confirmed:

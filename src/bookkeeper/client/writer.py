@@ -11,7 +11,7 @@ from collections.abc import AsyncIterable, Iterable, Iterator
 
 from ..errors import BKError, LedgerClosedError, from_code
 from ..runtime.loop_thread import thread_ident
-from .arguments import Payload, check_integer, check_payloads
+from .arguments import Payload, check_new_entry_id, check_payloads
 from .wire.results import OK
 from .writable import WritableLedger
 
@@ -172,13 +172,13 @@ class LedgerAdvWriter(WritableLedger):
         - `data`: see `LedgerWriter.append`.
 
         Raises the errors of `LedgerWriter.append`, `DuplicateEntryIdError`, and `IncorrectParameterError` for a
-        negative id.
+        negative id or one of 2^63 or more.
         """
         return await (await self.write_soon(entry_id, data))
 
     async def write_soon(self, entry_id: int, data: bytes | bytearray | memoryview) -> asyncio.Future[int]:
         """Like `write_nowait`, but wait for capacity instead of raising `BackpressureError`."""
-        check_integer("the entry id", entry_id)
+        check_new_entry_id(entry_id)
         payload = self._checked(data)
         if not self._appending.gate.try_enter(entry_id):
             await self._enter(len(payload), entry_id)
@@ -188,7 +188,7 @@ class LedgerAdvWriter(WritableLedger):
 
     def write_nowait(self, entry_id: int, data: bytes | bytearray | memoryview) -> asyncio.Future[int]:
         """Start a write and return a future for its result. Raises `BackpressureError` at capacity."""
-        check_integer("the entry id", entry_id)
+        check_new_entry_id(entry_id)
         payload = self._checked(data)
         if not self._appending.gate.try_enter(entry_id):
             self._refuse_for_now()
