@@ -690,7 +690,7 @@ def ended(spark: SparkSession) -> Iterator[None]:
 def test_a_replay_with_random_values_does_not_stop_a_query(spark, streams, tmp_path, name):
     (tmp_path / "in").mkdir()
     (tmp_path / "in/a").write_text("a\nb\n")
-    options = {"uri": streams.where, "stream": name}
+    options = {"uri": streams.where, "stream": name, "strictReplay": "false"}
 
     def write(rows, epoch):
         rows.write.format("bookkeeper").save(mode="append", sinkId=name, epoch=epoch, **options)
