@@ -126,6 +126,13 @@ async def test_a_damaged_file_of_java_is_rebuilt(tmp_path, index_file, damage):
         await assert_whole(storage)
 
 
+async def test_a_torn_unsynced_slot_needs_no_rebuild(tmp_path, index_file, caplog):
+    patch(index_file, slot(65), (1 << 32 | 1028).to_bytes(8)[:5])
+    async with opened(tmp_path, **SMALL) as storage:
+        await assert_whole(storage)
+    assert "rebuilt" not in caplog.text
+
+
 def test_random_damage_and_a_crash_during_the_repair():
     async def use(storage):
         await assert_right_or_error(storage)

@@ -43,7 +43,7 @@ class FileIndex(StorageIndex):
 
     def load(self) -> dict[int, LedgerData]:
         self.table.options.logs.sizes()  # refuses ambiguous log ids
-        doubtful = startup.load(self.table, trust_catalog=self._trust_catalog)
+        doubtful = startup.load(self.table, trust_catalog=self._trust_catalog, inspect=self._inspect)
         if not self._inspect:
             self.table.damaged.update(doubtful)
             try:

@@ -21,7 +21,7 @@ from .table import FileState, FileTable
 log = logging.getLogger(__name__)
 
 
-def load(table: FileTable, *, trust_catalog: bool) -> list[int]:
+def load(table: FileTable, *, trust_catalog: bool, inspect: bool) -> list[int]:
     """Fill the table; needs no disk space. Returns Java's files without slots, which may have been truncated."""
     files = table.runtime.files
     records = table.catalog.load()
@@ -50,6 +50,8 @@ def load(table: FileTable, *, trust_catalog: bool) -> list[int]:
             table.mark_damaged(ledger_id, "is truncated or overwritten")
         elif summary is None and size == fmt.HEADER_SIZE:
             empty.append(ledger_id)
+        elif size > fmt.HEADER_SIZE and size % fmt.SLOT and not inspect:
+            _drop_torn_slot(table, ledger_id, size)
     for ledger_id, record in records.items():
         if record.fileless:
             table.ledgers[ledger_id] = FileState(record.attributes, EMPTY)
@@ -60,6 +62,13 @@ def load(table: FileTable, *, trust_catalog: bool) -> list[int]:
             table.ledgers[ledger_id] = FileState(record.attributes, record.summary)
             table.mark_damaged(ledger_id, "is missing")
     return empty
+
+
+def _drop_torn_slot(table: FileTable, ledger_id: int, size: int) -> None:
+    """Remove a partial last slot, which would read as a wrong location. It was never synced, so replay rewrites it."""
+    with table.runtime.files.open(table.path(ledger_id), "r+") as file:
+        file.truncate(size - size % fmt.SLOT)
+    table.runtime.files.sync_all([table.path(ledger_id)])
 
 
 def _is_truncated(state: FileState, size: int, page_size: int) -> bool:
