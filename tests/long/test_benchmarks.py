@@ -22,6 +22,7 @@ STANDALONE = {
     "hostile": "--seconds 0.5 --connections 3",
     "instances": "--seconds 1 --instances 2 --clients 1",
     "journal": "--seconds 0.1",
+    "ledger_count": "--ledgers 200,400",
     "lone_append": "--seconds 0.3 --rounds 1",
     "many_ledgers": "--ledgers 10",
     "memory": "1",
@@ -39,6 +40,7 @@ WITH_JAVA = {
     "connector": "--quick --size 100 --json c.json --svg c.svg --table c.md",
     "connector.volume": "--gb 0.01",
     "heal": "--ledgers 20 --megabytes 2",
+    "ingest": "--mb 1 2 --formats text",
     "kafka": "--seconds 1 --json k.json --svg k.svg --table k.md",
     "spark": "--small",
 }

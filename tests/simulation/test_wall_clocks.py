@@ -15,6 +15,10 @@ YEAR_MS = 366 * 24 * 3600 * 1000
 MACHINES = ("w", "r", *BOOKIES)
 
 READERS = {
+    "admin/metrics/cluster.py": "the age of the oldest repair mark, for alerts",
+    "bookie/node/disk_report.py": "the time of a disk report, for display",
+    "console/cluster.py": "the age of a scan, for display",
+    "console/monitor.py": "the time axis of charts",
     "admin/metrics/page.py": "when the process began, for people",
     "autorecovery/auditor.py": "when another auditor checked all ledgers; delays a check by one interval at most",
     "bookie/journal/journal.py": "the name of a bookie's first journal file; later ones count on",
@@ -31,6 +35,7 @@ READERS = {
     "metadata/records/driver.py": "names a hold",
     "metadata/records/restores.py": "a lower bound of the id block after a restore; known ids bound it too",
     "metadata/zookeeper/driver.py": "the same bound",
+    "metadata/etcd/ids.py": "the same bound",
     "metadata/memory.py": "when a record was created, for people",
     "metadata/records/underreplication.py": "when a ledger was marked, for people",
     "metadata/sqlite.py": "handed to the file's module",

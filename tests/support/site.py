@@ -75,6 +75,7 @@ API = {
             "bookkeeper.Codec",
             "bookkeeper.KeyedRecord",
             "bookkeeper.RetentionPolicy",
+            "bookkeeper.StreamSchema",
             "bookkeeper.RetentionMode",
             "bookkeeper.Retained",
             "bookkeeper.CheckedSegment",
