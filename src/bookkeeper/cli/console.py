@@ -9,8 +9,8 @@ from typing import Annotated
 import typer
 
 from ..console.service import ConsoleOptions, serve_console
+from ..metadata import open_driver
 from ..metadata.tree import check_path
-from ..metadata.uri import parse_service_uri
 from ..runtime import Runtime
 from ..streams.names.address import parse_namespace
 from . import output
@@ -52,7 +52,7 @@ def console(
     options = ConsoleOptions(host, port, namespace or DEFAULTS.namespaces, interval)
 
     async def main(runtime: Runtime) -> None:
-        parse_service_uri(uri)
+        open_driver(uri, runtime, config.client_settings())  # a bad address or a missing extra must not be retried
         for where in options.namespaces:
             (check_path if where.startswith("/") else parse_namespace)(where)
         with stoppable(signal.SIGHUP) as stop:
