@@ -145,7 +145,7 @@ def test_make_hands_on_a_file_of_any_name(tmp_path: Path, target: str, command: 
     for name in (".base", ".spark"):
         (tmp_path / name).touch()
     given = [f"FILE={file.replace('$', '$$')}"] if file else []
-    skipped = ["-o", "java", "-o", "python", "-o", str(tmp_path / ".base"), "-o", str(tmp_path / ".spark")]
+    skipped = [f"--old-file={name}" for name in ("java", "python", "compile", tmp_path / ".base", tmp_path / ".spark")]
     done = subprocess.run(
         ["make", "-s", "-C", str(ROOT), target, f"VENV={tmp_path}", *skipped, *given],
         capture_output=True,

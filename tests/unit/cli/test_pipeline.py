@@ -10,22 +10,22 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from bookkeeper.cli.local.pipeline import PARTS, PipelineInput, archived, kind_of, window_count
+from bookkeeper.cli.local.pipeline import PARTS, PipelineInput, archived, kind_of
 from bookkeeper.cli.local.pipeline_demo import PipelineRun
 
 
 @pytest.mark.parametrize(
     ("line", "kind"),
     [
-        (b"def f():", "def"),
-        (b"\t if x:", "if"),
-        (b"define", "other"),
-        (b"", "other"),
-        (b"\xff", "other"),
-        (b"for", "for"),
+        ("def f():", "def"),
+        ("\t if x:", "if"),
+        ("define", "other"),
+        ("", "other"),
+        ("\xff", "other"),
+        ("for", "for"),
     ],
 )
-def test_lines_are_counted_by_their_first_word(line: bytes, kind: str) -> None:
+def test_lines_are_counted_by_their_first_word(line: str, kind: str) -> None:
     assert kind_of(line) == kind
 
 
@@ -38,7 +38,8 @@ def test_files_hold_the_records_and_windows_count_each_line_once(
     made = PipelineInput.of((line + b"\n" for line in lines), directory)
     files = [path.read_bytes() for part in ("input", "end") for path in sorted((directory / part).iterdir())]
     assert len(files) <= PARTS + 1
-    assert Counter(b"".join(files).split(b"\n")[:-1]) == made.records
+    rows = map(json.loads, b"".join(files).splitlines())
+    assert Counter((row["number"], row["text"]) for row in rows) == made.records
     assert made.records.total() == len(lines) + 1
     assert sum(count for _, _, count, _ in made.windows) == len(lines)
     assert {start % made.part for _, start, _, _ in made.windows} == {0}
@@ -54,7 +55,7 @@ def test_only_files_that_the_sink_has_committed_are_read(tmp_path: Path) -> None
     entry = json.dumps({"path": (output / "committed.parquet").as_uri(), "action": "add"})
     (output / "_spark_metadata" / "0").write_text(f"v1\n{entry}")
     (output / "_spark_metadata" / "9.compact").write_text(f"v1\n{entry}")
-    assert archived(tmp_path) == Counter({window_count(json.dumps(row).encode()): 1})
+    assert archived(tmp_path) == Counter({("def", 10, 2, 7): 1})
 
 
 def test_what_is_there_twice_and_what_is_missing_is_counted() -> None:
