@@ -39,7 +39,7 @@ from .integrity.peers import OpenPeers
 from .integrity.protection import protect
 from .integrity.repair import repair
 from .integrity.status import announce_refill
-from .integrity.takeover import check_index, record_takeover
+from .integrity.takeover import IndexCheck, record_takeover
 from .journal.apply import RecordApplier
 from .journal.journals import Journals
 from .journal.replay import Damage
@@ -62,6 +62,7 @@ from .scrub.scrubber import Scrubber, wanted
 from .shutdown import Shutdown, is_explained
 from .stats import BookieStats
 from .storage.api import LedgerStorage
+from .storage.engines import DB
 
 __all__ = ["Bookie", "ExitCode"]
 
@@ -294,7 +295,8 @@ class Bookie:
         if emptied:
             log.info("no data from an earlier run in %s: checking all ledgers before serving", ", ".join(emptied))
             self._record_loss()
-        record_takeover(runtime.files, self._config)
+        if self.storage.name != DB:
+            record_takeover(runtime.files, self._config)
         if dirty.FILES in dirty.may_be_lost(runtime.files, directories.ledger):
             worker = runtime.workers("index-rebuild")
             try:
@@ -314,10 +316,12 @@ class Bookie:
             await journal.replay(replayer.apply, damage)
         try:
             await parts.checkpointer.flush(compact=True)  # a full disk has room for the next journal then
-            await check_index(self._runtime, self._config, parts.driver, parts.storage, self.bookie_id)
         except (NoWritableLedgerDirError, OSError) as error:  # the journals have all of it still
             log.error("cannot flush after journal replay, will retry: %s", error)
             parts.state.no_space("the ledger directories are full")
+        check = IndexCheck(self._runtime, self._config, parts.storage)
+        if not await check.start(parts.driver.ledgers, self.bookie_id):
+            parts.scope.spawn(check.finish(), name="index check")
         for journal in parts.journals:
             journal.start()
         log.info("replayed %d entries, skipped %d records", replayer.entries, replayer.skipped)

@@ -16,7 +16,7 @@ from bookkeeper.bookie.storage.interleaved import SortedLedgerStorage
 from bookkeeper.errors import BookieError, CorruptStorageError, NoEntryError
 from tests.support import storage as support
 from tests.support.scale import scaled
-from tests.support.storage import KEY, StorageMachine, add, batch_of, check, entry, opened
+from tests.support.storage import KEY, StorageMachine, add, check, entry, opened
 
 STRIPED = [entry_id for entry_id in range(60) if entry_id % 3]
 SMALL = {"pageSize": 128, "logSizeLimit": 2048}
@@ -247,8 +247,6 @@ async def test_entry_ids_are_sparse_and_limited(tmp_path):
         await add(storage, 7, entry_ids)
         with pytest.raises(OSError, match="use DbLedgerStorage"):
             await add(storage, 7, [1 << 40])
-        with pytest.raises(OSError, match="use DbLedgerStorage"):
-            storage.add_batch(batch_of([entry(7, 1 << 62)]))
     async with opened(tmp_path) as storage:
         assert list(await storage.list_entries(7)) == entry_ids
         with pytest.raises(NoEntryError):

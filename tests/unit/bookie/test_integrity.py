@@ -53,7 +53,8 @@ def test_an_entry_is_owed_if_its_write_set_names_the_bookie(metadata: LedgerMeta
     known = metadata.last_entry_id + 1 if metadata.closed else max(metadata.ensembles)
     expected = [e for e in range(first, min(stop, known)) if stores(metadata, e)]
     assert list(duties.owed(metadata, ME, first, stop)) == expected
-    assert duties.count(metadata, ME, stop) == sum(stores(metadata, e) for e in range(stop))
+    striped = [e for stripe in duties.stripes(metadata, ME) for e in stripe]
+    assert sorted(striped) == [e for e in range(known) if stores(metadata, e)]
 
 
 @given(ledgers(), st.sets(st.integers(0, 70)), st.integers(1, 20))

@@ -44,14 +44,13 @@ def missing(metadata: LedgerMetadata, bookie: BookieId, held: Sequence[int], fir
     return [entry_id for entry_id in owed(metadata, bookie, first, stop) if entry_id not in here]
 
 
-def count(metadata: LedgerMetadata, bookie: BookieId, stop: int) -> int:
-    """How many ids below `stop` have the bookie in their write set, without visiting each."""
-    distribution = Distribution(*metadata.quorums)
+def stripes(metadata: LedgerMetadata, bookie: BookieId) -> Iterator[range]:
+    """All ids that the bookie must store, as a few ranges."""
+    distribution, stop = Distribution(*metadata.quorums), end(metadata)
     firsts = [*metadata.ensembles, stop]
-    total = 0
     for number, members in enumerate(metadata.ensembles.values()):
         if bookie in members:
             ids = range(firsts[number], min(stop, firsts[number + 1]))
-            stripes = (ids[offset :: len(members)] for offset in range(len(members)))
-            total += sum(len(each) for each in stripes if distribution.has_entry(each.start, members.index(bookie)))
-    return total
+            for stripe in (ids[offset :: len(members)] for offset in range(len(members))):
+                if distribution.has_entry(stripe.start, members.index(bookie)):
+                    yield stripe

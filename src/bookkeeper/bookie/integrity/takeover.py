@@ -1,34 +1,38 @@
 """Checks index files that Java wrote, at the first start after it (spec bookie-storage §7.9).
 
 Those files have no checksum yet, so lost slots look like entries that were never stored. Reads would deny the entries,
-and compaction would discard them. Scanning every entry log would take hours, so the metadata selects the suspects:
-ledgers with fewer entries than this bookie should have, and ledgers whose end is unknown. The ledger maps select the
-logs to scan for them.
+and compaction would discard them. The metadata selects the suspects: ledgers that lack an entry which this bookie
+should have, and ledgers whose end is unknown. The ledger maps select the logs to scan for them.
 
-The check runs after replay and before any background work, so nothing else uses the index.
+A suspect is *unverified* until all its logs are scanned. Meanwhile its indexed entries are served, but an empty slot is
+an error, for clients and for compaction. So the scan can continue while the bookie serves.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from array import array
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from enum import IntEnum
-from itertools import chain
+from functools import partial
+from typing import NamedTuple
 
 from ...config import ServerConfiguration
 from ...errors import CorruptMetadata, CorruptStorageError, NoSuchLedger
-from ...metadata.api import MetadataDriver
+from ...metadata.api import LedgerStore
 from ...metadata.ledger_metadata import LedgerMetadata
-from ...runtime import Files, Runtime
+from ...runtime import NO_SPACE, Files, Runtime, Workers
 from ...types import BookieId, LedgerState
 from ..file_names import mark_name
 from ..storage.api import LedgerStorage
 from ..storage.compaction import measure
-from ..storage.engines import DB, choose_engine
+from ..storage.index.api import IndexDamagedError
 from ..storage.index_files.index import FileIndex
-from ..storage.index_files.repair import scan_log
+from ..storage.index_files.repair import Progress, scan_log
 from ..storage.interleaved import JAVA_MARK_SIZE, log_paths
 from . import duties
 from .protection import METADATA_READS, restore_key
@@ -36,129 +40,248 @@ from .protection import METADATA_READS, restore_key
 log = logging.getLogger(__name__)
 
 MARKER = "INDEX_UNCHECKED"
-SCAN_BYTES = 2 << 30
-"""Bounds the delay at startup. It does not apply to `Suspicion.EMPTY`."""
+STARTUP_BYTES = 2 << 30
+"""Entry logs are scanned before serving until this much has been read."""
+
+RETRY_SECONDS = 30.0
 
 
 class Suspicion(IntEnum):
-    """Why a ledger's logs are scanned, weakest reason first."""
+    """Why a ledger's logs are scanned. Higher values go first."""
 
-    NONE = 0
-    OPEN = 1
-    SHORT = 2
-    """Also normal after the bookie missed some adds."""
+    SHORT = 1
+    """Closed, and lacks entries. Also normal after the bookie missed some adds."""
+    OPEN = 2
+    """Its recovery may have to wait for the scan."""
     EMPTY = 3
 
 
-def _marker(config: ServerConfiguration) -> str:
-    return f"{log_paths(config)[0]}/{MARKER}"
+class _Log(NamedTuple):
+    path: str
+    size: int
+    ledger_ids: Sequence[int]
 
 
 def record_takeover(files: Files, config: ServerConfiguration) -> None:
-    """Call before the first checkpoint, which overwrites the evidence that Java ran last. Blocks."""
+    """For index files. Call before the first checkpoint, which overwrites the evidence that Java ran last. Blocks."""
     marks = (f"{path}/{mark_name(0, len(config.journalDirectories))}" for path in log_paths(config))
-    after_java = any(files.exists(mark) and files.size(mark) <= JAVA_MARK_SIZE for mark in marks)
-    if after_java and choose_engine(files, config).chosen != DB:
-        files.write_atomically(_marker(config), b"")
+    if any(files.exists(mark) and files.size(mark) <= JAVA_MARK_SIZE for mark in marks):
+        files.write_atomically(find_marker(files, config) or f"{log_paths(config)[0]}/{MARKER}", b"")
 
 
-async def check_index(
-    runtime: Runtime, config: ServerConfiguration, driver: MetadataDriver, storage: LedgerStorage, bookie_id: BookieId
-) -> None:
-    """Restore lost slots in a flushed storage. After an error or a crash, the next start repeats this."""
-    directory = storage.directories[0]
-    index = directory.locations
-    if not isinstance(index, FileIndex) or not runtime.files.exists(_marker(config)):
-        return
-    log.info("checking the index files that Java wrote")
-    worker = runtime.workers("index-check")
-    try:
+def find_marker(files: Files, config: ServerConfiguration) -> str | None:
+    """The file that shows an unfinished check. After a crash or a stop, the next start repeats the check."""
+    return next(filter(files.exists, (f"{path}/{MARKER}" for path in log_paths(config))), None)
+
+
+class IndexCheck:
+    """Restores the slots that were lost under Java. Call `start`, and then `finish` if it returned False."""
+
+    def __init__(
+        self, runtime: Runtime, config: ServerConfiguration, storage: LedgerStorage, progress: Progress = log.info
+    ) -> None:
+        self._runtime = runtime
+        self._storage = storage
+        self._directory = storage.directories[0]
+        self._progress = progress
+        self._marker = find_marker(runtime.files, config)
+        self._logs: dict[int, _Log] = {}  # still to be scanned, in order; each with its suspects only
+        self._logs_left: Counter[int] = Counter()  # by suspect
+        self._unreadable: list[str] = []
+        self.problem: str | None = None
+        """Why ledgers remain unverified although the check has ended."""
+
+    @property
+    def _index(self) -> FileIndex:
+        index = self._directory.locations
+        assert isinstance(index, FileIndex)
+        return index
+
+    async def start(self, store: LedgerStore, bookie_id: BookieId, max_bytes: float | None = None) -> bool:
+        """Mark the suspects and scan the first logs. Call before anything else uses the storage. True if it is done."""
+        if self._marker is None or not isinstance(self._directory.locations, FileIndex):
+            return True
+        self._progress("checking the index files that Java wrote")
+        worker = self._runtime.workers("index-check")
+        try:
+            await self._select(worker, store, bookie_id)
+        finally:
+            await worker.close()
+        return await self._scan(STARTUP_BYTES if max_bytes is None else max_bytes)
+
+    async def finish(self) -> None:
+        """Scan the remaining logs. Waits for disk space if slots must be restored. Raises `FatalBookieError`."""
+        log.warning(
+            "%d entry logs are still to be compared with the index; until then, %d ledgers respond with an I/O error "
+            "instead of 'no such entry'",
+            len(self._logs),
+            len(self._index.table.unverified),
+        )
+        while not await self._scan(math.inf):  # noqa: ASYNC110 - nothing signals free disk space
+            await asyncio.sleep(RETRY_SECONDS)
+
+    async def _select(self, worker: Workers, store: LedgerStore, bookie_id: BookieId) -> None:
+        index, storage = self._index, self._storage
         await worker.submit(index.verify_all)
-        logs = await worker.submit(_ledgers_by_log, runtime, index)
-        ledger_ids = sorted(set(chain.from_iterable(logs.values())) - index.table.incomplete)
+        await self._flush()
+        logs = await worker.submit(_list_logs, self._runtime, index)
+        ledger_ids = sorted({i for each in logs.values() for i in each.ledger_ids} - index.table.incomplete)
         suspects: dict[int, Suspicion] = {}
         for start in range(0, len(ledger_ids), METADATA_READS):
-            records = await _read_metadata(driver, ledger_ids[start : start + METADATA_READS])
+            records = await _read_metadata(store, ledger_ids[start : start + METADATA_READS])
             found = await worker.submit(_find_suspects, index, records, bookie_id)
             for ledger_id in found:
-                restore_key(storage, ledger_id, records[ledger_id].password)
-                if records[ledger_id].state is not LedgerState.OPEN:  # a lost file may have held a fence
+                metadata = records[ledger_id]
+                restore_key(storage, ledger_id, metadata.password if metadata else None)
+                if metadata and metadata.state is not LedgerState.OPEN:  # a lost file may have held a fence
                     storage.set_fenced(ledger_id)
+                self._directory.index.get(ledger_id).last_indexed = None
             suspects |= found
-        await storage.flush()
-        await worker.submit(_scan, runtime, index, logs, suspects)
-    finally:
-        await worker.close()
-        for ledger in directory.index.ledgers.values():
-            ledger.last_indexed = None
-    await storage.flush()
-    runtime.files.unlink(_marker(config))
+        index.table.unverified.update(suspects)
+        ranked = []
+        for log_id, each in logs.items():
+            if held := [ledger_id for ledger_id in each.ledger_ids if ledger_id in suspects]:
+                suspicion = max(suspects[ledger_id] for ledger_id in held)
+                ranked.append((suspicion, log_id, each._replace(ledger_ids=array("q", held))))
+                self._logs_left.update(held)
+        self._logs = {log_id: each for _, log_id, each in sorted(ranked, reverse=True)}
 
-
-def _ledgers_by_log(runtime: Runtime, index: FileIndex) -> dict[int, array[int]]:
-    logs, found = index.table.options.logs, {}
-    for log_id in logs.sizes():
+    async def _scan(self, max_bytes: float) -> bool:
+        """One pass over the remaining logs. True if the check has ended."""
+        worker, cancelled = self._runtime.workers("index-check"), False
         try:
-            found[log_id] = array("q", measure(runtime.files, logs.path(log_id), log_id, runtime.give_way))
+            for log_id, each in list(self._logs.items()):
+                if max_bytes <= 0:
+                    break
+                max_bytes -= each.size
+                self._progress(f"comparing {each.path} with the index; {len(self._logs)} logs left")
+                found = await worker.submit(_unindexed, self._runtime, self._index, log_id, each, lambda: cancelled)
+                if found is not None and await self._restore(each.path, found.places):
+                    self._scanned(log_id, found.whole)
+        finally:
+            cancelled = True
+            await worker.close()
+        if not await self._flush() or self._logs:
+            return False
+        self._end()
+        return True
+
+    async def _restore(self, path: str, found: Mapping[int, Sequence[int]]) -> bool:
+        """Index the records of one log. False if that has to be tried again."""
+        for ledger_id, places in found.items():
+            if not self._storage.ledger_exists(ledger_id):
+                continue
+            if ledger_id not in self._index.table.ledgers and not await self._flush():
+                return False
+            try:
+                if not await self._directory.change_index(partial(self._index.fill_empty, ledger_id, places)):
+                    return False
+            except OSError as error:
+                log.warning("cannot add entries of ledger %d to the index, will retry: %s", ledger_id, error)
+                return False
+            log.warning("added %d entries of ledger %d in %s to the index", len(places) // 2, ledger_id, path)
+        return True
+
+    def _scanned(self, log_id: int, whole: bool) -> None:
+        each = self._logs.pop(log_id)
+        if not whole:
+            self._unreadable.append(each.path)
+            return
+        self._logs_left.subtract(each.ledger_ids)
+        self._index.table.unverified.difference_update(i for i in each.ledger_ids if not self._logs_left[i])
+
+    async def _flush(self) -> bool:
+        try:
+            await self._storage.flush()
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                raise
+            return False
+        return True
+
+    def _end(self) -> None:
+        assert self._marker is not None
+        if left := sorted(filter(self._storage.ledger_exists, self._index.table.unverified.copy())):
+            self.problem = (
+                f"the index files of ledgers {', '.join(map(str, left))} cannot be checked, because "
+                f"{', '.join(self._unreadable)} cannot be read to the end. Re-replicate each with `bookkeeper shell "
+                f"recover --ledger N BOOKIE`, or remove {self._marker} to accept that entries may be missing"
+            )
+            log.error("%s", self.problem)
+            return
+        with suppress(FileNotFoundError):
+            self._runtime.files.unlink(self._marker)
+        self._progress("the check of the index files has finished")
+
+
+def _list_logs(runtime: Runtime, index: FileIndex) -> dict[int, _Log]:
+    logs, found = index.table.options.logs, {}
+    for log_id, size in logs.sizes().items():
+        path = logs.path(log_id)
+        try:
+            found[log_id] = _Log(path, size, array("q", measure(runtime.files, path, log_id, runtime.give_way)))
         except (CorruptStorageError, OSError) as error:
-            log.warning("cannot compare %s with the index: %s", logs.path(log_id), error)
+            log.warning("cannot compare %s with the index: %s", path, error)
     return found
 
 
-async def _read_metadata(driver: MetadataDriver, ledger_ids: Sequence[int]) -> dict[int, LedgerMetadata]:
-    results = await asyncio.gather(*map(driver.ledgers.read, ledger_ids), return_exceptions=True)
-    records = {}
+async def _read_metadata(store: LedgerStore, ledger_ids: Sequence[int]) -> dict[int, LedgerMetadata | None]:
+    """The records of the ledgers that exist. None stands for an unreadable one."""
+    results = await asyncio.gather(*map(store.read, ledger_ids), return_exceptions=True)
+    records: dict[int, LedgerMetadata | None] = {}
     for ledger_id, result in zip(ledger_ids, results, strict=True):
         if not isinstance(result, BaseException):
             records[ledger_id] = result.value
         elif isinstance(result, CorruptMetadata):
-            log.warning("cannot check the index file of ledger %d: %s", ledger_id, result)
+            records[ledger_id] = None
         elif not isinstance(result, NoSuchLedger):
             raise result
     return records
 
 
-def _find_suspects(index: FileIndex, records: Mapping[int, LedgerMetadata], bookie: BookieId) -> dict[int, Suspicion]:
+def _find_suspects(
+    index: FileIndex, records: Mapping[int, LedgerMetadata | None], bookie: BookieId
+) -> dict[int, Suspicion]:
     suspects = {}
     for ledger_id, metadata in records.items():
-        if not duties.names(metadata, bookie):
+        if metadata is not None and not duties.names(metadata, bookie):
             continue
-        last = index.last(ledger_id)
-        if last is None:
+        try:
+            if index.last(ledger_id) is None:
+                suspects[ledger_id] = Suspicion.EMPTY
+            elif metadata is None or not metadata.closed:
+                suspects[ledger_id] = Suspicion.OPEN
+            elif not all(index.has_all(ledger_id, ids) for ids in duties.stripes(metadata, bookie)):
+                suspects[ledger_id] = Suspicion.SHORT
+        except IndexDamagedError:  # there was no space to rebuild it
             suspects[ledger_id] = Suspicion.EMPTY
-            continue
-        stop = duties.end(metadata) if metadata.closed else max(duties.end(metadata), last[0] + 1)
-        if index.count(ledger_id, stop) < duties.count(metadata, bookie, stop):
-            suspects[ledger_id] = Suspicion.SHORT
-        elif not metadata.closed:
-            suspects[ledger_id] = Suspicion.OPEN
     return suspects
 
 
-def _scan(
-    runtime: Runtime, index: FileIndex, logs: Mapping[int, Sequence[int]], suspects: Mapping[int, Suspicion]
-) -> None:
-    """The logs with the strongest suspicion go first, and among those the newest."""
-    directories, budget = index.table.options.logs, SCAN_BYTES
-    sizes = directories.sizes()
-    ranked = [(max((suspects.get(each, 0) for each in held), default=0), log_id) for log_id, held in logs.items()]
-    unchecked: set[int] = set()
-    for suspicion, log_id in sorted(ranked, reverse=True):
-        if suspicion == Suspicion.NONE or (budget <= 0 and suspicion != Suspicion.EMPTY):
-            unchecked.update(each for each in logs[log_id] if each in suspects)
-            continue
-        budget -= sizes[log_id]
-        path = directories.path(log_id)
-        log.info("reading %s", path)
-        with runtime.files.open(path) as file:
-            file.fdatasync()  # Java may have been killed before it did
-        for ledger_id, places in scan_log(runtime, path, log_id, suspects)[0].items():
-            if restored := index.fill_empty(ledger_id, places):
-                log.warning("added %d entries from %s to %s", restored, path, index.table.path(ledger_id))
-    if unchecked:
-        log.warning(
-            "%d open or incomplete ledgers were compared with only some of their entry logs. If you suspect damage, "
-            "stop the bookie and run `bookkeeper shell regenerate-interleaved-storage-index-file -l %s`",
-            len(unchecked),
-            ",".join(map(str, sorted(unchecked))),
-        )
+class _Unindexed(NamedTuple):
+    places: dict[int, array[int]]
+    """Alternating entry ids and locations, by ledger."""
+    whole: bool
+    """Whether the log was read to its end."""
+
+
+def _unindexed(
+    runtime: Runtime, index: FileIndex, log_id: int, each: _Log, cancelled: Callable[[], bool]
+) -> _Unindexed | None:
+    """The suspects' records in a log that have no slot. None if an index file has to be rebuilt first."""
+    found, whole = scan_log(runtime, each.path, log_id, frozenset(each.ledger_ids), cancelled)
+    try:
+        missing = {i: empty for i, places in found.items() if not cancelled() and (empty := index.unindexed(i, places))}
+    except IndexDamagedError:
+        return None
+    # Garbage collection neither removes nor truncates a log in which an unverified ledger has a record without a slot.
+    try:
+        with runtime.files.open(each.path) as file:
+            if missing:
+                file.fdatasync()  # Java may have been killed before it did
+            return _Unindexed(missing, whole or file.size() < each.size)
+    except FileNotFoundError:
+        return _Unindexed({}, whole=True)
+    except OSError as error:
+        log.error("cannot sync %s: %s", each.path, error)
+        return _Unindexed({}, whole=False)

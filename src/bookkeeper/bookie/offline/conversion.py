@@ -15,6 +15,7 @@ maps to, so other entries are copied there. Index files need unique log ids, so 
 from __future__ import annotations
 
 import json
+import math
 from array import array
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, closing
@@ -24,8 +25,11 @@ from zlib import crc32
 
 from ...config import ServerConfiguration
 from ...errors import BookieError, ConfigurationError, CorruptStorageError
+from ...metadata.api import LedgerStore
 from ...runtime import File, Files, Runtime
+from ...types import BookieId
 from ..file_names import LEDGERS, LOCATIONS, log_name
+from ..integrity.takeover import IndexCheck, find_marker, record_takeover
 from ..storage.compaction import finish_compactions
 from ..storage.db_storage import db_layout
 from ..storage.engines import CONVERSION, DB, SORTED, engine_on_disk, lost_indexes, unsupported_setting
@@ -40,7 +44,7 @@ from ..storage.index.locations import Located
 from ..storage.index_files.catalog import CATALOG
 from ..storage.index_files.format import MAX_ENTRY_ID, buckets, list_files
 from ..storage.index_files.repair import Progress
-from ..storage.interleaved import index_paths, log_paths, open_file_index
+from ..storage.interleaved import SortedLedgerStorage, index_paths, log_paths, open_file_index
 from ..storage.packing import pairs
 from .consistency import options_of
 
@@ -90,6 +94,28 @@ def convert(runtime: Runtime, config: ServerConfiguration, target: str, progress
     progress("removing the old index")
     _end_conversion(files, config)
     return converted
+
+
+async def check_java_files(
+    runtime: Runtime, config: ServerConfiguration, store: LedgerStore, bookie_id: BookieId, progress: Progress
+) -> None:
+    """Call before a conversion to `DB`, which would make the loss of a slot under Java permanent."""
+    files = runtime.files
+    _end_conversion(files, config)
+    if engine_on_disk(files, config) != SORTED:
+        return
+    require_index(files, config, SORTED)
+    record_takeover(files, config)
+    if find_marker(files, config) is None:
+        return
+    storage = SortedLedgerStorage(runtime, config)
+    await storage.open()
+    try:
+        check = IndexCheck(runtime, config, storage, progress)
+        if not await check.start(store, bookie_id, math.inf) or check.problem:
+            raise BookieError(check.problem or "no disk space to repair the index files: free some, and try again")
+    finally:
+        await storage.close()
 
 
 def require_index(files: Files, config: ServerConfiguration, engine: str | None) -> None:
@@ -160,6 +186,7 @@ def _build_databases(
     source = stack.enter_context(closing(open_file_index(runtime, config)))
     ledgers = source.load()
     source.verify_all()
+    source.repair()
     for path in paths:
         finish_compactions(files, path, source, runtime.give_way)
     targets = _open_databases(runtime, config, stack)

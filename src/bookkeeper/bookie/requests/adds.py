@@ -39,6 +39,7 @@ class AddPath:
         config = ground.config
         self._runtime = ground.runtime
         self._storage = ground.storage
+        self._max_entry_id = ground.storage.max_entry_id
         self._journals = ground.journals
         self._state = ground.state
         self._stats = ground.stats
@@ -82,7 +83,7 @@ class AddPath:
         return None
 
     def _admit(self, caller: Caller, batch: AddBatch) -> tuple[AddBatch, list[BookieLedger]]:
-        """Reject adds that fail the read-only, key or fence check. Returns the others, and the ledger of each."""
+        """Reject adds that fail the read-only, key, fence or id check. Returns the others, and the ledger of each."""
         overloaded = self._runtime.buggify("add refused", 0.002)
         if overloaded or (self._state.read_only and self._state.refuses_writes(bool(batch.flags & _HIGH_PRIORITY))):
             self.reject(caller, batch, Status.ETOOMANYREQUESTS if overloaded else Status.EREADONLY)
@@ -101,6 +102,8 @@ class AddPath:
                     continue
             if handle.fenced and not batch.flags & _RECOVERY_ADD:
                 rejected[row] = Status.EFENCED
+            elif batch.entry_ids[row] > self._max_entry_id:
+                rejected[row] = status_of(self._storage.entry_id_error(ledger_id, batch.entry_ids[row]), ADD)
             else:
                 handles.append(handle)
         if rejected:

@@ -21,6 +21,7 @@ thing is not there. Whatever cannot be read or does not match is `CorruptStorage
 from __future__ import annotations
 
 import asyncio
+import errno
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
@@ -52,6 +53,7 @@ class LedgerStorage:
 
     name: str
     """The engine's class name in Java, without the package."""
+    max_entry_id = 2**63 - 1
 
     def __init__(
         self, runtime: Runtime, configuration: ServerConfiguration, options: DirectoryOptions, layouts: Sequence[Layout]
@@ -262,14 +264,24 @@ class LedgerStorage:
     def add_batch(self, batch: AddBatch) -> None:
         """Add entries of ledgers that share a directory. They are kept, not copied.
 
-        The caller has checked `has_room`. A second add of the same id replaces the first.
+        The caller has checked `has_room` and `max_entry_id`. A second add of the same id replaces the first.
         """
         assert self._count == 1 or len({ledger_id % self._count for ledger_id in batch.ledger_ids}) == 1
         self._of(batch.ledger_ids[0]).caches.active.add_batch(batch)
 
     def add_entry(self, ledger_id: int, entry_id: int, entry: bytes) -> None:
         """Like `add_batch`, for an entry from journal replay or a repair."""
+        if entry_id > self.max_entry_id:
+            raise self.entry_id_error(ledger_id, entry_id)
         self._of(ledger_id).caches.add_entry(ledger_id, entry_id, entry)
+
+    def entry_id_error(self, ledger_id: int, entry_id: int) -> OSError:
+        """For an id above `max_entry_id`. It must not be acknowledged: a flush that cannot index it would be fatal."""
+        return OSError(
+            errno.EFBIG,
+            f"ledger {ledger_id} entry {entry_id}: {self.name} holds only entry ids below "
+            f"2^{self.max_entry_id.bit_length()}; use DbLedgerStorage",
+        )
 
     # --- reading ---
 

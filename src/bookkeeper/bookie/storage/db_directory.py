@@ -350,6 +350,10 @@ class DbDirectory:
             if ledger is not None and ledger.last_indexed is not None and cache.ledgers.get(ledger_id) is buffer:
                 ledger.last_indexed = max(ledger.last_indexed, buffer.last())
 
+    async def change_index(self, change: Callable[[], T]) -> T:
+        """Run `change` on the thread that writes the index. Durable after the next `flush`, and raises like it."""
+        return await self._change(jobs.change_index, change)
+
     async def _change(self, job: Callable[..., T], *args: Any, give_way: Callable[[], None] | None = None) -> T:
         """Run a job that changes logs and indexes. `OSError` is a lack of space, and it is to be done again; all else
         is the end."""

@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from heapq import merge
 from itertools import groupby, pairwise
 from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from ...config import AutoBool
 from ...errors import CorruptStorageError, FatalBookieError
@@ -35,6 +35,8 @@ from .reserve import Reserve
 from .write_cache import LedgerBuffer
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 LIST_CHUNK = 8192
 """Ids that are put together at a time, in less than a millisecond."""
@@ -195,6 +197,17 @@ def checkpoint(
     reserve.require(0)
     locations.repair()
     locations.sync()
+
+
+def change_index(
+    _writer: EntryLogWriter,
+    _locations: StorageIndex,
+    reserve: Reserve,
+    _give_way: Callable[[], None],
+    change: Callable[[], T],
+) -> T:
+    reserve.require(0)
+    return change()
 
 
 def sync_inherited(

@@ -6,12 +6,9 @@ Python; they differ only in the setting that sizes the buffer. All ledger direct
 
 from __future__ import annotations
 
-import errno
-from collections.abc import Sequence
 from dataclasses import replace
 
 from ...config import ServerConfiguration
-from ...protocol.batches import AddBatch
 from ...runtime import Files, Runtime
 from ..file_names import current, mark_name
 from .api import LedgerStorage
@@ -40,6 +37,7 @@ class InterleavedLedgerStorage(LedgerStorage):
     """Entries in shared entry logs, their locations and the ledgers' attributes in index files."""
 
     name = "InterleavedLedgerStorage"
+    max_entry_id = MAX_ENTRY_ID
 
     def __init__(self, runtime: Runtime, configuration: ServerConfiguration) -> None:
         indexes = index_paths(configuration)
@@ -49,21 +47,6 @@ class InterleavedLedgerStorage(LedgerStorage):
 
     def _options(self, runtime: Runtime, config: ServerConfiguration) -> DirectoryOptions:
         return directory_options(config, memory_budget(runtime, config), 1)
-
-    def add_batch(self, batch: AddBatch) -> None:
-        self._check_ids(batch.entry_ids)
-        super().add_batch(batch)
-
-    def add_entry(self, ledger_id: int, entry_id: int, entry: bytes) -> None:
-        self._check_ids([entry_id])
-        super().add_entry(ledger_id, entry_id, entry)
-
-    def _check_ids(self, entry_ids: Sequence[int]) -> None:
-        """Refuse an entry before it is acknowledged: a flush that cannot index it would stop the bookie."""
-        if entry_ids and max(entry_ids) > MAX_ENTRY_ID:
-            raise OSError(
-                errno.EFBIG, f"{self.name} holds entry ids below 2^40, not {max(entry_ids)}: use DbLedgerStorage"
-            )
 
 
 class SortedLedgerStorage(InterleavedLedgerStorage):

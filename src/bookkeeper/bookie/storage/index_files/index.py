@@ -7,6 +7,7 @@ a checkpoint, and before an entry log is sealed or deleted.
 from __future__ import annotations
 
 import logging
+from array import array
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
@@ -73,11 +74,10 @@ class FileIndex(StorageIndex):
             return result
 
     def verify_all(self) -> None:
-        """Verify every file now instead of on first use, and repair the damaged ones."""
+        """Verify every file now instead of on first use. The next `repair` rebuilds the damaged ones."""
         for ledger_id in self.table.ledgers:
             with self.table.lock(ledger_id):
                 self.table.open(ledger_id)
-        self.repair()
 
     def require_complete(self, ledger_id: int) -> None:
         """Raise `IndexDamagedError` if an empty slot of this ledger may be a lost entry."""
@@ -93,17 +93,25 @@ class FileIndex(StorageIndex):
             wanted[ledger_id].append(entry_id)
         found = {}
         for ledger_id, entry_ids in wanted.items():
-            locations = self._read(ledger_id, IndexFile.read, entry_ids) or [0] * len(entry_ids)
+            unverified = ledger_id in self.table.unverified  # first: the check may fill a slot and end meanwhile
+            locations = self._slots(ledger_id, entry_ids)
             if 0 in locations:
+                if unverified:
+                    raise _unverified(ledger_id)
                 self.require_complete(ledger_id)
             found[ledger_id] = iter(locations)
         return [next(found[ledger_id]) for ledger_id, _ in keys]
+
+    def _slots(self, ledger_id: int, entry_ids: Sequence[int]) -> list[int]:
+        return self._read(ledger_id, IndexFile.read, entry_ids) or [0] * len(entry_ids)
 
     def last(self, ledger_id: int) -> tuple[int, int] | None:
         def read(index: IndexFile) -> tuple[int, int] | None:
             summary = self.table.ledgers[ledger_id].summary
             return (summary.last, index.read([summary.last])[0]) if summary and summary.entries else None
 
+        if ledger_id in self.table.unverified:
+            raise _unverified(ledger_id)
         found = self._read(ledger_id, read)
         if found is None or not found[1]:
             self.require_complete(ledger_id)
@@ -122,28 +130,44 @@ class FileIndex(StorageIndex):
             for entry_id, location in self.places(ledger_id, 0):
                 yield ledger_id, entry_id, location
 
-    def count(self, ledger_id: int, stop: int) -> int:
-        """The number of entries with an id below `stop`."""
-        summary = self._read(ledger_id, IndexFile.summarize, stop - 1)
-        return summary.entries if summary else 0
+    def has_all(self, ledger_id: int, entry_ids: range) -> bool:
+        return not entry_ids or bool(self._read(ledger_id, IndexFile.has_all, entry_ids))
+
+    def unindexed(self, ledger_id: int, places: Sequence[int]) -> array[int]:
+        """The pairs among alternating entry ids and locations whose slot is empty, in the same order."""
+        empty = array("q")
+        for start in range(0, len(places), 2 * CHUNK):
+            part = places[start : start + 2 * CHUNK]
+            for row, location in enumerate(self._slots(ledger_id, part[::2])):
+                if not location:
+                    empty.extend(part[2 * row : 2 * row + 2])
+            self.table.runtime.give_way()
+        return empty
 
     # --- changes ---
 
     def expect_only_fence(self, ledger_id: int) -> None:
         self.table.fileless.add(ledger_id)
 
-    def fill_empty(self, ledger_id: int, places: Sequence[int]) -> int:
-        """Set the empty slots among alternating entry ids and locations; the last copy wins. Returns how many."""
-        filled = 0
+    def fill_empty(self, ledger_id: int, places: Sequence[int]) -> bool:
+        """Set the empty slots of an unverified ledger, given alternating entry ids and locations. The last copy wins.
+
+        False if the ledger's file must first be created or repaired by a flush.
+        """
+        if ledger_id not in self.table.unverified:
+            return True  # its entries were deleted since the logs were read
+        if ledger_id not in self.table.ledgers:
+            return False
         for start in reversed(range(0, len(places), 2 * CHUNK)):
-            part = places[start : start + 2 * CHUNK]
-            newest = dict(zip(part[::2], part[1::2], strict=True))
-            slots = self.get_many([(ledger_id, entry_id) for entry_id in newest])
-            if empty := sorted(entry_id for entry_id, location in zip(newest, slots, strict=True) if not location):
+            try:
+                part = self.unindexed(ledger_id, places[start : start + 2 * CHUNK])
+            except IndexDamagedError:
+                return False
+            if newest := dict(zip(part[::2], part[1::2], strict=True)):
+                entry_ids = sorted(newest)
                 self.table.allow_overwrites([ledger_id])
-                self.table.write(ledger_id, empty, [newest[entry_id] for entry_id in empty])
-                filled += len(empty)
-        return filled
+                self.table.write(ledger_id, entry_ids, [newest[entry_id] for entry_id in entry_ids])
+        return True
 
     def growth(self, entries: int, deleted: Sequence[int], changes: Changes) -> int:
         new = (each for each, value in changes.items() if value is not None and each not in self.table.ledgers)
@@ -153,6 +177,7 @@ class FileIndex(StorageIndex):
 
     def apply(self, deleted: Sequence[int], located: Located, changes: Changes, give_way: Callable[[], None]) -> None:
         table = self.table
+        table.unverified.difference_update(deleted)
         removed = {ledger_id for ledger_id, value in changes.items() if value is None}
         table.remove([ledger_id for ledger_id in sorted(removed) if ledger_id in table.ledgers])
         table.clear([ledger_id for ledger_id in deleted if ledger_id in table.ledgers])
@@ -211,6 +236,13 @@ class FileIndex(StorageIndex):
 
     def close(self) -> None:
         self.table.close()
+
+
+def _unverified(ledger_id: int) -> IndexDamagedError:
+    return IndexDamagedError(
+        f"the index file that Java wrote for ledger {ledger_id} has not been compared with the entry logs yet, so an "
+        "entry may be missing from it: read another replica, or retry when the log says that the check has finished"
+    )
 
 
 def _runs(located: Located, give_way: Callable[[], None]) -> Iterator[tuple[int, Sequence[int], Sequence[int]]]:

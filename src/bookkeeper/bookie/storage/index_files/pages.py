@@ -113,6 +113,16 @@ class IndexFile:
             locations.append(_LOCATION.unpack_from(page, offset)[0])
         return locations
 
+    def has_all(self, entry_ids: range) -> bool:
+        per_page = self._page_size // fmt.SLOT
+        while entry_ids:
+            number, first = divmod(entry_ids[0], per_page)
+            slots = array("q", self.page(number))[first :: entry_ids.step][: len(entry_ids)]
+            if 0 in slots:
+                return False
+            entry_ids = entry_ids[len(slots) :]
+        return True
+
     def write(self, entry_ids: Sequence[int], locations: Sequence[int]) -> int:
         """Set slots, given by strictly ascending id. Returns how many were empty. After an error, reopen the file."""
         per_page = self._page_size // fmt.SLOT

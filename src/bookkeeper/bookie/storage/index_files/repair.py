@@ -55,7 +55,7 @@ def repair(table: FileTable, progress: Progress, *, accept_loss: bool = False, p
 
 
 def scan_log(
-    runtime: Runtime, path: str, log_id: int, ledger_ids: Collection[int]
+    runtime: Runtime, path: str, log_id: int, ledger_ids: Collection[int], cancelled: Callable[[], bool] = lambda: False
 ) -> tuple[dict[int, array[int]], bool]:
     """Alternating entry ids and locations of these ledgers in one log, and whether the log could be read whole."""
     found: dict[int, array[int]] = defaultdict(lambda: array("q"))
@@ -71,6 +71,8 @@ def scan_log(
                 if record.ledger_id in ledger_ids and 0 <= record.entry_id <= fmt.MAX_ENTRY_ID:
                     found[record.ledger_id].extend((record.entry_id, record.location))
                 if number % CHUNK == 0:
+                    if cancelled():
+                        return found, False
                     runtime.give_way()
             return found, not (scan.torn and scan.sealed)
     except (CorruptStorageError, OSError) as error:

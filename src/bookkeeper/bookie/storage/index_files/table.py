@@ -71,6 +71,8 @@ class FileTable:
         """Ledgers that await repair. None of their slots can be trusted."""
         self.incomplete: set[int] = set()
         """Ledgers that a repair could not restore fully. Their empty slots prove nothing."""
+        self.unverified: set[int] = set()
+        """Ledgers whose file Java wrote, and that are not yet compared with the entry logs. Any slot may be lost."""
         self.fileless: set[int] = set()
         """Closed ledgers of other bookies. Until one gets an entry, its fence is only in the catalog."""
         self.sync_unfinished = False

@@ -11,7 +11,7 @@ from typing import Annotated, TypeVar
 
 import typer
 
-from ....bookie.offline.conversion import convert
+from ....bookie.offline.conversion import check_java_files, convert
 from ....bookie.offline.regeneration import count_records, regenerate
 from ....bookie.storage.engines import DB, SORTED, java_class
 from ....bookie.storage.index_files.repair import Progress
@@ -32,8 +32,9 @@ PROGRESS_SECONDS = 2.0
 def convert_to_db_storage(conf: ConfOption = None, as_json: JsonOption = False) -> None:
     """Convert a stopped bookie from Sorted or Interleaved storage to DbLedgerStorage.
 
-    With several ledger directories, entries are copied to the directory that their ledger maps to, which needs free
-    space. If the command is interrupted, run it again.
+    Index files that Java wrote are first checked against the entry logs. With several ledger directories, entries are
+    copied to the directory that their ledger maps to, which needs free space. If the command is interrupted, run it
+    again.
     """
     _convert(conf, DB, as_json)
 
@@ -54,8 +55,10 @@ def _convert(conf: Path | None, target: str, as_json: bool) -> None:
         async with place_of(runtime, config) as place:
             await place.check_stopped()
             place.check_directories(runtime)
-        with exclusive(config):
-            return await _with_progress(runtime, lambda progress: convert(runtime, config, target, progress))
+            with exclusive(config):
+                if target == DB:
+                    await check_java_files(runtime, config, place.driver.ledgers, place.identity.bookie_id, remark)
+                return await _with_progress(runtime, lambda progress: convert(runtime, config, target, progress))
 
     converted = execute(work)
     ledgers, entries = converted or (0, 0)
