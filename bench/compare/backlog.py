@@ -1,6 +1,6 @@
-"""Rows that need a backlog on 100 ledgers: sequential reads, and append latency under catch-up reads or compaction.
+"""A backlog on 100 ledgers: sequential reads, and append latency when idle, under catch-up reads and under compaction.
 
-These rows compare bookies, so both clusters are driven by the Python client.
+This compares bookies, so both clusters are driven by the Python client.
 """
 
 from __future__ import annotations
@@ -17,12 +17,14 @@ from itertools import cycle, takewhile
 
 import bookkeeper
 import bookkeeper.sync
+from tests.interop.support.cluster import JAVA
 from tests.support.waiting import wait_until
 
 from .clients import Clients
 from .systems import System
 
 LEDGERS, ENTRIES, ENTRY_BYTES = 100, 3000, 1024
+READ_ROUNDS = 3
 APPEND_RATE, BACKGROUND_RATE = 2000, 5000
 """Entries per second. The background rate is fixed, so that a faster bookie is not given more work."""
 
@@ -72,45 +74,49 @@ def _read(system: System, ledgers: Iterable[int], rate: float = float("inf")) ->
         return count / (time.monotonic() - began)
 
 
-def _append_p99(clients: Clients, system: System) -> float:
-    shape = ("--size", ENTRY_BYTES, "--rate", APPEND_RATE, "-s", clients.seconds, "--warm", 1)
+def _append_p99(clients: Clients, system: System, warm: float = 1) -> float:
+    shape = ("--size", ENTRY_BYTES, "--rate", APPEND_RATE, "-s", clients.seconds, "--warm", warm)
     return float(clients.ours(system, "write", "v2", *shape).last["p99_ms"])
 
 
-def sequential_reads(clients: Clients, like: System, who: str) -> dict[str, float]:
-    with _backlog(clients, like) as (system, ledgers):
-        return {"rate": max(_read(system, ledgers) for _ in range(clients.rounds))}
-
-
-def appends_during_catch_up(clients: Clients, like: System, who: str) -> dict[str, float]:
-    with _backlog(clients, like) as (system, ledgers), ThreadPoolExecutor(1) as pool:
-        alone, done = _append_p99(clients, system), threading.Event()
-        system.forget_pages()
+def _during_catch_up(clients: Clients, system: System, ledgers: list[int]) -> float:
+    system.forget_pages()
+    done = threading.Event()
+    with ThreadPoolExecutor(1) as pool:
         reads = pool.submit(_read, system, takewhile(lambda _: not done.is_set(), cycle(ledgers)), BACKGROUND_RATE)
         try:
-            loaded = _append_p99(clients, system)
+            p99 = _append_p99(clients, system)
         finally:
             done.set()
         reads.result()
-        return {"p99_ms": loaded, "p99_over_idle": loaded / alone}
+    return p99
 
 
-def appends_during_compaction(clients: Clients, like: System, who: str) -> dict[str, float]:
+def _during_compaction(clients: Clients, system: System, ledgers: list[int]) -> float:
     """The compaction lasts about 25 seconds."""
+    time.sleep(2)  # past the next flush, so that only compaction grows the logs
+    least = system.log_bytes()
+
+    def compacting() -> bool:
+        nonlocal least
+        size = system.log_bytes()
+        least = min(least, size)
+        return size > least + (1 << 20)
+
+    with bookkeeper.sync.connect(system.cluster.uri) as bk:
+        for ledger in ledgers[::2]:
+            bk.delete_ledger(ledger)
+    wait_until(compacting, f"{system.name}: compaction begins", 120)
+    return _append_p99(clients, system)
+
+
+def measure(clients: Clients, like: System, who: str) -> dict[str, float]:
+    """A cold JVM would inflate the idle latency, and so hide what background work adds to it."""
     with _backlog(clients, like) as (system, ledgers):
-        alone = _append_p99(clients, system)
-        time.sleep(2)  # past the next flush, so that only compaction grows the logs
-        least = system.log_bytes()
-
-        def compacting() -> bool:
-            nonlocal least
-            size = system.log_bytes()
-            least = min(least, size)
-            return size > least + (1 << 20)
-
-        with bookkeeper.sync.connect(system.cluster.uri) as bk:
-            for ledger in ledgers[::2]:
-                bk.delete_ledger(ledger)
-        wait_until(compacting, f"{system.name}: compaction begins", 120)
-        loaded = _append_p99(clients, system)
-        return {"p99_ms": loaded, "p99_over_idle": loaded / alone}
+        rate = max(_read(system, ledgers) for _ in range(READ_ROUNDS))
+        return {
+            "read_rate": rate,
+            "idle_p99_ms": _append_p99(clients, system, clients.warm if who == JAVA else clients.short_warm),
+            "catch_up_p99_ms": _during_catch_up(clients, system, ledgers),
+            "compaction_p99_ms": _during_compaction(clients, system, ledgers),
+        }

@@ -20,6 +20,7 @@ MANY_LEDGERS = 100
 RATE = {"rate": HIGHER}
 DELAY = {"p50_ms": LOWER, "p99_ms": LOWER}
 FULL = {"rate": HIGHER, "p99_ms": LOWER, "cpu_s_per_million": LOWER}
+BACKLOG = {"read_rate": HIGHER, "idle_p99_ms": LOWER, "catch_up_p99_ms": LOWER, "compaction_p99_ms": LOWER}
 
 
 @dataclass(frozen=True)
@@ -52,7 +53,7 @@ def rows(clients: Clients) -> list[Row]:
         ),
         *_recoveries(clients),
         *_writes(clients),
-        *_backlog(clients),
+        Row("backlog of 1024 B, 100 ledgers", partial(backlog.measure, clients), BACKLOG, goals={"read_rate": 1.0}),
         Row("start after a crash, 100 MB to replay", clients.start_after_crash, {"s": LOWER}),
         Row("bookie resident memory", lambda system, who: {"MB": system.resident()}, {"MB": LOWER}),
         *_broker(clients),  # last, because these enlarge the clusters
@@ -100,15 +101,6 @@ def _reads(clients: Clients) -> Iterator[Row]:
         yield Row(f"batch read {size} B, v2", batch, RATE, quick=size == 100, goals={"rate": goal})
     yield Row("random read 1000 B, each from the disk, v2", clients.read_beyond_memory, RATE, goals={"rate": 1.2})
     yield Row("tail at 1,000/s", partial(clients.tail, rate=1000), DELAY)
-
-
-def _backlog(clients: Clients) -> Iterator[Row]:
-    yield Row("read 1024 B, 100 ledgers", partial(backlog.sequential_reads, clients), RATE, goals={"rate": 1.0})
-    figures, goals = {"p99_ms": LOWER, "p99_over_idle": LOWER}, {"p99_over_idle": 1.0}
-    yield Row(
-        "add 1024 B during catch-up reads", partial(backlog.appends_during_catch_up, clients), figures, goals=goals
-    )
-    yield Row("add 1024 B during compaction", partial(backlog.appends_during_compaction, clients), figures, goals=goals)
 
 
 def _recoveries(clients: Clients) -> Iterator[Row]:

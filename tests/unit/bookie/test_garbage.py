@@ -367,6 +367,32 @@ def test_a_crash_at_any_step_of_a_compaction_loses_nothing() -> None:
     assert crash_at > 50
 
 
+@pytest.mark.parametrize(
+    ("settings", "throttled"),
+    [({"compactionRate": 1000}, True), ({"isThrottleByBytes": True}, True), ({"compactionRate": 0}, False)],
+)
+def test_throttled_compaction_writes_in_small_batches(monkeypatch, settings, throttled):
+    """A write of megabytes would delay the journal's syncs, however low the average rate is."""
+    batches = []
+
+    async def compact(storage):
+        await add(storage, 1, range(3000), size=1000)
+        await add(storage, 2, range(4000), size=1000)
+        await storage.flush()
+        storage.delete_ledger(2)
+        (directory,) = storage.directories
+        rewrite = directory.rewrite
+        monkeypatch.setattr(directory, "rewrite", lambda batch: batches.append(len(batch)) or rewrite(batch))
+        await collect(storage, Path("/storage"), **settings)
+        await check(storage, 1, range(3000), 1000)
+        return True
+
+    with StorageMachine() as machine:
+        assert machine.run(compact)
+    assert sum(batches) == 3000
+    assert (max(batches) < 600) == throttled
+
+
 async def test_the_background_loop_collects_by_itself(tmp_path: Path) -> None:
     settings = configuration(tmp_path, gcWaitTime=10, logSizeLimit=LOGS)
     storage = DbLedgerStorage(RealRuntime(), settings)

@@ -188,8 +188,8 @@ class LogMover:
         """After the first batch: whether the log's header says where its records end."""
         return self._scan is not None and self._scan.sealed
 
-    def next_batch(self) -> list[LiveEntry]:
-        """The next live entries, about `BATCH_BYTES`; empty at the end of the log.
+    def next_batch(self, entries: float = BATCH_ENTRIES, size_limit: float = BATCH_BYTES) -> list[LiveEntry]:
+        """The next live entries, ending soon after either limit is reached; empty at the end of the log.
 
         Raises `CorruptStorageError` if the file is not an entry log, `OSError`.
         """
@@ -198,7 +198,7 @@ class LogMover:
             self._records = self._scan.records(self._start)
         batch: list[LiveEntry] = []
         size = 0
-        while size < BATCH_BYTES and len(batch) < BATCH_ENTRIES:
+        while size < size_limit and len(batch) < entries:
             part = self._some_records()
             if not part:
                 break

@@ -34,6 +34,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
@@ -45,7 +46,7 @@ from ..stats import OpStats
 from .collection.ledgers import LedgerCollector
 from .collection.stepwise import empty_log
 from .collection.times import IndexCompaction, LogCompaction, Pressure
-from .compaction import LiveEntry
+from .compaction import BATCH_BYTES, BATCH_ENTRIES, LiveEntry
 from .db_directory import DbDirectory
 from .index.api import IndexDamagedError
 from .index.ledger_data import ALL_ENTRIES
@@ -54,6 +55,9 @@ log = logging.getLogger(__name__)
 
 BUCKETS = 10
 """Logs are compacted in tenths of their living share, emptiest first."""
+
+BURST_SECONDS = 0.02
+"""One batch of a compaction uses about this much time of its rate limit."""
 
 URGENT_SECONDS = 5.0
 URGENT_PAUSE_FACTOR = 10
@@ -430,7 +434,7 @@ class GarbageCollector:
         try:
             if not stepwise:
                 mover = directory.mover(log_id)
-                while batch := await self._worker.submit(mover.next_batch):
+                while batch := await self._worker.submit(mover.next_batch, *self._batch_limits()):
                     await move(batch)
                 await self._prove_and_delete(number, directory, log_id)
             elif await empty_log(directory, self._worker, log_id, move):
@@ -447,6 +451,13 @@ class GarbageCollector:
         finally:
             if stepwise:
                 uses.pop(log_id, None)  # what is left is measured again
+
+    def _batch_limits(self) -> tuple[float, float]:
+        """Entries and bytes of one batch. The journal's syncs wait behind its write, so a low rate gets small ones."""
+        burst = self._rate.rate * BURST_SECONDS if self._rate.rate > 0 else math.inf
+        if self._by_bytes:
+            return BATCH_ENTRIES, min(BATCH_BYTES, burst)
+        return min(BATCH_ENTRIES, burst), BATCH_BYTES
 
     async def _prove_and_delete(self, number: int, directory: DbDirectory, log_id: int) -> None:
         """Delete a log if it can be proved that nothing points into it."""
