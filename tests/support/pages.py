@@ -23,19 +23,21 @@ def run(script: str, directory: Path) -> str:
         path.chmod(0o755)
     environ = {**os.environ, "PATH": f"{commands}:{os.environ['PATH']}"}
     environ.pop("BOOKKEEPER_URI", None)
-    done = subprocess.run(
+    with subprocess.Popen(
         ["bash", "-c", f"set -em -o pipefail\ntrap {AT_THE_END!r} EXIT\n{script}"],
         cwd=directory,
         env=environ,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        timeout=300,
-        check=False,
-    )
-    assert done.returncode == 0, done.stdout
-    assert "Traceback" not in done.stdout, done.stdout
-    return done.stdout
+    ) as shell:
+        try:
+            output = shell.communicate()[0]  # the test's own timeout bounds this
+        finally:
+            shell.terminate()  # unlike a kill, this lets the trap stop the background jobs
+    assert shell.returncode == 0, output
+    assert "Traceback" not in output, output
+    return output
 
 
 def save(name: str, text: str) -> str:

@@ -25,6 +25,7 @@ import asyncio
 import logging
 from typing import Any
 
+from .. import compiled
 from ..config import ServerConfiguration
 from ..errors import ConfigurationError, NoWritableLedgerDirError
 from ..metadata import open_driver
@@ -231,6 +232,7 @@ class Bookie:
         """Say who starts here, with what."""
         directories, config = self._directories, self._config
         log.info("bookie %s, BookKeeper for Python %s, metadata store %s", identity.bookie_id, __version__, self._store)
+        log.info("build: %s", compiled.describe())
         for key, roots in (
             ("journalDirectories", directories.journal),
             ("ledgerDirectories", directories.ledger),

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 from pathlib import Path
 
 import pytest
@@ -59,6 +60,13 @@ def test_going_back_is_unsafe(text, obstacle):
     assert (result.exit_code, check(text, "--java").exit_code) == (0, 1)
     assert obstacle in result.stdout.partition("NOT safe")[2]
     assert "hunter2" not in result.output
+
+
+def test_going_back_is_unsafe_without_an_index():
+    for name in ("locations", "ledgers"):
+        shutil.rmtree(f"l/current/{name}")
+    Path("l/current/lastMark").write_bytes(bytes(24))
+    assert "the index is missing" in check("").stdout.partition("NOT safe")[2]
 
 
 @pytest.mark.parametrize(

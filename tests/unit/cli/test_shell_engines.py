@@ -65,6 +65,10 @@ def test_the_consistency_check_reports_a_torn_file(conf, current):
     assert (code, f"{REGENERATE} -l 1" in err, path.stat().st_size) == (1, True, 1100)
 
 
+def test_the_consistency_check_says_that_it_cannot_see_slots_lost_under_java(conf, current):
+    assert "cannot see entries that they lack" in shell(conf, "localconsistencycheck")[2]
+
+
 def test_mistakes_leave_the_index_alone(conf, current):
     files = index_files(current)
     for *words, message in (

@@ -198,7 +198,9 @@ def test_with_fixed_places_directories_are_neither_added_nor_put_in_another_orde
 def test_messages_show_directories_as_they_are_configured() -> None:
     with pytest.raises(InvalidCookieError) as raised:
         verify(MASTER, replace(MASTER, ledger_dirs="1\t/data/l1"))
-    assert str(raised.value) == "ledger directories: /data/l1,/data/l2 is configured, the cookie says /data/l1"
+    assert str(raised.value).startswith(
+        "ledger directories: /data/l1,/data/l2 is configured, the cookie says /data/l1:"
+    )
 
 
 def test_a_cookie_under_another_id_stops_the_start() -> None:

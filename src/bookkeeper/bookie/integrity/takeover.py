@@ -62,10 +62,14 @@ class _Log(NamedTuple):
     ledger_ids: Sequence[int]
 
 
+def java_ran_last(files: Files, config: ServerConfiguration) -> bool:
+    marks = (f"{path}/{mark_name(0, len(config.journalDirectories))}" for path in log_paths(config))
+    return any(files.exists(mark) and files.size(mark) <= JAVA_MARK_SIZE for mark in marks)
+
+
 def record_takeover(files: Files, config: ServerConfiguration) -> None:
     """For index files. Call before the first checkpoint, which overwrites the evidence that Java ran last. Blocks."""
-    marks = (f"{path}/{mark_name(0, len(config.journalDirectories))}" for path in log_paths(config))
-    if any(files.exists(mark) and files.size(mark) <= JAVA_MARK_SIZE for mark in marks):
+    if java_ran_last(files, config):
         files.write_atomically(find_marker(files, config) or f"{log_paths(config)[0]}/{MARKER}", b"")
 
 
@@ -154,7 +158,7 @@ class IndexCheck:
                 if max_bytes <= 0:
                     break
                 max_bytes -= each.size
-                self._progress(f"comparing {each.path} with the index; {len(self._logs)} logs left")
+                self._progress(f"comparing {each.path} with the index (logs left: {len(self._logs)})")
                 found = await worker.submit(_unindexed, self._runtime, self._index, log_id, each, lambda: cancelled)
                 if found is not None and await self._restore(each.path, found.places):
                     self._scanned(log_id, found.whole)

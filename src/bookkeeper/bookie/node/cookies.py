@@ -124,7 +124,7 @@ def _refuse_added_directories(files: Files, config: ServerConfiguration, stored:
         if added and (not config.allowStorageExpansion or choose_engine(files, config).chosen == DB):
             raise InvalidCookieError(
                 f"ledgerDirectories: {','.join(config.ledgerDirectories)} is configured, the cookie says "
-                f"{','.join(known)}: directories cannot be added by a restart; run `bookkeeper shell expand-storage`"
+                f"{','.join(known)}: to add a directory, run `bookkeeper shell expand-storage` first"
             )
 
 

@@ -15,6 +15,7 @@ from ...bookie.node.directories import Directories
 from ...bookie.node.identity import identify
 from ...bookie.node.validate import check_user, validate, warn
 from ...bookie.storage.engines import choose_engine
+from ...bookie.storage.interleaved import is_index_lost
 from ...config import IGNORED_KEYS, ClientConfiguration, ServerConfiguration, StoreSettings, is_secret
 from ...errors import BookKeeperError, ConfigurationError
 from ...metadata import open_driver
@@ -99,6 +100,8 @@ async def examine(runtime: Runtime, sources: Sources, *, defaults: bool) -> Repo
         choice = choose_engine(runtime.files, config)
         report.engine_on_disk, report.engine, report.java_engine = choice.on_disk, choice.chosen, choice.java
         report.java_obstacles += filter(None, [choice.warning])
+        if choice.on_disk is None and is_index_lost(runtime.files, config):
+            report.java_obstacles.append("the index is missing: start this bookie first, so that it rebuilds the index")
     with report.step():
         open_driver(configured_service_uri(config), runtime, config)  # checks the address and the extra; no connection
         _compare_with_java(sources, config, report)

@@ -88,7 +88,9 @@ def _show(picture: Picture, findings: list[Finding]) -> None:
             console.print(f"  {finding.advice}", markup=False, soft_wrap=True)
     console.print(f"this installation runs {compiled.describe()}", markup=False, soft_wrap=True)
     if compiled.problem and compiled.mode() != "0":
-        advice = "For full speed, reinstall with a C compiler and Python's headers, or run `make compile` in a clone."
+        advice = (
+            "For full speed, reinstall, or run `make compile` in a clone. Both need a C compiler and Python's headers."
+        )
         console.print(f"  {advice}", markup=False, soft_wrap=True)
     if picture.initialised:
         summary = (

@@ -17,7 +17,7 @@ import typer
 from ...autorecovery.checker import digest_of
 from ...autorecovery.manual import stores_entries
 from ...client.client import BookKeeper
-from ...client.reads.replicas import Copy, Replicas
+from ...client.reads.replicas import Copy, CopyStatus, Replicas
 from ...errors import CorruptMetadata, NoSuchLedger
 from ...metadata.api import MetadataDriver
 from ...metadata.formats.ledger import parse, serialize
@@ -208,13 +208,15 @@ async def _print_copies(
     for entry_id in range(first, last + 1):
         if bookie not in replicas.bookies(entry_id):
             continue
-        copy = replicas.examine(entry_id, await replicas.one(bookie, entry_id))
+        reply = await replicas.one(bookie, entry_id)
+        copy = replicas.examine(entry_id, reply)
         if isinstance(copy, Copy):
             _print_entry(
                 {"ledger": replicas.metadata.ledger_id, "entry": entry_id}, bytes(copy.payload), message, as_json
             )
         else:
-            complain(f"Failed to read entry {entry_id} -- {copy.status.value}: {copy.detail}")
+            status = CopyStatus.UNREADABLE if reply.unreadable else copy.status
+            complain(f"Failed to read entry {entry_id} -- {status.value}: {copy.detail}")
             code = EXIT_ERROR
     return code
 

@@ -196,7 +196,10 @@ def _same_cluster(in_store: str | None, in_cookie: str | None) -> None:
 
 def _same_directories(what: str, configured: str, stored: str) -> None:
     if configured != stored:
-        raise InvalidCookieError(f"{what}: {_readable(configured)} is configured, the cookie says {_readable(stored)}")
+        raise InvalidCookieError(
+            f"{what}: {_readable(configured)} is configured, the cookie says {_readable(stored)}: configure what the "
+            "cookie says; only ledger and index directories can be added, with `bookkeeper shell expand-storage`"
+        )
 
 
 def _readable(directories: str) -> str:

@@ -7,14 +7,16 @@ from typing import Annotated, Any
 
 import typer
 
+from ....bookie.integrity.takeover import find_marker, java_ran_last
 from ....bookie.offline.consistency import check_index, check_storage, index_roots, require_databases
 from ....bookie.scrub.judging import ids_only, judge_of
+from ....bookie.storage.engines import SORTED, engine_on_disk
 from ....bookie.storage.examine import Judge
 from ....config import ServerConfiguration
 from ....metadata.ledger_metadata import LedgerMetadata
 from ....runtime import Runtime
 from ...options import JsonOption
-from ...output import EXIT_ERROR, complain, counted, entries_text, execute, print_json
+from ...output import EXIT_ERROR, complain, counted, entries_text, execute, print_json, remark
 from ...settings import ConfOption
 from ..places import configured
 from .place import place_of, telling
@@ -30,12 +32,18 @@ def localconsistencycheck(
     """Verify every indexed entry of a stopped bookie. Exits with 1 if any is damaged.
 
     Checks ids against the index, and digests for ledgers that have metadata. Entries that are only in the journal are
-    not checked. To repair damage, start the bookie with localConsistencyCheckOnStartup=true.
+    not checked. To replace damaged entries from other replicas, start the bookie with
+    localConsistencyCheckOnStartup=true. If an index file points at the wrong place, regenerate it.
     """
     config = configured(conf)
 
     async def check(runtime: Runtime) -> dict[str, Any]:
         known = {} if ids_alone else await _known(runtime, config)
+        files = runtime.files
+        if engine_on_disk(files, config) == SORTED and (java_ran_last(files, config) or find_marker(files, config)):
+            remark(
+                "Java wrote the index files: this check cannot see entries that they lack, but a start restores them"
+            )
         async with telling("checking") as tell:
             workers = runtime.workers("consistency check")
             try:
@@ -48,7 +56,8 @@ def localconsistencycheck(
         print_json(found)
     else:
         for each in found["damaged"]:
-            complain(f"ledger {each['ledger']}, entry {each['entry']}: {each['what']}")
+            entry = f", entry {each['entry']}" if each["entry"] >= 0 else ""
+            complain(f"ledger {each['ledger']}{entry}: {each['what']}")
         seen = f"{counted(found['ledgers'], 'ledger')}, {entries_text(found['entries'])}"
         print(f"=== Check {'returned errors' if found['damaged'] else 'passed'} === ({seen})")
     if found["damaged"]:

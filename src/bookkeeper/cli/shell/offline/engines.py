@@ -68,8 +68,13 @@ def _convert(conf: Path | None, target: str, as_json: bool) -> None:
     if converted:
         print(f"Converted {counted(ledgers, 'ledger')} with {entries_text(entries)}")
         print("Entries that are only in the journal are not counted; the next start replays them")
+    else:
+        print("No new index was needed")
     print(f"The directories are ready for ledgerStorageClass={java_class(target)}")
-    print("Put that line in the bookie's settings before you start it")
+    if config.ledgerStorageClass != java_class(target):
+        print("Put that line in the bookie's settings before you start it")
+    if converted and target != DB:
+        print("Once the bookie works, delete ledgers.backup and locations.backup in each index directory")
 
 
 async def _with_progress(runtime: Runtime, work: Callable[[Progress], T]) -> T:
@@ -114,8 +119,9 @@ def regenerate_interleaved_storage_index_file(
 ) -> None:
     """Rebuild index files of a stopped bookie with Sorted or Interleaved storage from its entry logs.
 
-    A bookie repairs the damage that it can detect by itself. Use this for files that were damaged or deleted under a
-    Java bookie. A ledger whose fenced flag is lost is fenced. If the command is interrupted, run it again.
+    A bookie restores lost slots by itself. Use this if localconsistencycheck or a read finds that a file written by
+    Java points at the wrong place. A ledger whose fenced flag is lost is fenced. If the command is interrupted, run it
+    again.
     """
     ids, given = _parse_ids(ledger_ids), _parse_password(password, b64password)
     config = configured(conf)
@@ -127,7 +133,9 @@ def regenerate_interleaved_storage_index_file(
             keys = {ledger_id: await _master_key(place, ledger_id, given) for ledger_id in ids}
         tool = count_records if dry_run else regenerate
         with exclusive(config):
-            return await _with_progress(runtime, lambda progress: tool(runtime, config, keys, progress))
+            return await _with_progress(
+                runtime, lambda progress: tool(runtime, config, keys, lambda path: progress(f"reading {path}"))
+            )
 
     counts = execute(work)
     if as_json:
