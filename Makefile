@@ -271,8 +271,8 @@ bench-compare: jdk setup ## full comparison with Apache BookKeeper (hours; PAIRS
 	$(BIN)/python -m bench.compare --pairs $(PAIRS) --seconds $(MEASURED) --warm $(WARM) --json compare.json --svg compare.svg --table compare.md
 
 .PHONY: bench-main
-bench-main: jdk setup ## the main rows of the comparison, against 4.17.3 (JDK, Maven)
-	$(BIN)/python -m bench.compare --main --peers 4.17.3 --json compare.json --svg compare.svg --table compare.md
+bench-main: jdk setup ## the main rows of the comparison (WARM=30; JDK, Maven)
+	$(BIN)/python -m bench.compare --main --warm $(WARM) --json compare.json --svg compare.svg --table compare.md
 
 .PHONY: bench-cpu
 bench-cpu: compile ## CPU time per append compared with another checkout (BASELINE=directory PAIRS=3)
