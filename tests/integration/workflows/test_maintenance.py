@@ -82,7 +82,7 @@ async def test_w11_a_failed_disk_is_replaced(operating: Operating) -> None:
         await op.cluster.terminate(refilled)
         directory = refilled.directory
         more = {"ledgerDirectories": f"{directory}/ledgers,{directory}/more", "allowStorageExpansion": "true"}
-        assert "directories cannot be added" in await op.refuses(refilled, **more)
+        assert "shell expand-storage" in await op.refuses(refilled, **more)
         await op.restart(refilled, ledgerDirectories=f"{directory}/ledgers")
 
 
