@@ -255,7 +255,7 @@ async def test_ledger_directories_cannot_be_added_with_db_storage(tmp_path: Path
         pass
     both = [str(tmp_path / "ledgers"), str(tmp_path / "more")]
     settings = {"ledgerDirectories": both, "allowStorageExpansion": True}
-    await refuses(tmp_path, InvalidCookieError, "cannot be added", ExitCode.SERVER_EXCEPTION, runtime, **settings)
+    await refuses(tmp_path, InvalidCookieError, "expand-storage", ExitCode.SERVER_EXCEPTION, runtime, **settings)
 
 
 async def test_ledger_directories_cannot_change_places_with_db_storage(tmp_path: Path) -> None:

@@ -140,7 +140,7 @@ def test_new_directories_are_not_for_a_storage_that_finds_ledgers_by_place(conf:
     stamp(conf, IP)
     conf.write_text(conf.read_text().replace("/l\n", f"/l,{conf.parent}/more\n"))
     code, _, err = shell(conf, "updatecookie", "-e")
-    assert (code, "directories cannot be added" in err) == (1, True)
+    assert (code, "shell expand-storage" in err) == (1, True)
 
 
 @pytest.mark.parametrize("words", [[], ["-list", "-delete"], ["-list", "force"], ["-b", "nickname"]])
