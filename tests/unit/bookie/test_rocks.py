@@ -253,3 +253,15 @@ def test_opening_leaves_nothing_in_the_folder_for_temporary_files_and_needs_noth
         put(store, range(3))
         assert numbers(store) == [0, 1, 2]
         store.close()
+
+
+def test_a_failed_open_releases_the_lock(tmp_path, monkeypatch):
+    def fail(*_):
+        raise OSError(errno.EIO, "cannot sync")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(RealFiles, "fsync_dir", fail)
+        with pytest.raises(OSError, match="cannot sync") as held:  # its traceback keeps the store alive
+            opened(tmp_path / "db")
+    opened(tmp_path / "db").close()
+    assert held.value.errno == errno.EIO
