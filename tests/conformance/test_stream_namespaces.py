@@ -25,6 +25,7 @@ from bookkeeper.metadata.tree import Operation, Written
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import EndOfStreamError, TransmitError, TruncatedError
 from bookkeeper.streams.ledgers import Replication
+from bookkeeper.streams.names.segments import paging_threshold
 from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.policy import Visibility, WritePolicy
 from bookkeeper.streams.reading.reader import EARLIEST, LATEST, TxId
@@ -431,6 +432,7 @@ async def test_a_stream_grows_to_50000_segments_with_default_settings(stage: Sta
     (first,) = await write(namespace, 6, 1)
     await add_segments(namespace, "a", 50_000)
     (last,) = await write(namespace, 7, 1)
-    assert len((await namespace._tree.children(f"{namespace.path}/a/<default>/ledgers")).names) < 30_000
+    listed = len((await namespace._tree.children(f"{namespace.path}/a/<default>/ledgers")).names)
+    assert listed == 50_002 if paging_threshold(namespace._tree) > 50_002 else listed < 30_000  # SQLite lists more
     assert ((await namespace.first("a")).position, await namespace.count("a")) == (first, 50_002)
     assert await read(namespace, last) == [7]
