@@ -221,10 +221,9 @@ class RocksStore(KeyValueStore):
         try:
             self._open()
         except BaseException:
-            db, self._db = self._db, None
-            if db is not None:  # it opened, but the sync failed; its lock would refuse the next attempt
-                with suppress(OSError), _as_os_error(path):
-                    db.close()
+            self._unsynced = False
+            with suppress(OSError):
+                self.close()  # if only the sync failed, its lock would refuse the next attempt
             self._remove_links()
             raise
 
