@@ -117,7 +117,7 @@ def test_install_from_a_git_url(tmp_path, environ, build):
 def test_lowest_declared_versions(wheel, tmp_path):
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     declared = [*project["dependencies"]]
-    for extra in ("zookeeper", "arrow", "spark"):
+    for extra in ("zookeeper", "etcd", "arrow", "spark"):
         declared += project["optional-dependencies"][extra]
     environment = Environment(tmp_path)
     environment.install(f"{wheel}[spark]", *(each.replace(">=", "==") for each in declared if ">=" in each))
@@ -127,6 +127,6 @@ def test_lowest_declared_versions(wheel, tmp_path):
 
 def test_newest_python(tmp_path):
     environment = Environment(tmp_path, newest_python())
-    environment.install(f"{ROOT}[spark]")  # a compiled wheel fits only one version of Python
+    environment.install(f"{ROOT}[spark,etcd]")  # a compiled wheel fits only one version of Python
     environment.check_commands()
     environment.check_tests(*LIBRARY_TESTS, "tests/unit/runtime", "tests/simulation/test_seeds.py")
