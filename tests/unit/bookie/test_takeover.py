@@ -4,6 +4,7 @@ import asyncio
 import errno
 import os
 import shutil
+from dataclasses import replace
 
 import pytest
 
@@ -16,7 +17,9 @@ from bookkeeper.bookie.storage.index_files import format as fmt
 from bookkeeper.bookie.storage.reserve import Reserve
 from bookkeeper.errors import BookieError
 from bookkeeper.metadata import open_driver
+from bookkeeper.metadata.api import Versioned
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
+from bookkeeper.metadata.records.ledgers import Ledgers
 from bookkeeper.protocol import v3
 from bookkeeper.protocol.messages import Status
 from bookkeeper.runtime.real import RealRuntime
@@ -200,6 +203,41 @@ async def test_an_unreadable_log_proves_nothing(start, current, caplog):
     os.unlink(current / takeover.MARKER)
     async with start() as bookie:
         assert await status_of_read(bookie, 58) is Status.ENOENTRY
+
+
+@pytest.mark.parametrize("damage", [drop_last_page, zero_slot])
+async def test_a_log_with_a_damaged_header_may_hold_any_ledger(start, current, caplog, damage):
+    damage(await left_by_java(start, current))
+    with (current / "0.log").open("r+b") as file:
+        file.write(b"junk")
+    async with start() as bookie:
+        assert await status_of_read(bookie, 20 if damage is zero_slot else 58) is Status.EIO
+    assert "ledgers 7 cannot be checked" in caplog.text
+
+
+async def test_a_log_that_could_not_be_listed_is_still_scanned(start, current, monkeypatch):
+    def fail(*args):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    zero_slot(await left_by_java(start, current))
+    monkeypatch.setattr(takeover, "measure", fail)
+    async with start() as bookie:
+        await assert_whole(bookie.storage)
+
+
+async def test_a_lagging_store_does_not_hide_an_ensemble_change(start, current, monkeypatch):
+    zero_slot(await left_by_java(start, current))
+    up_to_date = Ledgers.read
+
+    async def lagging(store, ledger_id, *, fresh=False):
+        record = await up_to_date(store, ledger_id)
+        if fresh or ledger_id != 7:
+            return record
+        return Versioned(replace(record.value, ensembles={0: (BookieId("failed"), OTHER)}), 0)
+
+    monkeypatch.setattr(Ledgers, "read", lagging)
+    async with start() as bookie:
+        await assert_whole(bookie.storage)
 
 
 async def convert_to_db(runtime, directory):

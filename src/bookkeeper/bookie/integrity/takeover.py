@@ -225,13 +225,14 @@ def _list_logs(runtime: Runtime, index: FileIndex) -> dict[int, _Log]:
         try:
             found[log_id] = _Log(path, size, array("q", measure(runtime.files, path, log_id, runtime.give_way)))
         except (CorruptStorageError, OSError) as error:
-            log.warning("cannot compare %s with the index: %s", path, error)
+            log.warning("cannot list the ledgers in %s, so it may hold any of them: %s", path, error)
+            found[log_id] = _Log(path, size, array("q", index.table.ledgers.copy()))
     return found
 
 
 async def _read_metadata(store: LedgerStore, ledger_ids: Sequence[int]) -> dict[int, LedgerMetadata | None]:
     """The records of the ledgers that exist. None stands for an unreadable one."""
-    results = await asyncio.gather(*map(store.read, ledger_ids), return_exceptions=True)
+    results = await asyncio.gather(*(store.read(each, fresh=True) for each in ledger_ids), return_exceptions=True)
     records: dict[int, LedgerMetadata | None] = {}
     for ledger_id, result in zip(ledger_ids, results, strict=True):
         if not isinstance(result, BaseException):
