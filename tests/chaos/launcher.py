@@ -62,7 +62,7 @@ def inject(fault):
         case ["crash", "replay"]:
             before(RecordApplier, "apply", lambda applier, *_: applier.entries and crash())
         case ["crash", "copy"]:
-            before(LogMover, "next_batch", lambda mover: mover.sealed and crash())
+            before(LogMover, "next_batch", lambda mover, *_: mover.sealed and crash())
         case ["crash", "index"]:
             before(LocationIndex, "move", crash)
             before(FileIndex, "move", crash)
