@@ -94,3 +94,11 @@ def zookeeper_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Serve
     server = ServerThread(tmp_path_factory.mktemp("zookeeper"))
     yield server
     server.close()
+
+
+@pytest.fixture
+def default_sighup():
+    """Commands keep ignoring SIGHUP under nohup, so a test that sends it must undo that."""
+    before = signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    yield
+    signal.signal(signal.SIGHUP, before)

@@ -533,6 +533,7 @@ async def test_a_local_cluster_grows_and_keeps_its_ledgers(tmp_path: Path) -> No
     assert again.stop() == 0
 
 
+@pytest.mark.usefixtures("default_sighup")
 @pytest.mark.parametrize("how", [signal.SIGHUP, signal.SIGKILL, signal.SIGINT])
 async def test_the_bookies_of_a_local_cluster_end_with_it(tmp_path: Path, how: signal.Signals) -> None:
     local = Local(tmp_path, 2)

@@ -84,6 +84,7 @@ async def signals_as_before() -> Any:
         signal.signal(number, handler)
 
 
+@pytest.mark.usefixtures("default_sighup")
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
 async def test_a_signal_stops_a_bookie_that_serves_and_one_that_still_starts(number: signal.Signals) -> None:
     serving, starting = FakeBookie(starts=True), FakeBookie(starts=False)

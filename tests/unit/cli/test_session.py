@@ -18,6 +18,7 @@ async def asked(stop: Stop) -> None:
         await stop.asked.wait()
 
 
+@pytest.mark.usefixtures("default_sighup")
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGHUP, 129)])
 async def test_the_first_signal_asks_and_the_second_does_not_wait(number: signal.Signals, code: int) -> None:
     async def command() -> None:
