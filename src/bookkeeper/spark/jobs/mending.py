@@ -217,14 +217,13 @@ class _Mending:
         self._findings = findings
         self.rows: list[Row] = []
         """About those that were looked at."""
+        self._copies = self._bytes = 0  # for the current finding
 
     async def run(self, lock: LedgerLock) -> None:
         for finding in self._findings:
-            stats = self._tools.repair.stats
-            copies, size = stats.NUM_ENTRIES_WRITTEN, stats.NUM_BYTES_WRITTEN.total
+            self._copies = self._bytes = 0
             status, detail = await self._mend(finding)
-            copies, size = stats.NUM_ENTRIES_WRITTEN - copies, stats.NUM_BYTES_WRITTEN.total - size
-            self.rows.append(_row(finding, status, copies, size, detail))
+            self.rows.append(_row(finding, status, self._copies, self._bytes, detail))
         if all(row[5] in WHOLE for row in self.rows):
             try:
                 await self._tools.unmark(lock)
@@ -262,7 +261,7 @@ class _Mending:
         except BKError:
             if not fragment.settled:
                 raise
-            await self._tools.repair.repair_fragment(metadata, Damage(fragment, frozenset({index})))
+            await self._counted(self._tools.repair.repair_fragment(metadata, Damage(fragment, frozenset({index}))))
             return "moved"
         return "mended"
 
@@ -272,17 +271,25 @@ class _Mending:
         none_has: ReadError | None = None
         while first <= finding.last_entry:
             try:
-                await give(first, finding.last_entry)
+                await self._counted(give(first, finding.last_entry))
                 break
             except ReadError as error:
                 if error.entry_id is None or error.entry_id < first:
                     raise
                 none_has = none_has or error
                 if error.entry_id > first:
-                    await give(first, error.entry_id - 1)
+                    await self._counted(give(first, error.entry_id - 1))
                 first = error.entry_id + 1
         if none_has is not None:
             raise none_has
+
+    async def _counted(self, copy: Awaitable[object]) -> None:
+        """Count a copy only if it succeeds: what a failed one has written is written again."""
+        stats = self._tools.repair.stats
+        copies, size = stats.NUM_ENTRIES_WRITTEN, stats.NUM_BYTES_WRITTEN.total
+        await copy
+        self._copies += stats.NUM_ENTRIES_WRITTEN - copies
+        self._bytes += stats.NUM_BYTES_WRITTEN.total - size
 
     async def _mark(self, finding: Finding) -> None:
         await self._tools.driver.underreplication.mark(finding.ledger_id, [finding.bookie])

@@ -1,0 +1,29 @@
+"""The counts in a repair's report."""
+
+from types import SimpleNamespace
+
+from bookkeeper.autorecovery.stats import WorkerStats
+from bookkeeper.errors import ReadError
+from bookkeeper.metadata.api import Versioned
+from bookkeeper.metadata.ledger_metadata import LedgerMetadata
+from bookkeeper.spark.jobs.mending import Finding, _Mending
+
+
+async def test_entries_written_before_a_lost_one_are_counted_once():
+    stats, written = WorkerStats(), set()
+
+    async def look(ledger_id):
+        return Versioned(LedgerMetadata(ledger_id, 2, 2, 2, {0: ("a:1", "b:1")}).close(99, 0), 0), 99
+
+    async def mend(record, fragment, index, first, last):
+        for entry_id in range(first, last + 1):
+            if entry_id == 50:
+                raise ReadError("no replica", entry_id=entry_id)
+            written.add(entry_id)
+            stats.written([10], 0.0)
+
+    tools = SimpleNamespace(look=look, repair=SimpleNamespace(stats=stats, mend=mend))
+    job = _Mending(tools, [Finding(7, "a:1", 48, 52, "missing"), Finding(7, "a:1", 60, 60, "missing")])
+    await job.run(lock=None)
+    assert written == {48, 49, 51, 52, 60}
+    assert [row[5:8] for row in job.rows] == [("lost", 4, 40), ("mended", 1, 10)]
