@@ -52,7 +52,9 @@ class Orders:
         self.streams = Streams(cluster, "/orders")
         self.streams.append("clicks", [b'{"user": %d, "at": %d}' % (n % 7, n) for n in range(CLICKS)], roll=1000)
         self.streams.do(lambda namespace: namespace.create("counts"))  # its windows end when the test is long over
-        for name in ("clicks", "input"):
+        (directory / "data/orders").mkdir(parents=True)
+        (directory / "data/orders/1.csv").write_text("id,price,at\n1,9.50,2024-05-01T12:00:00Z\n")
+        for name in ("clicks", "input", "logs"):
             (directory / "data" / name).mkdir(parents=True)
             (directory / "data" / name / "1.txt").write_text("".join(f"line {n}\n" for n in range(500)))
 
@@ -113,7 +115,7 @@ def test_the_commands_of_the_page(orders: Orders) -> None:
     script = "".join(
         line + "\n"
         for body in blocks("", {**places, **stands})
-        for line in body.splitlines()
+        for line in body.replace("\\\n", "").splitlines()
         if line.startswith(("bookkeeper ", "export ")) and not any(word in line for word in LEFT_OUT)
     )
     assert script.count("bookkeeper spark") > 8
