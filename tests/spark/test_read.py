@@ -210,7 +210,7 @@ def test_what_ledgers_cannot_be_is_told_in_one_line(spark: SparkSession, cluster
     options = f"uri '{cluster.uri}', ledgers '{ledger_id}'"
     assert "CREATE TEMPORARY VIEW" in failure(lambda: spark.sql(f"create table t using bookkeeper options ({options})"))
     frame = read(spark, cluster, ledger_id)
-    assert "length cannot be written" in failure(
+    assert "no target stream for typed rows" in failure(
         lambda: frame.write.format("bookkeeper").option("uri", cluster.uri).mode("append").save()
     )
     payload = frame.select("payload")
