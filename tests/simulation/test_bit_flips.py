@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from bookkeeper.errors import AddEntryQuorumTimeoutError
+from bookkeeper.errors import AddEntryQuorumTimeoutError, LedgerRecoveryError
 from bookkeeper.simulation.history import Violation
 from bookkeeper.simulation.run import run_seed
 from bookkeeper.simulation.swarm import Options
@@ -13,6 +13,8 @@ from bookkeeper.simulation.world.network import SimulatedTransport
 from tests.support.scale import scaled
 
 from .scenario import play
+
+V2_ADD = b"\x01"
 
 
 def test_no_reader_gets_wrong_bytes():
@@ -23,12 +25,13 @@ def test_no_reader_gets_wrong_bytes():
 
 
 def flip_in_responses(s, monkeypatch, bit):
-    """Flip a bit of the last byte that b1 sends. In a v2 acknowledgement it belongs to the entry id."""
+    """Flip a bit of the entry id, which is the last field, in b1's v2 acknowledgements."""
     s.world.odds = replace(s.world.odds, network=replace(s.world.odds.network, fragment_chance=0.0))
     arrived = SimulatedTransport._arrived
 
     def damaged(self, data):
-        arrived(self, data[:-1] + bytes([data[-1] ^ bit]) if self.peer_machine == "b1" else data)
+        is_ack = self.peer_machine == "b1" and data[5:6] == V2_ADD
+        arrived(self, data[:-1] + bytes([data[-1] ^ bit]) if is_ack else data)
 
     monkeypatch.setattr(SimulatedTransport, "_arrived", damaged)
 
@@ -53,6 +56,21 @@ def test_the_quorum_timeout_ends_such_an_append(monkeypatch):
     async def scenario(s):
         append = await append_with_a_damaged_acknowledgement(s, monkeypatch)
         assert isinstance(append.exception(), AddEntryQuorumTimeoutError)
+
+    play(scenario, bookies=1, protocol="v2", addEntryQuorumTimeoutSec=10)
+
+
+def test_the_quorum_timeout_also_ends_a_recovery(monkeypatch):
+    async def scenario(s):
+        writer = await s.create(await s.connect("w"), 1, 1, 1)
+        await s.append(writer)
+        recoverer = await s.connect("r")
+        with monkeypatch.context() as patch:
+            flip_in_responses(s, patch, 0x40)
+            with pytest.raises(LedgerRecoveryError, match="recovery failed: The ack quorum was not reached in time"):
+                await asyncio.wait_for(s.open(recoverer, writer.id, recover=True), 60)
+        await s.recover(recoverer, writer.id)
+        assert s.stored(writer).last_entry_id == 0
 
     play(scenario, bookies=1, protocol="v2", addEntryQuorumTimeoutSec=10)
 

@@ -168,8 +168,7 @@ class _Attempt:
     def _failed(self, error: Exception) -> None:
         log.warning("recovery of ledger %d: unexpected error", self._ledger_id, exc_info=error)
         if not self._result.done():
-            why = f"recovery failed: {error!r}"
-            self._result.set_exception(UnexpectedError(why, ledger_id=self._ledger_id))
+            self._result.set_exception(UnexpectedError(repr(error), ledger_id=self._ledger_id))
 
     def _do(self, actions: Sequence[Action]) -> None:
         for action in actions:
@@ -186,7 +185,7 @@ class _Attempt:
                     self._result.set_result(action)
                 case Fail():
                     cause = self._context.bookies.handshake_failure(self._bookies)
-                    error = from_code(action.code, cause or "recovery failed", ledger_id=self._ledger_id)
+                    error = from_code(action.code, cause or "", ledger_id=self._ledger_id)
                     self._result.set_exception(error)
 
     def _send(self, bookie: BookieId, message: Request, on_answer: _OnAnswer) -> None:
@@ -273,7 +272,10 @@ class _Attempt:
         fenced_lac = self.recovery.start
         ensemble = self._metadata.last_ensemble[1]
         keeper = new_keeper(context.config, self._distribution, ensemble, last_entry_id=fenced_lac)
-        adds = AddPipeline(context, self._ledger_id, self._distribution, keeper, self, encoder, version=version)
+        timeout = context.config.addEntryQuorumTimeoutSec
+        adds = AddPipeline(
+            context, self._ledger_id, self._distribution, keeper, self, encoder, version=version, quorum_timeout=timeout
+        )
         adds.sender.fixed_lac = fenced_lac
         adds.sender.on_confirmed = self._on_confirmed
         return adds
