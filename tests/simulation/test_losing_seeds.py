@@ -7,17 +7,20 @@ from typing import Any
 import pytest
 
 from bookkeeper.bookie import bookie as bookie_module
+from bookkeeper.simulation.harm.losses import LOSSES
 from bookkeeper.simulation.run import run_seed
 from bookkeeper.simulation.swarm import Options
 from tests.support.scale import scaled
 
 
-@pytest.mark.parametrize("seed", range(scaled(2, 5)))
-def test_what_one_bookie_loses_the_others_make_up_for(seed: int) -> None:
+def test_what_one_bookie_loses_the_others_make_up_for() -> None:
     """BI-24, G12, A4."""
-    report = run_seed(seed, Options(losing=True))
-    assert report.violation is None, f"{report.violation}\nreplay with --losing --seed {seed}"
-    assert any("whole again" in what for what in report.seen)
+    reports = [run_seed(seed, Options(losing=True)) for seed in range(scaled(2, 5))]
+    assert not {report.seed: report.violation for report in reports if report.violation}, "replay: --losing --seed N"
+    with_losses = [report for report in reports if any(kind in report.injected for kind in LOSSES)]
+    assert len(with_losses) >= scaled(2, 4)
+    for report in with_losses:
+        assert any("whole again" in what for what in report.seen), f"seed {report.seed}"
 
 
 @pytest.mark.long
