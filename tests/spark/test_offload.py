@@ -12,6 +12,7 @@ from pyspark.sql import SparkSession
 
 import bookkeeper.spark
 from bookkeeper.errors import Unsupported
+from bookkeeper.spark.compat import HAS_ADMISSION_CONTROL
 from bookkeeper.spark.errors import ArchiveError
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.formats.keyed import Codec
@@ -152,6 +153,7 @@ def test_keys_and_headers_come_back(spark: SparkSession, streams: Streams, tmp_p
         assert rows(spark, streams, "keyed", readFrom="archive", **mode) == expected
 
 
+@pytest.mark.skipif(not HAS_ADMISSION_CONTROL, reason="readStream needs Spark 4.2; test_typed.py checks the refusal")
 def test_a_query_goes_on_from_files_to_ledgers(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     streams.append("followed", numbers(0, 300), roll=50)
     query = Query(
