@@ -84,6 +84,7 @@ async def test_a_bookie_runs_with_the_calls_of_macos(tmp_path, monkeypatch):
         monkeypatch.delattr(os, name, raising=False)
     monkeypatch.setattr(fcntl, "F_FULLFSYNC", 51, raising=False)
     monkeypatch.setattr(fcntl, "fcntl", lambda descriptor, _: synced.add(os.fstat(descriptor).st_ino))
+    monkeypatch.setattr(os, "process_cpu_count", os.cpu_count, raising=False)  # 3.13 uses sched_getaffinity on Linux
     await write_restart_read(tmp_path)
     for pattern in ("*/current", "*/current/*.txn", "*/current/*.log", "*/current/*/SYNCED"):
         assert set() < {path.stat().st_ino for path in tmp_path.glob(pattern)} <= synced
