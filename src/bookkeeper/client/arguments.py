@@ -64,7 +64,7 @@ def check_ledger_id(ledger_id: object) -> None:
 
 
 def check_new_ledger_id(ledger_id: int | None) -> None:
-    """Raise `IncorrectParameterError` unless a caller may choose this ledger id."""
+    """Raise `IncorrectParameterError` unless the id for a new ledger is None or from 0 to `MAX_LEDGER_ID`."""
     if ledger_id is None:
         return
     check_integer("the ledger id", ledger_id)
@@ -116,7 +116,7 @@ class LedgerShape:
         check_digest(self.digest)
 
     def keys(self) -> tuple[Digest, bytes]:
-        """Derive the digest and the master key from the password."""
+        """Derive the ledger's digest calculator and master key from its password."""
         return digest_for(self.digest, self.password), master_key(self.password)
 
 

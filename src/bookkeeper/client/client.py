@@ -90,12 +90,11 @@ from .writer import LedgerAdvWriter, LedgerWriter
 log = logging.getLogger(__name__)
 
 RESERVED = "bookkeeper.reserved"
-"""The custom metadata key that marks a ledger as created in advance, without a writer, until `claim_ledger` gives it
-one."""
+"""The custom metadata key that marks a ledger made by `reserve_ledger`. `claim_ledger` removes the key."""
 
 TOKEN_FORMAT = 3
-"""The lowest ledger metadata version that can store a writer's random token. The token tells a client that it, not
-another, took over a ledger created without a writer."""
+"""The lowest ledger metadata version that supports `claim_ledger`. A claim stores a random token, so that concurrent
+claims of one ledger can be told apart."""
 
 
 class BookieInfo(NamedTuple):
@@ -181,7 +180,7 @@ class BookKeeper:
             send_scheduler=self._bookies.send_scheduler,
             owner_loop=self._owner_loop,
         )
-        """The state shared with all handles of this client. For use within this package."""
+        """The connections and settings shared with this client's readers and writers. For use within this package."""
         self._connected = False
         self._closing: asyncio.Task[None] | None = None
 
@@ -220,7 +219,7 @@ class BookKeeper:
         return self
 
     async def _follow_addresses(self) -> None:
-        """Whenever a bookie registers again, close any connections to an address that it no longer publishes."""
+        """Watch the writable bookies, and close stale connections to any that comes back at a new address."""
         watcher = self._placement.bookies
         known = watcher.writable
         while True:
@@ -484,7 +483,7 @@ class BookKeeper:
     async def _remove_orphan(
         self, ledger_id: int, creating: asyncio.Task[Versioned[LedgerMetadata] | MetadataError]
     ) -> None:
-        """Delete the ledger that a cancelled creation stored, unless its metadata version has changed since."""
+        """Clean up after a cancelled `create_ledger`: delete the new ledger, unless it was modified meanwhile."""
         outcome = await creating
         if isinstance(outcome, MetadataError):
             return

@@ -35,7 +35,8 @@ class BookieClient(Protocol):
         """The error message of the first of `bookies` whose last connection handshake failed, or "" if none did."""
 
     def open_add_channel(self, bookie: BookieId, ledger_id: int, sink: AddSink, *, version: int) -> AddChannel:
-        """Open a channel for one writer's adds to one bookie. It connects on its first use."""
+        """Open a channel that carries one writer's adds to one bookie, and passes the responses to `sink`. It gets a
+        connection on first use."""
 
     async def request(self, bookie: BookieId, message: Request, *, timeout: float | None = None) -> Response:
         """Send a request other than an add, and return its response, which may have an error status.
@@ -44,7 +45,8 @@ class BookieClient(Protocol):
         """
 
     def add_version(self, write_flags: WriteFlag) -> int:
-        """The protocol version for adds. Write flags need v3, so `IllegalOpError` is raised if `protocol=v2` is set."""
+        """The protocol version for adds with these flags. Any flag needs v3, and so raises `IllegalOpError` if the
+        client is configured with `protocol=v2`."""
 
     @property
     def read_version(self) -> int:
@@ -52,7 +54,7 @@ class BookieClient(Protocol):
 
     @property
     def v2_only(self) -> bool:
-        """Whether `protocol=v2` is set, so that the client uses v3 only for request types that v2 does not have."""
+        """Whether the client is configured with `protocol=v2`. Request types that v2 lacks still use v3."""
 
     def call(
         self, bookie: BookieId, message: Request, timeout: float | None, done: OnReply, *, isolated: bool = False
@@ -120,26 +122,25 @@ class Placement(Protocol):
         index: int,
         target: BookieId,
     ) -> Obstacle | None:
-        """Why replacing the healthy `ensemble[index]` with `target` would worsen placement; None if it would not."""
+        """The reason not to move a replica from the healthy `ensemble[index]` to `target`, such as a shared machine or
+        fewer racks. None if the move is fine."""
 
     async def load_groups(self, custom_metadata: Mapping[str, bytes] | None = None) -> None:
         """Load and watch the members of bookie groups, the named sets of bookies to which a ledger can be restricted.
         Raises `MetadataError`.
 
-        If `custom_metadata` is given, load only if such a ledger is restricted to groups. Without this call, the first
-        placement of a restricted ledger fails, and `refresh` then loads the members.
+        Given a ledger's `custom_metadata`, does nothing unless that ledger is restricted. Placing a restricted ledger
+        fails while the groups are not loaded; after such a failure, `Placement.refresh` loads them too.
         """
 
     def groups(self, bookie: BookieId) -> Collection[str]:
         """The bookie's groups: named sets of bookies to which a ledger can be restricted. Call `load_groups` first."""
 
     def confinement(self, custom_metadata: Mapping[str, bytes]) -> BookieGroups | None:
-        """The named groups of bookies to which a ledger with this custom metadata is restricted; None if any bookie may
-        store it."""
+        """The bookie groups to which a ledger's `custom_metadata` restricts it; None if any bookie may store it."""
 
     def outsiders(self, custom_metadata: Mapping[str, bytes], bookies: Iterable[BookieId]) -> list[BookieId]:
-        """Return the `bookies` outside the bookie groups to which a ledger's `custom_metadata` restricts it. Call
-        `load_groups` first."""
+        """Return those of `bookies` that a ledger's group restriction does not allow. Call `load_groups` first."""
 
     @property
     def writable(self) -> tuple[BookieId, ...]:
@@ -153,24 +154,24 @@ class Placement(Protocol):
         """
 
     def acks_span_domains(self, acked: Sequence[BookieId], write_quorum: int, ack_quorum: int) -> bool:
-        """Whether the bookies that acknowledged an entry span enough fault domains.
+        """Whether the bookies that acknowledged an entry span as many fault domains as the placement policy requires.
 
         See `enforceMinNumFaultDomainsForWrite`.
         """
 
     def reorder_read(self, ensemble: Sequence[BookieId], write_set: Sequence[int]) -> tuple[int, ...]:
-        """The order in which to read the ensemble indexes in `write_set`. It is valid until `version` changes."""
+        """Sort the ensemble indexes in `write_set`, best replica to read first. The result may be cached until
+        `self.version` changes."""
 
     @property
     def version(self) -> int | None:
-        """A number that changes whenever a cached order for reading replicas (from `reorder_read`) becomes stale; None
-        forbids such caching."""
+        """A counter that invalidates cached results of `reorder_read` when it changes. None disables caching."""
 
     def note_slow(self, bookies: Sequence[BookieId]) -> None:
         """Record that another replica responded to a read before these bookies did."""
 
     def note_failed(self, bookie: BookieId) -> None:
-        """Lower a bookie's read priority because it answered a long poll with "no such entry" or "no such ledger"."""
+        """Temporarily prefer other replicas for reads, as this bookie lacked the entry or ledger in a long poll."""
 
 
 class Store(Protocol):
@@ -193,7 +194,7 @@ class Store(Protocol):
 
 
 class IdleWriter(Protocol):
-    """A ledger writer that is idle and keeps no state for sending adds, but must learn when the client closes."""
+    """A writer that has released its bookie connections while idle, and so must be told when the client closes."""
 
     def client_closed(self) -> None:
         """Stop, because the client was closed."""
@@ -221,7 +222,7 @@ class ClientContext:
     """Whether the feature `disable_ensemble_change` is on, so that writers do not replace failed bookies."""
     closed: bool = False
     idle_writers: WeakSet[IdleWriter] = field(default_factory=WeakSet)
-    """The idle writers, tracked here because they use no connection that would tell them when the client closes."""
+    """The writers that have released their bookie connections while idle. See `stop_idle_writers`."""
     owner_loop: OwnerLoop = field(default_factory=OwnerLoop)
     """The event loop that owns the client."""
     lac_scheduler: LacScheduler = field(init=False)
@@ -231,13 +232,13 @@ class ClientContext:
         self.lac_scheduler = LacScheduler(self.runtime, self.config.explicitLacInterval / 1000)
 
     def stop_idle_writers(self) -> None:
-        """Tell idle writers that the client was closed. They use no bookie connection that would tell them."""
+        """Tell idle writers that the client was closed. Active writers find out when their connections close."""
         for writer in list(self.idle_writers):
             with guarded("stopping a writer of a closed client"):
                 writer.client_closed()
 
     def clock(self, interval: float) -> SharedClock:
-        """The clock that ticks every `interval` seconds. All writers with adds in flight share it."""
+        """The periodic timer that writers share to check for timed-out adds every `interval` seconds."""
         clock = self.clocks.get(interval)
         if clock is None:
             clock = self.clocks[interval] = SharedClock(self.runtime, interval, "timeouts of adds")

@@ -1,4 +1,5 @@
-"""Helpers for deprecated argument names. Public methods call them directly, so warnings name their caller."""
+"""Resolves deprecated argument names. Call these functions directly from a public method, so that the warning points to
+the user's code."""
 
 from __future__ import annotations
 

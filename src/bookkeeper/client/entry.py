@@ -17,8 +17,8 @@ class LedgerEntry(NamedTuple):
     data: bytes
     """The payload, verified against its digest."""
     ledger_length: int
-    """Payload bytes of the ledger up to and including this entry, in the order of the add calls (not this entry's
-    size)."""
+    """The total payload bytes of this entry and all entries appended before it. Where the writer chose the entry ids,
+    append order can differ from id order."""
 
     @property
     def id(self) -> int:
@@ -38,7 +38,7 @@ class LedgerEntry(NamedTuple):
 def ledger_entries(
     ledger_id: int, entry_ids: Iterable[int], data: Iterable[bytes], lengths: Iterable[int]
 ) -> list[LedgerEntry]:
-    """Build entries from parallel columns. The shortest column decides their number."""
+    """Zip ids, payloads and ledger lengths into `LedgerEntry` objects, stopping at the shortest iterable."""
     fields = zip(repeat(ledger_id), entry_ids, data, lengths)
     return list(map(_new_entry, repeat(LedgerEntry), fields))
 

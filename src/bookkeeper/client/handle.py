@@ -10,7 +10,7 @@ from .context import ClientContext
 
 
 class LedgerHandle:
-    """An open ledger with its cached metadata and keys.
+    """An open ledger with its cached metadata, digest calculator and master key.
 
     Updates from watches, reloads and this client's own changes can arrive in any order, so the metadata is replaced
     only by a newer version.

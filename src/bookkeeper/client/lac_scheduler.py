@@ -1,4 +1,4 @@
-"""Finds the writers of a client that have paused and should send an explicit LAC.
+"""Decides when a client's writers send explicit LACs: after `explicitLacInterval` without an append.
 
 A writer is checked one interval after it is scheduled, and again after each interval in which it appended. All writers
 have the same interval, so one queue and one timer serve them. Time is divided into *rounds* to batch the checks.
@@ -17,40 +17,38 @@ from ..runtime.api import Runtime, TimerHandle
 from ..runtime.tasks import call_guarded
 
 ROUND_SECONDS = 0.03
-"""The longest period, in seconds, of the timer that finds idle writers which need to send an explicit LAC."""
+"""The coarsest resolution of the explicit LAC timer, in seconds. Short intervals get a finer one; see `ROUNDS`."""
 
 ROUNDS = 10
 """The minimum number of rounds per interval."""
 
-EARLY = 0.01
-"""The tolerance for a timer that fires early, as a fraction of the period between checks for idle writers. The current
-check's number is the time divided by that period, rounded down. Adding this first keeps an early timer from getting the
-previous number."""
+TIMER_TOLERANCE = 0.01
+"""How early the timer may fire and still count as on time, as a fraction of its period."""
 
 MAX_RATE = 5_000
-"""The limit on a client's explicit LACs plus appends per second. Explicit LACs above the limit are deferred."""
+"""The most explicit LACs that a client sends per second. Appends use up this budget too, but are never delayed."""
 
 MIN_RATE = 1_000
-"""The explicit LACs per second that a client may always send, however high its append rate."""
+"""The explicit LACs per second that are still allowed when appends have used up `MAX_RATE`."""
 
 
 class ScheduledWriter(Protocol):
-    """A ledger writer as seen by the scheduler of explicit LACs, which tells it when its appends have paused."""
+    """The interface through which `LacScheduler` polls a writer and prompts it to send an explicit LAC."""
 
     def appended(self) -> int:
         """The number of entries that the writer appended since this method was last called."""
 
     def on_paused(self) -> None:
-        """Called once the writer has appended nothing for the explicit LAC interval. Periodic checks then stop."""
+        """Called once the writer has appended nothing for the explicit LAC interval. The scheduler then forgets it."""
 
 
 class LacScheduler:
-    """The schedule of explicit LACs for all writers of a client."""
+    """Prompts each writer of a client to send an explicit LAC when its appends pause, subject to a rate limit."""
 
     __slots__ = ("_deferred", "_due", "_interval", "_last", "_period", "_rate", "_rounds", "_runtime", "_timer")
 
     def __init__(self, runtime: Runtime, interval: float) -> None:
-        """Create a scheduler that treats a writer as paused after about `interval` seconds without an append."""
+        """`interval` is the approximate number of seconds without an append after which a writer sends its LAC."""
         self._interval = interval
         self._rounds = max(ROUNDS, math.ceil(interval / ROUND_SECONDS))
         self._period = interval / self._rounds
@@ -76,9 +74,8 @@ class LacScheduler:
         self._deferred.pop(writer, None)
 
     def _round_now(self) -> int:
-        """The number of the current tick of the timer that checks for paused writers. Tolerates a slightly early
-        timer."""
-        return int(self._runtime.now() / self._period + EARLY)
+        """The current time, in whole timer periods. Rounds up if the timer fired slightly early."""
+        return int(self._runtime.now() / self._period + TIMER_TOLERANCE)
 
     def _run(self, number: int) -> None:
         if self._timer is None:
@@ -99,8 +96,8 @@ class LacScheduler:
             self._run(next(iter(self._due.values())))
 
     def _paused(self, now: int) -> list[ScheduledWriter]:
-        """Check the writers that are due by timer tick `now`. Return those that appended nothing since their last
-        check, and reschedule the rest."""
+        """Return the writers whose explicit LAC interval has ended by round `now` without an append. Those that did
+        append start a new interval."""
         due = []
         for writer, at in self._due.items():
             if at > now:
@@ -122,8 +119,8 @@ class LacScheduler:
         return paused
 
     def _serve_deferred(self, budget: int, now: int) -> int:
-        """Prompt up to `budget` writers to send the explicit LACs that the rate limit delayed, skipping writers that
-        have appended since. Returns the unused budget."""
+        """Send up to `budget` explicit LACs that `MAX_RATE` delayed, and return the unused budget. A writer that has
+        appended meanwhile is rescheduled instead, because its entries carry the LAC."""
         for writer in list(islice(self._deferred, budget)):
             if writer not in self._deferred:
                 continue  # notifying another writer stopped this one

@@ -8,7 +8,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 
 class Handle(Protocol):
-    """An open resource that is an async context manager."""
+    """What an `Opening` returns: an async context manager, such as a ledger reader or writer."""
 
     async def __aenter__(self) -> Any: ...
 

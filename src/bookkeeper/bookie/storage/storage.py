@@ -66,7 +66,7 @@ class LedgerStorage:
         self._runtime = runtime
         self._configuration = configuration
         self.restore_rate = RateLimit(runtime, configuration.dataIntegrityRateByBytes)
-        """The byte rate limit shared by all tasks that restore entries from other bookies."""
+        """The rate limiter, in bytes per second, shared by all tasks that restore entries from other bookies."""
         self._ledger_collector: LedgerCollector | None = None
         self._collector: GarbageCollector | None = None
         self._closed = False
@@ -77,12 +77,11 @@ class LedgerStorage:
             self.cached_entry = self._directories[0].caches.get  # type: ignore[method-assign]
 
     def options_for(self, runtime: Runtime, config: ServerConfiguration) -> DirectoryOptions:
-        """The options that `config` gives each independent set of caches, entry logs and indexes. Raises
-        `ConfigurationError`."""
+        """Derive the options of each storage partition from `config`. Raises `ConfigurationError`."""
         raise NotImplementedError
 
     def reconfigure(self, configuration: ServerConfiguration) -> None:
-        """Apply the settings that change at run time. Call it after `start`."""
+        """Apply new garbage collection settings, cache sizes and restore rate while running. Call after `start`."""
         assert self._collector is not None
         self._collector.reconfigure(configuration)
         self.restore_rate.rate = configuration.dataIntegrityRateByBytes
@@ -159,7 +158,7 @@ class LedgerStorage:
         self._deletion_listener = listener
 
     def set_failure_listener(self, listener: Callable[[BaseException], None]) -> None:
-        """Call `listener(error)` when a fatal write error occurs, whichever operation caused it."""
+        """Call `listener(error)` when a write to disk fails fatally, whichever operation caused the write."""
         self._failure_listener = listener
 
     def _has_failed(self, error: BaseException) -> None:
@@ -238,7 +237,7 @@ class LedgerStorage:
         self._of(ledger_id).delete_ledger(ledger_id)
 
     def drop_entries(self, ledger_id: int) -> None:
-        """Free an over-replicated ledger's entries. A fenced ledger keeps its fence, as its writer may be alive."""
+        """Delete this bookie's surplus copy of a ledger. A fenced ledger stays fenced, as its writer may be alive."""
         if self.is_fenced(ledger_id):
             self._of(ledger_id).drop_entries(ledger_id)
         else:
@@ -254,8 +253,7 @@ class LedgerStorage:
             return True  # assume that it has
 
     async def state_flags(self) -> int:
-        """The storage-wide bit flags, such as the one for lost entries that await repair. The first index stores
-        them."""
+        """Read the storage-wide bit flags, such as `NEEDS_INTEGRITY_CHECK`, from the first partition's index."""
         return await self._of(0).state_flags()
 
     async def set_state_flags(self, flags: int) -> None:
@@ -267,14 +265,15 @@ class LedgerStorage:
         return bool(await self.state_flags() & NEEDS_INTEGRITY_CHECK)
 
     async def set_needs_integrity_check(self, needed: bool) -> None:
-        """Durably record whether lost entries have yet to be restored. Raises `OSError`."""
+        """Durably record whether this bookie may have lost entries that it must restore. Raises `OSError`."""
         flags = await self.state_flags()
         await self.set_state_flags(flags | NEEDS_INTEGRITY_CHECK if needed else flags & ~NEEDS_INTEGRITY_CHECK)
 
     # --- adding ---
 
     def has_capacity(self, ledger_id: int, size: int, count: int) -> bool:
-        """Whether `count` entries totalling `size` bytes fit in the write cache. If not, a flush is in progress."""
+        """Whether the write cache can take `count` entries totalling `size` bytes. A full cache is swapped for an empty
+        one and flushed, so False means that an earlier flush is still running or has failed."""
         return self._of(ledger_id).has_capacity(size, count)
 
     async def wait_for_capacity(self, ledger_id: int, size: int, count: int, timeout: float) -> bool:
@@ -283,8 +282,7 @@ class LedgerStorage:
         return await self._of(ledger_id).wait_for_capacity(size, count, timeout)
 
     def add_batch(self, batch: AddBatch) -> None:
-        """Add entries of ledgers that all use the same write cache. The cache keeps the entry objects without copying
-        them.
+        """Add a batch of entries to the write cache, without copying them. Their ledgers must share one partition.
 
         The caller has checked `has_capacity` and `max_entry_id`. A second add of the same id replaces the first.
         """
@@ -298,7 +296,8 @@ class LedgerStorage:
         self._of(ledger_id).caches.add_entry(ledger_id, entry_id, entry)
 
     def entry_id_error(self, ledger_id: int, entry_id: int) -> OSError:
-        """Build the error that rejects an entry id above `max_entry_id`. Flushing such an entry would be fatal."""
+        """Build the error for an entry id above `max_entry_id`. The index cannot hold such an id, so flushing the entry
+        would be fatal."""
         return OSError(
             errno.EFBIG,
             f"ledger {ledger_id} entry {entry_id}: {self.name} holds only entry ids below "
@@ -319,7 +318,8 @@ class LedgerStorage:
         return await self._of(ledger_id).reads.read_entry(ledger_id, entry_id)
 
     async def read_some(self, ledger_id: int, entry_ids: Sequence[int], max_bytes: int) -> list[bytes | Exception]:
-        """Read a non-empty prefix of `entry_ids`, up to about `max_bytes`. Cheaper than `read_entry` for each.
+        """Read the given entries in order, at least one and up to about `max_bytes`. Cheaper than `read_entry` for
+        each.
 
         An unreadable entry is represented by the error that `read_entry` would raise. Raises `NoLedgerError`.
         """
@@ -330,8 +330,8 @@ class LedgerStorage:
         return self._of(ledger_id).reads.is_random(ledger_id, entry_id)
 
     async def read_small(self, keys: Sequence[tuple[int, int]]) -> list[bytes | None]:
-        """Read entries of up to a few kB by (ledger id, entry id). All the ledgers must share one partition: a part of
-        the storage with its own caches and index.
+        """Read several entries by (ledger id, entry id). Their ledgers must share one partition. An entry that is
+        absent, unreadable or larger than a few kB gives None.
 
         For a None in the result, fall back to `read_entry`, which returns the entry or raises the error.
         """
@@ -377,7 +377,8 @@ class LedgerStorage:
         return await self._with_repair(lambda: self._of(ledger_id).reads.examine(ledger_id, first, max_count, verify))
 
     async def _with_repair(self, read: Callable[[], Awaitable[T]]) -> T:
-        """Run `read`; if the index is damaged, rebuild it and retry. Client reads skip this and try another replica."""
+        """Run `read`; if the index is damaged, rebuild the index and retry. Not used for client reads, because a client
+        can try another replica instead of waiting."""
         try:
             return await read()
         except IndexDamagedError:

@@ -25,13 +25,13 @@ from .entry_log.reader import read_records
 from .index.api import StorageIndex
 
 READ_BYTES = 256 << 10
-"""The most bytes in one read of adjacent entries. A single entry may be larger."""
+"""The most bytes that verification reads from an entry log at once, unless a single entry is larger."""
 
 PART_BYTES = 4 << 20
-"""A call of `examine`, which verifies a ledger's entries, stops once it has read this many bytes."""
+"""The number of bytes after which one batch of verification ends. The next batch continues from there."""
 
 Verifier = Callable[[int, bytes], str | None]
-"""A function of an entry's id and bytes that describes its damage, or returns None. Called on a worker thread."""
+"""Checks an entry, given its id and bytes, on a worker thread. Returns what is wrong with it, or None if intact."""
 
 Place = tuple[int, int]
 """An entry id and its location."""
@@ -62,7 +62,7 @@ def examine(
     max_count: int,
     verify: Verifier,
 ) -> Examined:
-    """Verify up to `max_count` of a ledger's entries, starting at id `first`.
+    """Check up to `max_count` of a ledger's entries for corruption, starting at id `first`.
 
     Raises `CorruptStorageError`, `OSError` if the index cannot be read.
     """
@@ -94,8 +94,8 @@ class _BatchReader:
         self.size = 0
 
     def at(self, places: Sequence[Place], number: int) -> list[tuple[Place, str | None]]:
-        """Verify the entry at `places[number]` and those right after it in the entry log. Returns ((entry id,
-        location), damage) for each; damage is a description, or None if the entry is intact."""
+        """Verify the entry at `places[number]`, and as many following entries as the same read covers. Returns each
+        entry's id and location, paired with a description of the damage or None."""
         try:
             return self._together(places, number)
         except FileNotFoundError:
@@ -105,7 +105,7 @@ class _BatchReader:
         return [(places[number], reason)]
 
     def _together(self, places: Sequence[Place], at: int) -> list[tuple[Place, str | None]]:
-        """Verify the entry `places[at]` and the entries directly after it in the log, with a single read."""
+        """Verify as many adjacent entries as one disk read covers, starting at `places[at]`. Read errors propagate."""
         entry_id, location = places[at]
         file = self._log(fmt.log_of(location))
         following = len(places) - at

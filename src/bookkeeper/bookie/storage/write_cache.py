@@ -23,19 +23,19 @@ RUN_OVERHEAD: Final = 56
 """The memory overhead in bytes of an entry that arrives in id order: object header, alignment and list slot."""
 
 STRAY_OVERHEAD: Final = 176
-"""The memory overhead in bytes of an entry that arrives out of order, which also needs an int and a dict slot."""
+"""The memory overhead in bytes of an entry that arrives out of order, including its id and slot in a dict."""
 
 LEDGER_OVERHEAD: Final = 640
 """The fixed memory overhead in bytes of each ledger in a write cache."""
 
 AGED_SECONDS = 0.1
-"""The delay in seconds from a ledger's first add to a write cache to a forced Python garbage collection: late enough
-that most ledgers' entry lists exist, early enough that they are cheap to traverse."""
+"""The seconds that `Aging` waits before it runs Python's garbage collector: long enough for most ledgers to have a list
+of cached entries, and short enough that those lists are still cheap to traverse."""
 
 
 class Aging:
-    """Runs Python's garbage collector early, so that a write cache's new lists of entries reach the oldest GC
-    generation while they are still short.
+    """Avoids long pauses of Python's garbage collector by running it soon after a write cache starts to fill. Each
+    ledger's list of entries then reaches the oldest GC generation while it is still short.
 
     The collector traverses every young list in full, which takes 20 ms or more for hundreds of thousands of entries.
     """
@@ -62,15 +62,14 @@ class LedgerBuffer:
         self.run = [entry]
         """The ledger's buffered entries that have consecutive ids, starting at entry id `first`."""
         self.expected = first + 1
-        """The id after the ledger's last cached entry, or -1 while any entries are cached out of order."""
+        """The entry id that can take the fast path for adds, or -1 to disable that path while `strays` is not empty."""
         self.strays: dict[int, bytes] = {}
         """The ledger's cached entries that are not in its list of consecutive entries (`run`), by id. The id that would
         extend that list is never among them."""
         self.greatest_stray = -1
-        """The highest entry id that arrived out of order, or -1. The gap before that entry may since have been
-        filled."""
+        """The highest id ever put in `strays`, or -1. It saves `last` a scan of that dict."""
         self.least_stray = first
-        """The lowest entry id that arrived out of order, or the id of the first entry to arrive if that is lower."""
+        """The lowest id ever put in `strays`, capped at `first`. It saves `least` a scan of that dict."""
 
     def get(self, entry_id: int) -> bytes | None:
         index = entry_id - self.first
@@ -79,7 +78,8 @@ class LedgerBuffer:
         return self.strays.get(entry_id) if self.strays else None
 
     def put(self, entry_id: int, entry: bytes) -> int:
-        """Add or replace an entry with any id, and return the memory growth in bytes. The slow path for adds."""
+        """Add or replace an entry, in or out of id order, and return the memory growth in bytes. This is the slow path:
+        `WriteCache.add` appends in-order entries directly."""
         index = entry_id - self.first
         run = self.run
         if 0 <= index < len(run):
@@ -104,8 +104,8 @@ class LedgerBuffer:
         return len(entry) + RUN_OVERHEAD
 
     def slice(self, first: int, max_count: int) -> list[bytes]:
-        """Up to `max_count` cached entries with consecutive ids from `first`. The result never mixes entries that
-        arrived in order with entries that arrived out of order."""
+        """Return up to `max_count` cached entries with consecutive ids from `first`. May stop early, because it reads
+        from either `run` or `strays`, never both."""
         index = first - self.first
         if 0 <= index < len(self.run):
             return self.run[index : index + max_count]
@@ -134,8 +134,7 @@ class LedgerBuffer:
         return sorted([*range(self.first, self.first + len(self.run)), *self.strays])
 
     def rows(self) -> tuple[range, array[int]]:
-        """A cheap snapshot of the ids of one ledger's cached entries: a range of consecutive ids, and an unsorted array
-        of the ids outside that range."""
+        """A cheap snapshot of the cached entry ids: those of `run` as a range, and the rest as an unsorted array."""
         return range(self.first, self.first + len(self.run)), array("q", self.strays)
 
     def __len__(self) -> int:
@@ -144,7 +143,7 @@ class LedgerBuffer:
     def in_order(self) -> Iterator[tuple[Sequence[int], list[bytes]]]:
         """Yield all entries in ascending id order, in chunks of (entry ids, entries).
 
-        Strays come `CHUNK` at a time, because a compiled loop holds the interpreter lock until it ends.
+        Out-of-order entries come `CHUNK` at a time, because compiled code holds the GIL for a whole loop.
         """
         strays = sorted(self.strays)
         below = bisect_left(strays, self.first)
@@ -162,7 +161,7 @@ class WriteCache:
     """Holds the entries added since the previous flush began, grouped by ledger."""
 
     def __init__(self, limit: int, ledger_begins: Callable[[], None]) -> None:
-        """Create an empty cache of `limit` bytes. It calls `ledger_begins` when it first caches a ledger's entry."""
+        """Create an empty cache of `limit` bytes. `ledger_begins` is called for each ledger's first entry."""
         self.limit = limit
         """Bytes of memory this cache may take."""
         self._ledger_begins = ledger_begins
@@ -170,7 +169,7 @@ class WriteCache:
         self.entries = 0
         self.ledgers: dict[int, LedgerBuffer] = {}
         self.dropped: list[tuple[int, LedgerBuffer]] = []
-        """The buffers of deleted ledgers. Freeing a large one is slow, so the flushing thread does it."""
+        """The buffers of deleted ledgers, which the next flush frees on a worker thread because that is slow."""
 
     def add(self, ledger_id: int, entry_id: int, entry: bytes) -> None:
         buffer = self.ledgers.get(ledger_id)

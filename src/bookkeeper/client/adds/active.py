@@ -1,7 +1,7 @@
-"""The parts of a writer that are created by an append and released when the writer is idle.
+"""Holds the resources that a writer needs only while appending, so that an idle writer can release them.
 
-A process may keep 100,000 ledgers open and write to few of them. So an append creates the channels, timers and
-`AppendGate`, which are released after `IDLE_TICKS` without appends. The `PendingWindow` and `EnsembleKeeper` are kept.
+A process may keep 100,000 ledgers open and write to few of them. So channels to bookies, timers and backpressure state
+are created by an append, and released after `IDLE_TICKS` without one. `PendingWindow` and `EnsembleKeeper` are kept.
 
 Nothing is released while an add, an ensemble change or an explicit LAC is outstanding, so no state is lost.
 """
@@ -37,8 +37,7 @@ class ActiveWriter:
         version: int,
         write_flags: WriteFlag,
     ) -> None:
-        """Set up the sending of adds and explicit LACs for a new or idle writer, continuing from its last entry id and
-        LAC."""
+        """Allocate what a writer needs to start or resume appending. `keeper` holds its last entry id and LAC."""
         config = context.config
         adds = self.adds = AddPipeline(
             context,

@@ -1,9 +1,9 @@
 """Detects adds that a bookie leaves unanswered while answering others, and adds past the quorum timeout.
 
-A channel notices a silent bookie, but only counts responses. This module detects an *overtaken* entry, which a bookie
-has skipped while it acknowledged later ones for a whole add timeout. It also enforces the quorum timeout.
+`AddChannel` detects a bookie that stops responding altogether, but does not track individual adds. Here an add times
+out if it is still unanswered one add timeout after the bookie acknowledged a later add. The code calls it *overtaken*.
 
-Time is counted in ticks of a clock that all writers of a client share. An idle writer does not receive them.
+Time is counted in ticks of a periodic timer that all writers of a client share. Idle writers unsubscribe from it.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from ...config import ClientConfiguration
 from ...runtime.awake import SharedClock
 
 MAX_SWEEP_SECONDS = 1.0
-"""The longest interval between timeout checks, unless `timeoutMonitorIntervalSec` sets the interval."""
+"""The longest interval between checks for timed-out adds, unless `timeoutMonitorIntervalSec` sets the interval."""
 
 IDLE_TICKS = 5
-"""The timer ticks (normally seconds) without an add after which a writer may free its state for sending."""
+"""The number of timer ticks (normally seconds) without an add after which a writer counts as idle."""
 
 
 class AddDeadlines:
@@ -34,8 +34,8 @@ class AddDeadlines:
         quorum_timeout: float,
         on_tick: Callable[[], None],
     ) -> None:
-        """Set up the periodic checks for timed-out adds. `clock_of(interval)` returns the shared clock that ticks at
-        that interval. `quorum_timeout` is in seconds; zero or less disables it."""
+        """Set up the periodic checks for timed-out adds. `clock_of(interval)` returns a periodic timer. An add has
+        `quorum_timeout` seconds to reach its ack quorum; zero or less means no limit."""
         add_timeout = float(config.readTimeout if config.addEntryTimeoutSec is None else config.addEntryTimeoutSec)
         timeouts = [timeout for timeout in (add_timeout, quorum_timeout) if timeout > 0]
         interval = config.timeoutMonitorIntervalSec or min([MAX_SWEEP_SECONDS, *(t / 2 for t in timeouts)])
@@ -48,15 +48,14 @@ class AddDeadlines:
         self._timed = bool(timeouts)
         self._quorum_ticks = self.clock.ticks(quorum_timeout)
         self._history: list[list[float]] | None = None
-        """For each clock tick of the last add timeout period, the send time of the newest add that each bookie had
-        acknowledged; None if the add timeout is disabled."""
+        """Snapshots of the `acked` argument of `overtaken_before`, one per tick, reaching back one add timeout. None if
+        the add timeout is disabled."""
         if add_timeout > 0:
             self._history = []
             self._most_history = int(self.clock.ticks(add_timeout)) + 1
 
     def run(self) -> None:
-        """Start calling the `on_tick` callback at every clock tick to check for overdue adds, unless the add timeout
-        and the quorum timeout are both disabled."""
+        """Start the periodic checks for timed-out adds, unless both the add and the quorum timeout are disabled."""
         if self._timed and not self.running:
             self.running = True
             self.clock.listen(self._on_tick)
@@ -68,23 +67,23 @@ class AddDeadlines:
             self.clock.leave(self._on_tick)
 
     def quiet(self, pushed: int) -> bool:
-        """Count one timer tick, and return whether `pushed`, the last entry id sent, has not changed for `IDLE_TICKS`
-        ticks."""
+        """Return whether the writer has sent no entry for `IDLE_TICKS` timer ticks. Call once per tick, with the id of
+        the last entry sent."""
         before, self._pushed = self._pushed, pushed
         self._quiet = self._quiet + 1 if pushed == before else 0
         return self._quiet >= IDLE_TICKS
 
     def in_time(self) -> None:
-        """Forget the recorded acknowledgement times. Call this when all adds in flight are too recent to time out."""
+        """Clear the history used to detect unanswered adds. Call when no add in flight is old enough to time out."""
         if self._history:
             self._history.clear()
 
     def overtaken_before(self, acked: Sequence[float]) -> list[float] | None:
-        """Record `acked`, the clock tick at which each bookie's newest acknowledged add was queued. Return a cutoff
-        tick per ensemble index, for detecting adds that a bookie skipped while it acknowledged later ones.
+        """Return a send-time cutoff for each bookie of the ensemble. An unacknowledged add sent before the cutoff has
+        timed out, because the bookie acknowledged a later add at least one add timeout ago.
 
-        An unacknowledged entry that was pushed before its index's cutoff has been overtaken. Returns None until a
-        whole add timeout has been recorded.
+        Call once per timer tick. `acked` holds the send time, in ticks, of each bookie's newest acknowledged add.
+        Returns None until the calls span one add timeout.
         """
         history = self._history
         if history is None:
@@ -98,5 +97,5 @@ class AddDeadlines:
 
     @property
     def quorum_overdue(self) -> float:
-        """The send-time cutoff, in clock ticks: adds sent at or before it have exceeded the ack quorum timeout."""
+        """The latest timer tick whose adds have run out of time to reach their ack quorum."""
         return self.clock.tick - 1 - self._quorum_ticks

@@ -1,11 +1,11 @@
-"""Degraded writes: a writer skips a failed bookie that it cannot replace (`EnsembleKeeper.skipped`).
+"""Lets a writer continue with fewer replicas when it cannot replace a failed bookie (`EnsembleKeeper.skipped`).
 
 Entries still need their full ack quorum, so fencing and recovery are unaffected. This module ends the degraded state
-and has the missed copies repaired:
+and has the missing replicas repaired:
 
 - A skipped bookie is used again once it is registered as writable and responds to a probe. If a spare bookie appears
   first, the next append replaces the skipped one.
-- The ledger is marked as under-replicated, and autorecovery copies what the marked bookies lack. The first mark is
+- The ledger is marked as under-replicated, and autorecovery copies what the failed bookies lack. The first mark is
   stored before the writer continues, so it outlives a writer that dies. It is renewed while copies are being missed
   and once afterwards, because a replication worker removes the mark when it has caught up.
 - A mark that cannot be stored fails no append. The mark of a ledger that ends without entries is withdrawn.
@@ -34,8 +34,7 @@ MARK_SECONDS = 5.0
 
 RELAPSE_SECONDS = 15.0
 RELAPSE_BACKOFF = Backoff(first=0.5, longest=30.0)
-"""The growing delay before a writer reuses a bookie that failed again within `RELAPSE_SECONDS` of coming back into
-use."""
+"""The backoff policy for writing to a flapping bookie again: one that failed within `RELAPSE_SECONDS` of recovering."""
 
 
 async def mark_underreplicated(context: ClientContext, ledger_id: int, bookies: Iterable[BookieId]) -> bool:
@@ -49,7 +48,7 @@ async def mark_underreplicated(context: ClientContext, ledger_id: int, bookies: 
 
 
 async def withdraw_mark(context: ClientContext, ledger_id: int) -> None:
-    """Remove the under-replication mark of a ledger that was closed without entries."""
+    """Remove the under-replication mark of a ledger that was closed empty, and so has nothing to repair."""
     try:
         await context.driver.underreplication.withdraw(ledger_id)
     except MetadataError as error:
@@ -57,7 +56,7 @@ async def withdraw_mark(context: ClientContext, ledger_id: int) -> None:
 
 
 class DegradedWrites:
-    """Monitors the failed bookies that one writer skips because it cannot replace them. Holds no reference to the
+    """Restores full replication after a writer has had to continue without a failed bookie. Holds no reference to the
     writer, so that the writer can be garbage collected."""
 
     def __init__(self, context: ClientContext, metadata: LedgerMetadata, keeper: EnsembleKeeper) -> None:
@@ -73,12 +72,12 @@ class DegradedWrites:
         self._rejoined: dict[BookieId, tuple[float, int]] = {}  # when, and after how many relapses
         self._not_before: dict[BookieId, float] = {}
         self.marked = False
-        """Whether this writer has marked the ledger as under-replicated."""
+        """Whether this writer has asked autorecovery for a repair, by marking the ledger as under-replicated."""
         self.metadata_full = False
         """Whether the ledger's metadata has no space for another fragment, so that no bookie can be replaced."""
 
     async def begin(self, bookies: Iterable[BookieId]) -> None:
-        """Mark the ledger as under-replicated, before the writer continues without `bookies`."""
+        """Mark the ledger as under-replicated. Await this before the writer stops sending to the failed `bookies`."""
         now = self._context.runtime.now()
         for bookie in bookies:
             self._unmarked.add(bookie)
@@ -89,15 +88,16 @@ class DegradedWrites:
         await self._mark()
 
     def watch(self, adds: AddPipeline) -> None:
-        """Start a task, unless it is running, that polls the failed bookies that the writer skips for lack of a
-        replacement. It ends once no bookie is skipped and all missed entries have been reported to autorecovery."""
+        """Start polling for the failed bookies to recover or for replacements to appear. Idempotent. Polling ends once
+        replication is back to normal and autorecovery has been told of all missing replicas."""
         self._adds = adds
         if (self._task is None or self._task.done()) and not self._context.closed:
             name = f"failed bookies of ledger {self._metadata.ledger_id}"
             self._task = self._context.tasks.spawn(self._run(), name=name)
 
     async def finish(self) -> None:
-        """Stop polling failed bookies, and report the entries they missed to autorecovery. Call before ledger close."""
+        """Stop the task that `watch` began, and report missing replicas to autorecovery. Call before ledger
+        close."""
         if self._task is not None and not self._task.done():
             self._task.cancel()
             await asyncio.wait([self._task])
@@ -123,7 +123,7 @@ class DegradedWrites:
         return self._adds is None or self._adds.stopped is not None
 
     async def _reconsider(self, index: int, bookie: BookieId) -> None:
-        """Resume writing to a skipped bookie if it responds again; else schedule its replacement if a spare exists."""
+        """Resume writing to a failed bookie if it has recovered. Otherwise schedule its replacement, if one exists."""
         keeper, now = self._keeper, self._context.runtime.now
         back = now() >= self._not_before.get(bookie, 0.0) and await _responds(self._context, bookie)
         if self._stopped or keeper.held or keeper.skipped.get(index) != bookie:
@@ -141,7 +141,7 @@ class DegradedWrites:
             self._adds.carry_out(None)
 
     async def _probe_barred(self) -> None:
-        """Probe the bookies excluded for repeated failures, and allow those that respond as replacements again."""
+        """Probe the bookies that failed repeatedly. Those that respond become eligible for ensemble changes again."""
         assert self._adds is not None
         pacing = self._adds.pacing
         for bookie in pacing.due_for_probe(self._context.runtime.now()) if self._keeper.skipped else ():

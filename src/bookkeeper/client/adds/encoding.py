@@ -1,4 +1,4 @@
-"""Chooses the encoder of a writer's entries (spec wire-protocol §2, §3)."""
+"""Creates and caches the encoders that turn entries into add requests (spec wire-protocol §2, §3)."""
 
 from __future__ import annotations
 

@@ -1,11 +1,11 @@
-"""Sends the LAC of a paused writer to its bookies (spec client §5.10).
+"""Sends a writer's LAC to its bookies when the writer stops appending for a while (spec client §5.10).
 
 Each entry carries the LAC at the time it was sent, so the last entries before a pause would stay invisible to readers.
 A WRITE_LAC to the write set of the last confirmed entry makes them visible.
 
-A confirmation schedules a check after `explicitLacInterval` (`lac_scheduler`). The LAC is sent only if nothing was
-appended meanwhile and no entry in flight carries it, so it arrives within about two intervals of the last append. An
-ack quorum suffices. Failures are logged and retried with backoff, because only readers need the LAC.
+The LAC is sent after `explicitLacInterval` without an append (see `lac_scheduler`), unless an entry in flight already
+carries it. Bookies thus get the LAC within about two intervals of the last append. An ack quorum suffices. Failures are
+logged and retried with backoff, because only readers need the LAC.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class ExplicitLac:
         self._started = False
 
     def start(self) -> None:
-        """Start watching the writer's LAC advance, unless explicit LACs are disabled."""
+        """Start sending an explicit LAC whenever appends pause, unless explicit LACs are disabled."""
         if self._interval <= 0:
             return
         self._started = True
@@ -92,7 +92,7 @@ class ExplicitLac:
         return not self._started or (idle and self._sent_lac >= self._window.lac)
 
     def progress(self) -> None:
-        """If the LAC has passed the last one sent, schedule a check that sends it if the writer has gone idle."""
+        """Schedule an explicit LAC for the next pause in appends, if the LAC has advanced since it was last sent."""
         if -1 < self._refused < self._window.lac:
             self._refused = -1  # the bookies accept entries again
             self._end_pause()
@@ -114,7 +114,7 @@ class ExplicitLac:
         return self._pushed - before if self._adds.stopped is None else 0
 
     def on_paused(self) -> None:
-        """Send any due explicit LAC, because nothing was appended for `explicitLacInterval`."""
+        """Send the LAC unless it is already sent or in flight. Called after `explicitLacInterval` without an append."""
         self._scheduled = False
         self._adds.sender.on_confirmed = self._confirmed
         self._send_if_due()

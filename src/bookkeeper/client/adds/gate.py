@@ -1,11 +1,11 @@
 """Backpressure for one writer's appends (spec client §5.2).
 
-An append passes the gate before it gets its entry id, so waiting leaves no gap. It waits while the writer is at
-`maxPendingAddEntries` or `maxPendingAddBytes`, a connection is above its high-water mark, or `throttle` has no permit.
+An append waits while the writer is at `maxPendingAddEntries` or `maxPendingAddBytes`, a connection is above its
+high-water mark, or the `throttle` rate is exceeded. It gets its entry id only afterwards, so waiting leaves no gap.
 Waiters are admitted in order, and their capacity is reserved until their task runs.
 
-Caller-chosen ids are admitted lowest first. The first unacknowledged id may exceed the limits, because entries after a
-gap could otherwise fill the window and block it forever.
+Caller-chosen ids are admitted lowest first. The first unacknowledged entry is exempt from the limits, because later
+entries could otherwise use up all capacity and block it forever.
 """
 
 from __future__ import annotations
@@ -52,12 +52,10 @@ class _Ticket(NamedTuple):
 
 
 class Watched(Protocol):
-    """The object that sends a writer's adds, as the writer's backpressure (`AppendGate`) sees it. While appends are
-    held back (`waiting` is positive), its progress triggers a recheck of the limits."""
+    """The part of `AddSender` that `AppendGate` updates, so that the sender knows when there are appends to wake."""
 
     waiting: int
-    """The number of a writer's appends that are held back by backpressure, or were admitted but have not resumed yet.
-    `AppendGate` updates it."""
+    """The number of appends blocked by backpressure. An append counts until its task runs again."""
 
 
 class AppendGate:
@@ -86,8 +84,7 @@ class AppendGate:
         blocked: Sized,
         watched: Watched,
     ) -> None:
-        """Create the admission control for one writer's appends, initially open. `window` holds the writer's pending
-        adds.
+        """Set up backpressure for one writer, whose pending adds are in `window`.
 
         `blocked` holds the client's congested connections. `writable` returns True if this writer uses none of them.
         """
@@ -106,8 +103,7 @@ class AppendGate:
 
     @property
     def waiting(self) -> bool:
-        """Whether an append is held back by the writer's backpressure, or was admitted but its task has not resumed
-        yet."""
+        """Whether any append is blocked by backpressure. An append counts until its task runs again."""
         return self._watched.waiting > 0
 
     def try_enter(self, entry_id: int | None = None) -> bool:
@@ -128,8 +124,8 @@ class AppendGate:
         return self._max_bytes if not self._blocked or self._writable() else self._unwritable_limit
 
     def _awaited(self, entry_id: int | None) -> bool:
-        """Whether an entry may bypass the writer's backpressure limits: it is the next to be confirmed, or a duplicate
-        (rejected later)."""
+        """Whether a caller-chosen entry id is exempt from backpressure. The next id to be confirmed is, because later
+        entries wait for it. So are lower ids, which are rejected afterwards as duplicates."""
         return entry_id is not None and entry_id <= self._window.head + 1
 
     def next_is_waiting(self) -> bool:
@@ -142,7 +138,7 @@ class AppendGate:
         """Wait until the writer's backpressure limits allow an append. If the writer no longer accepts appends, raise
         the error that stopped it.
 
-        The caller must then append `size` bytes without awaiting anything.
+        The caller must then append `size` bytes before its next await, or another append could take the capacity.
         """
         self._watched.waiting += 1
         try:
@@ -174,7 +170,7 @@ class AppendGate:
         self.progress()
 
     def close(self, error: Callable[[], BKError]) -> None:
-        """Fail all appends that wait on backpressure, now or later. `error` creates a separate exception for each."""
+        """Fail the blocked appends and all future calls of `enter`. `error` creates a separate exception for each."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

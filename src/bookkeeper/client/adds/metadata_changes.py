@@ -29,8 +29,8 @@ from .pipeline import AddPipeline
 log = logging.getLogger(__name__)
 
 MAX_FRAGMENT_BYTES = 512 << 10
-"""The most bytes that a writer's fragments may take in a ledger's metadata. It is half of ZooKeeper's limit for a
-record, which leaves room for custom metadata, recovery and repair."""
+"""The size at which a writer stops adding fragments to a ledger's metadata. Half of ZooKeeper's znode size limit, to
+leave room for custom metadata, recovery and repair."""
 
 
 def is_full(metadata: LedgerMetadata) -> bool:
@@ -51,13 +51,13 @@ class EnsembleChange:
         self._ask = ask
         self._choose = choose
         self.no_spare = False
-        """Whether the attempt to change the ensemble found no replacement for any failed bookie."""
+        """Whether `store` gave up because none of the failed bookies could be replaced."""
 
     async def store(self) -> Versioned[LedgerMetadata]:
         """Store a new ensemble for the entries after the LAC in the ledger's metadata, and return the updated metadata.
 
-        Stores nothing if the ledger is no longer open, the pipeline has stopped, or no bookie needs or has a
-        replacement. Raises `BKError`, `MetadataError`.
+        Stores nothing if the ledger is no longer open, the writer has stopped, or the failed bookies are already
+        replaced or cannot be. Raises `BKError`, `MetadataError`.
         """
         known = self._ledger.versioned_metadata
         try:
@@ -101,7 +101,7 @@ async def close_metadata(
 ) -> BKError | Versioned[LedgerMetadata]:
     """Close the ledger at the writer's last entry, and return the resulting metadata.
 
-    An error is returned instead of raised, because no caller of `close` may be waiting for it. It is
+    An error is returned instead of raised, because there might be no caller of `close` left to catch it. It is
     `MetadataVersionError` if another client closed the ledger at a different entry.
     """
 

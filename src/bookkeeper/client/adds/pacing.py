@@ -1,10 +1,10 @@
-"""Paces and bounds the ensemble changes of one writer (spec client §6.4).
+"""Keeps a writer from changing its ensemble too often or endlessly (spec client §6.4).
 
 A bookie can stay registered while it fails this client: its certificate has expired, its disk hangs, or a firewall is
-in the way. Two such bookies would replace each other without end. So:
+in the way. A writer could swap two such bookies in and out of its ensemble forever. So:
 
 - A bookie that has failed twice is *barred* as a replacement while the writer can continue without it.
-- Without an ack quorum all bookies are tried, but only for `PATIENCE_SECONDS`.
+- A writer that has lost its ack quorum tries any bookie as a replacement, but only for `PATIENCE_SECONDS`.
 - Frequent changes are delayed.
 """
 
@@ -18,26 +18,27 @@ from ...runtime.waiting.backoff import Backoff
 from ...types import BookieId
 
 FREE_CHANGES = 5
-"""The number of ensemble changes allowed without delay, either in a burst or while no new entry is confirmed."""
+"""The number of ensemble changes that a writer may make before backoff starts. The limit applies both to changes in
+quick succession and to changes with no entry confirmed between them."""
 
 CHANGE_BACKOFF = Backoff(first=0.01, longest=1.0)
-"""The exponential backoff, in seconds, that delays each ensemble change after the first `FREE_CHANGES`."""
+"""The backoff policy, in seconds, for a writer that changes its ensemble too often."""
 
 SECONDS_PER_CHANGE = 2.0
-"""A writer can make one ensemble change per this many seconds indefinitely without being delayed."""
+"""The sustained rate limit on a writer's ensemble changes, as the average number of seconds between them."""
 
 PATIENCE_SECONDS = 10.0
-"""How long a writer without an ack quorum may still choose previously failed bookies as replacements."""
+"""How long a stalled writer keeps retrying failed bookies in ensemble changes to regain its ack quorum."""
 
-MAX_FRUITLESS_CHANGES = 10
-"""A writer stops replacing bookies if no entry is confirmed during this many ensemble changes that span at least
-`PATIENCE_SECONDS`."""
+MAX_STALLED_CHANGES = 10
+"""The number of ensemble changes without a confirmed entry after which a writer stops replacing bookies. It keeps
+trying for at least `PATIENCE_SECONDS`."""
 
-BAR_BACKOFF = Backoff(first=5.0, longest=600.0)
-"""The backoff in seconds before a repeatedly failing bookie is tested again. It grows with each failure."""
+PROBE_BACKOFF = Backoff(first=5.0, longest=600.0)
+"""The backoff policy, in seconds, for probing whether a repeatedly failing bookie has recovered."""
 
-FORGET_SECONDS = 2 * BAR_BACKOFF.longest
-"""A bookie's failures are forgotten after this many seconds without another one."""
+FORGET_SECONDS = 2 * PROBE_BACKOFF.longest
+"""A writer resets a bookie's failure count after this many seconds without a failure."""
 
 
 @dataclass(slots=True)
@@ -45,20 +46,20 @@ class _Failures:
     count: int
     time: float
     head: int
-    """The id of the last confirmed entry at the time when the bookie last failed."""
+    """The writer's last confirmed entry id at the time of the latest failure."""
     pardoned: bool = False
 
 
 class ChangePacing:
-    """Uses a writer's recent failures to delay its ensemble changes and to bar bookies as replacements."""
+    """Tracks the bookie failures that one writer sees, to delay frequent ensemble changes and to keep unreliable
+    bookies out of new ensembles."""
 
     __slots__ = ("_failures", "_fruitless", "_head", "_last_change", "_patience", "_recent", "_stalled_since", "timer")
 
     def __init__(self, quorum_timeout: float) -> None:
-        """Start with no bookie failures recorded. A writer that makes no progress may retry failed bookies for
-        `PATIENCE_SECONDS`, unless a `quorum_timeout` above 0 limits the wait instead."""
+        """A positive `quorum_timeout` already bounds how long a writer can stall, so it disables `PATIENCE_SECONDS`."""
         self.timer: TimerHandle | None = None
-        """The timer of the current pause before an ensemble change or a retry."""
+        """The timer that starts a delayed ensemble change, or a delayed resend of failed adds."""
         self._patience = float("inf") if quorum_timeout > 0 else PATIENCE_SECONDS
         self._failures: dict[BookieId, _Failures] = {}
         self._head = -2  # the last confirmed entry at the latest change
@@ -74,7 +75,8 @@ class ChangePacing:
             self.timer = None
 
     def before_change(self, failed: Iterable[BookieId], head: int, now: float) -> float:
-        """Record failed bookies and return the seconds to wait before replacing them. `head` is the writer's LAC."""
+        """Record the failed bookies and return the backoff in seconds before the ensemble change. `head`, the last
+        confirmed entry id, shows whether the writer has made progress since the previous change."""
         self._failures = {bookie: each for bookie, each in self._failures.items() if now - each.time < FORGET_SECONDS}
         for bookie in failed:
             earlier = self._failures.get(bookie)
@@ -89,25 +91,25 @@ class ChangePacing:
         return CHANGE_BACKOFF.pause(excess) if excess >= 0 else 0.0
 
     def barred(self) -> list[BookieId]:
-        """The bookies that have failed repeatedly, and so may not replace an ensemble member while the writer has an
-        ack quorum."""
+        """The repeatedly failing bookies. A writer leaves them out of ensemble changes while it has an ack quorum,
+        because it can do without them."""
         return [bookie for bookie, each in self._failures.items() if each.count > 1 and not each.pardoned]
 
     def barred_without_quorum(self, writable: Collection[BookieId], now: float) -> list[BookieId]:
-        """The bookies that may not replace a failed one while the writer lacks an ack quorum. Empty until the writer
-        has been stalled for `PATIENCE_SECONDS`."""
+        """The bookies to exclude from ensemble changes when the writer has lost its ack quorum. At first there are
+        none, because any bookie is worth trying. After `PATIENCE_SECONDS` without progress, those that failed meanwhile
+        are excluded (all, after `MAX_STALLED_CHANGES`), so that the writer eventually gives up."""
         if now - self._stalled_since < self._patience:
             return []
-        if self._fruitless >= MAX_FRUITLESS_CHANGES:
+        if self._fruitless >= MAX_STALLED_CHANGES:
             return list(writable)
         return [bookie for bookie, each in self._failures.items() if each.head == self._head]
 
     def due_for_probe(self, now: float) -> list[BookieId]:
-        """The repeatedly failing bookies that are due for a check of whether they respond again. The caller should pass
-        those that respond to `pardon`, which allows them as replacements."""
+        """The excluded bookies whose backoff has expired. Probe them, and call `pardon` for each that responds."""
         failures = self._failures
         return [
-            each for each in self.barred() if now - failures[each].time >= BAR_BACKOFF.pause(failures[each].count - 2)
+            each for each in self.barred() if now - failures[each].time >= PROBE_BACKOFF.pause(failures[each].count - 2)
         ]
 
     def pardon(self, bookie: BookieId) -> None:

@@ -1,9 +1,9 @@
-"""The add pipeline: it handles failures and timeouts of one writer's adds, and fails pending adds when it stops.
+"""Handles the failures and timeouts of one writer's adds, by resending, changing the ensemble or giving up.
 
-Its `sender` does the work per entry. The window and the ensemble keeper (`quorum`) decide what follows a failure, and
+`AddSender` sends the entries. The state machines in the `quorum` package decide how to respond to a failure, and
 this module carries that out. The *owner*, a writer or a recovery, stores ensemble changes and closes the ledger.
 
-- During an ensemble change nothing is confirmed, and the indexes being replaced are sent nothing.
+- During an ensemble change nothing is confirmed, and nothing is sent to the bookies being replaced.
 - The reference to the owner is weak, so a writer that is dropped without `close` can be detected. A pipeline without an
   owner stops at its first failure.
 - However the pipeline stops, every waiting caller gets an error.
@@ -49,35 +49,34 @@ LARGE_FRAME = 1024
 """If bookies drop the connection while a frame of at least this many bytes is pending, the error message suggests
 checking their frame size limit. Bookies drop the connection on an oversized frame and give no reason."""
 
-DROPPED = ("connection lost", "the bookie closed the connection")
-"""The error message prefixes that identify a dropped connection, which may mean that a frame was too large."""
+DISCONNECTS = ("connection lost", "the bookie closed the connection")
+"""The prefixes of the client's error messages for a dropped connection. See `LARGE_FRAME`."""
 
 MAX_CAUSES = 3
-"""The maximum number of failed replacement bookies that a writer's error message lists."""
+"""The most bookies that an error message lists as having been tried as replacements and failed too."""
 
 
 class AddOwner(Protocol):
-    """The callbacks through which an `AddPipeline`, which sends a ledger's adds, calls the writer or recovery that owns
-    it. They may run while the pipeline is sending an entry."""
+    """The callbacks from an `AddPipeline` to the writer or ledger recovery that uses it. They can be called
+    synchronously, in the middle of an append."""
 
     def change_ensemble(self, change: AskForChange) -> None:
-        """Try to replace the ensemble's failed bookies. Report the outcome to the writer's state machine
-        (`EnsembleKeeper`), and pass its answer to `AddPipeline.carry_out`."""
+        """Try to replace the failed bookies listed in `change`. Report the outcome to the `EnsembleKeeper`, and pass
+        the `Decision` that it returns to `AddPipeline.carry_out`."""
 
     def give_up(self, code: int, withdraw: bool) -> None:
-        """Stop the writer's adds after the fatal error `code`. With `withdraw`, leave the ledger for recovery to
-        close."""
+        """Stop adding after the fatal error `code`. A writer then closes its ledger, unless `withdraw` tells it to
+        leave that to ledger recovery."""
 
     def copies_missed(self) -> None:
-        """Note that a failed bookie stays in the ensemble, so that some entries lack a replica."""
+        """Arrange the repair of entries that lack a replica because a failed bookie stays in the ensemble."""
 
     def rest(self) -> bool:
-        """Called when the writer or recovery has no adds to send. Returns whether it freed its add pipeline's resources
-        (`AddPipeline.release`)."""
+        """Offer the idle owner the chance to call `AddPipeline.release`. Returns whether it did."""
 
 
 class End(NamedTuple):
-    """The outcome when a writer stops sending adds: the number of pending entries that failed, and the cause."""
+    """Why an add pipeline stopped, and how many pending entries failed as a result."""
 
     failed_entries: int
     failure: BKError | None
@@ -107,8 +106,8 @@ class AddPipeline:
         version: int,
         quorum_timeout: float = -1,
     ) -> None:
-        """Open connections to the writer's current ensemble, held by `keeper`, and start timing adds. An add has
-        `quorum_timeout` seconds to reach its ack quorum; zero or less means no limit."""
+        """Prepare to send adds to `keeper.ensemble`, and start checking for timeouts. An add has `quorum_timeout`
+        seconds to reach its ack quorum; zero or less means no limit."""
         config = context.config
         self.keeper = keeper
         self.window = keeper.window
@@ -139,7 +138,7 @@ class AddPipeline:
         return self._context.bookies.open_add_channel(bookie, self._ledger_id, self.sender, version=self._version)
 
     def before_push(self) -> None:
-        """Prepare to send an entry: start any postponed ensemble change. If the writer has stopped, raises
+        """Start any ensemble change that was put off until the next entry is sent. If the writer has stopped, raises
         `ClientClosedError` or `LedgerClosedError`."""
         if self.stopped is None:
             self.keeper.changes_disabled = self._context.ensemble_change_disabled
@@ -164,7 +163,7 @@ class AddPipeline:
         self.carry_out(self.keeper.on_failures(bookie, failed))
 
     def on_channel_lost(self, bookie: BookieId, error: BKError) -> None:
-        """Handle the failure of all adds in flight to a bookie."""
+        """Handle a lost or timed-out connection to a bookie, which fails all adds in flight to that bookie."""
         if self.stopped is not None:
             return
         self._causes[bookie] = error
@@ -177,13 +176,14 @@ class AddPipeline:
         self.on_progress()
 
     def on_unexpected(self, error: Exception) -> None:
-        """Stop after an unexpected exception, which may have left the pending entries or the ensemble inconsistent."""
+        """Log an unexpected exception and fail all pending adds, because the writer's state may now be inconsistent."""
         state = f"{self.window}; {self.keeper}"
         log.error("ledger %d: unexpected error while appending: %s", self._ledger_id, state, exc_info=error)
         self.carry_out(GiveUp(UnexpectedError.code))
 
     def on_progress(self) -> None:
-        """Wake appends held by backpressure. Stop if the writer was garbage collected and no add is pending."""
+        """Wake the appends blocked by backpressure, as there may be room now. If the writer was garbage collected and
+        no add is pending, stop the pipeline."""
         if self.stopped is None and self.sender.abandoned and not self.window.open:
             self.stop(LedgerClosedError.code)
         if self.on_capacity is not None:
@@ -201,8 +201,8 @@ class AddPipeline:
     # --- decisions ---
 
     def carry_out(self, decision: Decision | None) -> None:
-        """Carry out a decision on how to handle failed adds: resend entries, retry later, change the ensemble, or give
-        up."""
+        """Act on the `EnsembleKeeper`'s decision about failed adds: resend, retry later, change the ensemble, or give
+        up. With None, only refresh which bookies receive entries."""
         if self.stopped is not None:
             return
         self.sender.follow_keeper()
@@ -285,8 +285,7 @@ class AddPipeline:
     # --- the end ---
 
     def release(self) -> None:
-        """Stop an idle writer's timeouts and detach it from its bookie connections. A new `AddPipeline` can resume with
-        the same ensemble state."""
+        """Release an idle writer's timer and bookie connections. A new `AddPipeline` can take over later."""
         assert self.is_idle, f"{self.window}; {self.keeper}"
         self._deadlines.stop()
         self.window.accept = None  # it refers to this pipeline
@@ -331,7 +330,7 @@ class AddPipeline:
             f"({'; '.join(f'{bookie}: {cause}' for bookie, cause in causes.items())})"
         )
         largest = max((len(add.frame) for add in self.window.open.values()), default=0)
-        if largest >= LARGE_FRAME and all(each in writable and causes[each].startswith(DROPPED) for each in failed):
+        if largest >= LARGE_FRAME and all(each in writable and causes[each].startswith(DISCONNECTS) for each in failed):
             why += f". If they are running, check that their nettyMaxFrameSizeBytes is at least {largest}"
         return why
 
@@ -344,11 +343,11 @@ class AddPipeline:
         return from_code(self.stopped, ledger_id=self._ledger_id, entry_id=entry_id)
 
     def error_of_first(self) -> BKError:
-        """The error for the first unacknowledged entry after the writer has stopped sending adds."""
+        """The error that stopped the pipeline, labelled with the id of the first unconfirmed entry."""
         return self._error(self.window.head + 1)
 
     def abandon(self) -> None:
-        """Note that the writer was garbage collected. Sending stops once its pending adds finish or one fails."""
+        """Stop the pipeline once its pending adds finish or one fails. Called when the writer is garbage collected."""
         self.sender.abandoned = True
         self.on_progress()
 
@@ -361,8 +360,8 @@ def new_keeper(
     last_entry_id: int = -1,
     write_flags: WriteFlag = WriteFlag.NONE,
 ) -> EnsembleKeeper:
-    """Create the object that tracks a writer's ensemble changes and pending adds. The first add follows
-    `last_entry_id`."""
+    """Create a writer's `EnsembleKeeper`, the state machine that decides how to handle failed adds. The first add
+    follows `last_entry_id`."""
     deferred_sync = bool(write_flags & WriteFlag.DEFERRED_SYNC)
     window = PendingWindow(distribution, last_entry_id=last_entry_id, deferred_sync=deferred_sync)
     return EnsembleKeeper(
@@ -372,5 +371,5 @@ def new_keeper(
 
 @lru_cache(maxsize=8)
 def _policy(delay_changes: bool, max_changes: int, deferred_sync: bool) -> EnsemblePolicy:
-    """The ensemble change policy for these settings. Cached, so that writers with equal settings share one object."""
+    """The rules for when to replace failed bookies. Cached, so that writers with equal settings share one object."""
     return EnsemblePolicy(delay_changes=delay_changes, max_changes=max_changes, deferred_sync=deferred_sync)

@@ -1,11 +1,11 @@
 """What a writer does for every entry: encode it, send it to its write set, and count the acknowledgements.
 
-    push -> PendingWindow.push -> AddChannel.send -> SendQueue
-    deliver_acks -> AddRoute.deliver -> on_add_responses -> PendingWindow.ack -> PendingWindow.confirm -> futures
+`AddSender.push` records an entry in the `PendingWindow` and sends it through one `AddChannel` per bookie. Responses
+return to `AddSender.on_add_responses`, which completes the futures of the entries that are now confirmed.
 
 A frame is encoded once: all bookies of the write set, and later their replacements, get the same bytes. Failures go to
-the `pipeline`. This module is compiled, and the pipeline is not: compiled code would reduce an `ExplainedCode` to its
-number.
+`AddPipeline`. This module is compiled with mypyc. The pipeline is not, because compiled code would turn an error code
+that carries a message (`ExplainedCode`) into a plain int.
 """
 
 from __future__ import annotations
@@ -24,8 +24,7 @@ from .waiters import Flushes
 
 
 class Supervisor(Protocol):
-    """The callbacks through which the sender of a writer's entries (`AddSender`) gets connections to bookies, and
-    reports failures and progress. `AddPipeline` implements them."""
+    """What an `AddSender` needs from its `AddPipeline`: channels to bookies, and handlers for failures and progress."""
 
     def open_channel(self, bookie: BookieId) -> AddChannel: ...
     def before_push(self) -> None: ...
@@ -54,13 +53,13 @@ class AddSender:
         self._closed = False
         self._change_due = False  # bookies that failed late must be replaced before the next push
         self.abandoned = False
-        """Whether the writer was garbage collected. Its pipeline then stops once no add is pending."""
+        """Whether the writer was garbage collected, so that sending should stop once no add is pending."""
         self.waiting = 0
-        """The number of appends that wait for capacity. `AppendGate` updates it."""
+        """The number of appends blocked by backpressure. `AppendGate` updates it."""
         self.flushes: Flushes | None = None
         self.on_confirmed: Callable[[range], None] | None = None
         self.fixed_lac: int | None = None
-        """During recovery, the LAC to put in every entry instead of the current one. Otherwise None."""
+        """Overrides the LAC sent with every entry. Ledger recovery sets it to the LAC that it found when fencing."""
         self._channels: list[AddChannel] = []  # by ensemble index
         self._excluded = 0  # mask of the indexes that are being replaced or skipped
         self._ledger_id = ledger_id
@@ -72,7 +71,7 @@ class AddSender:
     def push(self, payload: bytes, waiter: Waiter | None = None, chosen_id: int | None = None) -> int:
         """Send an entry to its write set and return its id. `waiter` receives the id when the entry is confirmed.
 
-        Only an advanced writer passes `chosen_id`. Raises `AddPipeline.refusal` if the pipeline has stopped.
+        Only `LedgerAdvWriter` passes `chosen_id`. Raises `LedgerClosedError` or `ClientClosedError` once stopped.
         """
         if self._change_due or self._closed:
             self._supervisor.before_push()
@@ -130,7 +129,7 @@ class AddSender:
         return all(self._excluded >> index & 1 or channel.writable for index, channel in enumerate(self._channels))
 
     def follow_keeper(self) -> None:
-        """Refresh the cached view of which ensemble members to skip or replace. Call whenever that may have changed."""
+        """Reload from the `EnsembleKeeper` which bookies have failed and must get no entries. Call after any change."""
         keeper = self._keeper
         self._change_due = bool(keeper.delayed)
         self._index_of = keeper.index_of
@@ -150,7 +149,8 @@ class AddSender:
             channel.close()
 
     def resend(self, indexes: Sequence[int]) -> None:
-        """Resend unacknowledged entries to the bookies at these ensemble indexes, then resume confirming entries."""
+        """Resend unacknowledged entries to the bookies at these ensemble indexes. Then complete the appends that
+        reached their ack quorum during the ensemble change."""
         self.open_channels()
         for index in indexes:
             for entry_id in self._window.resend(index):

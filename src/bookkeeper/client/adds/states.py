@@ -1,4 +1,4 @@
-"""The states of a writer (spec client §5.6, §8).
+"""The state machine of a writer (spec client §5.6, §8). To *seal* a ledger is to store it as closed in its metadata.
 
 open       accepts appends
 unable     its write flags need a protocol version that is disabled; the first append stops it
@@ -41,7 +41,7 @@ class WriterEvent(Enum):
     DRAIN = "drain"
     """`close` starts waiting for pending appends."""
     STAY = "stay"
-    """Every `close` call that was waiting for pending appends was cancelled, so the writer stays open."""
+    """The close was called off: every `close` call waiting for pending appends was cancelled."""
     SEAL = "seal"
     """The writer starts to close its ledger, because `close` was called or a fatal error occurred."""
     STORED = "stored"

@@ -1,6 +1,6 @@
 """Lets callers wait until all of a writer's entries up to a given id are confirmed.
 
-Futures of single entries are kept in the window instead.
+The future that waits for one particular append is kept in the `PendingWindow` instead.
 """
 
 from __future__ import annotations

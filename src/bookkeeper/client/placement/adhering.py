@@ -4,10 +4,10 @@ Adherence depends only on the locations within each write set. So the search ass
 the caller then picks bookies.
 
 - It changes one index of a violating write set at a time, preferring changes that leave the fewest violations.
-- A location supplies its free bookies, and also members that leave other indexes, so a swap can be a solution.
+- A replacement is a spare bookie or a member displaced from another index, so swapping two members can be a solution.
 - It allows one change, then two, and so on. Disjoint violating write sets each need a change, which prunes the search.
 
-Each depth tries at most `ATTEMPTS` changes. The work is thus bounded, but the result may not be minimal.
+Each such depth limit gets `ATTEMPTS` tries. The work is thus bounded, but the result may not be minimal.
 """
 
 from __future__ import annotations
@@ -17,8 +17,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from typing import TypeVar
 
 ATTEMPTS = 1000
-"""How many bookie swaps the search for an ensemble that satisfies the placement policy tries before it lets one more
-member be replaced."""
+"""The most candidate changes that the search tries at each depth limit before it raises the limit."""
 
 Place = str | None
 """An ensemble member's network location, such as its rack, or None if that bookie is unavailable."""
@@ -42,10 +41,11 @@ def fewest_changes(
     free: Mapping[str, int],
     movable: Collection[int] = (),
 ) -> dict[int, str] | None:
-    """Return new locations, by ensemble index, that make every write set satisfy the policy. None if none are found.
+    """Choose which ensemble members to replace, and from which locations (such as racks), to satisfy the placement
+    policy. Returns the new location for each changed index, or None if no solution is found.
 
-    `free` counts the eligible non-members at each location, in order of preference. `movable` lists the indexes whose
-    members may move to another index.
+    `free` maps each location to its number of spare bookies, preferred locations first. `movable` lists the indexes
+    whose bookies may be reused elsewhere in the ensemble.
     """
     search = _Search(places, write_quorum, adheres, free, movable)
     for most in range(len(places) + 1):
@@ -56,7 +56,7 @@ def fewest_changes(
 
 
 class _Search:
-    """A depth-limited search for location changes that make all write sets satisfy the placement policy."""
+    """A depth-limited search for which ensemble members to replace, and the locations of their replacements."""
 
     def __init__(
         self,
@@ -78,21 +78,20 @@ class _Search:
         self._left = 0  # remaining attempts
 
     def within(self, most: int) -> dict[int, str] | None:
-        """Try to satisfy the placement policy by giving at most `most` ensemble positions another rack. Returns the new
-        racks by position, or None."""
+        """Find a solution that replaces at most `most` members. Returns the new locations by index, or None."""
         self._left = ATTEMPTS
         return dict(self._changed) if self._solve(most) else None
 
     def _solve(self, most: int) -> bool:
-        """Whether changing the locations of at most `most` more ensemble members can satisfy the placement policy. If
-        so, `_changed` holds those changes."""
-        bad = self._bad()
-        overdrawn = self._overdrawn()
-        if not bad and not overdrawn:
+        """Try to complete the partial solution in `_changed` with at most `most` further replacements. Returns whether
+        it succeeded."""
+        bad = self._violations()
+        oversubscribed = self._oversubscribed()
+        if not bad and not oversubscribed:
             return True
         if self._apart(bad) > most or most == 0:
             return False
-        where = self._members(bad[0]) if bad else overdrawn
+        where = self._members(bad[0]) if bad else oversubscribed
         for index, location in self._choices(where):
             if self._left <= 0:
                 return False
@@ -104,20 +103,20 @@ class _Search:
         return False
 
     def _choices(self, indexes: Collection[int]) -> list[tuple[int, str]]:
-        """Candidate changes to the ensemble, as (ensemble index, new network location) pairs. Those that leave the
-        fewest write sets violating the placement policy come first."""
+        """The candidate replacements, as (ensemble index, location of the new bookie). Those that leave the fewest
+        policy violations come first."""
         choices = [
             (index, location)
             for index in indexes
             if index not in self._changed
             for location in self._locations
-            if location != self._places[index] and self._may_have(location)
+            if location != self._places[index] and self._can_supply(location)
         ]
-        return sorted(choices, key=lambda choice: self._bad_after(*choice))
+        return sorted(choices, key=lambda choice: self._violations_after(*choice))
 
-    def _bad_after(self, index: int, location: str) -> int:
+    def _violations_after(self, index: int, location: str) -> int:
         self._change(index, location)
-        bad = len(self._bad())
+        bad = len(self._violations())
         self._change_back(index)
         return bad
 
@@ -133,16 +132,16 @@ class _Search:
         size = len(self._places)
         return [(first + i) % size for i in range(min(self._write_quorum, size))]
 
-    def _bad(self) -> list[int]:
-        """Return the ensemble index at which each write set that violates the placement policy starts."""
+    def _violations(self) -> list[int]:
+        """The write sets that violate the placement policy, each identified by its first ensemble index."""
         if self._write_quorum >= len(self._places):  # all write sets are equal
             return [] if self._adheres(self._places) else [0]
         write_sets = enumerate(windows(self._places, self._write_quorum))
         return [first for first, write_set in write_sets if not self._adheres(write_set)]
 
     def _apart(self, bad: Sequence[int]) -> int:
-        """A lower bound on the bookies to replace: the number of non-overlapping write sets that violate the placement
-        policy. `bad` holds the first ensemble index of each violating write set."""
+        """A lower bound on the replacements still needed to satisfy the policy. It counts the disjoint write sets in
+        `bad`, because each needs its own replacement."""
         count, free_from = 0, 0
         for first in bad:
             if free_from <= first <= max(0, len(self._places) - self._write_quorum):
@@ -152,18 +151,17 @@ class _Search:
 
     # --- how many bookies a location can give ---
 
-    def _may_have(self, location: str) -> bool:
-        """Whether `location` has a bookie left to place: an eligible non-member, or an ensemble member that may move to
-        another index."""
+    def _can_supply(self, location: str) -> bool:
+        """Whether `location` can supply another replacement: a spare bookie, or a member moved from another index."""
         members = sum(self._old[index] == location for index in self._movable)
         return self._taken()[location] < self._free.get(location, 0) + members
 
     def _taken(self) -> Counter[str]:
         return Counter(self._changed.values())
 
-    def _overdrawn(self) -> list[int]:
-        """Find a rack that was assigned more ensemble positions than it has bookies. Returns its replaceable positions,
-        one of which must change racks; empty if there is no such rack."""
+    def _oversubscribed(self) -> list[int]:
+        """Find a location that must supply more replacements than it has bookies available. Returns the indexes of its
+        movable members, one of which must be replaced to free a bookie; empty if there is no such location."""
         for location, taken in self._taken().items():
             leaving = sum(self._old[index] == location for index in self._changed if index in self._movable)
             if taken > self._free.get(location, 0) + leaving:
