@@ -36,7 +36,7 @@ Fail = Callable[[ExitCode, BaseException], None]
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """The components of one bookie. `shutdown` closes them."""
+    """The components of one bookie, such as its storage and journals. The bookie closes them when it shuts down."""
 
     driver: MetadataDriver
     identity: Identity
@@ -63,7 +63,8 @@ def build(
     identity: Identity,
     fail: Fail,
 ) -> Parts:
-    """Build a bookie's components. Blocks. `driver` must be open. An unusable engine raises `ConfigurationError`."""
+    """Build a bookie's components. Blocks. `driver` must be open. Raises `ConfigurationError` if the storage engine's
+    settings conflict with each other or with the files on disk."""
 
     def failed(error: BaseException) -> None:
         fail(ExitCode.BOOKIE_EXCEPTION, error)

@@ -26,8 +26,8 @@ log = logging.getLogger(__name__)
 
 MIN_ROLL_BYTES = 1 << 20
 SLACK_DIVISOR = 4
-"""Unflushed entries may take 1/SLACK_DIVISOR of the bytes that a disk can still accept. So may a journal file, if space
-is low."""
+"""A checkpoint starts early once unflushed entries exceed 1/SLACK_DIVISOR of the space left for writes on their disk.
+On a disk that is short of space, the journal also rolls over to a new file at that size."""
 
 SHORT_FACTOR = 8
 """A journal disk is short of space if its free space is below this multiple of `minUsableSizeForJournalWrites`."""
@@ -51,7 +51,7 @@ class SpaceReclaimer:
         self._requested: dict[str, int] = {}  # the newest file of each journal for which a checkpoint was requested
 
     async def drop_backups(self) -> None:
-        """Delete backup journal files on disks that are short of space. Works before the storage is opened."""
+        """Delete checkpointed journal files on disks that are short of space. Works before the storage is opened."""
         for root, journal in self._journals.items():
             if self._is_short(root):
                 try:
@@ -60,7 +60,7 @@ class SpaceReclaimer:
                     log.warning("cannot delete old journals in %s: %s", root, error)
 
     async def run(self) -> None:
-        """Free space after each disk check and checkpoint. Start this after the storage and before the disk monitor."""
+        """Reclaim disk space until cancelled. Start this task after the storage and before the disk monitor."""
         self._disks.unflushed = self._unflushed
         self._disks.flush_blocked = lambda: self._checkpointer.blocked
         self._disks.add_listener(self._on_disks)
@@ -88,8 +88,8 @@ class SpaceReclaimer:
         self._wanted.set()
 
     def replay_budget(self) -> int:
-        """How many bytes of entries journal replay may write before it starts to skip already stored ones to save disk
-        space."""
+        """How many bytes journal replay may write without checking for duplicates. After that, it saves disk space by
+        skipping entries that are already stored."""
         ledgers = self._disks.ledgers
         if self._pressure(read_only=False) is not Pressure.NONE:
             return 0
@@ -104,8 +104,8 @@ class SpaceReclaimer:
         return Pressure.NONE
 
     def _unflushed(self) -> dict[str, int]:
-        """The unflushed bytes per ledger directory. A shared write cache counts toward the directory with the most free
-        space."""
+        """The unflushed bytes per ledger directory. If several directories share a write cache, its bytes are
+        attributed to the one with the most free space."""
         free = {current(root): usage.usable for root, usage in self._disks.ledgers.usage.items()}
         return {
             max(part.log_paths, key=lambda path: free.get(path, 0)): part.unflushed_bytes()

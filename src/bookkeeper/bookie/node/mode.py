@@ -64,7 +64,7 @@ class BookieState:
         self._disks_full = False
         """Set when a disk is full or a write ran out of space, until a disk check finds free space."""
         self.high_priority_available = True
-        """Whether recovery adds are accepted in read-only mode."""
+        """Whether the disks have enough space left to accept recovery adds while the bookie is read-only."""
         self.stalled = False
         """Whether a disk hangs. If so, all adds are rejected, including recovery adds."""
         self._writable_after_stall = False
@@ -96,7 +96,7 @@ class BookieState:
     # --- start and stop ---
 
     def restore(self) -> None:
-        """Restore the mode that the last run persisted, if any. Blocks."""
+        """Start in read-only mode if the previous run saved that mode in BOOKIE_STATUS. Blocks."""
         if self.forced_read_only or not self._config.persistBookieStatusEnabled:
             return
         status = bookie_status.read(self._runtime.files, self._ledger_dirs)
@@ -107,7 +107,7 @@ class BookieState:
             log.info("read-only as before the restart (%s)", "set manually" if status.manual else "set automatically")
 
     async def register(self, registry: BookieRegistry, info: BookieServiceInfo) -> None:
-        """Register for the first time, unless the bookie is shutting down. Raises `MetadataError`."""
+        """Register the bookie in the metadata store, unless it is shutting down. Call once. Raises `MetadataError`."""
         self._registry, self._info = registry, info
         registry.on_registration_lost(self._registration_lost)
         async with self._serial:
@@ -124,7 +124,7 @@ class BookieState:
         await self._thread.close()
 
     async def unregister(self) -> None:
-        """Remove the registration. If that fails, it expires with the session."""
+        """Unregister the bookie from the metadata store. On failure, the registration expires with the session."""
         if self._registry is None or not self.registered:
             return
         self.registered = False
@@ -178,7 +178,7 @@ class BookieState:
             self._follow()
 
     async def settled(self) -> None:
-        """Wait until all mode changes so far are reflected in BOOKIE_STATUS and in the registration."""
+        """Wait until any switch to read-only or writable has reached the BOOKIE_STATUS file and the metadata store."""
         await asyncio.sleep(0)  # let newly spawned transition tasks queue for the locks
         if not self.stalled:
             async with self._persisting:
@@ -187,7 +187,8 @@ class BookieState:
             pass
 
     def on_disks(self, verdict: DiskVerdict) -> None:
-        """Switch the mode according to a disk check. If a disk has failed, call the `fail` callback instead."""
+        """Become read-only when a disk check finds the disks full, and writable again once they have space. A failed
+        disk is reported to the constructor's `fail` callback instead."""
         if verdict.failed is not None:
             self._fail(ExitCode.BOOKIE_EXCEPTION, DirectoryError(verdict.failed_roots, verdict.failed))
             return

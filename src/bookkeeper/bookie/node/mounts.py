@@ -1,10 +1,10 @@
 """Checks that each disk is mounted at its own directory (spec bookie-server §1.4).
 
-Disks can change mount points in a reboot. A journal is replayed from the mark of its position, and DbLedgerStorage
-looks for a ledger in directory `id mod count`, so a bookie with swapped disks would report stored entries as missing.
+Disks can change mount points in a reboot, and a bookie with swapped disks would report stored entries as missing: it
+would replay a journal from another journal's checkpoint, or look for a ledger on the wrong disk (`id mod count`).
 
-A label says where its directory belongs. Directories that Java or an earlier release wrote have none, and are judged by
-samples of their contents. Nothing is changed here, and all calls block.
+A directory's `LABEL` file says where it belongs. Directories that Java or an earlier release wrote have none, so
+samples of their contents are checked instead. Nothing is changed here, and all calls block.
 """
 
 from __future__ import annotations
@@ -41,8 +41,7 @@ from .labels import Labels, read_labels
 log = logging.getLogger(__name__)
 
 SAMPLES = 32
-"""How many of an index's lowest ledger ids, and how many of its highest, are sampled to detect a disk mounted at the
-wrong directory."""
+"""How many ledger ids to sample from each end of an index, to check that they belong in its directory."""
 
 _ID = struct.Struct(">q")
 _AFTER_IDS = b"\x80"
@@ -51,8 +50,8 @@ _AFTER_IDS = b"\x80"
 def check_mounts(runtime: Runtime, config: ServerConfiguration) -> list[str]:
     """Raise `InvalidCookieError` if a disk is mounted at the wrong directory.
 
-    Returns the directories that hold a mix of their own and other directories' ledgers. An earlier run with swapped
-    disks causes that, and the bookie cannot find all of their entries.
+    Otherwise, return the directories that hold some misplaced ledgers, left by an earlier run with swapped disks. The
+    bookie cannot find all entries of such ledgers.
     """
     files, directories = runtime.files, Directories.of(config)
     engine = choose_engine(files, config).chosen
@@ -115,9 +114,9 @@ def _kinds_of_files(files: Files, path: str) -> set[str]:
 
 
 def _check_ids(kind: str, samples: Mapping[str, Sequence[int]]) -> list[str]:
-    """Check that each directory's sampled ledger ids belong there: ledger `id` is stored in directory `id mod count`.
+    """Detect swapped disks from samples of their ledger ids. A ledger belongs in directory `id mod count`.
 
-    Returns the directories that hold another directory's ledgers. Raises `InvalidCookieError` if disks are swapped.
+    Raises `InvalidCookieError` for a clear swap. Otherwise, returns the directories that hold misplaced ledgers.
     """
     roots = list(samples)
     homes = {root: {roots[ledger_id % len(roots)] for ledger_id in ids} for root, ids in samples.items()}
@@ -144,7 +143,7 @@ def _journal_sample(files: Files, path: str) -> list[int]:
 
 
 def _index_sample(runtime: Runtime, path: str, name: str) -> dict[bytes, bytes]:
-    """Sample an index database: one record each of its lowest and highest few ledger ids. Empty if unreadable."""
+    """Read a record for each of the first and last `SAMPLES` ledgers in an index database. Empty if unreadable."""
     if not runtime.files.exists(f"{path}/{name}"):
         return {}
     try:
@@ -170,8 +169,8 @@ def _sample(store: KeyValueStore) -> dict[bytes, bytes]:
 
 
 def _check_logs(files: Files, entries: Mapping[bytes, bytes], expected: str, roots: Sequence[str]) -> None:
-    """Raise `InvalidCookieError` if a sample of index records (`entries`) matches the entry logs of another of `roots`
-    instead of those of ledger directory `expected`, as after swapped mounts."""
+    """Raise `InvalidCookieError` if an index's entry logs are not in the `expected` directory but in another of
+    `roots`. `entries` is a sample of the index."""
 
     def holds(root: str) -> bool:
         return any(_has_entry(files, current(root), key, _ID.unpack(value)[0]) for key, value in entries.items())

@@ -1,8 +1,8 @@
 """Detects disks that hang (spec bookie-server §1.9).
 
 A sync that never returns raises no error, and statistics of completed operations do not show it. So two things are
-watched while they are in flight: each journal's writes and syncs, and a probe that rewrites a directory's label every
-`diskCheckInterval`. Time is counted in checks, so that a pause of the process is not blamed on a disk.
+watched while in flight: each journal's writes and syncs, and a test write of each directory's `LABEL` file every
+`diskCheckInterval`. Their age is counted in timer ticks, so that a pause of the process is not blamed on a disk.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from .failures import DirectoryError, probe
 CHECK_SECONDS = 1.0
 
 Pending = Callable[[], object]
-"""A callback that returns an object identifying a journal's write or sync in flight; None if the journal is idle."""
+"""Returns an id of a journal's current write or sync, or None if it is idle. An id that never changes is a stall."""
 
 
 class StallWatch:

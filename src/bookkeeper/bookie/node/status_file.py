@@ -2,8 +2,8 @@ r"""BOOKIE_STATUS, which persists the bookie's mode across restarts (spec bookie
 
     1,<READ_WRITE|READ_ONLY>,<wall clock in ms>,<true|false>\n
 
-The file is in `current` of every ledger directory, and is used only with `persistBookieStatusEnabled`. The last field
-says whether an operator chose the mode. It defaults to true, because Java omits it before 4.18.
+Each ledger directory has a copy in `current/`, used only with `persistBookieStatusEnabled`. The first field is the
+format version. The last says whether an operator chose the mode, and defaults to true as Java omits it before 4.18.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def read(files: Files, ledger_dirs: Sequence[str]) -> StoredStatus | None:
 
 
 def write(files: Files, ledger_dirs: Sequence[str], status: StoredStatus) -> None:
-    """Save the bookie's mode (read-only or not) in each directory, skipping failures: the newest wins. Blocks."""
+    """Write BOOKIE_STATUS to each ledger directory. Errors are only logged, as `read` uses the newest copy. Blocks."""
     data = encode(status)
     for root in ledger_dirs:
         try:

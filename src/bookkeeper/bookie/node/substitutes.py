@@ -1,11 +1,11 @@
 """Runs a bookie without a failed disk (spec bookie-server §1.14).
 
 A *substitute* is a directory on one of the bookie's other disks that takes the place of a failed ledger or index
-directory. It starts empty, so the bookie protects and refills it like a replaced disk, on any engine.
+directory. It starts empty, so its data is restored from other bookies as after a disk replacement, on any engine.
 
-The cookies are the only record. They name the substitute, `<host>/substitute-<CRC-32 of the configured path>-<n>`,
-instead of the configured directory. Java and earlier releases therefore refuse to start, rather than serve the
-outdated disk, until the disk is restored or the settings name the substitute.
+Only the cookies record a substitution. They list `<host>/substitute-<CRC-32 of the configured path>-<n>` instead of the
+configured directory. Java and earlier releases therefore refuse to start, rather than serve the outdated disk, until
+the disk is restored or the settings name the substitute.
 
 Changing the cookies is atomic. The incoming directory gets the new cookie as `VERSION.next`, then the metadata store
 gets it, which commits the change, and then all directories do. Startup completes the last step if it was interrupted.
@@ -49,7 +49,7 @@ def named_in(cookie: Cookie, config: ServerConfiguration) -> Substitutes:
 
 
 def applied(config: ServerConfiguration, substitutes: Mapping[str, str]) -> ServerConfiguration:
-    """Return a copy of `config` in which each failed directory is replaced by its substitute directory."""
+    """Return a copy of `config` with each failed directory's path changed to that of its replacement."""
     if not substitutes:
         return config
     lists = {"ledgerDirectories": config.ledgerDirectories, "indexDirectories": config.indexDirectories}
@@ -58,8 +58,7 @@ def applied(config: ServerConfiguration, substitutes: Mapping[str, str]) -> Serv
 
 
 def on_disk(files: Files, config: ServerConfiguration) -> Substitutes:
-    """Read from the local cookies which directories replace failed ones, for tools that have no metadata store.
-    Blocks."""
+    """Look up the replacements of failed directories in the on-disk cookies, without the metadata store. Blocks."""
     for root in Directories.of(config).data:
         cookie = _local_cookie(files, root)
         substitutes = named_in(cookie, config) if cookie else {}
@@ -82,8 +81,8 @@ async def stored_cookie(driver: MetadataDriver, bookie_id: BookieId) -> Versione
 async def resolve(
     runtime: Runtime, config: ServerConfiguration, driver: MetadataDriver, bookie_id: BookieId, *, were_mounted: bool
 ) -> Substitutes:
-    """Choose at startup which directories on healthy disks stand in for failed ledger or index directories, creating
-    one for each new failure.
+    """At startup, replace each newly failed ledger or index directory with an empty directory on a healthy disk.
+    Returns all replacements in use, including earlier ones.
 
     Raises `DirectoryError` if a failed directory cannot be substituted; `MetadataError`, `OSError`.
     """
@@ -124,7 +123,7 @@ async def _substitute(
 
 
 def new_path(files: Files, config: ServerConfiguration, root: str, unusable: Collection[str], why: str) -> str:
-    """Choose an unused path to replace directory `root`, on the disk with most free space. Raises `DirectoryError`."""
+    """Pick a path for `root`'s replacement, on the usable disk with the most free space. Raises `DirectoryError`."""
     directories = Directories.of(config)
     if root in directories.journal:
         raise DirectoryError([root], f"{root} {why}, but it also holds a journal: replace its disk")
@@ -161,7 +160,7 @@ async def switch(
     after: ServerConfiguration,
     incoming: Collection[str],
 ) -> None:
-    """Atomically change the directories listed in the bookie's cookies to those of the configuration `after`.
+    """Atomically update the bookie's cookies to list the directories of the new configuration, `after`.
 
     `incoming` lists the directories that are newly added.
     """
@@ -173,8 +172,7 @@ async def switch(
 
 
 def finish_switch(files: Files, directories: Directories, cookie: Cookie) -> None:
-    """Finish an interrupted replacement of a ledger or index directory, by writing the metadata store's `cookie` to
-    each directory. Blocks."""
+    """Copy `cookie` from the metadata store to each directory, if `switch` has not finished doing so. Blocks."""
     markers = {root: found for root in directories.data if (found := _local_cookie(files, root, NEXT_VERSION_FILE))}
     if cookie not in markers.values():
         return

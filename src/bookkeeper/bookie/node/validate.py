@@ -80,11 +80,11 @@ def _integrity(config: ServerConfiguration) -> str | None:
 
 
 def _directories(config: ServerConfiguration) -> str | None:
-    """Return an error message if a directory is listed twice in a setting, or is inside the `current` subdirectory in
-    which another configured directory keeps its data (SEC-52).
+    """Return an error message if a setting lists a directory twice, or if one directory is inside another's `current`
+    subdirectory (SEC-52).
 
-    Directories of different kinds may be the same, or nested outside `current`. Only the names are compared: links are
-    not followed, and relative paths do not match absolute ones.
+    Journal, ledger and index directories may be the same, or nested outside `current`. Only the names are compared:
+    links are not followed, and relative paths do not match absolute ones.
     """
     if not config.journalDirectories or not config.ledgerDirectories:
         return "journalDirectories and ledgerDirectories must each name at least one directory"

@@ -39,7 +39,7 @@ class VerifiedBatch(NamedTuple):
 
 
 class IndexRecords(NamedTuple):
-    """The result of checking one index directory's per-ledger records: their count, and the damaged ledgers."""
+    """The result of `check_index`: how many ledgers the `ledgers` database lists, and which are damaged."""
 
     ledgers: int
     damaged: list[int]
@@ -52,7 +52,7 @@ def options_of(runtime: Runtime, config: ServerConfiguration) -> DirectoryOption
 
 
 def require_databases(runtime: Runtime, config: ServerConfiguration) -> None:
-    """Raise `BookieError` if this bookie uses Sorted or Interleaved storage instead of DbLedgerStorage."""
+    """Raise `BookieError` on Sorted or Interleaved storage. For commands that work only with DbLedgerStorage."""
     if engine_on_disk(runtime.files, config) == SORTED:
         raise BookieError(
             "this bookie uses Sorted or Interleaved storage, not DbLedgerStorage: use `bookkeeper shell "
@@ -67,7 +67,8 @@ def index_roots(config: ServerConfiguration) -> list[tuple[str, str]]:
 
 
 def check_index(runtime: Runtime, index_path: str, on_record: Callable[[int], None]) -> IndexRecords:
-    """Check each ledger's record in the index. Blocks. Raises `CorruptStorageError` if the index won't open."""
+    """Check that each record in the `ledgers` database decodes. Blocks. Raises `CorruptStorageError` if the database
+    won't open."""
     store = opened(runtime, index_path, LEDGERS, {"read_only": True})
     ledgers, damaged = 0, []
     try:
@@ -110,10 +111,10 @@ def check_entries(
     index_path: str,
     verifier_for: Callable[[int], Verifier],
 ) -> Iterator[VerifiedBatch]:
-    """Verify all entries in one directory's index. Blocks.
+    """Read and verify every entry of one DbLedgerStorage directory, yielding the results in batches. Blocks.
 
     `verifier_for` returns the verifier for a ledger id. Raises `CorruptStorageError` if an index cannot be read, or
-    `BookieError` if a bookie has it open.
+    `BookieError` if a running bookie has the index open.
     """
     options = options_of(runtime, config)
     store = opened(runtime, index_path, LEDGERS, options.ledgers)

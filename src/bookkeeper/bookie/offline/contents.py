@@ -24,7 +24,7 @@ def files_below(files: Files, path: str) -> Iterator[str]:
 
 
 def with_data(files: Files, roots: Sequence[str]) -> list[str]:
-    """The configured directories that hold bookie files of any version. Blocks."""
+    """Return the directories in `roots` that hold bookie data, in the current or an older layout. Blocks."""
     return [root for root in roots if any(files_below(files, current(root))) or _is_old(files, root)]
 
 

@@ -1,12 +1,12 @@
 """Converts a stopped bookie between DbLedgerStorage and index files (spec bookie-storage §12.5).
 
-The marker `CONVERSION` keeps a bookie from starting, and records which of two phases a conversion is in:
+The marker file `CONVERSION` keeps a bookie from starting, and records which of two phases a conversion is in:
 
 1. *Build.* The new index is written beside the old one, synced and compared with it. The old index and its entry logs
-   stay valid, so a later call discards the new index and starts again, in either direction.
-2. *Commit.* The old index is retired and entry logs are renumbered. A later call repeats these steps.
+   stay valid, so a rerun discards the new index and starts again, in either direction.
+2. *Commit.* The old index is retired and entry logs are renumbered. A rerun repeats these steps.
 
-Journals and marks are untouched: the next start replays unflushed entries into the new engine.
+Journals and their checkpoint marks are untouched: the next start replays unflushed entries into the new engine.
 
 With several ledger directories the layouts differ. DbLedgerStorage needs each entry in the directory that its ledger
 maps to, so other entries are copied there. Index files need unique log ids, so logs are renumbered.
@@ -61,7 +61,7 @@ class Marker(NamedTuple):
     target: str
     built: bool = False
     renames: Sequence[tuple[int, int, int]] = ()
-    """The entry logs to renumber, each as its ledger directory's number, its old id and its new id."""
+    """The entry logs to renumber so that their ids are unique across directories, as (directory, old id, new id)."""
     version: int = VERSION
 
 
@@ -71,7 +71,8 @@ class Converted(NamedTuple):
 
 
 def convert(runtime: Runtime, config: ServerConfiguration, target: str, progress: Progress) -> Converted | None:
-    """Convert the index to the engine `target` (`DB` or `SORTED`). None if it already has that format. Blocks."""
+    """Convert a stopped bookie to the storage engine `target` (`DB` or `SORTED`). Returns the ledger and entry counts,
+    or None if it already uses that engine. Blocks."""
     files = runtime.files
     if len(log_paths(config)) != len(index_paths(config)):
         raise ConfigurationError(f"{DB} needs as many indexDirectories as ledgerDirectories; nothing was changed")
@@ -99,7 +100,7 @@ def convert(runtime: Runtime, config: ServerConfiguration, target: str, progress
 async def check_java_files(
     runtime: Runtime, config: ServerConfiguration, store: LedgerStore, bookie_id: BookieId, progress: Progress
 ) -> None:
-    """Repair index files that Java wrote. Otherwise, converting to DbLedgerStorage would lose unindexed entries."""
+    """Re-index any entries missing from a Java bookie's index files, so that a conversion does not lose them."""
     files = runtime.files
     _end_conversion(files, config)
     if engine_on_disk(files, config) != SORTED:
@@ -119,8 +120,7 @@ async def check_java_files(
 
 
 def require_index(files: Files, config: ServerConfiguration, engine: str | None) -> None:
-    """Raise `BookieError` if the entry index is lost, since an index converted from it would report entries as
-    absent."""
+    """Raise `BookieError` if the bookie's index is missing or incomplete. Converting it would drop stored entries."""
     if engine is None or lost_indexes(files, config, engine):
         raise BookieError(
             f"the index in {', '.join(index_paths(config))} is missing or incomplete: check the settings, or start "
@@ -214,9 +214,9 @@ def _build_databases(
 def _gathered(
     files: Files, paths: Sequence[str], elsewhere: set[int], writer: EntryLogWriter, ledger_id: int, places: Places
 ) -> Places:
-    """Yield a ledger's (entry id, location) pairs for the new index.
+    """Yield a ledger's (entry id, location) pairs, gathering its entries in one directory for DbLedgerStorage.
 
-    Entries in the logs `elsewhere`, which are in other directories, are copied with `writer` and get new locations.
+    `elsewhere` lists the logs in other directories. Their entries are copied with `writer` and get new locations.
     """
     opened: dict[int, File] = {}
     for entry_id, location in places:
@@ -276,8 +276,7 @@ def _write_marker(files: Files, config: ServerConfiguration, marker: Marker) -> 
 
 
 def _end_conversion(files: Files, config: ServerConfiguration) -> None:
-    """End a conversion of the index to another storage engine's format: commit it if the new index is complete, else
-    roll it back."""
+    """Commit or roll back any conversion in progress: keep the new index if it is complete, else the old one."""
     path = _marker_path(config)
     if not files.exists(path):
         return

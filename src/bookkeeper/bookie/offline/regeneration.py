@@ -35,9 +35,10 @@ def count_records(
 def regenerate(
     runtime: Runtime, config: ServerConfiguration, keys: Mapping[int, bytes], progress: Progress
 ) -> dict[int, int]:
-    """Rebuild the index files of the ledgers in `keys`, and return how many entries each has. Blocks.
+    """Rebuild the index files of the ledgers in `keys` from the entry logs. Returns their entry counts. Blocks.
 
-    A ledger keeps its attributes. If they are lost, it gets its master key from `keys` and is fenced as a precaution.
+    A ledger keeps its master key and fenced state. If those are lost, it gets its key from `keys` and is fenced as
+    a precaution.
     """
     _require_index_files(runtime, config)
     require_index(runtime.files, config, SORTED)

@@ -1,8 +1,7 @@
-"""`shell restore-disk` and `shell remove-disk`: move a bookie directory's data between its own disk and a substitute
-directory on another disk.
+"""`shell remove-disk` moves a bookie directory's data to another disk, and `shell restore-disk` moves it back.
 
-The source stays in use until its copy is durable and verified and the cookies have changed, so either command can be
-interrupted and repeated. Whatever a returning disk still holds is set aside, never deleted.
+The old location stays in use until the copy is durable and verified and the cookies have changed, so either command can
+be interrupted and repeated. Old data found on a restored disk is set aside, never deleted.
 """
 
 from __future__ import annotations
@@ -37,8 +36,8 @@ async def restore_disk(
     root: str,
     show: Progress,
 ) -> int | None:
-    """Move the data of the directory `root` back from the directory that replaced it when its disk failed. Returns the
-    bytes copied, or None if `root` has no such replacement."""
+    """Put the directory `root` back in use, moving its data back from the directory that replaced it. Returns the bytes
+    copied, or None if `root` had not been replaced."""
     files = runtime.files
     stored, in_use = await _state(files, config, driver, bookie_id, root)
     if (source := in_use.pop(root, None)) is None:
@@ -62,9 +61,9 @@ async def remove_disk(
     root: str,
     show: Progress,
 ) -> tuple[str, int | None]:
-    """Move the ledger or index directory `root` to a substitute directory on another disk.
+    """Take the ledger or index directory `root` out of use, copying its data to a new directory on another disk.
 
-    Returns the new path and the number of bytes copied. The number is None if `root` has failed and cannot be copied.
+    Returns the new path and the bytes copied, which is None if `root` has failed and the new directory starts empty.
     """
     files = runtime.files
     stored, in_use = await _state(files, config, driver, bookie_id, root)
@@ -91,15 +90,15 @@ async def remove_disk(
 
 
 def set_aside(files: Files, root: str) -> list[str]:
-    """List the subdirectories of `root` that keep a failed disk's old data since the disk was put back in use."""
+    """List the subdirectories in which `restore_disk` saved the outdated data that it found in `root`."""
     return [f"{root.rstrip('/')}/{name}" for name in files.listdir(root) if name.startswith(SET_ASIDE)]
 
 
 async def _state(
     files: Files, config: ServerConfiguration, driver: MetadataDriver, bookie_id: BookieId, root: str
 ) -> tuple[Versioned[Cookie], substitutes.Substitutes]:
-    """Finish any interrupted cookie update. Returns the cookie in the metadata store, and a map from each failed or
-    removed directory to its replacement."""
+    """Load and validate the bookie's cookie before a directory is moved. Returns the cookie and the replacement
+    directories that it lists. Also completes any interrupted `substitutes.switch`."""
     if root not in (known := Directories.of(config).data):
         raise ConfigurationError(f"{root} is not a ledger or index directory of this bookie: {', '.join(known)}")
     stored = await substitutes.stored_cookie(driver, bookie_id)
@@ -123,8 +122,8 @@ def _check_owner(files: Files, root: str, expected: Cookie) -> None:
 
 
 def _copy_directory(files: Files, source: str, target: str, show: Progress) -> int:
-    """Copy `source/current` to `target/current`, verify the copy and rename its cookie to `VERSION.next`. Returns the
-    bytes copied."""
+    """Copy a directory's data to `target` and verify it. Returns the bytes copied. The copy's cookie is named
+    `VERSION.next`, which keeps the copy out of use until `substitutes.switch` commits the move."""
     origin, incoming = current(source), f"{target.rstrip('/')}/{INCOMING}"
     if files.exists(incoming):
         files.remove_tree(incoming)

@@ -1,7 +1,7 @@
-"""Changes the bookie id in the cookies between address and host name (spec metadata §8).
+"""Changes a bookie's id in its cookies from IP address to host name, or the reverse (spec metadata §8).
 
-The new cookie is written to the directories, then to the store, and the old one is deleted last. After a crash at any
-point, running it again completes the change.
+The new cookie is written to the directories, then to the metadata store, and the old one is deleted last. After a crash
+at any point, running the command again completes the change.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from ..node.identity import Identity
 
 
 async def rename(files: Files, driver: MetadataDriver, directories: Directories, identity: Identity) -> BookieId | None:
-    """Update the cookies to the id that the settings give. Returns the old id, or None if it is unchanged.
+    """Rewrite the cookies with the configured bookie id. Returns the old id, or None if there was no change.
 
     Raises `InvalidCookieError` if there is no cookie to change, `MetadataError`, `OSError`.
     """

@@ -1,6 +1,6 @@
 """Salvages entries from a failed disk's entry logs, for ledgers that cannot be restored from other bookies.
 
-Only ledgers in limbo get entries, and only those that they lack and whose digest is right. The old index is not used.
+An entry is copied only if it is missing from a ledger in limbo and has a valid digest. The disk's index is not used.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ log = logging.getLogger(__name__)
 async def salvage(
     runtime: Runtime, config: ServerConfiguration, store: LedgerStore, paths: Sequence[str], show: Callable[[str], None]
 ) -> int:
-    """Copy entries that a stopped bookie's limbo ledgers lack from the entry logs in `paths`. Returns the count."""
+    """Copy a stopped bookie's lost entries back into its storage from the entry logs in `paths`. Returns the count."""
     storage = create_storage(runtime, config)
     await storage.open()
     try:

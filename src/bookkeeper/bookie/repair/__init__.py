@@ -2,8 +2,8 @@
 
 *Lost data.* A bookie can lose acknowledged writes in two ways: it crashes while `journalWriteData` or `journalSyncData`
 is false, or one of its disks is replaced. Either endangers the ledger itself. A lost fence lets a fenced writer
-continue, and "no such entry" for a lost entry lets recovery close the ledger too early. Handling the first case needs
-`dataIntegrityChecking`. The second is always handled, even on a new bookie, which may have had a predecessor:
+continue, and "no such entry" for a lost entry lets recovery close the ledger too early. Handling a crash needs
+`dataIntegrityChecking`. An empty disk is always handled, even on a new bookie, which may reuse another's id or address:
 
     1. detect an unclean shutdown (`node.dirty`), or missing files or cookies (`lost_files`)
     2. replay the journals, which hold synced fences even when entries bypass them

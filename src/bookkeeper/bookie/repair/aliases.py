@@ -1,7 +1,7 @@
 """Finds other bookie ids that resolve to this bookie's address.
 
-A request carries no bookie id. A bookie that takes over another one's address under a new id therefore receives the
-requests for the old id: while the old registration lasts, and indefinitely if the old id is itself an address.
+A request carries no bookie id, so a bookie that takes over another's address also receives requests meant for the old
+id. That lasts until the old registration expires, or forever if the old id is a `host:port`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from ...types import BookieId
 
 
 class Aliases:
-    """Finds out whether other bookie ids resolve to this bookie's address, as a client would. Caches each result."""
+    """A cached check of whether clients that send to another bookie id would reach this bookie."""
 
     def __init__(self, runtime: Runtime, directory: BookieDirectory, host: str, port: int) -> None:
         self._runtime = runtime

@@ -1,7 +1,7 @@
 """Computes from a ledger's metadata which entries a bookie must store (spec bookie-storage §11.5).
 
-An entry is assigned to its write set in its fragment's ensemble. The last fragment of an unclosed ledger is left out of
-the ranges, because its end is unknown and its entries may still be in flight.
+An entry is assigned to its write set in its fragment's ensemble. The last fragment of an unclosed ledger is ignored,
+because its end is unknown and its entries may still be in flight.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ def has_bookie(metadata: LedgerMetadata, bookie: BookieId) -> bool:
 
 
 def end_id(metadata: LedgerMetadata) -> int:
-    """The exclusive end of the entry ids whose bookies are final: the id after the last entry if the ledger is closed,
-    otherwise the first id of its last fragment."""
+    """The first entry id past the end of a closed ledger. For an unclosed ledger, the start of its last fragment, whose
+    entries may still move to other bookies."""
     return metadata.last_entry_id + 1 if metadata.closed else metadata.last_ensemble[0]
 
 

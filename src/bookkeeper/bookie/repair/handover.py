@@ -1,6 +1,6 @@
 """Asks autorecovery to re-replicate what this bookie cannot restore or serve (spec bookie-server §1.14).
 
-Ledgers are only marked as under-replicated. A replication worker checks each, and moves the unreadable replicas.
+This module just marks ledgers as under-replicated. A replication worker checks each and moves the unreadable replicas.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ Selection = Callable[[int], bool]
 async def hand_over(
     driver: MetadataDriver, storage: LedgerStorage, bookie_id: BookieId, stranded: Callable[[], Selection | None]
 ) -> None:
-    """Mark the ledgers that this bookie cannot serve or restore as under-replicated, once per incident, so that
-    autorecovery copies them. Runs until cancelled.
+    """Mark the ledgers that this bookie cannot serve or restore as under-replicated, so that autorecovery copies them.
+    Runs until cancelled.
 
-    `stranded` returns a predicate for the ledger ids that this bookie cannot serve or refill, or None if there are
-    none.
+    `stranded` returns a predicate that selects those ledger ids, or None if there are none. Ledgers are marked once,
+    and not again until `stranded` has returned None.
     """
 
     async def mark(ledger_id: int) -> bool:

@@ -1,4 +1,4 @@
-"""Rebuilds a damaged or lost `ledgers` database (spec bookie-storage §12.2).
+"""Rebuilds a damaged or lost `ledgers` database, which holds each ledger's state (spec bookie-storage §12.2).
 
 That database is the only lasting record of fences, and a lost fence lets a fenced writer continue. So the rebuild
 fences *every* ledger that this bookie may have had:
@@ -39,20 +39,19 @@ from ..storage.index.rebuild import create_replacement, install_replacement
 log = logging.getLogger(__name__)
 
 SCAN_CHUNK = 10_000
-"""The number of entry log records to read before yielding to other threads (`give_way`)."""
+"""How many records an entry log scan reads before it lets other threads run."""
 
 Found = dict[int, LedgerData]
-"""The per-ledger state that a scan of a bookie's files recovered, by ledger id. Every recovered ledger is marked as
-fenced."""
+"""The ledgers found in the journals and entry logs, with their state, by id. All are marked as fenced."""
 
 Progress = Callable[[str], None]
-"""Called with the path of each file that is read."""
+"""A progress callback, called with the path of each journal file or entry log that is scanned."""
 
 
 def scan_journals(runtime: Runtime, roots: Iterable[str], progress: Progress) -> Found:
     """Find the ledgers that have records in the journals of these directories. Blocks.
 
-    A damaged journal is read as far as possible; replay decides whether the bookie may start. Raises `OSError`.
+    A damaged journal is read as far as possible, and left for journal replay to accept or refuse. Raises `OSError`.
     """
     found: Found = {}
     for root in roots:
@@ -116,10 +115,10 @@ def _add_log(scan: LogScan, found: Found, greatest: dict[int, int], give_way: Ca
 def write_index(
     runtime: Runtime, index_path: str, options: Mapping[str, Any], found: Found, *, limbo: bool, flags: int
 ) -> None:
-    """Durably replace the `ledgers` database with the records in `found`, all put in limbo if `limbo` is set. Blocks.
+    """Durably replace the `ledgers` database with the ledgers in `found`, in limbo if `limbo` is set. Blocks.
 
-    `flags` is stored with them: `NEEDS_INTEGRITY_CHECK` to record that the bookie may have lost data and needs a data
-    integrity check, otherwise 0. Raises `OSError`, for example if a bookie has the database open.
+    `flags` is `NEEDS_INTEGRITY_CHECK` if the bookie may have lost data, otherwise 0. Raises `OSError`, for example if a
+    bookie has the database open.
     """
     path = f"{index_path}/{LEDGERS}"
     store = create_replacement(runtime, path, options)

@@ -1,11 +1,11 @@
 """Detects at startup that a bookie's files are missing, whatever its cookies say.
 
 Operators can delete, generate and copy cookies, so a valid cookie does not prove that the data is there. A bookie that
-has served has a journal in each journal directory, a mark or a DIRTY marker in each ledger directory, and an index. If
-one is missing, the bookie is new or has lost data. It cannot tell which, and treats both alike.
+has served has an index, a journal in each journal directory, and a checkpoint mark or DIRTY file in each ledger
+directory. If one is missing, the bookie is new or has lost data. It cannot tell which, and treats both alike.
 
-Opening the storage and the journals creates these files again. The finding is therefore made durable first
-(`dirty.record_loss`), and stays until the ledgers are protected.
+Opening the storage and the journals creates these files again, so the loss is first recorded on disk
+(`dirty.record_loss`). That record stays until the affected ledgers are fenced or in limbo.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 
 
 def emptied_directories(files: Files, config: ServerConfiguration, directories: Directories) -> list[str]:
-    """List the bookie's new or wiped directories, recognised by the lack of files that every run leaves. Blocks."""
+    """List the directories that are new or were wiped: those without their journal, ledger data or index. Blocks."""
     emptied = [root for root in directories.journal if not journal_ids(files.listdir(current(root)))]
     emptied += [root for root in directories.ledger if _is_blank(files, current(root))]
     emptied += lost_indexes(files, config, choose_engine(files, config).chosen)
@@ -39,11 +39,11 @@ def emptied_directories(files: Files, config: ServerConfiguration, directories: 
 def reconcile_indexes(
     runtime: Runtime, config: ServerConfiguration, directories: Directories, rolled_back: Collection[str] = ()
 ) -> None:
-    """Make each index match its entry logs after the index or the logs were lost. Blocks. Safe to rerun after a crash.
+    """Rebuild any index that is missing, or whose entry logs are missing. Blocks. Safe to rerun after a crash.
 
     Garbage collection would delete logs without an index, and they may hold the last copy of an entry. An index without
-    logs would list entries that the bookie has to copy back. An index is also rebuilt if it and its logs are on
-    different disks, of which one is `rolled_back`. Raises `CorruptStorageError`, `OSError`.
+    logs would make lost entries look present. An index is also rebuilt if it and its logs are on different disks and
+    one was reverted to a snapshot (`rolled_back`). Raises `CorruptStorageError`, `OSError`.
     """
     files = runtime.files
     if choose_engine(files, config).chosen != DB:

@@ -17,7 +17,7 @@ from ...types import BookieId
 
 
 class Peers(Protocol):
-    """Access to the other bookies through a client."""
+    """The client operations that a bookie needs to copy lost or damaged entries from other bookies."""
 
     async def recover(self, metadata: Versioned[LedgerMetadata]) -> LedgerMetadata:
         """Recover and close a ledger, and return its new metadata. Raises `BKError`."""

@@ -1,6 +1,7 @@
 """Fences ledgers and puts them in limbo after possible data loss. The bookie must not serve until `protect` returns.
 
-These are steps 3 to 5 in the package docstring. `required` decides from each ledger's metadata:
+A fence rejects the old writer's adds. Limbo makes reads of missing entries return "unknown" instead of "no such entry".
+Which of the two a ledger needs depends on its metadata:
 
     state        this bookie is in        fence  limbo
     OPEN         the last ensemble        yes    yes    it may have lost unconfirmed entries: recover the ledger
@@ -68,11 +69,11 @@ async def protect(
     aliases: Aliases | None = None,
     only: Callable[[int], bool] | None = None,
 ) -> int:
-    """After data loss on this bookie, durably fence the ledgers whose fences it may have lost, and put in limbo those
-    whose entries it may have lost. Returns the number put in limbo.
+    """Keep possible data loss on this bookie from corrupting ledgers, by durably fencing the affected ledgers or
+    putting them in limbo. Returns the number put in limbo.
 
-    Pass `fences_lost=False` if only entries can have been lost. Raises `MetadataError`, `OSError` or
-    `FatalBookieError`, and the bookie must then not serve.
+    Pass `fences_lost=False` if only entries can have been lost. The bookie must not serve if this raises
+    (`MetadataError`, `OSError` or `FatalBookieError`).
     """
 
     async def protect_ledger(ledger_id: int, record: LedgerMetadata | BaseException) -> bool:
@@ -109,14 +110,14 @@ async def protect(
 
 
 def restore_key(storage: LedgerStorage, ledger_id: int, password: bytes | None) -> None:
-    """If the ledger or its master key is missing, store it with the key for `password` (an empty key for None)."""
+    """Store a ledger's master key if the storage lacks it, creating the ledger if needed. The key is derived from
+    `password`, and is empty for None."""
     if not any(storage.master_key(ledger_id) or b""):
         storage.set_master_key(ledger_id, b"" if password is None else master_key(password))
 
 
 def _apply(storage: LedgerStorage, ledger_id: int, password: bytes | None, protection: Protection) -> bool:
-    """Fence the ledger if `protection.fence`, and put it in limbo if `protection.limbo`, without flushing. Returns
-    `protection.limbo`."""
+    """Fence the ledger or put it in limbo, as `protection` says, without flushing. Returns True if put in limbo."""
     if protection.fence and not protection.limbo and not storage.ledger_exists(ledger_id):
         for directory in storage.directories:
             directory.locations.expect_only_fence(ledger_id)

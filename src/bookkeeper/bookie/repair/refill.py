@@ -1,12 +1,11 @@
-"""Copies lost entries back from other bookies, and takes their ledgers out of limbo (steps 7 to 10 in the `repair`
-package's docstring).
+"""Copies lost entries back from other bookies, and then takes their ledgers out of limbo.
 
 The refill runs while the bookie serves, and visits its ledgers newest first. A ledger that cannot be completed, for
 example because a peer is down, stays in limbo and is retried in the next round. A deleted ledger stays in limbo until
 garbage collection removes it.
 
-The copies bypass the journal, so a ledger leaves limbo only after a flush. The storage's flag is cleared only after the
-end of limbo has been flushed too.
+The copies bypass the journal, so a ledger leaves limbo only after a flush. That change is flushed in turn before the
+storage's `needs_integrity_check` flag is cleared. These are steps 7 to 10 in the `repair` package's docstring.
 """
 
 from __future__ import annotations
@@ -41,11 +40,10 @@ from .status import withdraw_refill
 log = logging.getLogger(__name__)
 
 LEDGERS_AT_ONCE = 16
-"""The number of ledgers whose missing entries are copied from other bookies concurrently, each with one batch read or
-`COPIES` single reads in flight."""
+"""How many ledgers are restored concurrently. Each ledger has one batch read or `COPIES` single reads in flight."""
 
 WINDOW = 10_000
-"""The number of entry ids checked for missing entries per event loop iteration."""
+"""How many of a ledger's entry ids the refill looks up locally before it yields to the event loop."""
 
 ROUND_SECONDS = 3.0
 MAX_ROUND_SECONDS = 30.0
@@ -65,9 +63,9 @@ async def run_refill(
     may_write: Callable[[], bool],
     report: Callable[[list[int]], None],
 ) -> None:
-    """Restore all lost entries from other bookies. Returns at once unless the storage is flagged as incomplete.
+    """Copy all lost entries back from other bookies. Returns at once if the storage needs no integrity check.
 
-    Pauses while `may_write` returns false. `report` receives the ledgers that keep failing. Raises `FatalBookieError`.
+    Pauses while `may_write` returns false. `report` gets the ledgers that failed twice. Raises `FatalBookieError`.
     """
     while True:
         try:
@@ -151,13 +149,13 @@ class Refill:
         return True
 
     async def _listed(self) -> list[int]:
-        """The ids of the ledgers that exist both locally (even if recreated after a loss) and in the metadata store."""
+        """The ids of the ledgers that exist in both the local storage and the metadata store."""
         here = frozenset(self._storage.ledgers())
         return [i async for found in self._store.ranges(LISTING_SECONDS) for i in found.ids if i in here]
 
     async def _repair_together(self, ledger_ids: Sequence[int]) -> list[bool]:
-        """Copy the ledgers' missing entries from other bookies concurrently. Returns, for each ledger, whether it needs
-        no further attempt. Raises only errors that affect all ledgers."""
+        """Repair ledgers concurrently. Returns a flag for each: True if it was repaired or the operator has accepted
+        its loss. Raises only errors that affect all ledgers."""
         results = await asyncio.gather(*(self._repair(i) for i in ledger_ids), return_exceptions=True)
         done = []
         for ledger_id, result in zip(ledger_ids, results, strict=True):
@@ -172,7 +170,8 @@ class Refill:
         return done
 
     async def _repair(self, ledger_id: int) -> None:
-        """Recover a ledger if necessary, and restore its missing entries. Raises `BookKeeperError`, `OSError`."""
+        """Copy a ledger's missing entries from other bookies. An unclosed ledger that is fenced and in limbo goes
+        through ledger recovery first. Raises `BookKeeperError`, `OSError`."""
         try:
             found = await self._store.read(ledger_id)
         except NoSuchLedger:
@@ -206,7 +205,7 @@ class Refill:
             raise failure
 
     async def _copy_batches(self, metadata: LedgerMetadata, missing: Sequence[int]) -> Sequence[int]:
-        """Restore `missing` entries with batch reads until a read returns nothing. Returns the ids still missing."""
+        """Copy `missing` entries from other bookies in batches, until a read is empty. Returns the ids left over."""
         while missing and (batch := await self._peers.fetch_batch(metadata, missing[0], missing[-1])):
             count = bisect_right(missing, max(batch))
             for entry_id in missing[:count]:

@@ -1,10 +1,10 @@
 """Replaces damaged entries with verified copies from other bookies.
 
-A task runs while the queue is not empty. Each round opens a client and tries every queued entry once, with a growing
-pause between rounds that repair nothing. No round starts while the bookie is read-only.
+Damaged entries wait in a queue, which a background task works through in rounds. Each round opens a client and tries
+every entry once, with a growing pause between rounds that repair nothing. None starts while the bookie is read-only.
 
-A copy is stored like an add, so it gets a new location and the damaged record becomes garbage. It bypasses the journal,
-so it counts as repaired only after a flush.
+A copy is written to a new location, and the damaged record becomes garbage. The write bypasses the journal, so the
+entry counts as repaired only after a flush.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 log.addFilter(LogRate())
 
 BACKOFF = Backoff(1.0, 60.0)
-"""The exponential backoff, in seconds, between passes over the repair queue that repair nothing."""
+"""The first and the longest pause, in seconds, before failed repairs are retried. The pause grows exponentially."""
 
 
 class RepairContext(NamedTuple):
@@ -58,7 +58,7 @@ class Repairer:
         open_peers: OpenPeers | None,
         scope: TaskScope,
     ) -> None:
-        """Create an idle repairer. `open_peers` connects to the other bookies; None disables repair."""
+        """`open_peers` connects to the other bookies; None disables repair."""
         self._runtime = runtime
         self._config = config
         self._context = context
@@ -73,7 +73,7 @@ class Repairer:
 
     @property
     def enabled(self) -> bool:
-        """Whether the settings and the bookie's setup allow repairs."""
+        """Whether damaged entries are repaired. That takes `open_peers` and a positive `localRepairQueueSize`."""
         return self._open_peers is not None and self._config.localRepairQueueSize > 0
 
     def report(self, ledger_id: int, entry_id: int) -> None:
@@ -130,7 +130,7 @@ class Repairer:
     # --- one ledger ---
 
     async def _repair_ledger(self, peers: Peers, ledger_id: int, entry_ids: Sequence[int]) -> None:
-        """Try to repair each entry once, and flush the copies.
+        """Try once to replace each damaged entry with another bookie's copy, and flush the storage.
 
         Raises `MetadataError`, `OSError` if there is no space, `FatalBookieError`.
         """

@@ -79,7 +79,8 @@ class Scrubber:
         log.log(level, "scrubbed %d entries, %d are damaged", scrubbed, stats.detectedScrubErrors - found)
 
     async def _ledger(self, ledger_id: int) -> int:
-        """Scrub a ledger and count its entries. Raises `CorruptStorageError` or `OSError` for an unreadable index."""
+        """Verify a ledger's entries, report the damaged ones, and return how many were checked. Raises
+        `CorruptStorageError` or `OSError` for an unreadable index."""
         metadata: LedgerMetadata | None = None
         try:
             metadata = (await self._context.store.read(ledger_id)).value

@@ -1,4 +1,4 @@
-"""Tells operators which bookies still lack entries, so that nobody replaces the next disk too early.
+"""Publishes which bookies are still copying back lost entries, so that operators wait before replacing more disks.
 
 An empty metadata record `<RestoreStore.directory>/<instance id>/refill-<bookie id>` exists from before the bookie
 registers until it has all of its entries back. All calls raise `MetadataError`.

@@ -1,11 +1,11 @@
-"""Checks index files that Java wrote, at the first start after a Java bookie ran (spec bookie-storage §7.9).
+"""Repairs the index files that this bookie takes over from a Java bookie (spec bookie-storage §7.9).
 
-Those files have no checksum yet, so lost slots look like entries that were never stored. Reads would report them as
-absent, and compaction would discard them. The metadata selects the suspects: ledgers that lack an entry which this
-bookie should have, and ledgers whose end is unknown. The ledger maps select the logs to scan for them.
+Java's index files have no checksums, so an entry that they have lost looks as if it was never stored. Reads would
+report it as absent, and compaction would discard it. So the entry logs are scanned for *suspects*: ledgers whose index
+lacks an entry that the metadata assigns to this bookie, and ledgers whose last entry is unknown.
 
-A suspect is *unverified* until all its logs are scanned. Meanwhile its indexed entries are served, but an empty slot is
-an error, for clients and for compaction. So the scan can continue while the bookie serves.
+A suspect is *unverified* until all logs that contain it are scanned. Meanwhile its indexed entries are served, but
+looking up any other entry is an error, for clients and for compaction. So the scan can run while the bookie serves.
 """
 
 from __future__ import annotations
@@ -41,20 +41,19 @@ log = logging.getLogger(__name__)
 
 MARKER = "INDEX_UNCHECKED"
 STARTUP_BYTES = 2 << 30
-"""How many bytes of entry logs are scanned before serving, to check index files written by a Java bookie. The rest is
-scanned in the background."""
+"""How many bytes of entry logs to scan for unindexed entries during startup. The rest is scanned in the background."""
 
 RETRY_SECONDS = 30.0
 
 
 class Suspicion(IntEnum):
-    """Why a ledger's index may have lost entries. The entry logs of ledgers with higher values are scanned first."""
+    """Why a ledger's index may be missing entries. Entry logs are scanned in order of highest suspicion."""
 
     SHORT = 1
-    """The ledger is closed, but its index lacks entries. This is harmless if the bookie missed those adds."""
+    """The ledger is closed, and its index has gaps. Either the index lost entries or the bookie never got them."""
     OPEN = 2
-    """The ledger is not known to be closed, so entries missing from the end of its index would go unnoticed. Its
-    recovery may have to wait for a scan of the entry logs."""
+    """The ledger may still be open, so there is no last entry id to check its index against. Ledger recovery may be
+    waiting for the result of the scan."""
     EMPTY = 3
 
 
@@ -70,7 +69,7 @@ def java_ran_last(files: Files, config: ServerConfiguration) -> bool:
 
 
 def record_takeover(files: Files, config: ServerConfiguration) -> None:
-    """If a Java bookie ran last, create a file that requests a check of the index for lost entries. Blocks.
+    """Schedule an `IndexCheck`, by creating its marker file, if a Java bookie last used these directories. Blocks.
 
     Call this before the first checkpoint, which erases the evidence of Java's run.
     """
@@ -79,14 +78,13 @@ def record_takeover(files: Files, config: ServerConfiguration) -> None:
 
 
 def find_marker(files: Files, config: ServerConfiguration) -> str | None:
-    """Return the path of the marker file that makes each start search a Java bookie's index files for lost entries, or
-    None if no search is pending."""
+    """Return the path of the marker file that shows that an `IndexCheck` is pending, or None if there is none."""
     return next(filter(files.exists, (f"{path}/{MARKER}" for path in log_paths(config))), None)
 
 
 class IndexCheck:
-    """Finds entries that are missing from the index files of a Java bookie, and re-indexes them from the entry logs.
-    Call `start`, and then `finish` if `start` returned False."""
+    """Finds entries that a Java bookie's index files have lost, and re-indexes them from the entry logs. `start` runs
+    during startup, and `finish` scans any remaining logs while the bookie serves."""
 
     def __init__(
         self, runtime: Runtime, config: ServerConfiguration, storage: LedgerStorage, progress: Progress = log.info
@@ -100,8 +98,7 @@ class IndexCheck:
         self._logs_left: Counter[int] = Counter()  # by suspect
         self._unreadable: list[str] = []
         self.problem: str | None = None
-        """An error message if the search for entries missing from Java's index files ended but could not verify some
-        ledgers, otherwise None."""
+        """An error message if unreadable entry logs left some ledgers unchecked, otherwise None."""
 
     @property
     def _index(self) -> FileIndex:
@@ -110,7 +107,7 @@ class IndexCheck:
         return index
 
     async def start(self, store: LedgerStore, bookie_id: BookieId, max_bytes: float | None = None) -> bool:
-        """Begin checking index files inherited from a Java bookie: re-index entries that only the entry logs have.
+        """Select the ledgers whose index may be missing entries, and begin to re-index them from the entry logs.
 
         Scans about `max_bytes` of logs (default `STARTUP_BYTES`). Returns True if the check is complete or not needed,
         and False if `finish` must scan the rest. Call before any other use of the storage.
@@ -126,8 +123,8 @@ class IndexCheck:
         return await self._scan(STARTUP_BYTES if max_bytes is None else max_bytes)
 
     async def finish(self) -> None:
-        """Scan the remaining entry logs for entries missing from the index, waiting for disk space if the index needs
-        repair. Raises `FatalBookieError`."""
+        """Scan the entry logs that `start` did not reach, and repair the index. Waits while the disk is full. Raises
+        `FatalBookieError`."""
         log.warning(
             "%d entry logs are still to be compared with the index; until then, %d ledgers respond with an I/O error "
             "instead of 'no such entry'",
@@ -185,7 +182,7 @@ class IndexCheck:
         return True
 
     async def _restore(self, path: str, found: Mapping[int, Sequence[int]]) -> bool:
-        """Add the unindexed entries found in one log to the index. Returns False if this must be retried."""
+        """Index the entries that a scan of one log found missing. Returns False if the index cannot be written yet."""
         for ledger_id, places in found.items():
             if not self._storage.ledger_exists(ledger_id):
                 continue
@@ -279,29 +276,29 @@ def _find_suspects(
 
 class _Unindexed(NamedTuple):
     places: dict[int, array[int]]
-    """For each ledger, the entries that the index lacks, as a flat array of alternating entry ids and locations."""
+    """The log's entries that are not in the index, by ledger, as a flat array of alternating ids and locations."""
     complete: bool
     """Whether the scan for entries missing from the index reached the end of the entry log."""
 
 
 def _unindexed(
-    runtime: Runtime, index: FileIndex, log_id: int, each: _Log, cancelled: Callable[[], bool]
+    runtime: Runtime, index: FileIndex, log_id: int, entry_log: _Log, cancelled: Callable[[], bool]
 ) -> _Unindexed | None:
-    """Scan the entry log that `each` describes for entries of its listed ledgers that the index lacks. Returns None if
-    an index file is damaged and must be rebuilt first."""
-    found, complete = scan_log(runtime, each.path, log_id, frozenset(each.ledger_ids), cancelled)
+    """Scan one entry log for unindexed entries of the ledgers in `entry_log.ledger_ids`. Returns None if an index file
+    is damaged and must be rebuilt first."""
+    found, complete = scan_log(runtime, entry_log.path, log_id, frozenset(entry_log.ledger_ids), cancelled)
     try:
         missing = {i: empty for i, places in found.items() if not cancelled() and (empty := index.unindexed(i, places))}
     except IndexDamagedError:
         return None
     # Garbage collection neither removes nor truncates a log in which an unverified ledger has a record without a slot.
     try:
-        with runtime.files.open(each.path) as file:
+        with runtime.files.open(entry_log.path) as file:
             if missing:
                 file.fdatasync()  # Java may have been killed before it did
-            return _Unindexed(missing, complete or file.size() < each.size)
+            return _Unindexed(missing, complete or file.size() < entry_log.size)
     except FileNotFoundError:
         return _Unindexed({}, complete=True)
     except OSError as error:
-        log.error("cannot sync %s: %s", each.path, error)
+        log.error("cannot sync %s: %s", entry_log.path, error)
         return _Unindexed({}, complete=False)

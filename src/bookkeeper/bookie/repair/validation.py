@@ -11,9 +11,9 @@ from ..storage.verification import Verifier
 
 
 def verifier_for(metadata: LedgerMetadata) -> Verifier:
-    """A verifier that uses the digest type and password in the metadata.
+    """Return a function that verifies an entry's digest, using the digest type and password in `metadata`.
 
-    The oldest metadata format has neither. Then only the ids and the minimum size are checked, as for DUMMY.
+    The oldest metadata format has neither. Then only the ledger id, the entry id and the minimum size are checked.
     """
     digest = digest_for(metadata.digest_type or DigestType.DUMMY, metadata.password or b"")
     ledger_id = metadata.ledger_id
@@ -37,6 +37,6 @@ def belongs(metadata: LedgerMetadata, bookie: BookieId, entry_id: int) -> bool:
 
 
 def ids_only(_entry_id: int, _entry: bytes) -> str | None:
-    """Accept every entry of a ledger without metadata. Only its ledger and entry ids can be verified, and reading the
-    entry has done that."""
+    """A `Verifier` that never reports damage, for ledgers whose metadata is unreadable. Only an entry's ledger and
+    entry ids can then be checked, and reading the entry has already done that."""
     return None

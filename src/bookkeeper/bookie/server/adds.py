@@ -1,8 +1,8 @@
 """The add path: from a decoded batch to its acknowledgements (spec bookie-server §2.4, §2.5, §3.2).
 
-Every add goes through `AddPath._try_add`; a single add is a batch of one. That method never awaits, which gives two
-guarantees. An add that passed the fence check precedes the fence record in its journal (I1). An entry is in the storage
-before it is in the journal, so a checkpoint's mark never passes an entry that its flush does not cover (I2).
+Every add goes through `AddPath._try_add`; a single add is a batch of one. That method never awaits, which gives two of
+the spec's invariants. I1: an add that passed the fence check precedes the fence record in its journal. I2: an entry is
+in the storage before it is in the journal, so a checkpoint flushes every entry that replay will skip.
 
 If the journal fails, its adds get no response: the bookie closes the connection, and the client retries.
 """
@@ -53,7 +53,7 @@ class AddPath:
         self._max_blocked = config.maxPendingAddRequestsPerThread
 
     def handle(self, connection: Connection, batch: AddBatch, started: float) -> None:
-        """Execute a batch of adds, or queue them if capacity is short or the connection's earlier adds are waiting."""
+        """Execute a batch of adds. Under backpressure, queue them behind the connection's other blocked adds."""
         # Each part belongs to one journal and one storage directory.
         for part in [batch] if self._partitions == 1 or len(batch) == 1 else batch.split(self._partitions):
             blocked = part if connection.paused & ADDS_BLOCKED else self._try_add(connection, part, started)
@@ -72,7 +72,7 @@ class AddPath:
             connection.send(call.status_response(Status.EBADREQ))
 
     def _try_add(self, connection: Connection, batch: AddBatch, started: float) -> AddBatch | None:
-        """Validate, store and journal the adds. If capacity is short, return the valid adds for a retry instead."""
+        """Validate, store and journal the adds. Returns those that backpressure forces to wait, or None."""
         batch, handles = self._admit(connection, batch)
         assert len(handles) == len(batch)
         if not handles:
@@ -146,7 +146,7 @@ class AddPath:
             done()
 
     def _acknowledge(self, connection: Connection, batch: AddBatch, size: int, started: float) -> None:
-        """Respond to the adds and count them as done. Must not raise: the journal has other callbacks to run."""
+        """Acknowledge the adds and release their permits. Must not raise: the journal has other callbacks to run."""
         try:
             self._permits.release(len(batch))
             self._scheduler.count_journal_adds(connection.peer, -size, -len(batch))
@@ -174,7 +174,7 @@ class AddPath:
         )
 
     def _block(self, connection: Connection, batch: AddBatch) -> None:
-        """Queue adds until the bookie has room. Rejects non-recovery adds over `maxPendingAddRequestsPerThread`."""
+        """Queue adds for a retry. Rejects non-recovery adds once `maxPendingAddRequestsPerThread` are queued."""
         allowed = max(0, self._max_blocked - connection.blocked_adds)
         if self._max_blocked > 0 and len(batch) > allowed and not batch.flags & _RECOVERY_ADD:
             self._reject(connection, batch.select(range(allowed, len(batch))), Status.ETOOMANYREQUESTS)
@@ -184,9 +184,10 @@ class AddPath:
             connection.block(ADDS_BLOCKED, partial(self._retry, connection, batch, self._runtime.now()), batch.size)
 
     async def _retry(self, connection: Connection, batch: AddBatch, blocked_at: float) -> None:
-        """Execute adds that had to wait because the bookie was at its limits, as capacity frees up.
+        """Retry a batch of adds that backpressure blocked, as capacity frees up.
 
-        Once a wait has timed out, the connection's adds that were already blocked are rejected if they do not fit.
+        If a wait for the write cache times out, all adds then blocked on the connection get one last try, and are
+        rejected if there is still no capacity.
         """
         parts = [batch]  # a stack
         while parts:
@@ -209,8 +210,8 @@ class AddPath:
                 parts.append(blocked)
 
     async def _wait_for_capacity(self, batch: AddBatch) -> bool:
-        """Wait until the bookie has room to retry a blocked batch of adds. Returns False if the write cache stayed full
-        for too long."""
+        """Wait for an add permit, and for room for `batch` in the journal queue and the write cache. Returns False if
+        the wait for the write cache timed out."""
         ledger_id, size = batch.ledger_ids[0], batch.size
         queue = self._journals.of(ledger_id).capacity
         while True:

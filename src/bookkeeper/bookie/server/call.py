@@ -34,7 +34,7 @@ EMPTY_RESPONSES: dict[type[m.Request], Callable[[Status, Any], Response]] = {
 
 
 class Call(Generic[R]):
-    """A request and the protocol, `V2` or `V3`, in which it arrived. The methods return encoded response frames."""
+    """A request and its wire protocol, `V2` or `V3`, with helpers that encode a response in the same protocol."""
 
     __slots__ = ("protocol", "request")
 
@@ -44,7 +44,7 @@ class Call(Generic[R]):
 
     @property
     def version(self) -> int:
-        """The protocol version to put in the response. In v2 it is copied from the request, and may be 0 or 1."""
+        """The version for the response header. A v2 response echoes the request's, which may also be 0 or 1."""
         return V3 if self.protocol == V3 else self.request.version
 
     @property

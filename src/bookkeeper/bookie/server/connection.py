@@ -35,8 +35,8 @@ LARGE_FRAME = 64 << 10
 """A frame above this many bytes must reserve memory for its full size before the bookie reads the rest."""
 
 MIN_FRAME_RATE = 64 << 10
-"""The slowest rate, in bytes per second, at which a large request may arrive after its first second while other
-connections wait for memory. A slower connection is closed."""
+"""The minimum rate, in bytes per second, at which a client must send a large request, or be disconnected. It applies
+only while other connections wait for memory, and after a grace period of one second."""
 
 FLUSH_BYTES = 256 << 10
 """Buffered responses are written once per loop iteration, or as soon as they total this many bytes."""
@@ -176,8 +176,8 @@ class Connection(asyncio.Protocol):
 
     @property
     def last_progress(self) -> float:
-        """The time when the client last read response bytes, if unsent responses use more memory than its partly
-        received request. Otherwise, the time when it last sent bytes."""
+        """When the client last made progress, so that stalled connections can be evicted first. Progress means reading
+        responses or sending a partial request, whichever holds more memory."""
         return self._drained_at if self._unsent_bytes > self._partial_bytes else self._received_at
 
     def _pause(self, reason: int) -> None:
@@ -249,7 +249,8 @@ class Connection(asyncio.Protocol):
         self.close()
 
     def _track_partial_frame(self) -> None:
-        """Update the memory reserved and counted for a request that has only partly arrived. Raises `ProtocolError`."""
+        """Add a partly received frame to this connection's memory use. A large frame reserves its full size up front.
+        Raises `ProtocolError`."""
         pending, size = self._splitter.pending, self._splitter.needed
         units = min(size, self._limits.large_frames.peer_limit)
         if size <= LARGE_FRAME:
@@ -289,7 +290,7 @@ class Connection(asyncio.Protocol):
     # --- pending requests ---
 
     def block(self, reason: int, retry: Callable[[], Awaitable[None]], size: int = 0) -> None:
-        """Defer a request with `size` payload bytes, and stop reading the socket until `retry` has executed it.
+        """Defer a request with `size` payload bytes, and pause the socket until a background task has run `retry`.
 
         `reason` is `ADDS_BLOCKED` or `READS_BLOCKED`. Each reason has its own queue, retried in arrival order.
         """
@@ -321,7 +322,7 @@ class Connection(asyncio.Protocol):
             self._stats.READ_ENTRY_BLOCKED += change
 
     def count_pending(self, change: int) -> None:
-        """Adjust the number of pending requests by `change`, and charge or release the memory that they use."""
+        """Add `change` to the number of pending requests, and update this connection's memory use to match."""
         self.pending_requests += change
         self._limits.charge(self, change * REQUEST_BYTES)
 
@@ -373,8 +374,7 @@ class Connection(asyncio.Protocol):
         self._limits.charge(self, size - before)
 
     def recount_output(self) -> None:
-        """Check the transport's write buffer, and stop counting responses that have since been sent against the
-        bookie's memory limit."""
+        """Refresh this connection's memory use, which drops as the transport sends buffered responses."""
         if self._unsent_bytes:
             self._poll_drained()
             self._count_unsent(self._transport.get_write_buffer_size())

@@ -16,7 +16,7 @@ from ..storage.storage import LedgerStorage
 
 @dataclass(frozen=True, slots=True)
 class Context:
-    """The storage, journals and state of one bookie, as passed to its request handlers."""
+    """The bookie components that request handlers share."""
 
     runtime: Runtime
     config: ServerConfiguration

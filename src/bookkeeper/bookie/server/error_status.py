@@ -46,7 +46,7 @@ ADD: Table = (
     *_DISK,
     (BookieError, Status.EUA),
 )
-"""The response status for each error of an add or a recovery add."""
+"""Maps exception types to response statuses for adds, including recovery adds."""
 
 READ: Table = (
     (NoLedgerError, Status.ENOLEDGER),
@@ -81,10 +81,10 @@ def status_of(error: BaseException, table: Table) -> Status:
 
 
 def wire_status(status: Status, version: int) -> Status:
-    """The status to send to a client of this protocol version.
+    """Translate a status into one that clients of this protocol version can handle.
 
-    Java's v2 client drops its connection on EUNKNOWNLEDGERSTATE. It gets EIO instead, which does not claim that the
-    entry is absent either (spec bookie-server §2.2, G13).
+    Java's v2 client drops its connection on EUNKNOWNLEDGERSTATE, so v2 clients get EIO instead. Neither status tells
+    the client that the entry is absent (spec bookie-server §2.2, G13).
     """
     if status is Status.EUNKNOWNLEDGERSTATE and version == V2:
         return Status.EIO

@@ -1,8 +1,8 @@
 """Fencing, which makes the bookie permanently reject a ledger's ordinary adds (spec bookie-server §2.6).
 
-The fence takes effect in the storage immediately. Its journal record follows those of all adds accepted before it.
-No response may be sent until that record is durable, because a client also counts "no such entry" as a successful
-fence (G1, BI-2). Concurrent fences of one ledger share the record.
+The fence takes effect in the storage immediately. Its journal record follows those of all adds accepted before it. A
+fencing read gets no response until that record is durable, not even "no such entry", which clients also take as proof
+of the fence (spec bookie-server G1, safety BI-2). Concurrent fences of one ledger share the record.
 """
 
 from __future__ import annotations

@@ -3,15 +3,14 @@
 A `Connection` is created only for an accepted peer, so no request handler needs a check. The stages run in this
 order and never repeat:
 
-    stage           START_TLS  AUTH                        other request  ends
-    first request   upgrade    next stage                  next stage     at once
-    upgrade         close      keep one for the next stage close          with the TLS handshake
-    authentication  close      one step of the provider    EUA            when the provider names a principal
-    denied          close      EUA with the reason         EUA            never
+1. *TLS*, if the first request is START_TLS. Java's SASL client sends its first AUTH in plaintext at this point. That
+   request is saved for the next stage, and may begin authentication but never complete it. Any other plaintext request
+   closes the connection.
+2. *Authentication*, if an authentication provider is configured. Each AUTH request is one step of the exchange, until
+   the provider names a principal. Other requests get the status EUA (unauthorized).
 
-Without a provider, authentication is skipped. A peer is denied if it lacks required TLS or the provider refuses to
-start. Java's SASL client sends its first AUTH in plaintext during the upgrade. That request may begin authentication,
-but never complete it.
+A peer is denied if it lacks required TLS or the provider refuses to start. All its requests then get EUA, and AUTH
+responses include the reason. START_TLS closes the connection unless it is the first request.
 
 Handshakes have their own share of the file descriptors, so they cannot evict accepted connections.
 """
@@ -53,7 +52,8 @@ TLS_RECORD = b"\x16"
 
 
 class Handshakes:
-    """Runs and limits the TLS and authentication handshakes, and calls `connection` to serve each accepted client."""
+    """Runs TLS and authentication handshakes, at most `limit` at once. `connection` is the protocol factory for
+    accepted clients."""
 
     def __init__(
         self,
@@ -122,7 +122,7 @@ class Handshake(HandshakeStream):
             self._shared.begin(self)
 
     def report(self, reason: str) -> None:
-        """Log `reason` and count the connection as refused, unless it was already counted or was accepted."""
+        """Log and count a refused connection, at most once. Does nothing if the client has been accepted."""
         if not self._reported and not self.accepted:
             self._reported = True
             self._shared.stats.connections_refused += 1
@@ -205,7 +205,7 @@ class Handshake(HandshakeStream):
         raise AssertionError("no plugin is acceptable")
 
     async def _next_auth(self, plugin: str | None, reason: str) -> Call[m.AuthRequest]:
-        """Return the next AUTH request for `plugin`. Requests that arrive before it are refused with `reason`."""
+        """Wait for an AUTH request for `plugin`, and refuse all other requests with `reason` in the meantime."""
         while self._requests < MAX_REQUESTS:
             call: Call[Any] | None
             call, self._early = self._early, None

@@ -92,7 +92,8 @@ class JournalPath:
             self._spawn(self._force_storage(connection, call, self._now()), name="force")
 
     async def _force_storage(self, connection: Connection, call: Call[m.Request], started: float) -> None:
-        """Execute FORCE_LEDGER by flushing the storage, the only way to make unjournaled entries durable (G17)."""
+        """Execute FORCE_LEDGER by flushing the storage, as entries bypass the journal when `journalWriteData` is false
+        (spec bookie-server G17)."""
         try:
             await self._flush_storage()
         except OSError as error:

@@ -20,7 +20,7 @@ from ..storage.db_storage import memory_budget
 from .scheduler import Peer
 
 MIN_MEMORY_FRAMES = 16
-"""The bookie's memory limit for requests in progress is at least this many times the maximum message size."""
+"""A floor for the request memory budget: it must hold at least this many messages of the maximum size."""
 
 REQUEST_BYTES = 512
 """The memory charged for each pending request, in addition to its payload."""
@@ -49,7 +49,7 @@ class Permits:
         return wanted if self.free(wanted) else max(0, self._limit - self.used)
 
     def acquire(self, count: int = 1) -> None:
-        """Count `count` more requests as in progress. The limit is not checked, as recovery requests may exceed it."""
+        """Take `count` permits, even if not enough are free: recovery requests may exceed the limit."""
         self.used += count
 
     def release(self, count: int = 1) -> None:
@@ -90,7 +90,7 @@ class FairSemaphore:
         return bool(self._waiters)
 
     def try_acquire(self, peer: Hashable, units: int = 1) -> bool:
-        """Take `units` without waiting. Returns False if that would exceed a limit or overtake a waiter."""
+        """Acquire `units` for `peer` without waiting. Returns False if too few are free or a waiter comes first."""
         held = self._used_by.get(peer, 0) + units
         if self._exhausted or peer in self._waiters or held > self.peer_limit or self.used + units > self._limit:
             return False
@@ -99,8 +99,7 @@ class FairSemaphore:
         return True
 
     def acquire(self, peer: Hashable, units: int = 1) -> asyncio.Future[None]:
-        """Return a future that completes once the client `peer` holds `units` of the semaphore. A caller that gives up
-        must call `abandon`."""
+        """Request `units` for `peer`. The future completes when they are granted; call `abandon` to give up."""
         assert units <= self.peer_limit
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiters.setdefault(peer, deque()).append((units, future))
@@ -172,7 +171,7 @@ C = TypeVar("C", bound=Evictable)
 
 
 class Limits(Generic[C]):
-    """Tracks the open connections and their resources, and closes connections when a resource runs out."""
+    """Enforces the bookie's limits on connections and request memory, by evicting idle or stalled connections."""
 
     def __init__(self, runtime: Runtime, config: ServerConfiguration) -> None:
         self._config = config
@@ -192,7 +191,7 @@ class Limits(Generic[C]):
         """The bytes of memory that all connections together may use, not counting responses still being built."""
         self.memory_used = 0
         self.large_frames = FairSemaphore(limit // 2, max(limit // 4, config.nettyMaxFrameSizeBytes))
-        """A semaphore over the bytes that connections reserve for large frames that are still arriving."""
+        """Caps the total bytes reserved for partly received large frames at half of `memory_limit`."""
         self.memory_evictions = 0
         self._reclaiming = False
 
@@ -214,7 +213,7 @@ class Limits(Generic[C]):
         return self._peers.get(address) or Peer(address)
 
     def admit(self, connection: C) -> bool:
-        """Register a new connection. At a limit, first evict an idle connection, or return False if none is idle."""
+        """Register a new connection, evicting an idle one if there are too many. Returns False if none is idle."""
         peer = connection.peer
         at_peer_limit = peer.connections >= self.max_peer_connections
         if at_peer_limit or len(self.connections) >= self.max_connections:
@@ -228,8 +227,8 @@ class Limits(Generic[C]):
         return True
 
     def _longest_idle(self, peer: Peer | None) -> C | None:
-        """Choose an idle connection to evict, if any: one from the client address `peer` if given, else preferably from
-        the address with the most connections."""
+        """Return the longest-idle connection of `peer`, or None. Without a `peer`, prefer the client with the most
+        connections."""
         if not self.may_have_idle:
             return None
         seconds = self._config.idleConnectionEvictionMs / 1000
@@ -250,13 +249,13 @@ class Limits(Generic[C]):
     # --- memory ---
 
     def may_queue(self, pending: int) -> bool:
-        """Whether a connection with `pending` requests may queue another. Its requests may use a quarter of the
-        bookie's unused memory budget."""
+        """Whether a connection with `pending` requests may queue another. One connection's requests may use up to a
+        quarter of the memory that is still free under `memory_limit`."""
         return pending < MIN_PENDING_REQUESTS or pending * REQUEST_BYTES < (self.memory_limit - self.memory_used) // 4
 
     def charge(self, connection: C, size: int) -> None:
-        """Add `size` bytes (possibly negative) to a connection's memory use. Exceeding the bookie's budget may close
-        this or any other connection."""
+        """Add `size` bytes (possibly negative) to a connection's memory use. If the total exceeds `memory_limit`,
+        connections are evicted, possibly including this one."""
         if connection in self.connections:
             connection.memory += size
             connection.peer.memory += size
@@ -267,8 +266,8 @@ class Limits(Generic[C]):
                 self._reclaiming = False
 
     def _reclaim_memory(self) -> None:
-        """Free an eighth of the memory limit for requests and responses, by closing the longest-stalled connections of
-        the client addresses that use the most."""
+        """Close connections until memory use falls to 7/8 of the limit. The client that uses the most memory goes
+        first, starting with its longest-stalled connection."""
         for connection in self.connections:
             connection.recount_output()
         if self.memory_used <= self.memory_limit * 15 // 16:  # the margin keeps these scans infrequent

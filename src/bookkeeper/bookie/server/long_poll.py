@@ -19,13 +19,13 @@ from ...runtime import Runtime, TimerHandle
 from ..ledgers import BookieLedger
 
 MAX_STALE_POLLS = 1000
-"""The heap of long polls is purged when its finished polls outnumber its waiting ones by more than this."""
+"""Finished polls are removed lazily. A heap is rebuilt once they outnumber its waiting polls by more than this."""
 
 CALLBACKS_PER_ITERATION = 256
 """The most long poll callbacks run per event loop iteration, so that waking many polls does not stall the loop."""
 
 MIN_POLLS = 16
-"""A connection may have this many long polls even when the bookie-wide or per-ledger limit is reached."""
+"""The number of long polls guaranteed to each connection, regardless of `maxLongPolls` and `maxLongPollsPerLedger`."""
 
 
 class LongPoll:
@@ -38,7 +38,7 @@ class LongPoll:
         """The bookie's in-memory state of the ledger that this long poll waits on; None once the poll has finished."""
         self.previous_lac = previous_lac
         self.callback = callback
-        """Called once when the poll wakes, with the wall-clock ms of the LAC update, or None for any other cause."""
+        """Called once on waking, with the wall-clock ms at which the LAC advanced, or with None if it did not."""
 
 
 class _Heap:
@@ -63,13 +63,12 @@ class _Heap:
         return self._items[0][0] if self._items else None
 
     def pop(self) -> LongPoll:
-        """Remove and return the long poll with the lowest deadline or LAC, whichever orders this heap. Call `first()`
-        just before, to drop finished polls."""
+        """Remove and return the poll with the smallest key. Call `first` just before, to discard finished polls."""
         self.waiting -= 1
         return heapq.heappop(self._items)[2]
 
     def count_finished(self) -> None:
-        """Record that a long poll in this heap has finished, and purge the finished polls if there are too many."""
+        """Decrement `waiting` for a finished poll, and rebuild the heap if finished polls dominate it."""
         self.waiting -= 1
         if len(self._items) > 2 * self.waiting + MAX_STALE_POLLS:
             self._items = [item for item in self._items if item[2].handle is not None]
@@ -103,7 +102,7 @@ class LongPolls:
     def may_wait(self, handle: BookieLedger, count: int) -> bool:
         """Whether a connection that has `count` long polls may start another on this ledger (SEC-23).
 
-        A connection may use a quarter of what remains under the bookie-wide and per-ledger limits on polls.
+        A connection may use a quarter of the capacity still free under `maxLongPolls` and `maxLongPollsPerLedger`.
         """
         if count >= self._connection_limit:
             return False

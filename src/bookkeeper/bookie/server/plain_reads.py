@@ -1,8 +1,8 @@
 """The fast path for plain reads, which request one entry by id without fencing, priority or a long poll.
 
-They are decoded and encoded in batches. Cached entries are returned immediately. On a miss, consecutive reads of
-one ledger share a job in the read queue, and so do random reads of different ledgers (spec bookie-storage §6.7),
-because a job and its thread handoff cost several times as much as a lookup. The rest falls back to `ReadPath`.
+They are decoded and encoded in batches, and cached entries are returned immediately. Queueing a `ReadJob` and handing
+it to a thread costs several times as much as a lookup, so cache misses share jobs: consecutive reads of one ledger do,
+and so do random reads of different ledgers (spec bookie-storage §6.7). Other misses go to `ReadPath`.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from .read_queue import ReadJob, ReadQueue
 from .reads import ReadPath
 
 MAX_RESPONSE_BYTES = 256 << 10
-"""After about this many response bytes, a batch of reads checks whether the client is keeping up."""
+"""Read responses are sent in chunks of about this many bytes, so that backpressure can stop a batch between chunks."""
 
 LEDGER_JOB_READS = 64
-"""The most single-entry reads of one ledger that are queued together as one job."""
+"""The maximum number of one ledger's reads in a `ReadJob`."""
 
 RANDOM_JOB_READS = 32
-"""The most random reads that a thread takes at once. They run in sequence, so more would reduce parallelism."""
+"""The maximum number of random reads in a `ReadJob`. One thread runs them in turn, so more would reduce parallelism."""
 
 
 class PlainReads:
@@ -40,10 +40,9 @@ class PlainReads:
         self._reads = reads
 
     def handle(self, connection: Connection, frames: list[bytes], start: int, end: int, deadline: float) -> int:
-        """Execute the leading single-entry reads in `frames[start:end]` that use no fencing, priority or long poll,
-        stopping at about the time `deadline`.
+        """Execute the plain reads at the start of `frames[start:end]`, until about `deadline`.
 
-        Returns the number of frames consumed, or 0 if the first frame must be decoded and dispatched on its own.
+        Returns the number of frames consumed, or 0 if the fast path cannot handle the first frame.
         """
         end = min(end, len(frames))
         batch = None if connection.paused & READS_BLOCKED else decode_reads(frames, start, end)
@@ -83,8 +82,8 @@ class PlainReads:
     # --- reads of one ledger ---
 
     def _submit_ledger_job(self, connection: Connection, batch: ReadBatch) -> int:
-        """Queue the leading reads of `batch`, all of one ledger, as one storage job. Returns their number; if 0, the
-        caller must run each read separately."""
+        """Queue the first reads of `batch` as one `ReadJob`, and return how many. Returns 0 for a single read or if a
+        limit is reached; the caller must then run each read separately."""
         batch = batch.part(0, LEDGER_JOB_READS)
         if len(batch) < 2 or not self._permits.free(len(batch)):
             return 0
@@ -93,7 +92,7 @@ class PlainReads:
         return job.requests if queue.submit(batch.ledger_id, job) else 0
 
     async def _read_ledger(self, queue: ReadQueue, batch: ReadBatch, started: float) -> ReadJob | None:
-        """Send the requested entries. If the connection's send buffer fills, return a job for the unsent ones."""
+        """Read entries and send them to the client. If its send buffer fills, return a `ReadJob` for the rest."""
         connection = queue.connection
         while batch.entry_ids and not connection.closed:
             try:
@@ -121,8 +120,8 @@ class PlainReads:
     # --- random reads of different ledgers ---
 
     def _handle_random(self, connection: Connection, frames: list[bytes], start: int, end: int, deadline: float) -> int:
-        """Execute single-entry reads (no fencing, priority or long poll) as long as each is for another ledger than the
-        next. Returns the number of frames consumed."""
+        """Execute reads that jump from ledger to ledger, batching the random ones by directory. Stops at two
+        consecutive reads of one ledger, which are batched by ledger instead. Returns the number of frames consumed."""
         storage, at = self._storage, start
         by_directory: dict[int, list[ReadBatch]] = {}
         while at < end and (read := decode_reads(frames, at, at + 2)) is not None and len(read.entry_ids) == 1:
@@ -149,8 +148,7 @@ class PlainReads:
                 self._reads.handle(connection, _call(read))
 
     async def _read_random(self, connection: Connection, reads: list[ReadBatch], started: float) -> None:
-        """Read small, non-sequential entries in one storage call and send them. Large entries and failed reads go to
-        the general read handler."""
+        """Serve random reads with one storage call. Large entries and failed reads fall back to `ReadPath`."""
         try:
             entries = await self._storage.read_small([(read.ledger_id, read.entry_ids[0]) for read in reads])
         except Exception:

@@ -3,8 +3,8 @@
 Reads of one ledger run in order, so that each benefits from the read-ahead of the one before. Different ledgers run
 concurrently, on a few worker tasks that take them round-robin and exit when the queue is empty.
 
-A worker first waits until the connection is writable and only then takes a read slot. So a client that does not read
-its responses holds no slot and delays nobody else.
+A bookie-wide semaphore limits how many reads run at once. A worker takes a slot in it only when the connection is
+writable, so a client that does not read its responses holds no slot and delays nobody else.
 """
 
 from __future__ import annotations
@@ -18,15 +18,16 @@ from .connection import Connection, Server
 from .limits import FairSemaphore
 
 MAX_RESPONSE_BYTES_IN_PROGRESS = 4 << 20
-"""The approximate limit on the total response bytes of the reads that one queue runs at once. It is needed because
-backpressure cannot stop a read that has started."""
+"""Roughly how many response bytes a connection's running reads may produce. Read concurrency is limited to match,
+because backpressure cannot stop a read that has started."""
 
 MAX_CHARGE_SECONDS = 0.0005
-"""The most event loop time that a client is charged for one read job. Any more is assumed to be disk wait."""
+"""The most time that one read job counts toward its client's share of the event loop. Any more is assumed to be spent
+waiting for the disk."""
 
 
 class ReadJob(NamedTuple):
-    """A queued job for `requests` read requests. `run` never raises, and returns a new job for any left unserved."""
+    """One or more reads that are scheduled as a unit. `run` never raises, and returns a new job for any unserved."""
 
     run: Callable[[], Awaitable[ReadJob | None]]
     requests: int = 1
@@ -36,7 +37,7 @@ class ReadQueue:
     """The queued reads of one connection at one priority. Each counts toward the bookie's limit on active reads."""
 
     def __init__(self, server: Server, connection: Connection, slots: FairSemaphore, workers: int, limit: int) -> None:
-        """Run up to `workers` jobs at once, each holding the semaphore `slots`. A positive `limit` caps the queue."""
+        """Run up to `workers` jobs at once, each holding one unit of `slots`. A positive `limit` caps queued reads."""
         self._server = server
         self.connection = connection
         self._slots = slots
@@ -87,7 +88,7 @@ class ReadQueue:
 
     @property
     def concurrency(self) -> int:
-        """How many read jobs may run at once, given the expected size of their responses."""
+        """How many of this queue's jobs may run at once. Large recent responses lower the number."""
         return min(self._max_workers, max(2, MAX_RESPONSE_BYTES_IN_PROGRESS // self._response_size))
 
     def _add_worker(self) -> None:
