@@ -113,7 +113,7 @@ class Shutdown:
         await self._guard(parts.disks.close(), "disk monitor")
         await self._guard(parts.stalls.close(), "disk probes")
         if orderly and flushed:
-            await self._guard(_last_generation(parts), "labels")
+            await self._guard(_advance_generation(parts), "labels")
         await self._guard(parts.generations.close(), "labels")
         if orderly and flushed:
             dirty.clear(self._runtime.files, self._config.ledgerDirectories)
@@ -139,8 +139,9 @@ async def _unregister(parts: Parts) -> None:
         log.warning("the metadata store does not respond; the registration will expire with the session")
 
 
-async def _last_generation(parts: Parts) -> None:
-    """Advance a counter kept both on disk and in the metadata store, so the next start can detect rolled-back disks."""
+async def _advance_generation(parts: Parts) -> None:
+    """Advance the bookie's generation number, which is kept both on disk and in the metadata store. If the disks are
+    later restored from a snapshot, their older number reveals the rollback."""
     try:
         async with asyncio.timeout(UNREGISTER_SECONDS):
             await parts.generations.advance()

@@ -1,8 +1,8 @@
 """Executes read requests: entries, batch reads, long polls, and queries about a ledger or the bookie.
 
 Spec bookie-server §2.6 to §2.15 and wire-protocol §2.6, §4.2 to §4.10 define them. A cached entry is returned
-immediately. Any other read goes through the connection's read queue. Fencing and high-priority reads have a separate
-queue and slots, and do not wait for a permit, so ledger recovery is not delayed by a reader that is catching up.
+immediately. Any other read goes through the connection's read queue. Fencing and high-priority reads have their own
+queue and workers, and ignore the limit on reads in progress, so a reader that is catching up cannot delay recovery.
 
 A fencing read is queued only once its fence is durable. Its response therefore implies the fence, even if it says
 "not found", and it sees every add that was accepted before the fence.
@@ -99,8 +99,8 @@ class ReadPath:
             await self._permits.wait()
 
     def _try_start(self, connection: Connection, call: Call[Any]) -> bool:
-        """Respond to a read or queue it. Returns False, with no effect, if the read must wait because the bookie is at
-        its limit of reads in progress."""
+        """Answer a read from the cache, or add it to the connection's read queue. Returns False, with no effect, if the
+        bookie is at its limit of reads in progress."""
         request, stats = call.request, self._stats
         read: Read
         match request:
@@ -200,7 +200,7 @@ class ReadPath:
         return handle.lac if handle.lac_known else None
 
     async def load_lac(self, ledger_id: int) -> int | None:
-        """Load the LAC for a v3 read response; None on an error, so the read succeeds (spec bookie-server G7)."""
+        """Load a ledger's LAC for a v3 read; None on an error, so the entry is still sent (spec bookie-server G7)."""
         try:
             return await self._ledgers.load_lac(self._ledgers.find(ledger_id))
         except (BookieError, OSError):
@@ -276,8 +276,8 @@ class ReadPath:
         return await self._poll_response(None, call)
 
     def _register_poll(self, connection: Connection, call: Call[Any], handle: BookieLedger) -> bool:
-        """Make a long poll wait for the LAC to advance, or return False if too many requests are waiting. A waiting
-        poll counts towards the limit on reads in progress, but not the limit on reads executing at once."""
+        """Make a long poll wait for the LAC to advance, or return False if too many requests are waiting. While it
+        waits, the poll counts as a read in progress but does not occupy a read worker."""
         queue, _, polls = self._reads_of(connection)
         if not (self.polls.may_wait(handle, len(polls)) and self._server.limits.may_queue(connection.pending_requests)):
             return False
@@ -354,7 +354,7 @@ class ReadPath:
 def truncate_batch(body: bytes, max_bytes: int) -> bytes:
     """Cut a batch read response's `body` to about `max_bytes`, as Java does (spec bookie-server §2.15).
 
-    The count is limited to as many entries of the first one's size as fit into `max_bytes`, and is at least one.
+    The number of entries that fit is estimated from the size of the first entry, which is always kept.
     """
     count = max(1, max_bytes // (_unpack_size(body)[0] + _SIZE_BYTES))
     end = 0

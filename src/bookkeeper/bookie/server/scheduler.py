@@ -1,11 +1,10 @@
-"""Divides the event loop's time among client addresses (peers), so that a light client keeps its latency beside a heavy
-one.
+"""Shares the event loop among client addresses (peers), so that a quiet client keeps low latency beside a busy one.
 
 Spec bookie-server §8.2 explains the three rules:
 
 1. Requests run in time slices. A peer that has used its slice waits, and waiting peers are served round-robin.
 2. Each peer has a token bucket of loop time that refills at `peerLoopSharePercent`. A peer is *light* while its bucket
-   is at least half full. A peer with an empty bucket is *throttled* just after each request of a light peer.
+   is at least half full. Whenever a light peer sends a request, peers with empty buckets are briefly *throttled*.
 3. While other peers are active, a peer may have only a limited amount of data waiting for the journal.
 
 A peer that is alone gets long slices and is never held back.
@@ -20,39 +19,38 @@ from typing import Protocol
 from ...runtime import Runtime
 
 ACTIVE_SECONDS = 0.1
-"""A client (all connections from one address) counts as active for this long after each request."""
+"""For this long after each request, a client address counts as competing with others for the event loop."""
 
 SLICE_SECONDS = 0.0015
-"""How long one client address's requests may run at a time while no other client address is active."""
+"""The scheduler's time slice when only one client address is active."""
 
 CONTENDED_SLICE_SECONDS = 0.0001
-"""How long one client's requests may run at a time while other clients are active. This is short because an add must
-wait through several such time slices."""
+"""The time slice when several clients are active. It is short because an add takes several event loop iterations, and
+may wait for another client's slice in each."""
 
 BUCKET_SECONDS = 0.2
-"""The time in which an empty token bucket fills up."""
+"""The seconds that a client's token bucket of event loop time takes to refill from empty."""
 
 MAX_DEBT_SECONDS = 0.05
-"""The longest that a client needs to pay back using more than its share of event loop time. Any further overuse is
-ignored, as it is probably a process stall."""
+"""Caps a client's token bucket deficit at what this many seconds of refill cover. A larger deficit is forgiven, because
+its likely cause is a process stall."""
 
 THROTTLE_SECONDS = 0.01
-"""After a request from a client with a light load, clients that have used up their share of event loop time wait this
-long: about the time needed to serve that request."""
+"""How long clients that are over their share of the event loop are paused whenever a quiet client sends a request. This
+is about the time needed to serve that request."""
 
 POLL_SECONDS = 0.001
-"""Seconds between checks of whether clients that were throttled for using too much event loop time may continue."""
+"""How often the scheduler checks whether throttled clients may resume, in seconds."""
 
 MAX_JOURNAL_BYTES = 256 << 10
 """The most bytes that one client address may queue for the journal while other clients are active. This bounds the
 other clients' add latency."""
 
 ADD_OVERHEAD_BYTES, REQUEST_OVERHEAD_BYTES = 512, 4096
-"""The overhead in bytes that each add, and each other journaled request, counts against the limit on what one client
-address may queue for the journal."""
+"""The fixed cost of an add, and of any other journaled request, when counting towards `MAX_JOURNAL_BYTES`."""
 
 SECONDS_PER_JOURNAL_BYTE = 8e-9
-"""The estimated event loop time that each journaled byte costs later, in the journal write, flush and response."""
+"""The estimated event loop time to journal, flush and acknowledge one byte. Clients are charged for it in advance."""
 
 
 class Peer:
@@ -67,20 +65,20 @@ class Peer:
         self.journal_bytes = 0
         self.slice_used = 0.0
         self.tokens = math.inf
-        """The seconds of event loop time that this client address had left to spend at time `tokens_at`. Negative if
+        """The client's token bucket balance at time `tokens_at`, in seconds of event loop time. Negative if
         overspent."""
         self.tokens_at = 0.0
 
 
 class Runnable(Protocol):
-    """Work that the scheduler runs in time slices."""
+    """A client's pending work, such as a connection's requests, which `Scheduler` runs in time slices."""
 
     def run_slice(self, started: float, deadline: float) -> bool:
         """Do queued work, such as a connection's requests, until about `deadline`. Returns whether work remains."""
 
 
 class _Wakeup(asyncio.Event):
-    """A queued item that does no work itself: it wakes a task when its client's turn on the event loop comes."""
+    """An event that waits in the scheduler's run queue, and is set when the scheduler next runs its client."""
 
     def run_slice(self, _started: float, _deadline: float) -> bool:
         self.set()
@@ -88,7 +86,7 @@ class _Wakeup(asyncio.Event):
 
 
 class _Activity:
-    """Tracks recent requests, to tell how long ago any client address other than a given one was active."""
+    """Tracks when clients last sent requests, so that the scheduler can tell whether a client has competition."""
 
     __slots__ = ("_last", "_last_at", "_previous_at")
 
@@ -128,15 +126,15 @@ class Scheduler:
         return CONTENDED_SLICE_SECONDS if self._all_peers.since_other(peer, now) < ACTIVE_SECONDS else SLICE_SECONDS
 
     def try_start(self, peer: Peer, now: float) -> float | None:
-        """Begin a slice of event loop time for a client address (`peer`) and return its deadline, or None if the
-        address must wait. Call `finish` when the slice ends."""
+        """Let a client run requests now, and return the deadline at which it must stop and call `finish`. Returns None
+        if the client is over its fair share or already has a place in the run queue."""
         if peer in self._run_queue or not self._may_run(peer, now) or self._runtime.buggify("request waits", 0.01):
             return None
         return now + self.time_slice(peer, now)
 
     def finish(self, peer: Peer, started: float) -> None:
-        """Charge a client address (`peer`) for the event loop time used since `started`. If its time slice is used up,
-        it waits for the next loop iteration."""
+        """Charge a client for the event loop time used since `started`. A client that has used up its time slice must
+        wait for the next loop iteration."""
         now = self._runtime.now()
         self.charge(peer, now - started, now)
         peer.slice_used += now - started
@@ -146,7 +144,7 @@ class Scheduler:
             self._schedule_round()
 
     def enqueue(self, peer: Peer, work: Runnable) -> None:
-        """Give `work` slices of event loop time, charged to the client address `peer`, until it has finished or is
+        """Add a client's `work` to the run queue. It runs one time slice at a time until it finishes or is
         cancelled."""
         self._run_queue.setdefault(peer, {})[work] = None
         self._schedule_round()
@@ -182,8 +180,8 @@ class Scheduler:
             self._runtime.call_later(POLL_SECONDS, self._poll)
 
     def _run_next(self, peer: Peer, started: float, time_slice: float) -> float:
-        """Run one time slice of the first work item of a client address (`peer`), and move that address to the back of
-        the queue. Returns the slice's end time."""
+        """Run a client's next `Runnable` for one time slice, and move the client to the back of the run queue. Returns
+        the slice's end time."""
         queued = self._run_queue.pop(peer)
         if not queued:
             return started
@@ -221,8 +219,7 @@ class Scheduler:
         return in_debt and self._light_peers.since_other(peer, now) < THROTTLE_SECONDS
 
     async def wait_while_throttled(self, peer: Peer) -> None:
-        """If the client `peer` is throttled for using too much event loop time, suspend the calling task until that
-        client's next time slice."""
+        """If the client is throttled for using too much event loop time, wait until the scheduler lets it run again."""
         if self.is_throttled(peer, self._runtime.now()):
             wakeup = _Wakeup()
             self.enqueue(peer, wakeup)
@@ -241,7 +238,7 @@ class Scheduler:
         self._count_journal(peer, size + count * ADD_OVERHEAD_BYTES)
 
     def count_journal_request(self, peer: Peer, change: int) -> None:
-        """Count a client's fence, WRITE_LAC or FORCE_LEDGER as awaiting the journal (`change` is 1) or done (-1)."""
+        """Add (`change` 1) or remove (-1) a fence, WRITE_LAC or FORCE_LEDGER request in a client's journal backlog."""
         self._count_journal(peer, change * REQUEST_OVERHEAD_BYTES)
 
     def _count_journal(self, peer: Peer, change: int) -> None:

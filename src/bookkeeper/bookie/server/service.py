@@ -33,11 +33,12 @@ MAX_BATCH = 1024
 """The most requests that are decoded together. Applies to adds and to simple single-entry reads."""
 
 CONNECTION_SECONDS = 0.0003
-"""The estimated event loop time to accept and close a connection. It is charged to the client's fair share of the
-bookie's event loop time."""
+"""The estimated event loop time to accept and close a connection. The scheduler charges it to the client, so that rapid
+reconnects are throttled like requests."""
 
 ACCEPT_PAUSE_SECONDS = 0.002
-"""How long accepting pauses after a throttled client connects. The pause is short because it delays all clients."""
+"""How long the listener stops accepting after a connection from a client that is over its share of the event loop. The
+pause is short because it delays all clients."""
 
 CONNECTIONS_PER_COLLECTION = 16
 """Python's garbage collector runs after this many disconnects, before their reference cycles can pile up."""
@@ -150,7 +151,8 @@ class RequestService:
             self.runtime.collect_young()
 
     def pause_after(self, address: str) -> float:
-        """Charge a new connection to its client's share of event loop time. Returns seconds to pause accepting."""
+        """Throttle a client that connects too often. Called for each new connection, and returns the seconds that the
+        listener must wait before it accepts another from any client."""
         peer, now = self.limits.peer_at(address), self.runtime.now()
         self.scheduler.charge(peer, CONNECTION_SECONDS, now)
         return ACCEPT_PAUSE_SECONDS if self.scheduler.is_throttled(peer, now) else 0.0

@@ -1,14 +1,13 @@
-"""The in-memory entries of one ledger directory (or of all, if they share an index): two write caches and the read
-cache.
+"""The two write caches and the read cache of one storage partition (a set of entry logs with its index).
 
-Adds go to the active write cache. A flush swaps it for an empty one, and releases it once its entries are in the logs
-and the index. The read cache holds entries read from the logs.
+Adds go to the active write cache. A flush swaps in an empty cache, and frees the full one once its entries are in the
+logs and the index. The read cache holds entries read from the logs.
 
 An entry can be in all three. The active cache has the newest version, followed by the flushing cache. A range read from
 the read cache or the logs therefore stops before the first entry that a write cache holds.
 
-The epoch increases when a flush completes, a ledger is deleted or a log is removed. A read that sees it change knows
-that its result may be stale.
+`Caches.epoch` increases when a flush completes, a ledger is deleted or a log is removed. A read that sees it change
+knows that its result may be stale.
 """
 
 from __future__ import annotations
@@ -22,13 +21,12 @@ from .packing import READ_CHUNK, SIZE_PREFIX, encode_records, fit
 from .read_cache import ReadCache
 from .write_cache import LedgerBuffer, WriteCache
 
-PACED_BELOW = 0.5
-"""The fill ratio of the active write cache at which a flush stops pausing for the event loop, because it must then
-finish soon."""
+PACING_FILL_LIMIT = 0.5
+"""A flush must finish soon once the write cache that takes adds is this full, so `FlushPace` stops slowing it."""
 
 LONGEST_REST_SECONDS = 0.005
-"""The longest pause that a flush makes between writes. Each pause equals the CPU time used since the previous one,
-which a machine stall or writes without a pause can inflate."""
+"""The longest pause that `FlushPace` inserts into a flush. Pauses match the flush's measured CPU time, which a machine
+stall or a long stretch of writes can inflate."""
 
 
 class Caches:
@@ -51,12 +49,12 @@ class Caches:
     def __init__(
         self, write_cache: int, read_cache: int, page_cache: PageCacheChoice, ledger_begins: Callable[[], None]
     ) -> None:
-        """Create the caches. `write_cache` is the size in bytes of both write caches together.
+        """`write_cache` is the total bytes of two write caches: one takes adds while the other is being flushed.
 
         `ledger_begins` is called whenever a write cache receives its first entry of a ledger.
         """
         self.half = write_cache // 2
-        """The size limit of each write cache, in bytes."""
+        """The size limit in bytes of each of the two write caches."""
         self._ledger_begins = ledger_begins
         self.active = WriteCache(self.half, ledger_begins)
         self.flushing: WriteCache | None = None
@@ -130,7 +128,8 @@ class Caches:
         return max((buffer.last() for buffer in self.written(ledger_id)), default=-1)
 
     def run(self, ledger_id: int, first: int, max_count: int, max_bytes: int) -> tuple[bytes, int]:
-        """Read consecutive entries from one cache, starting at id `first`. Returns (size-prefixed entries, count).
+        """Read consecutive entries, starting at id `first`, from the cache that has the newest copy of that entry.
+        Returns (size-prefixed entries, count).
 
         The first entry is returned even if it exceeds `max_bytes`. Returns b"" and 0 if that entry is not cached.
         """
@@ -143,7 +142,8 @@ class Caches:
         return self.read_cache.slice(ledger_id, first, self.uncached(ledger_id, first, max_count), max_bytes)
 
     def uncached(self, ledger_id: int, first: int, count: int) -> int:
-        """Count the consecutive entries from id `first` that are in no write cache. The result is from 1 to `count`."""
+        """How many of the `count` entries from id `first` can be read before reaching one that a write cache holds.
+        Entry `first` itself is not checked, so the result is at least 1."""
         end = first + count
         for cache in self.write_caches():
             buffer = cache.ledgers.get(ledger_id)
@@ -167,10 +167,10 @@ def _records(buffer: LedgerBuffer, first: int, max_count: int, max_bytes: int) -
 
 
 class FlushPace:
-    """Paces a flush, which would otherwise halve the event loop's speed by competing for the GIL.
+    """Slows down a flush, which would otherwise halve the event loop's speed by competing for the GIL.
 
-    After each chunk, the flush pauses for as long as the chunk took in CPU time. It does so only while adds arrive, the
-    active cache has plenty of space, and `rests` says that flushing is not the bottleneck.
+    After each batch of entries, the flush sleeps for as much CPU time as the batch took, provided that adds are
+    arriving and their write cache has plenty of space. Pass `rests=False` if flushing is the bottleneck.
     """
 
     def __init__(self, runtime: Runtime, caches: Caches, *, rests: bool) -> None:
@@ -183,10 +183,10 @@ class FlushPace:
         self._used = caches.active.used
 
     def __call__(self) -> None:
-        """Pause a flush briefly in favour of incoming adds, unless the write cache that receives them is filling up."""
+        """Yield the GIL to the event loop, and sleep briefly if adds are arriving and the flush can afford to wait."""
         worked, used = self._runtime.worked_seconds(), self._caches.active.used
         rest = 0.0
-        goes_on = used != self._used and used < self._caches.half * PACED_BELOW
+        goes_on = used != self._used and used < self._caches.half * PACING_FILL_LIMIT
         if self._rests and goes_on and self._worked is not None:
             rest = min(worked - self._worked, LONGEST_REST_SECONDS)
             self.rested += rest

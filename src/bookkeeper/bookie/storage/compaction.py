@@ -2,9 +2,9 @@
 
 An entry is live if the location index points at it. Entries of deleted ledgers and superseded copies are garbage.
 
-A log is deleted only with proof that it has no live entry (BI-13). Its ledgers map is proof only if the header's extent
-has the map's checksum; other maps only help to choose logs for compaction. A scan is proof only if it is complete
-(`LogScan.complete`). Failing both, the index is searched for pointers into the log (`gc.pointers`).
+A log is deleted only with proof that it has no live entry (spec safety BI-13). The proof is a ledgers map whose
+checksum is in the log's header, a complete scan of the log (`LogScan.complete`), or as a last resort a scan of the
+index (`gc.pointers`). A ledgers map without a checksum only helps to choose logs for compaction.
 """
 
 from __future__ import annotations
@@ -30,11 +30,11 @@ BATCH_BYTES = 4 << 20
 
 
 class LiveEntries(NamedTuple):
-    """A batch of records from one entry log that the index pointed at when they were read."""
+    """A batch of records that compaction read from an entry log and found to be still referenced by the index."""
 
     records: RecordColumns
     index_version: tuple[int, int]
-    """The index's change counters when compaction read this batch of entries. While they are unchanged, the entries'
+    """The index's counts of changes and of lost writes when this batch was read. While both stay the same, the entries'
     locations need no recheck."""
 
     def __bool__(self) -> bool:
@@ -42,18 +42,18 @@ class LiveEntries(NamedTuple):
 
 
 class Inventory(NamedTuple):
-    """The ledgers that have records in a closed entry log."""
+    """Which ledgers have records in a closed entry log, and how many bytes each occupies."""
 
     sizes: dict[int, int]
     """Record bytes per ledger."""
     proven: bool
-    """Whether it is certain that only the ledgers in `sizes` have indexed entries in the log."""
+    """Whether `sizes` is certain to list every ledger with live entries, rather than unverified or possibly damaged."""
     scanned: bool
 
 
 def take_inventory(files: Files, path: str, log_id: int, give_way: Callable[[], None]) -> Inventory:
-    """List an entry log's ledgers from the ledgers map stored at its end if that is complete and intact, or else by
-    scanning the log.
+    """Find out how many bytes each ledger occupies in an entry log. Uses the log's ledgers map if that is complete and
+    intact, and otherwise scans the log.
 
     Raises `CorruptStorageError` if the file is not an entry log.
     """
@@ -84,10 +84,11 @@ def measure(files: Files, path: str, log_id: int, give_way: Callable[[], None]) 
 
 
 def vouch_for_map(files: Files, path: str, log_id: int, pointing: Iterable[int]) -> bool:
-    """Mark a finished entry log's ledgers map as trustworthy, by writing the map's checksum into the log's header.
+    """Mark a sealed entry log's ledgers map as verified, by writing the map's checksum into the log's header.
 
-    Does so, and returns True, only if the header has no extent yet and the map lists all of `pointing`, the ledgers
-    with index entries into the log. The caller has made the index durable. Raises `CorruptStorageError`, `OSError`.
+    `pointing` holds the ledgers with live entries in the log. Returns False, changing nothing, if the map omits any of
+    them or the header already has its `Extent` field. The caller must have made the index durable. Raises
+    `CorruptStorageError`, `OSError`.
     """
     with files.open(path, "r+") as file:
         scan = LogScan(file, log_id)
@@ -109,7 +110,7 @@ def measure_superseded(
     spans: Mapping[int, tuple[int, int]],
     give_way: Callable[[], None],
 ) -> dict[int, int]:
-    """The bytes of a log's records that the index does not point at, by ledger id.
+    """Count the bytes of an entry log's stale records (those that the index does not point at), by ledger id.
 
     `spans` gives each ledger's range of entry ids to check. Raises `CorruptStorageError` if the file is not a log.
     """
@@ -124,7 +125,7 @@ def measure_superseded(
 
 
 def holds_any(files: Files, path: str, log_id: int, ledgers: frozenset[int], give_way: Callable[[], None]) -> bool:
-    """Whether an entry log has, or might have, a record of any of `ledgers`.
+    """Whether an entry log has a record of any of `ledgers`. Also True if an incomplete scan cannot rule that out.
 
     Raises `CorruptStorageError` if the file is not an entry log.
     """
@@ -192,8 +193,8 @@ class LogMover:
         give_way: Callable[[], None],
         start: int = fmt.HEADER_SIZE,
     ) -> None:
-        """Prepare to scan an entry log for live entries, from offset `start`. Records of ledgers not in `known` are
-        skipped without an index lookup."""
+        """Prepare to scan an entry log from offset `start`. `known` holds the ids of the ledgers that still exist;
+        records of other ledgers are skipped without an index lookup."""
         self._files = files
         self._path = path
         self._log_id = log_id
@@ -211,13 +212,12 @@ class LogMover:
 
     @property
     def sealed(self) -> bool:
-        """Whether the header of the entry log being compacted says where its records end. Valid once `next_batch` has
-        been called."""
+        """Whether the entry log's header marks the log as complete. Valid once `next_batch` has been called."""
         return self._scan is not None and self._scan.sealed
 
     @property
     def complete(self) -> bool:
-        """Whether the scan is certain to have found every live entry of the log. Valid after the last batch."""
+        """Whether `next_batch` is certain to have returned every live entry. Valid at the end of the log."""
         return self._scan is not None and self._scan.complete
 
     def next_batch(self, entries: float = BATCH_ENTRIES, size_limit: float = BATCH_BYTES) -> LiveEntries:

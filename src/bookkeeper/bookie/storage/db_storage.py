@@ -28,7 +28,8 @@ LEDGERS_BLOCK_CACHE = 4 * MIB
 
 
 def memory_budget(runtime: Runtime, configuration: ServerConfiguration) -> int:
-    """The equivalent of Java's maximum direct memory, in bytes. The default cache sizes are fractions of it."""
+    """The bytes of memory from which default cache sizes are derived, like Java's maximum direct memory. This is
+    `directMemoryBudgetMb` if set, or else a fraction of physical memory."""
     if configuration.directMemoryBudgetMb is not None:
         return configuration.directMemoryBudgetMb * MIB
     return min(runtime.physical_memory() // MEMORY_SHARE, MAX_DEFAULT_BUDGET)

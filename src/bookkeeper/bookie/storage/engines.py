@@ -38,14 +38,14 @@ EXPLICIT_LAC_JOURNAL = 6
 
 
 class EngineChoice(NamedTuple):
-    """The selected storage engine, the one found on disk and the one Java would use, as unqualified class names."""
+    """Which storage engine this bookie will use, and the facts behind that choice. Class names are unqualified."""
 
     on_disk: str | None
     """The storage engine whose index is on disk, if any. SortedLedgerStorage and InterleavedLedgerStorage share a
-    format, so the settings decide between those two."""
+    format, which is reported as Sorted unless the settings select Interleaved."""
     chosen: str
     java: str
-    """The engine that a Java bookie would use with these settings."""
+    """The storage engine that a Java bookie would use with the same configuration file."""
     warning: str | None
 
 
@@ -145,7 +145,7 @@ def has_database(files: Files, index_path: str, name: str) -> bool:
 
 
 def lost_indexes(files: Files, config: ServerConfiguration, engine: str) -> list[str]:
-    """The configured index directories that lack the index which an earlier run of `engine` would have left. Blocks."""
+    """The configured index directories from which the index of storage engine `engine` is missing. Blocks."""
     roots = config.indexDirectories or config.ledgerDirectories
     if engine != DB:
         return list(roots) if is_index_lost(files, config) else []

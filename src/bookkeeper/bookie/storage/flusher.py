@@ -1,8 +1,8 @@
-"""The blocking writes to one set of entry logs and indexes (a partition): flushes, compaction copies and the removal of
-entry logs.
+"""Performs the disk writes of one storage partition (a set of entry logs with its index): flushing the write cache,
+copying entries for compaction, and deleting entry logs.
 
-`Partition` runs the methods of its `Flusher` one at a time on its writer thread. They touch no state of the event loop,
-and call `give_way` between chunks of work, so that the loop gets the GIL.
+`Partition` runs the methods of its `Flusher` one at a time on its writer thread. The methods touch no state of the
+event loop, and call `give_way` between chunks of work, so that the loop gets the GIL.
 
 An `OSError` from a write means that the disk is full, and the call can be repeated. Any other failure leaves the state
 of the disk unknown, and raises `FatalBookieError`.
@@ -66,12 +66,12 @@ class DirectoryOptions:
 
 
 class Layout(NamedTuple):
-    """The directories of one set of entry logs and of its index, and the function that opens the index."""
+    """Where a storage partition keeps its entry logs and its index, and how to open that index."""
 
     log_paths: Sequence[str]
-    """Ledger directories that share one sequence of entry log ids."""
+    """The directories that hold the partition's entry logs. Log ids are unique across all of them."""
     index_path: str
-    """The directory of the index. It also holds the placeholder file that reserves disk space."""
+    """The directory of the partition's index, and of the file that reserves disk space for that index."""
     open_index: Callable[[], StorageIndex]
 
 
@@ -84,8 +84,8 @@ class Chunk(NamedTuple):
 
 
 class Flusher:
-    """Performs the blocking writes to one index and its entry logs, and manages the disk space set aside for use when
-    the disk fills up."""
+    """Writes a storage partition's entry logs and index. Keeps some disk space in reserve, so that the index can still
+    be updated on a full disk."""
 
     def __init__(self, runtime: Runtime, options: DirectoryOptions, layout: Layout) -> None:
         """Open the entry logs and their index. Raises `CorruptStorageError`, `OSError`."""
@@ -110,8 +110,8 @@ class Flusher:
             raise
 
     def close(self, healthy: bool) -> None:
-        """Close the entry log writer and the location index, even after an error. The current log is finished with its
-        ledgers map only if `healthy` and there is space."""
+        """Close the entry log writer and the index, even if one of them fails. The current log is left unsealed if the
+        storage has failed (`healthy` is False) or the disk is full."""
         with ExitStack() as parts:
             for close in (self.locations.close, self.writer.abandon, *([self.writer.close] if healthy else [])):
                 parts.callback(_unless_no_space, close)
@@ -119,7 +119,8 @@ class Flusher:
     # --- flushing ---
 
     def find_rewrites(self, buffers: Buffers) -> list[tuple[int, int | None, list[int]]]:
-        """Per ledger: (id, highest indexed entry id or None if the index is damaged, cached ids already indexed)."""
+        """Find the entries in a write cache that overwrite entries already on disk. Returns for each ledger: its id,
+        its highest indexed entry id (None if the index is damaged), and the overwritten entry ids."""
         found: list[tuple[int, int | None, list[int]]] = []
         for ledger_id, buffer in buffers:
             try:
@@ -144,10 +145,10 @@ class Flusher:
         past_cache_from: int | None,
         give_way: Callable[[], None],
     ) -> None:
-        """Append the cached entries to the entry log and sync it, then update the index, then finalise (seal) the entry
-        logs that are full (BI-11).
+        """Write a write cache's entries to disk: append them to the entry log, sync it, update the index, and then seal
+        any full logs (spec safety BI-11).
 
-        The `deleted` ledgers lose their locations. `past_cache_from` is the least average entry size for direct I/O.
+        The `deleted` ledgers lose their locations. Direct I/O is used from an average entry size of `past_cache_from`.
         """
         assert all(before[0] < after[0] for before, after in pairwise(buffers)), "the index needs sorted entries"
         count = sum(len(buffer) for _, buffer in buffers)
@@ -173,12 +174,12 @@ class Flusher:
         return located
 
     def _indexing(self, what: str) -> AbstractContextManager[None]:
-        """Guard the index writes that follow an append to an entry log. If the disk fills up, close the log but do not
-        mark it complete, because only some of its records are indexed."""
+        """A context manager that handles errors while newly appended records are indexed. On a full disk it closes the
+        current entry log unsealed, because the log is only partly indexed. Other errors become `FatalBookieError`."""
         return _fatal(what, on_no_space=self.writer.end_log)
 
     def _seal_full_logs(self) -> None:
-        """Seal the full logs, first syncing the index: all of a sealed log's records must be durably indexed."""
+        """Mark the full entry logs as complete on disk, which requires syncing their index entries first."""
         if self.writer.has_full_logs and self.locations.needs_checkpoint:
             self.locations.sync()
         self.writer.settle()
@@ -203,7 +204,7 @@ class Flusher:
         self.locations.sync()
 
     def change_index(self, change: Callable[[], T]) -> T:
-        """Call `change`, a function that modifies the index, after checking that the index has enough disk space."""
+        """Call `change`, which modifies the index. Raises `OSError` instead if the index has too little disk space."""
         self.reserve.require(0)
         return change()
 
@@ -224,7 +225,7 @@ class Flusher:
     def rewrite(self, batch: RecordColumns, check: bool, past_cache_from: int | None) -> int:
         """Copy live entries to the current entry log and repoint the index at them. Returns how many it repointed.
 
-        With `check`, an entry whose location has changed since it was read keeps that location.
+        With `check`, an entry whose location has changed since the batch was read is not repointed.
         """
         self.reserve.require(self.locations.growth(len(batch), (), {}))
         self.reserve.borrow(sum(batch.sizes) + len(batch) * fmt.SIZE_WORD)
@@ -241,10 +242,10 @@ class Flusher:
         return moved
 
     def remove_log(self, log_id: int, generation: int | None) -> None:
-        """Delete an unused entry log, unless the index has lost unsynced writes since the log was found unused.
-        `generation` is the count of such losses, read before that check.
+        """Delete an unused entry log. `generation` is the value that `StorageIndex.generation` had before the log was
+        found unused. If it has changed, the index has lost writes and may point into the log again.
 
-        Raises like `confirm_index`, keeping the log. Pass None to skip that check if all the log's ledgers are deleted.
+        If `confirm_index` raises, the log is kept. Pass None to skip that call if all the log's ledgers are deleted.
         """
         assert log_id != self.writer.active_log
         directory = self.writer.logs.directory_of(log_id)
@@ -256,8 +257,7 @@ class Flusher:
         self.writer.forget(log_id)
 
     def truncate_log(self, log_id: int, end: int, generation: int) -> None:
-        """Truncate a closed log at `end`, a record boundary past all indexed records. Raises `OSError` on a full disk
-        or if the index lost writes since its loss counter was `generation`, `FatalBookieError` if its sync fails.
+        """Truncate a closed log at `end`, a record boundary past all indexed records. Raises like `confirm_index`.
 
         The header changes first, so that it never points beyond the end of the file.
         """
@@ -273,8 +273,11 @@ class Flusher:
             file.fsync()
 
     def confirm_index(self, generation: int, path: str) -> None:
-        """Sync the location index for the entry log `path`. Raises `OSError` if the index lost unsynced writes since
-        the caller read its loss counter, `generation`."""
+        """Make the index durable before the entry log file `path` is changed or deleted.
+
+        Raises `OSError` if the disk is full, or if the index has lost unsynced writes since `StorageIndex.generation`
+        was `generation`. Raises `FatalBookieError` if the sync fails for any other reason.
+        """
         self.reserve.require(0)
         try:
             self.locations.sync()
@@ -331,7 +334,7 @@ def _chunks(pieces: Iterable[Piece]) -> Iterator[Chunk]:
     """Regroup entries into chunks of at most `CHUNK` entries and about `WRITE_BYTES`.
 
     That bounds how long an append holds the GIL, and makes many small ledgers cost little more than one large one.
-    Sizes are measured chunk by chunk, because measuring a whole cache would hold the GIL for 20 ms.
+    Entry sizes are summed chunk by chunk, because summing a whole write cache would hold the GIL for 20 ms.
     """
     chunk, filled = Chunk([], [], []), 0
     for ledger_id, entry_ids, entries in pieces:

@@ -1,4 +1,4 @@
-"""Finds entry logs in directories that share one sequence of log ids, and chooses the directory for a new log.
+"""Finds entry logs that are spread over several directories, and chooses the directory for a new log.
 
 DbLedgerStorage numbers the logs of each ledger directory separately. The Interleaved and Sorted engines use one
 sequence for all, so a log can be in any of them (spec bookie-storage §7.8). All calls block.
@@ -43,7 +43,7 @@ class LogDirectories:
 
 
 def emptiest(files: Files, paths: Sequence[str], rotation: int) -> str:
-    """Choose one of `paths` on the file system with the most free space. `rotation` cycles through the candidates."""
+    """Choose one of `paths` on the file system with the most free space. The counter `rotation` breaks ties."""
     if len(paths) == 1:
         return paths[0]
     usage = {path: files.disk_usage(path) for path in paths}

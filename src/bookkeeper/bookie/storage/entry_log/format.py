@@ -84,8 +84,8 @@ _LEDGER_SIZE = Struct(">qq")
 
 
 class Extent(NamedTuple):
-    """The entry log header field that says how many bytes of the log the index may point into. It is synced before the
-    index."""
+    """The entry log header field that records how much of the log is safely on disk. It is synced before the index, so
+    the index never points beyond `length`."""
 
     length: int
     records: int = UNKNOWN
@@ -101,8 +101,7 @@ class LogHeader(NamedTuple):
     map_offset: int
     ledger_count: int
     extent: Extent | None = None
-    """The length of the part of this entry log that the index may point into; None if that header field is absent or
-    damaged."""
+    """How much of the log is known to be safely on disk; None if that header field is absent or damaged."""
 
 
 def checksum(data: bytes) -> int:
@@ -110,7 +109,7 @@ def checksum(data: bytes) -> int:
 
 
 def new_header(extent: Extent | None = None) -> bytes:
-    """The header of a log that is being written."""
+    """Encode the header of an entry log that is not yet sealed."""
     fields = _HEADER.pack(_MAGIC, VERSION, 0, 0).ljust(EXTENT_OFFSET, b"\0")
     return (fields + (extent.encode() if extent else b"")).ljust(HEADER_SIZE, b"\0")
 

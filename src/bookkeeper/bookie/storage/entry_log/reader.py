@@ -1,13 +1,13 @@
 """Reads entry logs, by location or by scanning.
 
-A read by location raises `CorruptStorageError` unless it finds the entry that the index expects (BI-10, BI-16). It also
-returns the following records while they are the ledger's next entries, and reads more only while they are, so little is
-wasted on a scattered ledger. Outside the log's settled part (see `writer`), the caller must check those extra records
-against the index.
+A read by location raises `CorruptStorageError` unless it finds the entry that the index expects (spec safety BI-10,
+BI-16). It also reads ahead, but stops at the first record that is not the ledger's next entry, so little is wasted on a
+scattered ledger. The caller must check those extra records against the index, unless they are known to be durably
+indexed (`EntryLogWriter.settled`).
 
 A scan should end at the offset in a sealed log's header, or else at the end of the file. If it stops earlier it sets
 `LogScan.torn`, because an unreadable remainder must not pass for an empty one when a log is to be deleted (safety
-JH-5). A crash may legitimately tear a log, but only beyond its extent (`LogScan.complete`).
+JH-5). A crash may legitimately tear a log, but only beyond the length in its header (`LogScan.complete`).
 """
 
 from __future__ import annotations
@@ -85,8 +85,8 @@ def read_records(
 
 
 def read_record(file: File, location: int, ledger_id: int, entry_id: int) -> bytes:
-    """Read only the entry at an entry log location. Raises `OSError`, or `CorruptStorageError` if the location does not
-    hold that entry."""
+    """Read the entry at an entry log location, without read-ahead. Raises `OSError`, or `CorruptStorageError` if the
+    location does not hold that entry."""
     offset = fmt.offset_of(location) - fmt.SIZE_WORD
     raw = file.pread(SINGLE_READ, offset)
     end = _check_first(file, raw, offset, ledger_id, entry_id) + fmt.SIZE_WORD
@@ -121,7 +121,8 @@ def _check_first(file: File, raw: bytes, offset: int, ledger_id: int, entry_id: 
 
 
 def _walk(raw: bytes, ledger_id: int, first: int, offsets: array[int], max_count: int, max_bytes: int) -> bool:
-    """Append to `offsets` the end offset of each further consecutive entry in `raw`, which starts at entry `first`.
+    """Extend `offsets` over the next records in `raw`, for as long as they are consecutive entries of the ledger.
+    `first` is the id of the first entry in `raw`.
 
     Returns whether the data ran out, so that more consecutive entries may follow in the log.
     """
@@ -151,7 +152,7 @@ class LogRecord(NamedTuple):
     ledger_id: int
     entry_id: int
     size: int
-    """Bytes of the entry, without the size word."""
+    """The entry's size in bytes, without the record's 4-byte length prefix."""
 
 
 class LogScan:
@@ -206,8 +207,8 @@ class LogScan:
             yield from map(LogRecord, part.locations, part.ledger_ids, part.entry_ids, part.sizes)
 
     def parts(self, offset: int = fmt.HEADER_SIZE) -> Iterator[RecordColumns]:
-        """Yield the entry log's records from `offset` on, in batches. Only the latest batch may be passed to
-        `load_entries`."""
+        """Yield the entry log's records from `offset` on, in batches. A batch has ids, locations and sizes; to get the
+        entries' bytes, call `load_entries` before taking the next batch."""
         length = self.header.extent.length if self.header.extent else 0
         self._reached, self._skipped, self._in_extent = offset, offset != fmt.HEADER_SIZE, 0
         while offset < self.end:
@@ -217,7 +218,7 @@ class LogScan:
                 limit = min(PART_BYTES, length - offset) if inside else PART_BYTES
                 offset = at + part.parse(self._buffer, offset - at, fmt.location_of(self.log_id, at), limit)
             if not part:
-                after = self._unusual(offset, part)
+                after = self._parse_slow_path(offset, part)
                 if after is None:
                     return
                 offset = after
@@ -226,10 +227,11 @@ class LogScan:
             if part:
                 yield part
 
-    def _unusual(self, offset: int, part: RecordColumns) -> int | None:
-        """Step over what `RecordColumns.parse` cannot handle: padding, a ledgers map, or a partly buffered record.
+    def _parse_slow_path(self, offset: int, part: RecordColumns) -> int | None:
+        """Parse one item that `RecordColumns.parse` could not. Padding and ledgers maps are skipped, and a record that
+        extends beyond the read buffer is added to `part`.
 
-        A record is added to `part`. Returns the offset at which to resume, or None to end the scan.
+        Returns the offset at which to resume, or None to end the scan.
         """
         head = self._peek(offset, _HEAD)
         if len(head) < _HEAD:
@@ -247,8 +249,8 @@ class LogScan:
         return after
 
     def load_entries(self, part: RecordColumns) -> None:
-        """Load the entry bytes of the records in `part` into `part.entries`. The records must come from the batch that
-        this scan yielded last."""
+        """Fill `part.entries` with the bytes of its entries. `part` must be all or some of the batch that `parts`
+        yielded last, because the bytes come from the read buffer."""
         if len(part) == 1:
             part.entries.append(self._peek(fmt.offset_of(part.locations[0]), part.sizes[0]))
         else:
@@ -269,7 +271,7 @@ class LogScan:
     def _after_padding(self, offset: int) -> int:
         """Return the next offset where a record could start: after the padding at `offset`, or else `offset + 1`.
 
-        The last three zeros are not skipped, because they may be the start of a size word.
+        In a run of zeros, the last three are not skipped, because they may begin the next record's length prefix.
         """
         rest = self._peek(offset, min(SCAN_READ, self.end - offset))
         for filler, kept in ((b"\xf0", 0), (b"\0", 3)):

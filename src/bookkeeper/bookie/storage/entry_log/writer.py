@@ -1,9 +1,9 @@
 """Appends to a set of entry logs that share an index. Used only on the thread that writes that set.
 
-Entries are buffered into large writes, and the index may point at them only after `sync` (BI-11). A log that reaches
-`logSizeLimit` gets its ledgers map, and is later *sealed* by a header update. Each process starts a new log. Ids are
-never reused (BI-15): an id is recorded in `lastId` before its file is created, and startup continues after the highest
-id in `lastId` and the file names.
+Entries are buffered into large writes, and the index may point at them only after `sync` (spec safety BI-11). A log
+that reaches `logSizeLimit` gets its ledgers map, and is later *sealed* by a header update. Each process starts a new
+log. Ids are never reused (BI-15): an id is recorded in `lastId` before its file is created, and startup continues after
+the highest id in `lastId` and the file names.
 
 A crash or a failed flush can leave records that were never indexed, and that may be torn or outdated. The *settled*
 part of a log has no such records. A flush calls `settle` once its index entries are durable, and only then are full
@@ -37,7 +37,7 @@ WRITE_BYTES = 1 << 20
 """Records are buffered into writes of about this many bytes."""
 
 SYNC_BYTES = 16 << 20
-"""The most bytes written between syncs. It keeps each sync short, because a journal on the same disk must wait."""
+"""The most bytes written to an entry log between syncs. A long sync would stall a journal on the same disk."""
 
 REMEMBERED_LOGS = 256
 """The most closed logs whose per-ledger sizes are kept for garbage collection. Older ones are read from disk."""
@@ -62,11 +62,11 @@ class _Full(NamedTuple):
 
 
 class EntryLogWriter:
-    """Appends to the entry logs of one directory."""
+    """Appends to the entry logs of one storage partition."""
 
     def __init__(self, files: Files, directory: str, size_limit: int, others: Sequence[str] = ()) -> None:
-        """Create a writer for `directory` and the `others`, which all share one sequence of log ids. Each new log goes
-        to the directory with the most free space."""
+        """Create a writer for the entry logs in `directory` and in the directories `others`. All share one sequence of
+        log ids, and each new log goes to the directory with the most free space."""
         self.logs = LogDirectories(files, (directory, *others))
         self.past_cache_from: int | None = None
         """The average record size in bytes from which writes bypass the page cache; None if they never bypass it."""
@@ -111,7 +111,8 @@ class EntryLogWriter:
         self._last_id = max(self._last_id, last_id)
 
     def settled(self, log_id: int) -> int | None:
-        """The offset before which all of a log's records are durably indexed; None if this process did not write it.
+        """The offset up to which a log's records are durably indexed, so that read-ahead need not check them against
+        the index. None for a log that this process did not write.
 
         May be called from any thread.
         """
@@ -178,7 +179,7 @@ class EntryLogWriter:
             self._extent = extent
 
     def settle(self) -> None:
-        """Called once all appended entries are durably indexed. Seals the full logs (marks them complete on disk)."""
+        """Seal the full logs (mark them complete on disk). All appended entries must already be durably indexed."""
         assert not self._pieces
         while self._full:
             full = self._full[0]
@@ -191,8 +192,8 @@ class EntryLogWriter:
             self._settled[self._log_id] = self._position
 
     def roll(self) -> None:
-        """Append the ledgers map to the current entry log and sync the log, so that it can later be marked complete
-        (sealed). Later entries go to a new log."""
+        """Finish the current entry log by appending its ledgers map and syncing, so that later entries go to a new log.
+        `settle` seals the finished log once its records are indexed."""
         if self._file is None:
             return
         self._write()
@@ -204,7 +205,7 @@ class EntryLogWriter:
         self._forget_current()
 
     def end_log(self) -> None:
-        """Close the current entry log without marking it complete, because its newest records may be unindexed."""
+        """Close the current entry log without sealing it, after a failure that may have left records unindexed."""
         self._leave_unsealed()
         if self._file is not None:
             self._file.close()
@@ -225,7 +226,7 @@ class EntryLogWriter:
         self._settled.pop(log_id, None)
 
     def take_sealed(self) -> dict[int, dict[int, int]]:
-        """Return {log id: {ledger id: bytes}} for up to `REMEMBERED_LOGS` logs that were closed since the last call.
+        """Return {log id: {ledger id: bytes}} for the logs closed since the last call (the newest `REMEMBERED_LOGS`).
 
         The sizes are counted while appending, so they stay correct if a file is damaged later.
         """
@@ -303,7 +304,7 @@ class EntryLogWriter:
         self._records = 0
 
     def _sync_file(self, file: File | None = None) -> None:
-        """Sync a log. A failure is fatal, because a retry could succeed although data was lost (BI-17)."""
+        """Sync `file` or the current log. Failure is fatal, as a retry could hide lost data (spec safety BI-17)."""
         file = self._file if file is None else file
         assert file is not None
         try:

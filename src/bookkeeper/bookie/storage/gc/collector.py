@@ -2,7 +2,7 @@
 
 One collector serves all partitions. A pass runs every `gcWaitTime`:
 
-1. Delete the ledgers that certainly no longer exist in the metadata store (`ledgers`).
+1. Delete the ledgers that certainly no longer exist in the metadata store (`gc.ledgers`).
 2. Delete the logs without a live ledger. Each closed log's bytes per ledger are cached, up to
    `gcEntryLogMetadataCacheMaxLedgers`.
 3. Compact the logs whose live share is below the minor or major threshold: copy their live entries to the current log,
@@ -55,27 +55,28 @@ from .stepwise import empty_log
 log = logging.getLogger(__name__)
 
 BUCKETS = 10
-"""Entry logs are ranked for compaction by their fraction of live bytes, in this many steps, lowest first."""
+"""Compaction sorts entry logs into this many buckets by their fraction of live bytes, and starts with the lowest."""
 
 BURST_SECONDS = 0.02
-"""Limits a batch of compacted entries to about what the rate limit allows in this many seconds."""
+"""Each compaction batch holds at most about this many seconds' worth of the compaction rate limit."""
 
 URGENT_SECONDS = 5.0
 URGENT_PAUSE_FACTOR = 10
-"""When disk space is low and a garbage collection frees nothing, the next waits this multiple of its duration (at most
-`gcWaitTime`), to limit the load on the metadata store."""
+"""When disk space is low, a pass that frees nothing is followed by a pause this many times as long as the pass (at most
+`gcWaitTime`). This limits the load on the metadata store."""
 
 UPGRADE_RETRY_SECONDS = 600.0
 
-WALK_BYTES = 64
-"""The cost of reading one index entry, in entry log bytes scanned. Picks the cheaper way to prove a log unused."""
+INDEX_ENTRY_COST_BYTES = 64
+"""Reading one index entry costs about as much as scanning this many bytes of an entry log. The collector uses this
+ratio to decide whether to scan the index or the logs when it checks that logs are unused."""
 
 READ_ONLY_THRESHOLD = 0.98
 """While the bookie is read-only for lack of space, it compacts logs whose fraction of live bytes is below this."""
 
 CLOSE_THRESHOLD, CLOSE_BYTES = 0.5, 1 << 20
-"""A writable bookie closes its current entry log, so that it can be compacted, once the log's fraction of live bytes is
-below `CLOSE_THRESHOLD` and it has `CLOSE_BYTES` of garbage."""
+"""A writable bookie closes its current entry log early, so that it can be compacted, once the log has at least
+`CLOSE_BYTES` of garbage and its fraction of live bytes is below `CLOSE_THRESHOLD`."""
 
 
 @dataclass(slots=True)
@@ -85,33 +86,31 @@ class _LogUsage:
     total: int
     """The total bytes of the log's records when the collector first examined the log."""
     ledgers: dict[int, int] | None
-    """Maps each ledger that existed at the last garbage collection to its bytes in this entry log; None if the log must
-    be read again."""
+    """The bytes in this log of each ledger that existed at the last pass; None if evicted from memory or outdated."""
     proven: bool
-    """Whether it is certain that only the ledgers in `ledgers` have indexed entries in the log."""
+    """Whether the `ledgers` field is certain to list every ledger with live entries in this entry log."""
     scanned: bool = False
     """Whether the entry log's list of ledgers came from a full scan of the log, and so would be expensive to
     rebuild."""
     checked_at: int = -1
-    """The value of the storage's ledger deletion counter when deleted ledgers were last subtracted from this entry
-    log's usage. If it differs now, the usage is stale."""
+    """The value of `Partition.deletions` when `live` was computed. If it has changed, `live` must be recomputed."""
     live: int = 0
-    """The log's bytes that belong to existing ledgers, minus those that the index no longer points at."""
+    """The bytes still in use in this entry log: the records of existing ledgers, except superseded copies."""
     superseded: dict[int, int] = field(default_factory=dict)
     """For each ledger, the bytes of its records in this entry log that the index no longer points at."""
     scanned_after: int = -1
-    """The number of write cache flushes completed when this entry log was last scanned for records that the index no
-    longer points at."""
+    """The number of flushes completed when this log was last scanned for superseded records. Only an entry overwritten
+    in a later flush calls for another scan."""
     orphans_counted: bool = False
-    """Whether the log's count of unindexed bytes (`superseded`) includes the records that a crash or a failed flush
-    left out of the index."""
+    """Whether this log has been checked for orphans: records that a crash or a failed flush left out of the index.
+    Their bytes are included in `superseded`."""
 
     def count_live(self, sizes: dict[int, int]) -> None:
         self.live = sum(sizes.values()) - sum(size for i, size in self.superseded.items() if i in sizes)
 
     def live_share(self, log_size_limit: int | None) -> float:
-        """The fraction of an entry log's bytes that are live. If `log_size_limit` is given
-        (`useTargetEntryLogSizeForGc`), a smaller log that contains garbage counts as having that size."""
+        """The fraction of an entry log's bytes that are live. With `log_size_limit` (`useTargetEntryLogSizeForGc`), a
+        log that has garbage is measured against that limit if the limit exceeds its real size."""
         if self.total == 0:
             return 0.0
         if log_size_limit is not None and self.live < self.total:
@@ -120,7 +119,8 @@ class _LogUsage:
 
 
 async def _only_dropped(directory: Partition, ledger_ids: Iterable[int]) -> bool:
-    """Whether every ledger in `ledger_ids` has had all its entries deleted, and remains indexed only to stay fenced."""
+    """Whether this bookie has dropped all entries of these ledgers, as it does for over-replicated ledgers. Such a
+    ledger stays in the index only so that it stays fenced."""
     for number, ledger_id in enumerate(ledger_ids, 1):
         ledger = directory.index.ledgers.get(ledger_id)
         if ledger is None or ledger.data.rewritten != ALL_ENTRIES:
@@ -131,7 +131,7 @@ async def _only_dropped(directory: Partition, ledger_ids: Iterable[int]) -> bool
 
 
 def _compaction_rate(configuration: ServerConfiguration) -> tuple[float, bool]:
-    """The compaction rate limit in bytes or entries per second, and whether that limit is the default."""
+    """The compaction limit per second (bytes if `isThrottleByBytes`, else entries), and whether it is the default."""
     if configuration.isThrottleByBytes:
         return configuration.compactionRateByBytes, False
     if configuration.compactionRateByEntries is not None:
@@ -149,7 +149,7 @@ class GarbageCollector:
         directories: Sequence[Partition],
         ledgers: LedgerCollector | None,
     ) -> None:
-        """Collect garbage in `directories`. `ledgers` deletes obsolete ledgers; it is None without a metadata store."""
+        """Create a collector for the partitions `directories`. `ledgers` is None if there is no metadata store."""
         self._runtime = runtime
         self._configuration = configuration
         self._directories = directories
@@ -165,7 +165,7 @@ class GarbageCollector:
         self._index_garbage: dict[str, None] = {}  # directories with deletions since their last urgent index compaction
         self.passes = OpStats()
         self.deleted_bytes = 0
-        """The record bytes in logs that were deleted because they had no live ledger."""
+        """The total bytes reclaimed since startup by deleting entry logs that had no live ledger."""
         self.compacted_bytes = 0
         """The garbage bytes that compaction has reclaimed."""
         now = runtime.now()
@@ -209,7 +209,7 @@ class GarbageCollector:
 
     @property
     def outside_hours(self) -> bool:
-        """Whether compaction must wait for `compactionHours`. A forced pass or low disk space overrides the hours."""
+        """Whether compaction must wait for `compactionHours`. Always False after `force` or when disk space is low."""
         scheduled = self._pressure is Pressure.NONE and self._forced is None
         return scheduled and not self._hours.include(self._runtime.wall_ms())
 
@@ -261,8 +261,8 @@ class GarbageCollector:
             urgent_pause = max(URGENT_SECONDS, URGENT_PAUSE_FACTOR * wasted)
 
     async def _upgrade_indexes(self) -> None:
-        """Rewrite RocksDB tables that Java or an earlier release wrote, to speed up index lookups. Tables are rewritten
-        one at a time, so that garbage collection can run in between."""
+        """Rewrite RocksDB tables from Java or an earlier release in a format that is faster to search. Tables are
+        rewritten one at a time, so that garbage collection can run in between."""
         for directory in self._directories:
             more = True
             while more:
@@ -293,7 +293,7 @@ class GarbageCollector:
                 self._forced = None
 
     async def _reclaim(self) -> None:
-        """Delete obsolete ledgers, and then the logs without a live ledger."""
+        """Delete the ledgers that this bookie no longer needs, and then the entry logs that hold no live ledger."""
         self._reclaimed = self._runtime.now()
         if self.ledgers is not None:
             await self.ledgers.collect()
@@ -323,7 +323,7 @@ class GarbageCollector:
             await directory.close_log()
 
     async def _drop_locations(self, number: int, directory: Partition) -> None:
-        """Remove deleted ledgers from the index, so that their entry logs can be deleted."""
+        """Flush a partition's pending ledger deletions to its index, so that the ledgers' entry logs can be deleted."""
         try:
             await directory.flush()
         except OSError as error:
@@ -370,7 +370,7 @@ class GarbageCollector:
             use = uses.get(log_id)
             held -= len(use.ledgers or ()) if use else 0
             if log_id not in kept and (use is None or use.checked_at != directory.deletions):
-                use = await self._update_use(number, directory, log_id)
+                use = await self._update_usage(number, directory, log_id)
             if use is None:
                 continue
             if use.ledgers and await _only_dropped(directory, use.ledgers):
@@ -384,8 +384,8 @@ class GarbageCollector:
             held += len(use.ledgers or ())
         await self._delete_unproven(number, directory, unproven)
 
-    async def _update_use(self, number: int, directory: Partition, log_id: int) -> _LogUsage | None:
-        """Recount an entry log's live bytes without deleted ledgers, and return its usage; None if unreadable."""
+    async def _update_usage(self, number: int, directory: Partition, log_id: int) -> _LogUsage | None:
+        """Subtract deleted ledgers from an entry log's usage, and return that usage; None if the log is unreadable."""
         uses = self._uses[number]
         use = uses.get(log_id)
         if use is None or use.ledgers is None:
@@ -407,9 +407,9 @@ class GarbageCollector:
         return use
 
     async def _delete_unproven(self, number: int, directory: Partition, log_ids: list[int]) -> None:
-        """Delete each seemingly unused log in `log_ids`, if a scan of the log or the index confirms it is unused."""
-        uses, others = self._uses[number], self._without_proof(number)
-        walk = WALK_BYTES * (directory.locations.estimate_count() or 0)
+        """Delete entry logs whose count of live bytes is zero, after verifying that each is really unused."""
+        uses, others = self._uses[number], self._unverified_logs(number)
+        walk = INDEX_ENTRY_COST_BYTES * (directory.locations.estimate_count() or 0)
         if any(log_id in others for log_id in log_ids) and walk < sum(uses[log_id].total for log_id in others):
             try:
                 await self._pointers[number].survey(others, give_up=lambda: self._pressure >= Pressure.URGENT)
@@ -418,20 +418,20 @@ class GarbageCollector:
             for log_id in others:
                 if (use := uses.get(log_id)) is not None and not use.scanned:
                     use.ledgers = None
-                    await self._update_use(number, directory, log_id)
+                    await self._update_usage(number, directory, log_id)
         for log_id in log_ids:
             if (use := uses.get(log_id)) is not None and use.proven and use.ledgers == {}:
                 await self._delete(number, directory, log_id, None)
             elif use is not None:
                 await self._prove_and_delete(number, directory, log_id)
 
-    def _without_proof(self, number: int) -> dict[int, None]:
-        """The ids of entry logs whose known list of ledgers may be incomplete, and that no index scan has checked."""
+    def _unverified_logs(self, number: int) -> dict[int, None]:
+        """The ids of the entry logs whose list of ledgers is unverified and has not been checked against the index."""
         walked = self._pointers[number]
         return {log_id: None for log_id, use in self._uses[number].items() if not use.proven and log_id not in walked}
 
     async def _count_pointers(self, number: int, log_id: int) -> int:
-        return await self._pointers[number].count(log_id, self._without_proof(number))
+        return await self._pointers[number].count(log_id, self._unverified_logs(number))
 
     async def _compact_logs(self, forced: tuple[bool, bool]) -> None:
         now = self._runtime.now()
@@ -458,7 +458,7 @@ class GarbageCollector:
             self.minor.last = kind.last
 
     async def _compact_urgently(self) -> None:
-        """Compact without waiting for the interval, unless an operator has disabled or suspended compaction."""
+        """Compact now because disk space is low, unless an operator has disabled or suspended compaction."""
         kind = next((kind for kind in (self.major, self.minor) if kind.enabled and not kind.held), None)
         if kind is not None:
             kind.running = True
@@ -477,7 +477,8 @@ class GarbageCollector:
     async def _compact_kind(self, kind: LogCompaction, now: float, *, last_resort: bool = False) -> None:
         """Compact the logs whose live fraction is below the threshold of `kind` (minor or major).
 
-        With `last_resort`, use `READ_ONLY_THRESHOLD` instead, and stop once the bookie is no longer read-only.
+        `last_resort` is for a bookie that is read-only for lack of space: use the higher `READ_ONLY_THRESHOLD` instead,
+        and stop once the bookie is writable again.
         """
         threshold = READ_ONLY_THRESHOLD if last_resort else kind.threshold
         end = now + kind.max_seconds if kind.max_seconds > 0 else None
@@ -504,8 +505,8 @@ class GarbageCollector:
                     worked = True
 
     async def _find_orphans(self, directory: Partition, log_id: int, use: _LogUsage) -> None:
-        """Count as garbage an entry log's records that never reached the index. Only a log whose ledger map was never
-        written has any."""
+        """Find the records of an entry log that a crash or a failed flush left out of the index, and count them as
+        garbage. Sealed logs are skipped, because all their records were indexed."""
         use.orphans_counted = True
         try:
             if not await self._worker.submit(directory.is_sealed, log_id):
@@ -517,8 +518,8 @@ class GarbageCollector:
             log.warning("cannot scan %s for unused entries: %s", directory.log_path(log_id), error)
 
     async def _find_superseded(self, directory: Partition, log_id: int, use: _LogUsage, threshold: float) -> bool:
-        """Scan a log for old copies of rewritten entries, if they could bring its fraction of live bytes below
-        `threshold`. Returns whether the log was scanned."""
+        """Scan a log for old copies of overwritten entries, and count them as garbage. Returns whether it scanned: it
+        does so only if such copies could bring the log's fraction of live bytes below `threshold`."""
         try:
             sizes = use.ledgers or await self._worker.submit(directory.log_sizes, log_id)
             spans, live, certainly_live, changed = {}, {}, 0, False
@@ -581,15 +582,15 @@ class GarbageCollector:
                 uses.pop(log_id, None)  # what is left is measured again
 
     def _batch_limits(self) -> tuple[float, float]:
-        """The most (entries, bytes) that compaction copies in one batch. A low compaction rate makes batches small,
-        because writing a batch delays journal syncs."""
+        """The maximum size of a compaction batch, as (entries, bytes). Writing a batch delays journal syncs, so batches
+        shrink when the operator sets a low compaction rate."""
         burst = self._rate.rate * BURST_SECONDS if self._rate.rate > 0 else math.inf
         if self._by_bytes:
             return BATCH_ENTRIES, min(BATCH_BYTES, burst)
         return min(BATCH_ENTRIES, burst), BATCH_BYTES
 
     async def _prove_and_delete(self, number: int, directory: Partition, log_id: int) -> None:
-        """Delete a log if it can be proved that no index entry points into it."""
+        """Delete an entry log, but only if a scan confirms that the index does not point into it."""
         generation = directory.index_generation
         check = directory.mover(log_id)
         try:
@@ -607,8 +608,8 @@ class GarbageCollector:
         await self._delete(number, directory, log_id, generation)
 
     async def _delete(self, number: int, directory: Partition, log_id: int, generation: int | None) -> None:
-        """Delete an unused entry log. If the index may have lost writes since its counter of such losses was
-        `generation` (None: skip this check), keep the log and raise `OSError`."""
+        """Delete an unused entry log, and count the space reclaimed. Keeps the log and raises `OSError` if the index
+        has lost writes since `Partition.index_generation` was `generation`. None skips that check."""
         await directory.remove_log(log_id, generation)
         self._pointers[number].forget(log_id)
         use = self._uses[number].pop(log_id, None)

@@ -1,10 +1,10 @@
 """Decides which local ledgers to delete (spec bookie-storage §9.2 and §9.3, safety BI-14).
 
-A mistake here loses data permanently, so each of the two reasons needs independent confirmations:
+A mistake here loses data permanently, so each of the two reasons to delete a ledger needs independent confirmations:
 
-- *Deleted.* The ledger is missing from a complete listing that began after it was seen here, and two reads report that
-  it does not exist, two session timeouts apart. So neither a listing bug nor a lagging server alone can delete it. Any
-  error or timeout keeps it.
+- *Deleted.* The ledger is missing from a complete listing of the metadata store, begun after this bookie had the
+  ledger. Two reads, two session timeouts apart, also report that it does not exist. So neither a listing bug nor a
+  lagging server alone can delete it. Any error or timeout keeps it.
 - *Over-replicated.* The ledger is closed and no ensemble includes this bookie. That is read again under the ledger's
   replication lock, so no replication to this bookie is in progress. All its bookies must be registered, because an
   unregistered one may be lost, or may be this bookie under an earlier id.
@@ -33,12 +33,12 @@ from .steps import in_steps
 log = logging.getLogger(__name__)
 
 SESSION_TIMEOUTS = 2
-"""The number of metadata session timeouts between the two reads that confirm that a ledger was deleted. A metadata
-server that lags for longer loses its session."""
+"""A ledger's metadata must be found missing twice, this many session timeouts apart, before the ledger is deleted. That
+rules out a stale read, because a metadata server that lags for longer loses its session."""
 
 
 DELETE_AT_ONCE = 200
-"""How many ledgers may be deleted before checking again that the metadata store was not restored from a backup."""
+"""The most ledgers deleted between checks for a metadata store rollback, which would make live ledgers look deleted."""
 
 FREE_AFTER = 50 * DELETE_AT_ONCE
 
@@ -61,8 +61,8 @@ class LedgerCollector:
         has_entries: Callable[[int], Awaitable[bool]] | None = None,
         is_registered: Callable[[BookieId], Awaitable[bool]] | None = None,
     ) -> None:
-        """Create the collector. `local` lists the bookie's ledgers, `delete` removes one, and `allowed` says whether
-        the metadata store can be trusted enough to delete ledgers.
+        """Create the collector. `local` lists the bookie's ledgers, and `delete` removes one. `allowed` returns False
+        while deleting is unsafe because the metadata store was rolled back.
 
         For an over-replicated ledger, `drop_entries` frees its entries but keeps its fence, `has_entries` says whether
         there is anything to free, and `is_registered` says whether another bookie is up.
@@ -117,7 +117,7 @@ class LedgerCollector:
                 self.deleted += 1
 
     async def _select(self, ledger_ids: Sequence[int], test: Callable[[int], Coroutine[Any, Any, bool]]) -> list[int]:
-        """Filter ledgers by `test`, which reads metadata. Tests run concurrently, so the driver can batch reads."""
+        """Return the ledgers that pass `test`. Tests run concurrently, so that their metadata reads can be batched."""
         selected: list[int] = []
         for start in range(0, len(ledger_ids), AT_ONCE):
             part = ledger_ids[start : start + AT_ONCE]

@@ -1,11 +1,11 @@
-"""Finds the index entries that point into entry logs whose own list of ledgers (the ledgers map) is not known to be
-complete (spec bookie-storage §9.1).
+"""Scans the index to find which ledgers still have entries in an entry log. This is needed when the log's own list of
+ledgers (its ledgers map) cannot be trusted (spec bookie-storage §9.1).
 
-Java and earlier releases write such logs, and so can damage. Only a walk of the index can tell what they may hold,
-so one walk serves all such logs. Pointers into a closed log only disappear, so the walk's result stays true:
+Such logs were written by Java or an earlier release, or are damaged. One scan of the index serves all of them. Its
+result stays valid, because no new index entry (pointer) ever refers to a closed log:
 
 - A sealed log whose ledgers map lists every ledger that points into it gets the map's checksum in its header.
-- For any other log, those ledgers are kept in memory, and later counts walk only them.
+- For any other log, the list of ledgers is cached, so that `LogPointers.count` need scan only those ledgers.
 """
 
 from __future__ import annotations
@@ -25,29 +25,28 @@ from ..partition import Partition
 log = logging.getLogger(__name__)
 
 WALK_STEP = 16_384
-"""The number of index entries that one worker job scans.
+"""The number of index entries that one worker job reads when searching the index for references to entry logs.
 
 The scan is split so that no iterator stays open between jobs, and shutdown waits for one job only.
 """
 
 LEDGER_COST = 32
-"""When an index scan is split into jobs of limited size, seeking to a ledger counts as this many entries."""
+"""Seeking to a ledger in the index counts as this many entries towards `WALK_STEP`."""
 
 
 class _Walk:
-    """A resumable scan of some ledgers' index entries, which counts the entries that point into the given logs."""
+    """A resumable scan of the index entries of `ledger_ids`. It counts how many in total point into `log_ids`."""
 
     def __init__(self, index: StorageIndex, ledger_ids: Iterable[int], log_ids: Iterable[int]) -> None:
         self.ledgers = {log_id: array("q") for log_id in log_ids}
-        """For each entry log, the ids of the ledgers found so far to have index entries that point into it."""
+        """Maps each entry log id to the ledgers that the scan has found to have live entries in that log."""
         self.pointers = 0
         self._index = index
         self._left = array("q", ledger_ids)
         self._next_entry = 0
 
     def step(self, give_way: Callable[[], None]) -> bool:
-        """Scan the next `WALK_STEP` index entries, counting those that point into the chosen entry logs. Blocks.
-        Returns False when the scan is complete."""
+        """Advance the scan by about `WALK_STEP` index entries. Blocks. Returns False when the scan is complete."""
         done = rested = 0
         while self._left and done < WALK_STEP:
             ledger_id = self._left[-1]
@@ -68,7 +67,7 @@ class _Walk:
 
 
 class LogPointers:
-    """Counts how many records of an index point into each of the entry logs that it covers.
+    """Counts a partition's index entries that point into a given entry log, to verify that the log is unused.
 
     Its methods raise `IndexDamagedError`, `CorruptStorageError` or `OSError`.
     """
@@ -80,7 +79,7 @@ class LogPointers:
         self._ledgers: dict[int, Sequence[int]] = {}
 
     def __contains__(self, log_id: int) -> bool:
-        """Whether the ids of the ledgers that have index entries pointing into this log are cached in memory."""
+        """Whether `survey` has cached the list of ledgers that have live entries in this log."""
         return log_id in self._ledgers
 
     def forget(self, log_id: int) -> None:
@@ -101,10 +100,11 @@ class LogPointers:
     async def survey(
         self, log_ids: Collection[int], *, keep: int | None = None, give_up: Callable[[], bool] = lambda: False
     ) -> None:
-        """Scan the whole index for the ledgers with entries in these closed logs. Stop early if `give_up` returns True.
+        """Scan the whole index to find which ledgers have live entries in each of these closed entry logs. Stop early
+        if `give_up` returns True.
 
-        If a log's ledgers map lists all those ledgers, the map's checksum is written to the log's header as proof. For
-        any other log, and for log `keep`, the ledgers are remembered in memory.
+        If a log's ledgers map lists all those ledgers, the map is marked as verified in the log's header. For any other
+        log, and always for log `keep`, the list of ledgers is cached to speed up `count`.
         """
         directory = self._directory
         log.info("%s: checking %d entry logs against the index", directory.path, len(log_ids))

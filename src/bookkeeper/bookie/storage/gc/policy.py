@@ -15,11 +15,11 @@ from ....runtime import Runtime, Workers
 
 
 class Pressure(IntEnum):
-    """How short of disk space the storage is. Each level also applies the measures of the lower levels."""
+    """How short of disk space the storage is. Each level adds to the actions taken at the lower levels."""
 
     NONE = 0
     TIGHT = 1
-    """Space is low, so compaction runs in steps, and each step must free as much space as it writes."""
+    """Space is low, so each entry log is compacted and truncated piece by piece, which needs almost no free space."""
     URGENT = 2
     """A disk is full or almost full, so garbage collection and compaction run without waiting for their intervals."""
     READ_ONLY = 3
@@ -95,11 +95,11 @@ class IndexCompaction:
         """When the last index compaction ended, in ms since 1970; 0 if none has."""
 
     def want(self, paths: Collection[str]) -> None:
-        """Compact the indexes of these directories in the next pass."""
+        """Request that the next call of `run` compact the indexes of these directories."""
         self._wanted |= dict.fromkeys(paths)
 
     async def run(self, worker: Workers, *, periodic: bool = True) -> None:
-        """Compact all storage indexes if `periodic` and a compaction is due, or else only the requested ones."""
+        """Compact the indexes requested with `want`. If `periodic` is set and the interval has passed, compact all."""
         due = periodic and self._interval > 0 and self._runtime.now() >= self.last + self._delay
         wanted = dict.fromkeys(self.running) if due else self._wanted
         self._wanted = {}

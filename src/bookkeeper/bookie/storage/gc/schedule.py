@@ -1,4 +1,5 @@
-"""Saves when periodic work last ran to `current/GC_SCHEDULE` of the first ledger directory (spec bookie-storage §2.5).
+"""Persists the times of the last compactions and of the last search for over-replicated ledgers. The file is
+`current/GC_SCHEDULE` in the first ledger directory (spec bookie-storage §2.5).
 
 Otherwise, a bookie that restarts more often than an interval would never do that work. The file is only advice: if it
 is missing or damaged, the intervals begin again.
@@ -49,8 +50,8 @@ class Schedule:
                 self._work[name].last = self._saved[name] = self._runtime.now() - age
 
     async def save(self, worker: Workers) -> None:
-        """Save when each periodic garbage collection task last ran, if any time has changed. A failure is only logged,
-        because collection must also run on a full disk."""
+        """Write the last-run times to the schedule file, if any has changed. A failure is only logged, because garbage
+        collection must also run on a full disk."""
         times = {name: work.last for name, work in self._work.items()}
         if times == self._saved:
             return

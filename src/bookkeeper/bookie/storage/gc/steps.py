@@ -10,7 +10,7 @@ from typing import TypeVar
 T = TypeVar("T")
 
 STEP = 4096
-"""The number of items to process per event loop iteration, which takes one or two milliseconds for simple work."""
+"""How many items, such as ledger ids, are processed before yielding to the event loop: 1 to 2 ms of simple work."""
 
 
 async def in_steps(items: Iterable[T]) -> AsyncIterator[list[T]]:

@@ -3,8 +3,9 @@
 The log is emptied from its end: a few live entries move to the current log, the index is synced, and the file is
 truncated before them. Every step frees at least as much log space as it took. A crash leaves an ordinary unsealed log.
 
-A truncation needs the same evidence as a deletion (BI-13): a scan of the part finds no live record, and the scan can be
-trusted, because a pass over the whole log was complete, or met every entry that the index locates there.
+Like a deletion, a truncation must never remove a live entry (spec safety BI-13). So the tail is scanned again before it
+is cut off. That scan is trusted only if an earlier scan of the whole log was complete (`LogScan.complete`), or found as
+many live entries as the index has in that log.
 """
 
 from __future__ import annotations
@@ -31,8 +32,8 @@ async def empty_log(
     move: Callable[[LiveEntries], Awaitable[None]],
     count: CountPointers,
 ) -> bool:
-    """Copy a log's live entries elsewhere, working back from its end and truncating the log after each step. Returns
-    False if the index changed meanwhile, in which case the caller should try again later.
+    """Move a log's live entries to the current entry log, working back from the end and truncating after each step to
+    free space. Returns False if the index changed meanwhile, in which case the caller should try again later.
 
     Raises `CorruptStorageError` if the log is damaged, and `OSError` if not even one step fits.
     """
@@ -68,8 +69,8 @@ async def _verified_cuts(
 
 
 async def _plan(worker: Workers, scan: LogMover, step: int) -> tuple[list[int], int]:
-    """Plan how to compact an entry log by truncating it in steps. Returns the offsets to truncate at, and the number of
-    live entries.
+    """Divide an entry log into pieces that can be compacted one at a time. Returns the offsets of the pieces'
+    boundaries, and the number of live entries.
 
     Between two neighbouring offsets lie at most `step` live bytes, or a single entry.
     """

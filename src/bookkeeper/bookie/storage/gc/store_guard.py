@@ -1,9 +1,13 @@
-"""Detects a rollback of the metadata store, and protects this bookie's data from it (spec safety MF-9).
+"""Detects that the metadata store was restored from a backup (rolled back), so that garbage collection does not mistake
+newer ledgers for deleted ones (spec safety MF-9).
 
-Whenever its set of ledgers or the id counter has changed, the bookie raises a sequence number, first in the store and
-then on disk. A store with a smaller number or a smaller id counter was restored. Ledgers newer than the last check are
-covered by a second rule, applied at start-up and after a reconnect: a local ledger just ahead of the counter reveals a
-restore if it has no metadata and its id is not known to have been chosen by an application.
+The bookie checks the store periodically. If the bookie's ledgers or the store's ledger id counter have changed, it
+writes a higher sequence number to the store, and then saves that number and the counter on disk. If the store later
+shows a lower value of either, it was restored.
+
+That misses a backup taken since the latest check. So at start-up and after a reconnect, the bookie also looks for a
+local ledger that has no metadata and an id up to `NEAR_IDS` above the counter. Such a ledger reveals a restore, unless
+an application is known to have chosen its id.
 
 The response is ordered so that a crash repeats it: suspend garbage collection for the whole cluster, move the id
 counter past every local ledger, and only then raise the sequence number. While suspended, the bookie fences its ledgers
@@ -35,17 +39,17 @@ RETRY_SECONDS = 1.0
 START_ATTEMPTS = 3
 
 NEAR_IDS = 10_000
-"""A ledger stored here whose id is at most about this far above the metadata store's id counter suggests that the store
-was restored from an older backup."""
+"""How far above the metadata store's ledger id counter to look for local ledgers. The store has not issued those ids,
+so finding such a ledger suggests that the store was restored from a backup."""
 
 REPORTED_IDS = 20
-"""The most ledger ids in each of two lists that a bookie reports after the metadata store was rolled back: ledgers
-without metadata, and ledgers whose metadata omits this bookie. All the ids are logged."""
+"""The most example ledger ids per list in the report that a bookie writes to the metadata store after a rollback. The
+lists are of ledgers without metadata, and of ledgers whose ensembles omit this bookie. All the ids are logged."""
 
 
 MAX_DIVERGED = 20_000
-"""After the metadata store is restored from a backup, a bookie reports at most this many of its open ledgers whose
-metadata omits it. Keeps the report well below ZooKeeper's size limit."""
+"""The most diverged ledgers (open, stored here, but not listing this bookie in any ensemble) that a bookie records in
+the metadata store after a rollback. Keeps the record well below ZooKeeper's size limit."""
 
 
 class _Status(Enum):
@@ -73,7 +77,7 @@ class StoreGuard:
         fence: Callable[[int], None],
         has_entries: Callable[[int], Awaitable[bool]] | None = None,
     ) -> None:
-        """Create a detector of metadata store rollbacks. It saves the store's last confirmed state in `directories`.
+        """Create the guard. It saves the sequence number and ledger id counter that it last saw in `directories`.
 
         `local` returns the ids of this bookie's ledgers, and `fence` fences the ledger with a given id.
         """
@@ -109,7 +113,7 @@ class StoreGuard:
         write_mark(self._runtime.files, self._directories, self._saved)
 
     async def run(self) -> None:
-        """Check the metadata store for a rollback periodically and after every reconnect, until cancelled."""
+        """Until cancelled, check periodically and after every reconnect whether the store was restored."""
         thread = self._runtime.workers("store-guard")
         subscriptions = (
             self._driver.add_session_listener(self._on_session),
@@ -138,7 +142,8 @@ class StoreGuard:
             await thread.close()
 
     async def allows_deletion(self) -> bool:
-        """Whether metadata read before this call can be trusted for deleting ledgers.
+        """Whether it is safe to delete ledgers. Call this after reading their metadata, so that a restore of the
+        metadata store before those reads is noticed.
 
         Checks for a rollback, and returns False while garbage collection is suspended. Raises `MetadataError`.
         """
@@ -149,8 +154,8 @@ class StoreGuard:
         self._wake.set()
 
     async def _check(self) -> Hold | None:
-        """Check whether the metadata store was rolled back. Returns the record in that store that suspends garbage
-        collection after a rollback, or None if there is none."""
+        """Check whether the metadata store was rolled back, and if so suspend garbage collection for the whole cluster.
+        Returns the suspension in force, whichever bookie began it, or None."""
         records, restores = self._records, self._driver.restores
         assert records is not None
         async with self._lock:
@@ -188,8 +193,8 @@ class StoreGuard:
         return None
 
     async def _survey(self, hold: Hold, local: Sequence[int]) -> Witness:
-        """After the metadata store was restored from a backup, report the ledgers that garbage collection would delete,
-        and fence any without metadata."""
+        """After a metadata store rollback, find the ledgers that garbage collection would delete, and return a report
+        of them. Those without metadata are fenced, so that nothing more can be added to them."""
         log.error(
             "garbage collection is suspended because the metadata store was restored (%s); run `bookkeeper doctor`",
             hold.reason,
