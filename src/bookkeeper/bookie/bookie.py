@@ -5,8 +5,8 @@
 Startup first runs the checks that can reject it: settings, directories, identity, cookies and mounts. The port is bound
 before journal replay, so that a second process fails early; connections are dropped until the bookie is ready. After
 replay the bookie checkpoints, writes the DIRTY marker, starts serving, and only then registers, so that no client is
-sent to a bookie that would reject it (G20). If entries may have been lost, the affected ledgers are put in limbo before
-serving and refilled in the background (`repair`).
+sent to a bookie that would reject it (spec item G20). If entries may have been lost, the affected ledgers are put in
+limbo before serving and refilled in the background (`repair`).
 
 A failure of the storage or a disk, or the loss of the bookie id to another process, stops the bookie. After a disk
 error it may be `restartable`: its successor replaces the failed directories (`node.substitutes`). A failed journal only
@@ -80,7 +80,7 @@ HEALTH_SECONDS = 1.0
 
 
 def _client_tls(config: ServerConfiguration) -> TlsContext | None:
-    """The TLS context of the bookie's internal client, if its key store differs from the server's."""
+    """The TLS context for the bookie's outgoing connections; None unless they use their own, valid key store."""
     settings = config.system_client_settings()
     if settings.clientKeyStore in (None, "", config.tlsKeyStore):
         return None
@@ -230,12 +230,12 @@ class Bookie:
 
     @property
     def restartable(self) -> bool:
-        """Whether a disk error has stopped the bookie, and a new `Bookie` in this process may run without that disk."""
+        """Whether a disk error stopped the bookie, and it may be restarted in this process on the remaining disks."""
         return self._restartable and self._life.phase is Phase.ENDED and not self.hangs
 
     @property
     def directories(self) -> Directories:
-        """The directories in use. After startup, the list has replacements in place of any failed directories."""
+        """The bookie's directories. After startup, a directory on a healthy disk stands in for each failed one."""
         return self._directories
 
     def exit_code_of(self, error: BaseException) -> ExitCode:
@@ -332,7 +332,7 @@ class Bookie:
         log.info("non-default settings: %s", ", ".join(f"{k}={v}" for k, v in changed.items()) or "none")
 
     async def _listen(self, parts: Parts) -> None:
-        """Bind the port. The service refuses connections until it has started."""
+        """Bind the client port early, so that a second process fails fast. Connections are dropped until `_serve`."""
         config = self._config
 
         def positive(value: int) -> int | None:
@@ -380,7 +380,8 @@ class Bookie:
         parts.state.on_disks(verdict)
 
     async def _check_files(self, parts: Parts) -> None:
-        """Detect lost or outdated files and record the loss. Must precede opening the storage, which recreates them."""
+        """Detect lost or rolled-back data files, and record the loss in the DIRTY marker. Call this before opening the
+        storage, which recreates missing files."""
         runtime, directories = self._runtime, self._directories
         emptied = self._emptied = emptied_directories(runtime.files, self._config, directories)
         if emptied:
@@ -433,19 +434,19 @@ class Bookie:
         parts.storage.start()
 
     def _is_outdated(self, root: str) -> bool:
-        """Whether a directory was rolled back to a snapshot. False for an empty one, which counts as unmounted."""
+        """Whether a directory was rolled back to a snapshot. An empty directory is treated as unmounted instead."""
         return root in self._rolled_back and root not in self._emptied
 
     def _may_lose(self) -> bytes:
-        """The kinds of acknowledged writes (adds, fences) that a crash may lose, as lines for the unclean-shutdown
-        marker file (DIRTY)."""
+        """The text for the DIRTY marker: which acknowledged writes (adds, fences) a crash may lose."""
         config = self._config
         if not config.journalSyncData:
             return dirty.ADDS + dirty.FENCES
         return b"" if config.journalWriteData else dirty.ADDS
 
     async def _protect(self, parts: Parts) -> None:
-        """If data may have been lost, put the affected ledgers in limbo. Then write any missing cookies."""
+        """Put the ledgers that may have lost data in limbo. Only then rewrite missing cookies, which are evidence of
+        the loss."""
         files, ledger_dirs = self._runtime.files, self._directories.ledger
         lost = dirty.may_be_lost(files, ledger_dirs)
         confined = dirty.confined_loss(files, ledger_dirs) if self._stamp is None and parts.storage.name == DB else None
@@ -496,7 +497,7 @@ class Bookie:
             parts.scope.spawn(scrubber.run(), name="scrubber")
 
     def _serve(self, parts: Parts, reclaimer: SpaceReclaimer) -> None:
-        """Write the DIRTY marker, which reveals a later crash, then start the monitors and begin serving requests."""
+        """Start background monitoring and serve requests. First write the DIRTY marker, which a crash leaves behind."""
         parts.state.restore()
         may_lose = self._may_lose() if self._config.dataIntegrityChecking else b""
         dirty.mark(self._runtime.files, self._directories.ledger, may_lose)
@@ -550,7 +551,7 @@ class Bookie:
             self._fail(ExitCode.BOOKIE_EXCEPTION, error)
 
     def _fail(self, code: ExitCode, error: BaseException) -> None:
-        """Stop the bookie because of a fatal error. If only a journal disk failed, it may become read-only instead."""
+        """Stop the bookie after a fatal error. `diskFailurePolicy` may keep it read-only if only a journal failed."""
         failures = self._disk_failures if self.serving else None
         if failures is not None and failures.absorb(error):
             return
@@ -562,7 +563,8 @@ class Bookie:
         self._end_with(code, orderly=False)
 
     def _end_with(self, code: ExitCode, *, orderly: bool) -> None:
-        """Record the exit code and begin to shut down. If the bookie is starting, startup aborts at its next phase."""
+        """Record the exit code and begin to shut down, cleanly if `orderly`. A startup in progress aborts at its next
+        `Phase`."""
         self._life.ends_with(code)
         if self._life.phase in SERVES:
             self._begin_end(Phase.STOPPING if orderly else Phase.FAILING)

@@ -60,11 +60,12 @@ class Checkpointer:
         self._scope.spawn(self._run(), name="run")
 
     def request(self) -> None:
-        """Request a background checkpoint. All requests made before the checkpoint starts are served by it."""
+        """Request a background checkpoint. Requests made before it starts are coalesced."""
         self._wanted.set()
 
     async def flush(self, *, compact: bool = False) -> None:
-        """Run a checkpoint now. With `compact`, also delete old journal files. A failed flush moves no journal mark."""
+        """Run a checkpoint now; with `compact`, also delete old journal files. If flushing the storage fails, the
+        replay position does not advance."""
         await self._checkpoint(compact)
 
     async def close(self) -> None:

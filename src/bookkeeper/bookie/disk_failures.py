@@ -18,7 +18,7 @@ from .storage.storage import LedgerStorage
 
 MAX_RESTARTS = 3
 RESTART_WINDOW_SECONDS = 3600.0
-"""A bookie exits instead of restarting more than `MAX_RESTARTS` times within this time."""
+"""The window in which a bookie may restart `MAX_RESTARTS` times after disk errors. Beyond that, it exits."""
 
 
 def ledgers_in(storage: LedgerStorage, directories: Directories, roots: Sequence[str]) -> Selection:
@@ -29,7 +29,7 @@ def ledgers_in(storage: LedgerStorage, directories: Directories, roots: Sequence
 
 
 class DiskFailures:
-    """Applies `diskFailurePolicy` to a bookie that is serving."""
+    """Keeps a bookie running on its remaining disks when one fails or hangs, if `diskFailurePolicy` allows."""
 
     def __init__(self, runtime: Runtime, config: ServerConfiguration, parts: Parts, *, substituted: bool) -> None:
         self._runtime = runtime
@@ -43,20 +43,23 @@ class DiskFailures:
         parts = self._parts
         if self._has_other_disks:
             parts.scope.spawn(self._fail_stuck_reads(), name="stuck reads")
-            work = hand_over(parts.driver, parts.storage, parts.identity.bookie_id, self._stranded)
+            work = hand_over(parts.driver, parts.storage, parts.identity.bookie_id, self._ledgers_to_hand_over)
             parts.scope.spawn(work, name="handover")
 
     def allows_restart(self, error: BaseException, restarts: Sequence[float]) -> bool:
-        """Whether the bookie may restart in-process after `error`: only for a disk error, with other data disks and no
-        failed journal. `restarts` has the times of earlier restarts, at most `MAX_RESTARTS` per hour."""
+        """Whether the bookie may restart in-process after `error`, given the times of its earlier `restarts`.
+
+        Only a disk error qualifies, at most `MAX_RESTARTS` times per hour. The bookie must have another ledger or index
+        directory, and no failed journal.
+        """
         recent = sum(self._runtime.now() - time < RESTART_WINDOW_SECONDS for time in restarts)
         usable = self._has_other_disks and not self._parts.state.failed_journals
         return usable and is_disk_error(error) and recent < MAX_RESTARTS
 
     def absorb(self, error: BaseException) -> bool:
-        """Survive `error` by becoming read-only, if the policy allows it and only journal disks have failed.
+        """Switch the bookie to read-only if only journal disks have failed and `diskFailurePolicy` allows it.
 
-        Returns whether the bookie keeps running. This is safe because the storage has all acknowledged entries.
+        Returns whether the bookie keeps running. This is safe because entries enter the storage before the journal.
         """
         config, parts = self._config, self._parts
         if not isinstance(error, DirectoryError) or not error.roots.isdisjoint(self._directories.data):
@@ -70,9 +73,11 @@ class DiskFailures:
             parts.checkpointer.request()  # the write cache now has the only safe copy
         return True
 
-    def _stranded(self) -> Selection | None:
-        """A predicate that selects the ids of the ledgers on a hung disk. With no hung disk, it selects the ledgers in
-        limbo if a disk failure left the bookie read-only and so unable to restore them. Otherwise None."""
+    def _ledgers_to_hand_over(self) -> Selection | None:
+        """Select the ledger ids that autorecovery should re-replicate to other bookies; None if there is no need.
+
+        These are the ledgers on a hung disk, or else those in limbo if a disk failure has left the bookie read-only.
+        """
         directories, parts = self._directories, self._parts
         if hung := [
             root for root in directories.data if parts.stalls.seconds[root] >= self._config.diskFailureTimeoutSec

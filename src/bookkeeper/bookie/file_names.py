@@ -110,7 +110,7 @@ def is_log_stray(name: str) -> bool:
 
 
 def log_ids(name: str) -> list[int]:
-    """Return the entry log ids in a file name. The name of an unfinished compaction's file may contain two ids."""
+    """The entry log ids in a file name. A `.compacted` file has two: the new log's and the source log's."""
     match = _LOG.fullmatch(name) or _UNFINISHED_LOG.fullmatch(name)
     return [int(group, 16) for group in match.groups() if group] if match else []
 

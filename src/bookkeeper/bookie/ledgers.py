@@ -38,20 +38,21 @@ MAX_FENCED_AND_DELETED = 100_000
 
 
 TRIM_LOOK = 64
-"""The most ledger handles that one eviction pass drops. The pass examines this many more than it aims to drop.
+"""The maximum number of ledger handles evicted from the cache in one pass.
 
-This keeps a pass cheap, at the price that the table can exceed its limit for a few loop iterations.
+A pass also examines this many extra handles as candidates. The bound keeps a pass cheap, but the cache can exceed its
+size limit for a few loop iterations.
 """
 
 
 class Polls(Protocol):
-    """The waiting long polls of one ledger. When the last poll finishes, the ledger's handle drops this object."""
+    """The long-poll reads that are waiting on one ledger. `BookieLedger` drops this object when the last one ends."""
 
     waiting: int
 
 
 class BookieLedger:
-    """A ledger's handle: its cached master key, fence state and LAC, and the requests that wait on the ledger."""
+    """The bookie's in-memory handle of a ledger: its master key, fence state, LAC and waiting requests."""
 
     __slots__ = ("fence_waiters", "fenced", "key", "key_journaled", "lac", "lac_known", "ledger_id", "polls", "used")
 
@@ -67,8 +68,7 @@ class BookieLedger:
         self.used = True
         """Whether the ledger was used since the last scan that evicts idle ledgers from memory."""
         self.lac = -1
-        """The highest LAC seen since the bookie created this in-memory ledger state. It covers the entries stored
-        before then only if `lac_known` is true."""
+        """The highest LAC seen so far. Until `lac_known` is true, the storage may hold a higher one."""
         self.lac_known = lac_known
         self.fence_waiters: list[Callable[[], None]] | None = None
         """The callbacks that wait for the fence record to be durable; None unless that record is in flight."""
@@ -76,7 +76,7 @@ class BookieLedger:
         """The long polls that wait for the LAC to advance; None if there are none."""
 
     def accept(self, key: bytes) -> None:
-        """Adopt a verified master key, which has yet to be journaled."""
+        """Cache a verified master key, and mark it as not yet journaled."""
         self.key = key
         self.key_journaled = False
 
@@ -92,7 +92,7 @@ class BookieLedger:
 
     @property
     def pinned(self) -> bool:
-        """Whether requests are waiting on this handle, which prevents its eviction."""
+        """Whether requests are waiting on this ledger, so that its handle must stay in the cache."""
         return self.fence_waiters is not None or self.polls is not None
 
 
@@ -107,7 +107,7 @@ class LedgerTable:
         self._trim_scheduled = False
         self._deleted: dict[int, float] = {}  # ledger id -> when to forget it; least recently used first
         self.on_polls_due: Callable[[BookieLedger, int | None], None] = _no_polls
-        """Called with a ledger and its new LAC to wake the long polls waiting for that LAC, or all if it is None."""
+        """Called as `(ledger, lac)` to wake the long polls that the new LAC satisfies. `lac=None` wakes them all."""
 
     def __len__(self) -> int:
         return len(self._handles)
@@ -123,17 +123,17 @@ class LedgerTable:
         if handle is None:
             self._refuse_deleted(ledger_id)
             is_new = not self._storage.ledger_exists(ledger_id)
-            self._judge(ledger_id, key)
+            self._check_and_store_key(ledger_id, key)
             handle = self._add(ledger_id, lac_known=is_new)
             handle.accept(key)
         else:
             handle.used = True
             if handle.key is None or not hmac.compare_digest(handle.key, key):
-                self._judge(ledger_id, key)
+                self._check_and_store_key(ledger_id, key)
                 handle.accept(key)
         return handle
 
-    def _judge(self, ledger_id: int, key: bytes) -> None:
+    def _check_and_store_key(self, ledger_id: int, key: bytes) -> None:
         """Store the ledger's master key. Raises `UnauthorizedAccessError` if a different, non-zero key is stored."""
         stored = self._storage.master_key(ledger_id)
         if stored is not None and any(stored):
@@ -213,7 +213,8 @@ class LedgerTable:
         return handle.lac
 
     def fence_orphan(self, ledger_id: int) -> None:
-        """Fence a ledger that the metadata store does not list. The fence is durable after the next checkpoint."""
+        """Fence a ledger whose metadata was lost in a rollback of the metadata store, so that no writer can add to it.
+        The fence is durable after the next checkpoint."""
         if self._storage.ledger_exists(ledger_id):
             self._storage.set_fenced(ledger_id)
             self.find(ledger_id).fence()

@@ -14,7 +14,7 @@ from .node.exit_code import ExitCode
 
 
 class Phase(Enum):
-    """A phase of a bookie's lifecycle. The value is the phase's name in the specification."""
+    """A phase of a bookie's lifecycle. The value is its name in spec bookie-server §1.11."""
 
     NEW = "new"
     STARTING = "starting"
@@ -34,7 +34,7 @@ class Stage:
     then: tuple[Phase, ...]
     """The phases that may follow."""
     exit_code: ExitCode | None
-    """The process's exit code if this phase fails; None if the exit code was decided before this phase."""
+    """The process's exit code after an error in this phase; None in phases where the exit code is already set."""
 
 
 LIFE: Mapping[Phase, Stage] = {
@@ -61,11 +61,12 @@ LIFE: Mapping[Phase, Stage] = {
     Phase.FAILING: Stage("drops connections, closes everything without a checkpoint", (Phase.ENDED,), None),
     Phase.ENDED: Stage("everything is closed or abandoned", (), None),
 }
-"""The description, successors and exit code of each phase of a bookie's lifecycle. An invalid setting exits with
-INVALID_CONF in any phase."""
+"""The bookie's lifecycle state machine: each phase's meaning, allowed transitions and exit code on failure. An invalid
+setting exits with INVALID_CONF in any phase."""
 
 SERVES = frozenset({Phase.REGISTERING, Phase.SERVING})
-"""The phases in which the bookie serves requests, and in which a failure or `stop` starts the shutdown immediately."""
+"""The phases in which the bookie serves requests. In these phases a shutdown begins at once; in earlier ones, startup
+has to abort first."""
 
 ENDS = frozenset({Phase.STOPPING, Phase.FAILING, Phase.ENDED})
 
@@ -81,7 +82,7 @@ class Life:
         """The fatal error that stopped the bookie, if any."""
 
     def enter(self, phase: Phase) -> None:
-        """Move the bookie to a life cycle phase. Raises `FatalBookieError` to abort startup if it has to stop."""
+        """Move to `phase`. Raises `FatalBookieError` to abort startup if the bookie was told to stop or has failed."""
         if phase not in ENDS and self.exit_code is not None:
             why = "it was stopped" if self.failure is None else str(self.failure)
             raise FatalBookieError(f"bookie startup aborted before {phase.value}: {why}") from self.failure
@@ -99,7 +100,7 @@ class Life:
         return code
 
     def ends_with(self, code: ExitCode) -> None:
-        """Record that the bookie must stop with exit code `code`, unless an exit code is already set."""
+        """Record the process's exit code, unless one is already set. The caller starts the shutdown."""
         if self.exit_code is None:
             self.exit_code = code
 

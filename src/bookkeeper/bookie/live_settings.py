@@ -53,13 +53,13 @@ class LiveSettings:
     """The current settings of one process: its startup configuration plus the changes made since."""
 
     def __init__(self, config: ServerConfiguration, inherited: LiveSettings | None = None) -> None:
-        """Track changes to `config` at run time. After an in-process restart, `inherited` has the earlier changes."""
+        """Track run-time changes to `config`. `inherited` carries them over a restart after a disk error."""
         self._initial = config
         self._initial_level: str = inherited._initial_level if inherited else _log_level()
         self._checks: list[Follower] = []
         self._followers: list[Follower] = []
         self.changed: dict[str, str] = dict(inherited.changed) if inherited else {}
-        """The settings that differ from their startup values, as text by key."""
+        """The current value, as text, of each setting that has changed since startup."""
         self.current = self._with(self.changed)
         self.refused = 0
         """The number of requests to change settings that were rejected."""
@@ -115,7 +115,8 @@ class LiveSettings:
 
 
 def _texts(values: Mapping[str, object]) -> dict[str, str]:
-    """Convert values to text. Raises `ConfigurationError` naming each bad key, but no value, which could be secret."""
+    """Check requested setting changes and convert their values to text. Raises `ConfigurationError` naming each
+    rejected setting. The message omits values, which could be secret."""
     known = {*ServerConfiguration.known_keys(), *IGNORED_KEYS}
     problems = [f"{key} can only change with a restart" for key in values if key in known and key not in LIVE_KEYS]
     for key, value in values.items():

@@ -12,11 +12,11 @@ LINES = 10
 WINDOW_SECONDS = 10.0
 
 KINDS = 100
-"""The most distinct format strings that the log rate limiter tracks. Only a safeguard, since they are literals."""
+"""The maximum number of format strings tracked. They are normally literals, so this only guards against a leak."""
 
 
 class LogRate(logging.Filter):
-    """Suppresses repetitions of a message beyond the rate limit."""
+    """A logging filter that passes each format string at most `LINES` times per `WINDOW_SECONDS`."""
 
     def __init__(self) -> None:
         super().__init__()

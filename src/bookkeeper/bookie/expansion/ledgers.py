@@ -1,9 +1,9 @@
-"""Moves DbLedgerStorage's ledgers to directory `ledger id mod number of directories`.
+"""Redistributes DbLedgerStorage's ledgers after ledger directories have been added.
 
-A ledger leaves its source only after the copy is flushed and has been read back. Copying only ever adds to the target,
-so repeating it is harmless even if the source is half deleted. Ledgers also move between the old directories, which may
-be full: each round moves what fits, and then compacts. If two full directories wait for each other, ledgers take a
-detour through the emptiest.
+Each ledger belongs in directory `ledger id mod number of directories`. It is copied there, flushed and read back before
+the original is deleted. Copying only adds data, so repeating it is harmless even if the original is half deleted. A
+destination may be full, so the work alternates between moving the ledgers that fit and compacting. If two full
+directories wait for each other, ledgers take a detour through the emptiest.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ BATCH_LEDGERS = 1000
 """The number of ledgers that storage expansion copies between directories before each flush."""
 
 USABLE_SHARE = 0.9
-"""The share of a disk's free space that ledgers moved from other directories may fill. The rest is for the index."""
+"""The share of a disk's free space that storage expansion may fill with ledgers, leaving room for the index."""
 
 
 class _Move(NamedTuple):
@@ -41,12 +41,11 @@ class _Move(NamedTuple):
     source: Partition
     size: int
     via: Partition | None = None
-    """The directory that holds the ledger temporarily, if its final directory has no space yet."""
+    """A temporary destination, used while the ledger's final directory has no space."""
 
 
 async def check_space(runtime: Runtime, config: ServerConfiguration, before: Directories) -> None:
-    """Raise `ConfigurationError` if a disk cannot hold the ledgers that it will get when the bookie's ledgers are
-    spread over the added directories."""
+    """Raise `ConfigurationError` if a disk would run out of space when the ledgers are redistributed."""
     await DbLedgerStorage(runtime, config).close()  # validates the settings
     storage = DbLedgerStorage(runtime, before.applied_to(config))
     await storage.open()
@@ -76,8 +75,8 @@ async def check_space(runtime: Runtime, config: ServerConfiguration, before: Dir
 async def move_ledgers(
     runtime: Runtime, config: ServerConfiguration, progress: Callable[[str], None], *, skip_damaged: bool
 ) -> int:
-    """Move every ledger that is not in directory `ledger id mod number of directories` there, and return the bytes
-    moved. Raises `BookieError`, `OSError`."""
+    """Move each ledger to directory `ledger id mod number of directories`, and return the bytes moved. Raises
+    `BookieError`, `OSError`."""
     storage = DbLedgerStorage(runtime, config)
     await storage.open()
     collector = GarbageCollector(runtime, ServerConfiguration(), storage.directories, None)
@@ -112,7 +111,7 @@ def _target(storage: LedgerStorage, move: _Move) -> Partition:
 
 
 async def _misplaced(storage: LedgerStorage, count: int) -> list[_Move]:
-    """List (id, current directory, bytes to copy) for each ledger not in directory number id modulo `count`."""
+    """List the moves needed to redistribute the ledgers over `count` directories."""
     sizes: list[Counter[int]] = [Counter() for _ in range(count)]
     for directory, found in zip(storage.directories, sizes, strict=False):
         for log_id in await directory.closed_logs():
@@ -147,8 +146,8 @@ def _split_by_space(
 def _detour(
     runtime: Runtime, storage: LedgerStorage, pending: list[_Move], detoured: set[int]
 ) -> tuple[list[_Move], list[_Move]]:
-    """Plan temporary moves to the emptiest directory, at most one per ledger, when the target directories lack space.
-    Returns (the temporary moves, the moves left to do afterwards)."""
+    """Break a deadlock between full directories by parking ledgers in the emptiest one, each at most once. Returns (the
+    temporary moves, the moves left to do afterwards)."""
     via = max(storage.directories, key=Partition.flushable_bytes)
     wanted = [move._replace(via=via) for move in pending if move.source is not via and move.ledger_id not in detoured]
     fitting, _ = _split_by_space(runtime, storage, wanted)

@@ -1,4 +1,4 @@
-"""Moves entry logs from the fullest disk to the emptiest.
+"""Moves entry logs from the fullest disk to the emptiest, as a step of storage expansion.
 
 The Interleaved and Sorted engines find a log in any directory. Without this step a full disk would stay full, and keep
 the bookie read-only. A log is removed only after its copy is durable and has been compared with it.
@@ -18,7 +18,8 @@ PARTIAL = "moved-log.tmp"
 
 
 async def balance_logs(runtime: Runtime, paths: Sequence[str], progress: Callable[[str], None]) -> int:
-    """Move entry logs to even out disk usage, and return the bytes moved. Raises `OSError`, `CorruptStorageError`."""
+    """Even out disk usage by moving entry logs between the ledger directories `paths`. Returns the bytes moved. Raises
+    `OSError`, `CorruptStorageError`."""
     worker = runtime.workers("move-logs")
     try:
         await worker.submit(_finish_interrupted, runtime.files, paths)

@@ -2,7 +2,7 @@
 
 While data moves, neither the old nor the new list of directories finds all of it. The cookie of the first ledger
 directory is therefore replaced first, by `EXPANDING` followed by the new cookie. No bookie can parse that, not even
-Java's or an earlier release. It becomes a cookie again last, and every step in between can be repeated.
+Java's or an earlier release. The last step removes the prefix, and every step in between can be repeated.
 
 Journals are left alone: the next start replays them into the new layout.
 """
@@ -125,9 +125,9 @@ def _check_directories(
 
 
 def _prepare(files: Files, config: ServerConfiguration, before: Directories, cookie: bytes) -> None:
-    """Write `cookie` to the directories being added. Free the emergency disk space of nearly full old ones.
+    """Write `cookie` to the new directories, and release the reserved space of old ones that are nearly full.
 
-    A rerun can then tell from a missing cookie that a new disk is not mounted.
+    With the cookies in place, a resumed expansion can tell that a new disk without one is not mounted.
     """
     added = [root for root in Directories.of(config).all if root not in before.all]
     for path in filter(files.exists, map(_cookie_path, added)):  # from a run that was interrupted here

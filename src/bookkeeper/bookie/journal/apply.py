@@ -1,7 +1,7 @@
 """Applies replayed journal records to the storage (spec bookie-server §1.5).
 
-Applying is idempotent, so every record is applied. A record is skipped if neither the storage nor an earlier key record
-knows its ledger, which must have been deleted.
+Applying is idempotent, so records that the storage already has do no harm. A record is skipped if its ledger was
+deleted, that is, if neither the storage nor an earlier master key record knows the ledger.
 
 A different master key for a known ledger means that the ledger was deleted and its id reused. Deletions are not
 journaled, so the key record deletes the old ledger and starts the new one. The newest incarnation ends up complete,
@@ -31,8 +31,8 @@ class RecordApplier:
     def __init__(
         self, storage: LedgerStorage, budget: float = math.inf, is_lost: Callable[[int], bool] = lambda _: False
     ) -> None:
-        """Set up a journal replay. Once `budget` bytes of entries are replayed, entries that are already stored are
-        skipped, to save disk space.
+        """Set up a journal replay. Disk space is considered scarce after `budget` bytes of entries: from then on,
+        entries that the storage already has are not rewritten.
 
         `is_lost(ledger_id)` says whether the ledger's disk was lost. Such a ledger is recreated instead of skipped.
         """
@@ -42,7 +42,7 @@ class RecordApplier:
         self._storage = storage
         self.entries = 0
         self.skipped = 0
-        """The number of records that were skipped because their ledger has been deleted."""
+        """The number of journal records that replay skipped because their ledger has been deleted."""
 
     def apply(self, record: JournalRecord) -> Awaitable[None] | None:
         """Apply one record. If the write cache is full, returns an awaitable that completes the work.

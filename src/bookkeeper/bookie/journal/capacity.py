@@ -1,9 +1,9 @@
 """Limits the journal's queue to `journalMaxMemorySizeMb` and `journalQueueSize`.
 
-An empty queue accepts an append of any size. Fences bypass the limits, because each connection bounds its own.
+An empty queue accepts an append of any size. Fences bypass the limits, because each connection caps their number.
 
-Tasks wait for capacity in FIFO order and are woken one at a time (`OneByOne`). The woken task has the capacity to
-itself until it awaits again, so waiters never take it from each other.
+Tasks wait for capacity in FIFO order and are woken one at a time (`OneByOne`). No other waiter can take the free space
+until the woken task awaits again.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from ...errors import FatalBookieError
 from ...runtime.waiting.wait_queue import OneByOne
 
 Refusal = Callable[[], FatalBookieError]
-"""Creates the error for a task that waits for space in a closed or failed journal. Each task gets a new error, because
-a shared one's traceback would grow with every raise."""
+"""A factory for the error that a closed or failed journal raises in waiting tasks. Each task needs its own error,
+because a shared one's traceback would grow with every raise."""
 
 
 class Capacity:
@@ -23,7 +23,7 @@ class Capacity:
     count is at its limit."""
 
     def __init__(self, limit: int, max_records: int) -> None:
-        """Allow `limit` unwritten bytes (unlimited if 0 or less) and `max_records` unwritten records."""
+        """Limit the journal's queue to `limit` bytes (unlimited if 0 or less) and `max_records` records."""
         self.limit = limit
         self._max_records = max_records
         self.bytes = 0
@@ -69,8 +69,7 @@ class Capacity:
             raise self._refusal()
 
     def close(self, error: Refusal) -> None:
-        """Make new waits for room in the journal's queue raise `error()`. Tasks that are already waiting raise it when
-        they next wake."""
+        """Make `wait` raise `error()` from now on. Tasks that are already waiting raise it when they next wake."""
         if self._refusal is None:
             self._refusal = error
 

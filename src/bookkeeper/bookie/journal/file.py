@@ -1,7 +1,7 @@
 """Writes and syncs the current journal file (see `format` for its layout). All calls block.
 
-`write` and `sync` run concurrently on the write and force threads. They share two offsets, each with one writer: `end`
-and `synced`. While both threads are idle, the event loop may call `write` and `begin_sync` for a small batch.
+`write` and `sync` run concurrently on the write and force threads. Only `write` updates the offset `end`, and only a
+sync updates `synced`. While both threads are idle, the event loop may call `write` and `begin_sync` for a small batch.
 
 After a failure every call fails, because a later successful sync would prove nothing about the failed one.
 """
@@ -22,7 +22,7 @@ CACHE_BEHIND = 8 << 20
 """How many of the latest synced bytes stay in the page cache. Older bytes are dropped in steps of this size."""
 
 CHUNK = 4 << 20
-"""The number of bytes read and written back in one step when a journal range is rewritten to make it durable."""
+"""The buffer size, in bytes, for rewriting journal data whose sync may have failed."""
 
 SMALL = 128 << 10
 """The largest journal write, in bytes, that may run on the event loop instead of a worker thread."""

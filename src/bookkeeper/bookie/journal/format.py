@@ -10,7 +10,7 @@ File header; records start at 0 (version 1), 8 (2 to 4) or 512 (5 and 6)
     8       36    seal header (files written here, version 5 and 6), else zeros
     44      468   zeros
 
-Seal header: marks a file whose batches all end in a seal, and names the previous file
+Seal header: marks a file whose batches all end in a checksum trailer (a *seal*), and names the previous file
 
     8       4     "BKSL"
     12      2     seal version, 1
@@ -73,7 +73,7 @@ SEAL_HAS_SYNCED = 1
 
 CURRENT_VERSION = 6
 SEALED_SINCE = 5
-"""The first journal format version with padding records, in which this bookie stores each batch's checksum."""
+"""The first journal format version that has padding records. Unlike Java, this bookie stores checksums in them."""
 
 HEADER_SIZE = 512
 SECTOR = 512
@@ -114,7 +114,7 @@ class JournalRecord(NamedTuple):
 
     ledger_id: int
     entry_id: int
-    """The entry id, or for other records their kind: `LEDGER_KEY`, `FENCE` or `EXPLICIT_LAC`."""
+    """The entry id. Records that are not entries have a negative type code: `LEDGER_KEY`, `FENCE` or `EXPLICIT_LAC`."""
     body: bytes
     """The entry with its header, the master key, or the WRITE_LAC request's body. Empty for a fence."""
     offset: int
@@ -160,11 +160,11 @@ class Header:
     version: int
     first_record: int
     seal: SealHeader | None
-    """This journal file's id and the previous file's id and end offset; None if its batches have no checksums."""
+    """The header extension that links this file to the previous one. Only files with batch checksums have it."""
 
 
 def encode_header(version: int, seal: SealHeader) -> bytes:
-    """Encode a journal file's header. From version 5 on it has `seal`: the previous file's id and end offset."""
+    """Encode a journal file's header. From version 5 on, the header includes `seal`, a link to the previous file."""
     plain = _FILE_HEADER.pack(MAGIC, version)
     if version < SEALED_SINCE:
         return plain
@@ -226,8 +226,7 @@ class Seal:
 
 
 def padding(position: int, alignment: int) -> bytes:
-    """Encode a journal padding record as Java does, without a batch checksum, for a batch that ends at `position`.
-    Empty if already aligned."""
+    """Encode Java's plain padding record, which aligns a batch that ends at `position`. Empty if already aligned."""
     rest = -position % alignment
     if rest == 0:
         return b""
@@ -239,8 +238,8 @@ def padding(position: int, alignment: int) -> bytes:
 def sealed_padding(
     pieces: Sequence[bytes], journal_id: int, start: int, count: int, synced: int, alignment: int
 ) -> bytes:
-    """Encode the padding record that ends a batch and holds its checksum. `pieces` are the batch's bytes, which are
-    written at file offset `start`."""
+    """Encode the padding record that ends a batch and carries the batch's checksum. The batch is the `count` records in
+    `pieces`, written at offset `start` of a file that is synced up to `synced`."""
     rest = -(start + sum(map(len, pieces))) % alignment
     if rest < SEALED_PADDING:
         rest += alignment
@@ -253,8 +252,8 @@ def sealed_padding(
 
 
 def decode_seal(record: bytes) -> Seal | None:
-    """Decode a journal batch's position and checksum (its seal) from the first `SEALED_PADDING` bytes of a padding
-    record; None if the seal is absent or damaged."""
+    """Decode a batch's checksum trailer (seal) from the first `SEALED_PADDING` bytes of the padding record that ends
+    the batch. Returns None if the trailer is absent or damaged."""
     covered = _PADDING.size + _SEAL.size
     if len(record) < SEALED_PADDING or record[_PADDING.size : _PADDING.size + len(SEAL_MAGIC)] != SEAL_MAGIC:
         return None

@@ -6,7 +6,7 @@ writes and syncs it, and `_completed` runs its callbacks. Batches go through eac
 
 - A batch waits for the end of the loop iteration, to include everything that the sockets delivered in it.
 - It also waits for a sync in flight, unless it has records that are acknowledged without a sync.
-- It lingers in proportion to the size of the previous batch, so only a busy journal adds latency.
+- It waits for more records for a time proportional to the previous batch's size, so only a busy journal adds latency.
 - A full batch waits only for the previous write, and for `MAX_UNSYNCED_BATCHES`.
 
 Rolling. When a file has passed `journalMaxSizeMB`, nothing more is written until all of it is synced and the next
@@ -50,21 +50,22 @@ DIRECT_MEMORY_SHARE = 0.05
 """The fraction of physical memory that all journal queues together may use if `journalMaxMemorySizeMb` is not set."""
 
 LARGEST_ENTRY = 64 << 20
-"""The largest entry size, in bytes, that replay accepts in a journal without checksums; a larger record counts as torn.
-The limit rises to four times `nettyMaxFrameSizeBytes` if that is larger."""
+"""When replaying a journal without checksums, such as Java's, a record counts as torn if it exceeds both this many
+bytes and four times `nettyMaxFrameSizeBytes`."""
 
 LINGER_PER_RECORD = 10e-6
-"""Seconds of group commit delay for each record in the previous journal batch: about the CPU time of one add."""
+"""Seconds of group commit delay per record in the previous batch, so that the delay grows with the load. This is about
+the CPU time of one add."""
 
 MIN_LINGER = 0.0005
-"""The shortest group commit delay, in seconds. Shorter delays are skipped, as timers have a resolution of 1 ms."""
+"""Group commit delays shorter than this many seconds are skipped, because timers have a resolution of 1 ms."""
 
 MAX_UNSYNCED_BATCHES = 8
 """The most batches of journal records that may await a sync. A higher limit would only queue more acknowledgements
 behind a slow sync."""
 
 CALLBACKS_PER_ITERATION = 32
-"""The most journal completion callbacks per event loop iteration, so a flood of fences or LACs cannot stall it."""
+"""Limits the journal callbacks per event loop iteration, so that a flood of fences or LACs cannot stall the loop."""
 
 Done = Callable[[], None]
 
@@ -98,7 +99,7 @@ class JournalStats:
     sync: OpStats = field(default_factory=OpStats)
     """The time from the start of a batch's write to the end of its sync. One system call may sync several batches."""
     add: OpStats = field(default_factory=OpStats)
-    """The time from the append of a record to the completion of its batch, averaged within each batch."""
+    """The time from the append of a record to its completion. Each record is counted at its batch's average."""
     files: int = 0
 
     def record(self, batch: Batch, now: float, written: bool, synced: bool) -> None:
@@ -146,7 +147,7 @@ class Journal:
         self._space = JournalSpace(runtime.files, directory, reserve, lambda: self.retention.drop_backups())
         self._writer = JournalWriter(runtime, config, index, directory, self._space)
         self.retention = Retention(runtime.files, directory, marks, config.journalMaxBackups, self._writer.trim)
-        """Saves the position where replay will start, and deletes old journal files, after each checkpoint."""
+        """The component that persists checkpoint positions and deletes the journal files that are no longer needed."""
         self.growth = Growth()
         self._file: JournalFile | None = None  # from start() on
         self._mark = START  # only grows
@@ -169,8 +170,7 @@ class Journal:
     # --- lifecycle ---
 
     async def replay(self, apply: Apply, damage: Damage | None = None) -> None:
-        """Pass each record after the last checkpoint to `apply`, in order, and advance the journal position (`mark`)
-        after each file.
+        """Pass each record after the last checkpoint to `apply`, in order. `mark()` advances after each file.
 
         Raises `CorruptStorageError` if synced data is damaged, and whatever `apply` raises.
         """
@@ -191,10 +191,11 @@ class Journal:
         self._mark = max(self._mark, mark)
 
     def start(self) -> None:
-        """Open a new file, after replay. Blocks. Raises `OSError`, `FatalBookieError`.
+        """Open a new journal file for appends. Call after `replay`. Blocks. Raises `OSError`, `FatalBookieError`.
 
-        The new id exceeds all existing ids and the mark even if the clock went back, because files below the mark are
-        never replayed. Replayed data that may not be durable is rewritten first, as the new header records its end.
+        Even if the clock went back, the file's id exceeds all existing ids and the last checkpoint's, because replay
+        skips files before the checkpoint. The new header declares the previous file synced, so any replayed data that
+        may not be durable is rewritten and synced first.
         """
         assert self._file is None, "started already"
         ids = journal_ids(self._runtime.files.listdir(self._directory))
@@ -241,7 +242,7 @@ class Journal:
     def append(
         self, pieces: Sequence[bytes], size: int, count: int, done: Done, *, ack_before_sync: bool = False
     ) -> None:
-        """Queue `count` complete records, given as `pieces` that total `size` bytes including the length words.
+        """Queue `count` complete records, given as `pieces` that total `size` bytes including the length prefixes.
 
         `done()` is called on the loop once they are synced, or once they are written with `ack_before_sync` or
         `journalSyncData=false`. It is never called after a failure, or for an append after `close`. The caller checks
@@ -339,8 +340,8 @@ class Journal:
     def _completed(
         self, batch: Batch, end: int | None, error: BaseException | None, *, written: bool = False, synced: bool = False
     ) -> None:
-        """Record that a batch was written or synced up to file offset `end`, and run its callbacks. The sync may be
-        reported before the write."""
+        """Handle the result of a batch's write or sync, which reached file offset `end` or failed with `error`. The two
+        run on different threads, so the sync may be reported first."""
         if self._failed(error):
             return
         assert end is not None
@@ -449,7 +450,8 @@ class Journal:
     async def roll_if_larger(self, size: int, usable: int) -> None:
         """Start a new file if the current one has at least `size` bytes, so that a checkpoint can delete the old one.
 
-        Does nothing if `usable`, the disk's free bytes, is too low. Never completes if the journal fails meanwhile.
+        Does nothing if `usable`, the disk's free bytes, cannot hold a new file. Never returns if the journal fails
+        first.
         """
         assert self._file is not None, "not started"
         if self._file.end < size or usable + self._space.reserved < NEW_FILE_BYTES:
@@ -471,7 +473,7 @@ class Journal:
         return ("write", self.stats.batches + self.stats.files) if self._writing else None
 
     def mark(self) -> LogMark:
-        """The position up to which the journal is synced or replayed. A checkpoint must read it before it flushes."""
+        """The position up to which the journal is synced or replayed. Read it before a checkpoint's storage flush."""
         return self._mark
 
 

@@ -1,7 +1,7 @@
 """Assigns each ledger to one of the bookie's journals (spec bookie-storage §3.6).
 
-A ledger's first record in a journal is its master key, without which replay would skip the others. Java omits it before
-fences and explicit LACs, and can lose those (G2).
+A ledger's first record in a journal is its master key, without which replay would skip the ledger's other records. Java
+omits the key before fences and explicit LACs, so a crash can lose them (spec bookie-server, G2).
 """
 
 from __future__ import annotations
@@ -30,14 +30,14 @@ class Journals:
         return self._journals[ledger_id % len(self._journals)]
 
     def append(self, handle: BookieLedger, record: bytes, done: Callable[[], None]) -> None:
-        """Append a ledger's record, preceded by its master key if necessary. Calls `done()` once it is durable."""
+        """Journal a ledger's record, preceded by the master key if not yet journaled. Calls `done()` once durable."""
         pieces = key_record_if_due(handle)
         pieces.append(record)
         self.of(handle.ledger_id).append(pieces, sum(map(len, pieces)), len(pieces), done)
 
 
 def key_record_if_due(handle: BookieLedger) -> list[bytes]:
-    """Return a list with the ledger's master key record, for the caller to journal; [] if already journaled."""
+    """The records that the caller must journal first: the ledger's master key record, or [] if already journaled."""
     if handle.key_journaled:
         return []
     return [ledger_key_record(handle.ledger_id, handle.key_goes_to_journal())]

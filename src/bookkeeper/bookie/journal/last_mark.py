@@ -63,13 +63,11 @@ class LogMark(NamedTuple):
 
 
 class FoundMark(NamedTuple):
-    """The journal position at which replay starts, as read from a `lastMark` file, and whether it can be trusted
-    without further checks."""
+    """The journal position at which replay starts, as read from a `lastMark` file."""
 
     mark: LogMark
     checked: bool
-    """Whether the journal position at which replay starts can be trusted: its checksum was verified, or none was saved
-    and everything is replayed."""
+    """False if the position has no checksum, as in Java's files, and so must be validated against the journal."""
 
 
 START = LogMark(0, 0)
@@ -106,7 +104,8 @@ class MarkFiles:
         return max(found, default=FoundMark(START, checked=True))
 
     def lowest(self) -> LogMark:
-        """Sync all copies of `lastMark` and return the lowest mark. Returns `START` if a copy is missing or damaged."""
+        """The lowest journal position in any copy of `lastMark`; the journal's start if a copy is missing or damaged.
+        Syncs the copies, so that the result holds after a crash."""
         marks = []
         for path in self._paths:
             try:

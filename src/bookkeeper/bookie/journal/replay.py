@@ -1,6 +1,6 @@
 """Replays the files of one journal directory at startup (spec bookie-storage §4.3).
 
-Replay starts at the mark, and applies every later record in order.
+Replay starts at the last checkpoint's position (the *mark*), and applies every later record in order.
 
 Each file's header names the previous file and its end offset (`format.SealHeader`), so the files form a chain. A
 missing file, or one that ends before that offset, is damaged, and the bookie refuses to start. A torn tail found by an
@@ -30,7 +30,8 @@ from .scan import JournalScan, is_batch_end, read_header
 log = logging.getLogger(__name__)
 
 Apply = Callable[[JournalRecord], Awaitable[None] | None]
-"""A callback that applies a journal record to the storage. If the write cache is full, it may return an awaitable."""
+"""A callback that applies a journal record to the storage. If the write cache is full, it may return an awaitable,
+which the caller must await to finish applying the record."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,9 +70,9 @@ class Damage:
 
 
 def is_plausible(files: Files, directory: str, mark: LogMark) -> bool:
-    """Whether a journal checkpoint `mark` that has no checksum can be trusted: it must be at a batch's end. Blocks.
+    """Sanity-check a checkpoint position that has no checksum: `mark` must lie on a batch boundary. Blocks.
 
-    Also true for a missing, truncated or unreadable file, which `plan` reports.
+    A missing, truncated or unreadable journal file passes this check, because replay reports that damage itself.
     """
     path = f"{directory}/{journal_name(mark.journal_id)}"
     if mark.journal_id == 0 or not files.exists(path):
@@ -87,7 +88,7 @@ def is_plausible(files: Files, directory: str, mark: LogMark) -> bool:
 def plan(files: Files, directory: str, mark: LogMark, damage: Damage) -> list[JournalSource]:
     """List the journal files and their offset ranges to replay from position `mark` on. Blocks.
 
-    A missing file in the chain or an unreadable header is reported to `damage`.
+    A gap in the sequence of files or an unreadable header is reported to `damage`.
     """
     names = files.listdir(directory)
     for name in journal_strays(names):
@@ -138,7 +139,7 @@ async def replay(
     """Apply all journal records after the position `mark` in order, reading on `worker`. Calls `reached` with the new
     position after each file.
 
-    An empty file advances the mark only to its offset 0, because its header may never have been synced.
+    For a file without records, that position is offset 0, because the file's header may never have been synced.
 
     Raises `CorruptStorageError` for damage, `OSError`, and whatever `apply` raises.
     """
@@ -151,7 +152,7 @@ async def replay(
 async def _replay_file(
     file: File, worker: Workers, source: JournalSource, apply: Apply, max_entry: int, damage: Damage
 ) -> tuple[int, UnsyncedRange]:
-    """Apply one file's records. Returns the offset reached, and the range that may not be durable yet."""
+    """Replay one journal file. Returns the offset reached, and the range that may be only in the page cache."""
     count = 0
     scan = JournalScan(file, source.journal_id, source.start, max_entry=max_entry, end=source.end, last=source.last)
     while True:

@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 
 
 class Retention:
-    """Saves the position where a journal's replay starts, and deletes its old files. I/O runs on `worker`."""
+    """Persists a journal's checkpoint position, and deletes obsolete journal files. I/O runs on the `worker` thread."""
 
     def __init__(self, files: Files, directory: str, marks: MarkFiles, max_backups: int, worker: Workers) -> None:
         self._files = files

@@ -3,9 +3,9 @@
 A batch is replayed completely or not at all. A crash can lose any unsynced sector, so reading stops at the first
 incomplete batch. Batches are synced in order and acknowledged afterwards, so this *torn tail* was never acknowledged.
 
-- In a sealed file (written by this implementation), a batch is complete if its seal matches. Each seal records how far
-  the file was synced, and the next file's header records where this one ended. If reading stops before either offset,
-  synced data is damaged, and `CorruptStorageError` is raised.
+- This implementation writes *sealed* files: a batch is complete if its checksum trailer (*seal*) matches. Each seal
+  records how far the file was synced, and the next file's header records where this one ended. If reading stops short
+  of the synced data or the recorded end, the file is damaged, and `CorruptStorageError` is raised.
 - Java's files have no checksums. A batch is complete if padding or an aligned end follows its last record, and Java
   acknowledges nothing before that. Later records are dropped, which also catches nearly all that lost a sector. An
   impossible length or id, or an all-zero entry of ledger 0, counts as torn. Only the `last` file may have a torn tail;
@@ -42,7 +42,7 @@ from .format import (
 )
 
 CHUNK = 4 << 20
-"""The bytes read from the file at a time, and roughly the total size of the records that one call returns."""
+"""The bytes read from the file at a time, and roughly the total size of the records that `next_records` returns."""
 
 _PADDING_HEAD = 2 * LENGTH.size
 _META_HEAD = PREFIX.size + LENGTH.size
@@ -72,9 +72,10 @@ def read_header(file: File) -> Header | None:
 
 
 def is_batch_end(file: File, header: Header, offset: int) -> bool:
-    """Whether a batch of journal records ends at `offset`. Reads the file up to there, checking only length fields.
+    """Whether `offset` is a batch boundary in a journal file. Reads the file up to there, checking only lengths.
 
-    Java's marks can be up to eight bytes past the data, because they include the zeros that ended its replay.
+    An offset up to eight bytes past the end of the data also counts, because Java can checkpoint there after reading
+    into the preallocated zeros.
     """
     at = header.first_record
     data, base = b"", 0
@@ -97,8 +98,9 @@ def is_batch_end(file: File, header: Header, offset: int) -> bool:
 class JournalScan:
     """Reads the records of one journal file, from `start` on (0: from the first record). All calls block.
 
-    `max_entry` bounds the size of a record in files without seals. `end` is this file's end offset according to the
-    next file's header. `last` is true if no later journal file has data.
+    `max_entry` bounds the size of a record in files without checksums. `end` is the offset up to which the file must be
+    intact, if known (it is recorded in the next file when the journal rolls). `last` is true if no later journal file
+    has data.
     """
 
     def __init__(
@@ -119,8 +121,7 @@ class JournalScan:
         self.position = max(start, self.header.first_record)
         """The end of the last complete batch."""
         self.synced = start
-        """The offset up to which the journal file is known to be synced, from the last checkpoint or from the trailer
-        of a written batch."""
+        """The offset up to which the file is known to be synced, as the last checkpoint or a batch trailer says."""
         self.torn: str | None = None
         """The reason why the scan stopped at an incomplete batch; None if it has found no such batch."""
         self.skipped = 0
@@ -197,9 +198,9 @@ class JournalScan:
         return records[: complete[1]]
 
     def _buffered_entries(self, at: int, records: list[JournalRecord]) -> int:
-        """Decode the buffered entry records from offset `at` on into `records`. Returns the offset after the last.
+        """Decode the entries in the read buffer, from offset `at` on, into `records`. Returns the next offset.
 
-        This fast path skips validation, so it is only for sealed files, whose checksum is verified afterwards.
+        This fast path skips validation, so it is only for files whose batch checksums are verified afterwards.
         """
         data, base = self._data, self._base
         here = at - base
@@ -251,8 +252,8 @@ class JournalScan:
         return JournalRecord(ledger_id, entry_id, body, at, self._sealed)
 
     def _end_of_batch(self, start: int, at: int, count: int) -> int:
-        """Return the end offset of the batch whose closing padding record is at `at`. Raises `_TornError` if the
-        padding is cut off or the batch does not match its seal (the trailer with its checksum)."""
+        """Verify the batch whose trailing padding record is at `at`, and return the batch's end offset. Raises
+        `_TornError` if the padding is cut off or the checksum trailer does not match."""
         if not self._have(start, at + _PADDING_HEAD):
             raise _TornError(f"the file ends within the padding at {at}")
         here = at - self._base
@@ -276,7 +277,7 @@ class JournalScan:
     # --- the end ---
 
     def _check_end(self) -> None:
-        """Raise `CorruptStorageError` if reading stopped inside data that was synced."""
+        """Raise `CorruptStorageError` if the scan stopped at damage to synced data, rather than at a torn tail."""
         where = f"{self._file.path} cannot be read beyond {self.position}"
         why = f" ({self.torn})" if self.torn else ""
         if self._end is not None:
@@ -292,8 +293,8 @@ class JournalScan:
             raise CorruptStorageError(f"{where}{why}, and it is not the last journal")
 
     def _synced_after(self) -> int:
-        """The highest file offset that any batch trailer after the scan's `position` records as synced; 0 if there is
-        none."""
+        """Search the file beyond `position` for batch trailers, each of which says how far the file was synced when its
+        batch was written. Returns the highest such offset, or 0."""
         synced = 0
         step = max(CHUNK, SEALED_PADDING)
         for at in range(self.position, self._size, step):

@@ -1,8 +1,9 @@
 """Preallocates a journal's files, and sets disk space aside for use when the disk is full (spec bookie-server §1.9).
 
 Journal files are freed only by starting a new one and checkpointing, so a full disk must still have space for a new
-file, the adds in flight and fences. Preallocation shrinks with the free space. When none is left, the backups are
-deleted, and then a reserve file is shortened by just what is needed, so that other programs cannot take the rest.
+file, the adds in flight and fences. Preallocation shrinks with the free space. When none is left, old journal files
+kept as backups are deleted, and then a placeholder file gives up reserved space. It shrinks only by what is needed, so
+that other programs cannot take the rest.
 
 `JournalSpace` blocks, and runs on the journal's write thread.
 """
@@ -28,7 +29,7 @@ SCARCE_STEP = 256 << 10
 """The journal bytes written between two disk space checks when little space is left."""
 
 RESERVE_DIVISOR = 64
-"""The reserve file (space set aside for a full disk) takes at most the file system's size divided by this."""
+"""Caps the space reserved for a full disk at 1/`RESERVE_DIVISOR` of the file system's size."""
 
 
 class JournalSpace:
@@ -39,15 +40,15 @@ class JournalSpace:
         self._wanted = reserve
         self._drop_backups = drop_backups
         self.reserved = 0
-        """The size in bytes of the placeholder file that reserves journal disk space. Safe to read from the event loop,
-        as is the low-space flag `scarce`."""
+        """The size in bytes of the placeholder file that reserves disk space. Safe to read from the event loop."""
         self.scarce = False
-        """Whether the last preallocation was reduced because the disk is nearly full."""
+        """Whether the disk was too full for the last journal preallocation to have its configured size. Safe to read
+        from the event loop."""
 
     def create(self, new_file: Callable[[], T]) -> T:
         """Create a journal file by calling `new_file`. If that callback fails, it must leave no partial file behind.
 
-        If the disk is full, free some space and retry once. Raises `OSError`.
+        If the disk is full, delete old journal files, release reserved space and retry once. Raises `OSError`.
         """
         self.reserved = self._files.size(self._path) if self._files.exists(self._path) else 0
         with _unless_no_space():  # a quota or a lack of inodes does not show in the free space

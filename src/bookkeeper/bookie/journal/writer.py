@@ -1,10 +1,10 @@
 """Runs the journal's I/O on three threads: for writes, syncs and checkpoints. `Journal` decides what runs when.
 
-Writes overlap syncs: the write thread hands each batch directly to the force thread. With nothing to overlap, the write
-thread syncs too, which saves a quarter of the CPU time.
+Writes overlap syncs: the write thread hands each batch directly to the sync (`force`) thread. With nothing to overlap,
+the write thread syncs too, which saves a quarter of the CPU time.
 
 Waking a thread costs as much as the rest of a single add. So if the kernel can sync asynchronously (`BackgroundSync`),
-the loop itself copies a small batch to the page cache. If such a write stalls, the threads take over for a while.
+small batches are written directly on the event loop. If such a write stalls, the threads take over for a while.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from .last_mark import LogMark
 from .space import JournalSpace
 
 STALL_BACKOFF_SECONDS = 1.0
-"""After a journal write has stalled the event loop, all writes go to the write thread for this long."""
+"""Small journal writes normally run on the event loop. After a slow one, they use the write thread for this long."""
 
 Completion = Callable[[int | None, BaseException | None], None]
-"""The callback of a write or sync. It runs in a later loop iteration, with the file offset reached or an error."""
+"""Called when a journal write or sync ends, with the file offset reached or an error. Never called synchronously."""
 
 
 class JournalWriter:
@@ -93,7 +93,7 @@ class JournalWriter:
         return end
 
     def roll(self, file: JournalFile, rolled: Callable[[JournalFile | None, BaseException | None], None]) -> None:
-        """Sync and close `file`, create the next file, and call `rolled` with that. No I/O may be in flight."""
+        """Sync and close `file`, create the next file, and call `rolled(new_file, error)`. No I/O may be in flight."""
         self.write.post(self._roll, (file,), rolled)
 
     def _roll(self, file: JournalFile) -> JournalFile:

@@ -1,10 +1,10 @@
 """Checks at startup that directories, settings and metadata store belong together (spec metadata §8.4).
 
-This module gathers the facts and applies the decision that `metadata.formats.cookie` makes. No data is opened before
-the check has passed.
+This module reads and writes the cookies; `metadata.formats.cookie` decides whether they allow a start. No data is
+opened before the check has passed.
 
-With `dataIntegrityChecking`, missing cookies are allowed, and indicate lost data. They are then written later, through
-`Stamp`, once the affected ledgers are in limbo (`repair.protection`).
+With `dataIntegrityChecking`, missing cookies are allowed, and indicate lost data. They are then written later, by
+`Stamp.write`, once the affected ledgers are in limbo (`repair.protection`).
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ from .identity import Identity
 log = logging.getLogger(__name__)
 
 EXPANDING = b"unfinished `bookkeeper shell expand-storage`, format 1\n"
-"""A prefix that makes a cookie unparsable, so no bookie starts during a storage expansion (`expansion.procedure`)."""
+"""Prepended to a cookie during storage expansion, so that no bookie can parse it and start on half-moved data."""
 
 LEFT_OVER = f"{VERSION_FILE}.tmp"
 """The temporary file left behind if the first start is killed while writing a cookie. It does not count as data."""
@@ -44,8 +44,8 @@ LEFT_OVER = f"{VERSION_FILE}.tmp"
 
 @dataclass(frozen=True, slots=True)
 class Stamp:
-    """A postponed write of the bookie's cookies. It must wait until all ledgers that may have lost data are marked as
-    possibly incomplete (in limbo)."""
+    """A deferred write of the bookie's cookies. A missing cookie is evidence of data loss, so it must not be rewritten
+    until the affected ledgers are in limbo."""
 
     files: Files
     driver: MetadataDriver
@@ -58,14 +58,15 @@ class Stamp:
         return not self.files.exists(f"{current(root)}/{VERSION_FILE}")
 
     async def write(self) -> None:
-        """Write the cookies. Raises `MetadataError` or `OSError`; the next start then detects the missing cookies."""
-        await _carry_out(self.files, self.driver, self.bookie_id, self.directories, self.decision)
+        """Write the cookie to each directory and the metadata store. Raises `MetadataError` or `OSError`, in which case
+        the next start detects the missing cookies again."""
+        await _write_cookies(self.files, self.driver, self.bookie_id, self.directories, self.decision)
 
 
 async def check_cookies(
     files: Files, driver: MetadataDriver, config: ServerConfiguration, directories: Directories, identity: Identity
 ) -> Stamp | None:
-    """Check the cookies, and write them for a new bookie or an allowed expansion.
+    """Check the cookies at startup. Write them if the bookie is new, or `allowStorageExpansion` admits a new directory.
 
     With `dataIntegrityChecking`, writing is deferred: the result is a `Stamp` if cookies must be written later.
     Raises `InvalidCookieError` when the bookie must not start, `NotInitialized` without a cluster.
@@ -101,7 +102,7 @@ async def check_cookies(
         allow_expansion=config.allowStorageExpansion,
         fixed_places=choose_engine(files, config).chosen == DB,
     )
-    await _carry_out(files, driver, identity.bookie_id, directories, decision)
+    await _write_cookies(files, driver, identity.bookie_id, directories, decision)
     if decision.action is StartAction.EXPAND:
         known = stored[-1].value.ledger_dir_names()
         copy_marks(files, directories, [root for root in directories.ledger if root not in known])
@@ -120,7 +121,7 @@ def copy_marks(files: Files, directories: Directories, added: Sequence[str]) -> 
 
 
 def _refuse_added_directories(files: Files, config: ServerConfiguration, stored: list[Versioned[Cookie]]) -> None:
-    """Raise `InvalidCookieError` if the settings list new ledger directories that need `expand-storage` first."""
+    """Raise `InvalidCookieError` if ledger directories were added that require `shell expand-storage` to run first."""
     for cookie in stored:
         known = cookie.value.ledger_dir_names()
         added = set(known) < set(config.ledgerDirectories)
@@ -134,8 +135,9 @@ def _refuse_added_directories(files: Files, config: ServerConfiguration, stored:
 async def _catch_up(driver: MetadataDriver, bookie_id: BookieId) -> None:
     """Make the metadata session see all earlier writes, so that data-loss repair also lists the newest ledgers.
 
-    A replica of the store may lag, but a write returns only when the session's replica has applied all earlier writes.
-    So the cookie is rewritten unchanged. Without a cookie, nothing was ever stored for this bookie.
+    The metadata server that this session uses may lag. Rewriting the cookie unchanged acts as a barrier, because a
+    write returns only after that server has applied all earlier writes. Without a cookie, nothing was ever stored for
+    this bookie.
     """
     try:
         cookie = await driver.cookies.read(bookie_id)
@@ -170,7 +172,7 @@ def _facts(files: Files, root: str) -> DirectoryFacts:
         raise InvalidCookieError(f"{version_file}: {error}") from None
 
 
-async def _carry_out(
+async def _write_cookies(
     files: Files, driver: MetadataDriver, bookie_id: BookieId, directories: Directories, decision: StartDecision
 ) -> None:
     if decision.action is StartAction.NOTHING:

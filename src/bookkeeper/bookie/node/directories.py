@@ -49,8 +49,8 @@ class Directories:
         return tuple(dict.fromkeys((*self.ledger, *self.index)))
 
     def ledger_directories_of(self, roots: Collection[str]) -> tuple[str, ...]:
-        """The ledger directories whose DbLedgerStorage data is affected if the directories `roots` are lost. Losing a
-        journal directory affects every ledger directory."""
+        """The ledger directories whose ledgers may lose data if the directories `roots` fail, given DbLedgerStorage's
+        layout. A journal directory affects them all."""
         if len(self.ledger) != len(self.index) or any(root in self.journal for root in roots):
             return self.ledger
         return tuple(
@@ -58,15 +58,16 @@ class Directories:
         )
 
     def places(self, root: str) -> dict[str, int]:
-        """For each directory list ("journal", "ledger", "index") that contains `root`, the position of `root` in it."""
+        """Map each role that directory `root` has (journal, ledger, index) to its position among that role's
+        directories."""
         lists = {"journal": self.journal, "ledger": self.ledger, "index": self.index}
         return {kind: roots.index(root) for kind, roots in lists.items() if root in roots}
 
     def prepare(self, files: Files, *, allow_shared_partition: bool) -> None:
-        """Create missing `current` directories. Blocks.
+        """Create the data subdirectory (`current`) of each configured directory, where it is missing. Blocks.
 
-        Raises `ConfigurationError` for a layout older than 4.1 and, unless allowed, for directories of one kind on the
-        same file system; `OSError` for a directory that cannot be used.
+        Raises `ConfigurationError` for a layout older than 4.1 and, unless allowed, for two journal or two data
+        directories on the same file system; `OSError` for a directory that cannot be used.
         """
         for root in self.all:
             path = current(root)

@@ -2,7 +2,8 @@
 
 `current/DIRTY` is created in every ledger directory before the first add can be acknowledged, and deleted at the end of
 a clean shutdown. It is empty, like Java's, if acknowledged writes are durable in the journal. Otherwise it lists what a
-crash may lose, so that the next start knows even if the settings have changed. Java ignores the content.
+crash may lose (adds, fences), so that the next start knows the risk even if the settings have changed. Java ignores
+the content.
 """
 
 from __future__ import annotations
@@ -16,21 +17,19 @@ from ..file_names import DIRTY_FILE, current
 log = logging.getLogger(__name__)
 
 ADDS = b"adds were acknowledged before they were durable\n"
-"""The text of the unclean-shutdown marker file (DIRTY) when a crash may lose adds, because they are acknowledged before
-the journal is synced."""
+"""A line in the DIRTY marker: this run acknowledges adds before they are durable, so a crash may lose some."""
 
 FENCES = b"fences were answered before they were durable\n"
-"""A line added to the unclean-shutdown marker file (DIRTY) when fence requests are answered before the journal is
-synced."""
+"""A line in the DIRTY marker: this run acknowledges fences before they are durable, so a crash may lose some."""
 
 FILES = b"files were missing or damaged at startup, and the ledgers are not protected yet\n"
-"""The text in the unclean-shutdown marker (DIRTY) after startup finds lost files, and so lost entries and fences. It is
-replaced before the bookie serves."""
+"""A line in the DIRTY marker: startup found data files missing or damaged, so entries and fences may be lost. It stays
+until the affected ledgers are in limbo and the bookie is about to serve."""
 
 
 def record_loss(files: Files, ledger_dirs: Sequence[str]) -> None:
-    """Record atomically and durably that files were lost, by writing the text `FILES` to each ledger directory's
-    unclean-shutdown marker (DIRTY). Blocks. Raises `OSError`."""
+    """Note in each directory's DIRTY marker that data files were lost, so that a crash cannot hide the loss. The write
+    is atomic and durable. Blocks. Raises `OSError`."""
     for root in ledger_dirs:
         files.write_atomically(f"{current(root)}/{DIRTY_FILE}", FILES)
 
@@ -48,25 +47,26 @@ def was_unclean(files: Files, ledger_dirs: Sequence[str]) -> bool:
 
 
 def may_be_lost(files: Files, ledger_dirs: Sequence[str]) -> bytes:
-    """Read which kinds of data may be lost from the unclean-shutdown marker files. Blocks. Raises `OSError`."""
+    """Read the DIRTY markers. Their lines (`ADDS`, `FENCES`, `FILES`) say what may have been lost. Blocks. Raises
+    `OSError`."""
     markers = [f"{current(root)}/{DIRTY_FILE}" for root in ledger_dirs]
     return b"".join(dict.fromkeys(files.read_bytes(path) for path in markers if files.exists(path)))
 
 
 def confined_loss(files: Files, ledger_dirs: Sequence[str]) -> list[str] | None:
-    """The ledger directories that lost files, according to their unclean-shutdown markers (DIRTY). Blocks.
+    """The ledger directories for which `record_loss` was called, if the data loss is limited to those. Blocks.
 
-    None if no directory or every directory lost files, or if any marker records another kind of loss.
+    None if no directory or every directory lost files, or if a crash may also have lost adds or fences.
     """
     markers = {root: may_be_lost(files, [root]) for root in ledger_dirs}
     return [root for root, lost in markers.items() if lost] if set(markers.values()) == {FILES, b""} else None
 
 
 def mark(files: Files, ledger_dirs: Sequence[str], may_lose: bytes = b"") -> None:
-    """Durably create in each ledger directory the DIRTY file, by which the next start detects an unclean shutdown. Its
-    content, `may_lose`, lists the kinds of data that a crash may lose.
+    """Durably create the DIRTY marker in each ledger directory, so that the next start can detect a crash. `may_lose`
+    is the marker's text: the kinds of write that a crash may lose.
 
-    This overwrites the previous run's markers, so handle those first. Blocks. Raises `OSError`.
+    This overwrites the previous run's markers, so act on any loss they record first. Blocks. Raises `OSError`.
     """
     for root in ledger_dirs:
         files.write_atomically(f"{current(root)}/{DIRTY_FILE}", may_lose)

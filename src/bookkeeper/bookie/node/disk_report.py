@@ -1,8 +1,8 @@
 """Tells the `doctor` diagnostic command which of a bookie's disks are filling up, and what occupies them.
 
-The wire protocol reports only the sum of the ledger disks. While a disk is almost full, the bookie therefore keeps the
-metadata record `<RestoreStore.directory>/<instance id>/disks-<bookie id>`: a JSON object with `"v": 1`, `"time_ms"` and
-`"disks"`, a list of `DiskReport`.
+The wire protocol reports only the ledger disks' combined size and free space. While a disk is almost full, the bookie
+therefore keeps the metadata record `<RestoreStore.directory>/<instance id>/disks-<bookie id>`: a JSON object with
+`"v": 1`, `"time_ms"` and `"disks"`, a list of `DiskReport`.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class DiskReport:
 async def read_reports(
     driver: MetadataDriver, bookies: Collection[BookieId], now_ms: int
 ) -> dict[BookieId, list[DiskReport]]:
-    """Read these bookies' disk reports from the metadata store, omitting stale ones. Raises `MetadataError`."""
+    """Read the disk usage reports that these bookies published in the last `STALE_MS`. Raises `MetadataError`."""
     directory = await cluster_directory(driver)
     listing = await driver.tree.children(directory)
     names = frozenset(listing.names if listing else ())

@@ -1,8 +1,9 @@
 """Monitors whether the disks are full or missing (spec bookie-server §1.9).
 
-A `DiskWatch` tracks the directories of one kind. `judge` combines all watches into one verdict, so that one kind cannot
-override another. `DiskMonitor` measures periodically and passes each verdict to its listeners, which switch the
-bookie's mode and free space. A verdict describes the current state, not a change, so missing one is harmless.
+A `DiskWatch` tracks the directories of one kind: ledger, index or journal. `judge` combines them all into one
+`DiskVerdict`, so that one kind cannot override another. `DiskMonitor` measures periodically and passes each verdict to
+its listeners, which reclaim space and switch the bookie between writable and read-only. A verdict describes the current
+state, not a change, so missing one is harmless.
 
 A directory is full above `diskUsageThreshold` and almost full above `diskUsageWarnThreshold`. It becomes writable again
 below the threshold. If all directories were full, total usage must first fall below `diskUsageLwmThreshold`, which
@@ -39,19 +40,20 @@ from .directories import Directories
 log = logging.getLogger(__name__)
 
 FULL_CHECK_SECONDS = 1.0
-"""The longest interval between measurements while a full disk keeps the bookie read-only."""
+"""The longest interval between disk usage checks while a full disk keeps the bookie read-only."""
 
 LEAST_INODES = 1024
 """A directory counts as full if its disk has fewer free inodes than this. Small disks get a lower limit."""
 
 SMALL_DISK_DIVISOR = 16
-"""Keeps small disks usable: the required free inodes and default free journal space are at most the disk's total
-divided by this number."""
+"""Keeps small disks usable by capping two minimums at 1/`SMALL_DISK_DIVISOR` of the disk's total: `LEAST_INODES`, and
+the default of `minUsableSizeForJournalWrites`."""
 
 
 @dataclass(frozen=True, slots=True)
 class DiskLimits:
-    """The limits on disk usage. `full`, `almost_full` and `low_water` are fractions of the file system's size."""
+    """Disk usage thresholds, as fractions of the file system's size. Writes stop above `full`, warnings start above
+    `almost_full`, and once all disks are full, writes resume only below `low_water`."""
 
     full: float
     almost_full: float
@@ -85,7 +87,7 @@ class DiskLimits:
     def slack(self, usage: DiskUsage, unflushed: int) -> int:
         """How many more bytes of entries the bookie can accept and still be able to flush them to this disk.
 
-        Flushing may fill half of the space that lies above the `full` threshold.
+        A flush may overshoot the `full` threshold, up to halfway to 100%: with a threshold of 90%, up to 95%.
         """
         return usage.usable - unflushed - self.least(usage) - int((1 - self.full) * usage.total / 2)
 
@@ -118,7 +120,7 @@ def journal_bytes(config: ServerConfiguration) -> int:
 
 
 def lacks_inodes(usage: DiskUsage, factor: int = 1) -> bool:
-    """Whether a file system has fewer free inodes than `factor` times its minimum (see `LEAST_INODES`)."""
+    """Whether a file system has fewer than `factor` times `LEAST_INODES` free inodes, scaled down for small disks."""
     least = min(LEAST_INODES, usage.inodes // SMALL_DISK_DIVISOR)
     return usage.free_inodes is not None and usage.free_inodes < factor * max(1, least)
 
@@ -140,7 +142,7 @@ class DiskWatch:
         self.usage: dict[str, DiskUsage] = {}
         """The last measurement of each directory that could be measured."""
         self.failed: dict[str, OSError] = {}
-        """The error of each directory that could not be measured."""
+        """The error of each directory whose disk usage could not be measured."""
         self.unflushed: Counter[int] = Counter()
         """For each disk's device number, the bytes that ledger storage has yet to flush to that disk."""
 
@@ -190,16 +192,16 @@ class DiskVerdict:
     failed: str | None = None
     """A message that says which directories are unusable and why, or None. An unusable directory stops the bookie."""
     full: str | None = None
-    """Why normal writes must be rejected; None if they are allowed."""
+    """Why writes must be rejected, except possibly high-priority (recovery) ones; None if writes are allowed."""
     high_priority_allowed: bool = True
     """Whether there is still space for high-priority (recovery) writes."""
     failed_roots: tuple[str, ...] = ()
 
 
 def judge(watches: Iterable[DiskWatch], any_full_is_read_only: bool) -> DiskVerdict:
-    """Decide from the state of all directories whether the bookie must stop, reject writes, or carry on.
+    """Decide whether the bookie must stop (a directory is unusable), reject writes (disks are full), or carry on.
 
-    Writes stop when all directories of one kind are full. A single full directory is enough with
+    Writes stop when all ledger or all index directories are full. A single full directory is enough with
     `any_full_is_read_only`, or if it holds a journal, because each ledger is bound to one journal.
     """
     failed: list[str] = []
@@ -265,7 +267,8 @@ DiskListener = Callable[[DiskVerdict], None]
 
 
 class DiskMonitor:
-    """Checks the disks every `diskCheckInterval` and notifies listeners. Run it only after the cookies are written."""
+    """Checks for full or missing disks every `diskCheckInterval`, and notifies listeners. A directory without a cookie
+    counts as unmounted, so write the cookies first."""
 
     def __init__(self, runtime: Runtime, config: ServerConfiguration, directories: Directories) -> None:
         self._runtime = runtime
@@ -279,7 +282,7 @@ class DiskMonitor:
         self.journals = DiskWatch("journal", directories.journal, DiskLimits.of_journals(config))
         self.watches.append(self.journals)
         self.unflushed: Callable[[], Mapping[str, int]] = dict
-        """A callback that returns the bytes still to be flushed to each directory, keyed by `<directory>/current`."""
+        """A callback that returns the write cache bytes still to be flushed, by data path (`<directory>/current`)."""
         self.flush_blocked: Callable[[], bool] = lambda: False
         """A callback that says whether flushing is blocked. While it is, the ledger directories count as full."""
         self._roots = directories.all
@@ -293,8 +296,8 @@ class DiskMonitor:
         self._listeners.append(listener)
 
     def check_now(self, *, stamped: bool = True) -> DiskVerdict:
-        """Check the disks and return whether the bookie must stop, reject writes or carry on, without notifying
-        listeners. Blocks, so it is meant for startup."""
+        """Check the disks without notifying listeners. Blocks, so it is meant for startup. Pass `stamped=False` if
+        cookies may be missing because they are not written yet."""
         return self._take(measure(self._runtime.files, self._roots, stamped))
 
     async def run(self) -> None:
@@ -307,7 +310,7 @@ class DiskMonitor:
                     await self._wanted.wait()
 
     def check_soon(self) -> None:
-        """Trigger a check now instead of at the next interval."""
+        """Trigger a disk check now instead of at the next interval."""
         self._wanted.set()
 
     async def check(self) -> DiskVerdict:

@@ -15,11 +15,11 @@ EUCLEAN = 117
 DEVICE_ERRORS = frozenset(
     {errno.EIO, errno.EROFS, errno.ENODEV, errno.ENXIO, errno.ESTALE, errno.ENOTCONN, errno.EBADMSG, EUCLEAN}
 )
-"""Errors of a device or its file system. Others, such as a missing permission, are a fault of the installation."""
+"""The errno values that mean a failed disk or file system, rather than a setup mistake like a missing permission."""
 
 
 class DirectoryError(OSError):
-    """The configured directories in `roots` can no longer be used."""
+    """Raised when some of a bookie's directories can no longer be used. The attribute `roots` has their paths."""
 
     def __init__(self, roots: Collection[str], text: str) -> None:
         super().__init__(text)
@@ -36,8 +36,8 @@ def is_disk_error(error: BaseException | None) -> bool:
 
 
 def probe(files: Files, root: str) -> None:
-    """Test a directory's disk by rewriting the small file that records the directory's role (`LABEL`) unchanged, and
-    syncing it. Blocks. Raises `OSError`."""
+    """Test a directory's disk with a harmless write: rewrite its `LABEL` file in place and sync it. Blocks. Raises
+    `OSError`."""
     try:
         with files.open(f"{current(root)}/{LABEL_FILE}", "r+") as file:
             file.pwrite(file.pread(file.size(), 0), 0)
@@ -48,10 +48,10 @@ def probe(files: Files, root: str) -> None:
 
 
 async def find_failed(runtime: Runtime, roots: Sequence[str], timeout: float, *, were_mounted: bool) -> dict[str, str]:
-    """Test the disks of the directories `roots` in parallel, and map each failed directory to the reason.
+    """Test the disks of the directories `roots` in parallel. Returns the reason for each directory that has failed.
 
-    Pass `were_mounted` if all disks were just in use: a missing cookie then counts as a failure. Otherwise that disk
-    may only be unmounted, which is left to the cookie check to refuse.
+    A missing cookie counts as a failure only if the disks `were_mounted` a moment ago, as in a restart after a disk
+    error. Otherwise the disk may simply not be mounted yet, which the cookie check at startup reports.
     """
     workers = {root: runtime.workers("disk-probe") for root in roots}
     probes = {root: workers[root].submit(_diagnose, runtime.files, root, were_mounted) for root in roots}

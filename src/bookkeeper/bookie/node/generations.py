@@ -1,12 +1,13 @@
 """Detects directories that were rolled back to a snapshot (spec bookie-server §1.4).
 
 Such a directory looks intact, but lacks entries and fences. To detect it, the bookie keeps a *generation* counter. It
-writes each new value to the labels of all directories, and only then to the metadata store: before serving, every
+writes each new value to the `LABEL` file of every directory, and only then to the metadata store: before serving, every
 `ADVANCE_SECONDS` while data changes, and at a clean shutdown. A directory has been rolled back if its generation is
-below the store's, or below another label's `settled`. The bookie then handles it as data loss (`repair`).
+below one that is known to have reached all directories: the store's, or any `Label.settled`. The bookie then handles it
+as data loss (`repair`).
 
-A snapshot of the last generation cannot be detected. It lacks at most the last `ADVANCE_SECONDS` before a crash, or
-what was written while the store was unreachable.
+A rollback to a snapshot taken since the last increment cannot be detected. Such a snapshot lacks at most the last
+`ADVANCE_SECONDS` before a crash, or what was written while the store was unreachable.
 
 The metadata record `<RestoreStore.directory>/<instance id>/generation-<bookie id>` is a JSON object with `"v": 1`,
 `"generation"` and `"paths"`. It is not part of a backup, and a store that is behind the disks proves nothing.
@@ -36,7 +37,7 @@ PUBLISH_ATTEMPTS = 3
 class Generations:
     """Detects directories that were rolled back to a snapshot, using a counter kept on disk and in the metadata store.
 
-    Call `rolled_back` first, and `advance` only once the ledgers of those directories are in limbo.
+    At startup, call `rolled_back` and put the affected ledgers in limbo before `advance` erases the evidence.
     """
 
     def __init__(
@@ -58,8 +59,8 @@ class Generations:
         return f"{self._directory}/generation-{self._bookie_id}"
 
     async def rolled_back(self) -> list[str]:
-        """Find the directories that were rolled back to a snapshot, as shown by an outdated counter (generation) in
-        their `LABEL` file. Blocks. Raises `MetadataError`, `OSError`."""
+        """Find the directories that were rolled back to a snapshot: their generation number is behind the last one
+        written to all directories. Blocks. Raises `MetadataError`, `OSError`."""
         self._directory = await cluster_directory(self._driver)
         labels = read_labels(self._runtime.files, self._directories)
         claims = [await self._stored(), *((label.settled, label.paths) for label in labels.values() if label)]
@@ -83,8 +84,8 @@ class Generations:
             return 0, []
 
     async def advance(self) -> bool:
-        """Increment and persist the counter that reveals a directory restored from a snapshot. Returns False if writing
-        a directory fails. Raises `MetadataError`."""
+        """Write the next generation number to every directory and then to the metadata store, so that older snapshots
+        can be recognized. Returns False if writing a directory fails. Raises `MetadataError`."""
         self._generation += 1
         generation, files = self._generation, self._runtime.files
         try:
@@ -113,8 +114,8 @@ class Generations:
             await tree.create(self._path, data)
 
     async def run(self, state: Callable[[], object]) -> None:
-        """Periodically advance a counter, kept on disk and in the metadata store to detect rolled-back disks, if the
-        bookie's data has changed. `state()` must change whenever the data does."""
+        """Call `advance` every `ADVANCE_SECONDS`, skipping intervals in which the bookie's data did not change.
+        `state()` must return a value that changes whenever the data does."""
         covered = None if self._failing else state()
         while True:
             await asyncio.sleep(ADVANCE_SECONDS)

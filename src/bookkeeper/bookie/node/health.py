@@ -1,4 +1,4 @@
-"""Encodes and reads the health report that a running bookie publishes for `doctor` and the console.
+"""Encodes and reads the health report that a running bookie publishes for the `doctor` command and the web console.
 
 The report is a session record (`metadata.session_record`): a JSON object with `"v": 1` and the fields of `Health`.
 """
@@ -21,8 +21,8 @@ LISTED_LEDGERS = 20
 @dataclass(frozen=True, slots=True)
 class Health:
     registrations: int = 0
-    """How often the bookie has registered. It is included so that each registration changes the published health
-    report."""
+    """The number of times the bookie has registered. Each registration thus rewrites the report, so that a rollback of
+    the metadata store to before that registration is noticed."""
     stalled: list[str] = field(default_factory=list)
     """The directories whose disk hangs: a sync has exceeded `diskStallTimeoutSec`."""
     substitutes: dict[str, str] = field(default_factory=dict)
@@ -33,7 +33,7 @@ class Health:
     """When each certificate in use expires, in ms since 1970, by file."""
     unrestored_count: int = 0
     unrestored: list[int] = field(default_factory=list)
-    """Ids of ledgers whose lost entries repeatedly could not be copied from other bookies; at most `LISTED_LEDGERS`."""
+    """Ids of ledgers that keep failing to be restored from other bookies; at most `LISTED_LEDGERS`."""
     changed_settings: dict[str, str] = field(default_factory=dict)
     """The settings whose values were changed at run time."""
 

@@ -23,7 +23,7 @@ written."""
 
 
 def release_if_scarce(files: Files, roots: Sequence[str]) -> None:
-    """Delete the empty files that reserve inodes, where inodes are scarce. Call before startup creates any file."""
+    """Delete the inode reserve of each directory whose disk is short of inodes. Call before startup creates a file."""
     try:
         scarce = [root for root in roots if _free(files, root) < RESERVE * len(roots)]
         for path in (f"{current(root)}/{RESERVED_INODES}" for root in scarce):
@@ -35,7 +35,7 @@ def release_if_scarce(files: Files, roots: Sequence[str]) -> None:
 
 
 def fill(files: Files, roots: Sequence[str]) -> None:
-    """Reserve inodes for a later start by creating up to `RESERVE` empty files in each of the directories `roots`."""
+    """Create up to `RESERVE` empty files in each directory, so that the bookie can restart on a disk out of inodes."""
     for root in roots:
         path = f"{current(root)}/{RESERVED_INODES}"
         try:

@@ -1,8 +1,8 @@
-"""The `LABEL` file, which records a bookie directory's role, its position among the directories, and a counter
-(*generation*) that reveals a rollback to a snapshot (spec bookie-server §1.4).
+"""The `LABEL` file, which identifies each of a bookie's directories and records how up to date it is (spec
+bookie-server §1.4).
 
-All directories of a bookie have the same cookie, so a cookie cannot tell them apart. `current/LABEL` can. It has two
-lines: a JSON object with `"v": 1` and the fields of `Label`, and its CRC-32 in hex. Java ignores it. All calls block.
+All directories of a bookie have the same cookie, so `current/LABEL` is needed to tell them apart. It has two lines: a
+JSON object with `"v": 1` and the fields of `Label`, and its CRC-32 in hex. Java ignores it. All calls block.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ FORMAT = 1
 @dataclass(frozen=True, slots=True)
 class Label:
     places: dict[str, int]
-    """Maps each role of this directory ("journal", "ledger", "index") to its position in that role's directory list."""
+    """The directory's position in each setting that lists it, keyed by role: journal, ledger or index."""
     engine: str
     generation: int
-    """A counter that the bookie keeps increasing and writes to each of its directories. An old value reveals a
-    directory that was rolled back to a snapshot (see `generations`)."""
+    """A version number that the bookie raises in all its directories as their data changes. A directory that was rolled
+    back to a snapshot lags behind the others (see `generations`)."""
     settled: int
-    """The bookie writes an increasing counter to all its directories; this is the last value known to have reached them
-    all. A directory with a lower value was rolled back."""
+    """The last `generation` known to have been written to all of the bookie's directories. A directory whose
+    `generation` is lower was rolled back."""
     paths: list[str]
     """The paths of all of the bookie's directories at the time when this directory's identity file (`LABEL`) was
     written."""
@@ -42,8 +42,7 @@ Labels = dict[str, Label | None]
 
 
 def read_labels(files: Files, directories: Directories) -> Labels:
-    """Read each bookie directory's LABEL file: its role, its position among the directories, and a counter that reveals
-    rollbacks. A missing or damaged file gives None. Raises `OSError`."""
+    """Read each directory's `LABEL` file. A missing or damaged file gives None. Raises `OSError`."""
     return {root: _read(files, f"{current(root)}/{LABEL_FILE}") for root in directories.all}
 
 
@@ -62,8 +61,7 @@ def _read(files: Files, path: str) -> Label | None:
 
 
 def write_labels(files: Files, directories: Directories, engine: str, generation: int, settled: int) -> None:
-    """Write each bookie directory's `LABEL` file: its role, and a counter that reveals a rollback to a snapshot.
-    Continues after errors, then raises the first `OSError`, if any."""
+    """Write each directory's `LABEL` file. Continues after errors, then raises the first `OSError`, if any."""
     errors = []
     for root in directories.all:
         label = Label(directories.places(root), engine, generation, settled, list(directories.all))
