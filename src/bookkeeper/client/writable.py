@@ -1,6 +1,6 @@
 """The base class of both kinds of ledger writer (spec client §5 to §8, §14.3).
 
-A writer owns an add pipeline, stores its ensemble changes and closes the ledger. It stops in one of three ways:
+A writer sends adds to bookies, stores its ensemble changes and closes the ledger. It stops in one of three ways:
 
 - `close` fails pending appends with `LedgerClosedError`, or with `drain` waits for them. It then closes the ledger at
   the last confirmed entry.
@@ -107,8 +107,8 @@ class WritableLedger(ReadableLedger):
 
     @property
     def _activated(self) -> ActiveWriter:
-        """The components that send the writer's adds and apply backpressure. They are created on demand if the writer
-        was idle."""
+        """The components that send adds and apply backpressure. An idle writer releases them, so they are recreated
+        here if needed."""
         return self._active or self._activate()
 
     @property
@@ -145,7 +145,8 @@ class WritableLedger(ReadableLedger):
         return True
 
     def client_closed(self) -> None:
-        """Internal: stop this idle writer, because the client was closed."""
+        """Internal: stop, because the client was closed. Only idle writers need this call; the others are notified
+        through their bookie connections."""
         self.give_up(ClientClosedError.code, withdraw=False)
 
     # --- what it knows ---
@@ -164,7 +165,7 @@ class WritableLedger(ReadableLedger):
 
     @property
     def length(self) -> int:
-        """Payload bytes of the ledger, pending appends included."""
+        """The total size of the ledger's payloads in bytes, including pending appends."""
         return self.metadata.length if self.metadata.closed else self._window.length
 
     @property
@@ -196,7 +197,7 @@ class WritableLedger(ReadableLedger):
         return f"{super()._details()}, last add pushed {self.last_add_pushed}"
 
     def _raise_lac(self, lac: int, length: int) -> None:
-        """Ignore a LAC that a bookie reports, because the writer's own LAC is never lower."""
+        """Do nothing: unlike a reader, the writer never learns a newer LAC from a bookie's response."""
 
     def _may_move(self, entry_id: int) -> bool:
         return self.closed or entry_id < self.metadata.last_ensemble[0]
@@ -225,7 +226,7 @@ class WritableLedger(ReadableLedger):
         return self._largest_payload if self._active is not None and self._state is WriterState.OPEN else -1
 
     def _checked(self, data: Payload) -> bytes:
-        """Validate a payload and the calling thread, and return the bytes to send."""
+        """Validate a payload and return it as `bytes`. Also checks that the caller runs on the writer's event loop."""
         # Looking up the running loop is a system call in some Pythons, so do it once per loop iteration.
         context = self._context
         checked_already = (
@@ -266,8 +267,8 @@ class WritableLedger(ReadableLedger):
     async def flush(self) -> int:
         """Wait until all earlier appends are acknowledged, and return the last entry id.
 
-        With `LedgerAdvWriter`, all gaps below that id must be filled. Raises the error of the first failed append, even
-        if it failed before this call.
+        With `LedgerAdvWriter`, this also waits for any gaps below that id to be filled. Raises the error of the first
+        failed append, even if it failed before this call.
         """
         self._context.owner_loop.check()
         if self._active is None and not self._state.ended:
@@ -360,7 +361,8 @@ class WritableLedger(ReadableLedger):
         adds.carry_out(adds.keeper.on_changed(ensemble))
 
     def copies_missed(self) -> None:
-        """Internal: start watching failed bookies that were not replaced, so their missing entries get reported."""
+        """Internal: called when the writer skips a failed bookie. Starts the background work that marks the ledger as
+        under-replicated and waits for the bookie to return."""
         self._degraded_writes().watch(self._adds)
 
     def _degraded_writes(self) -> DegradedWrites:
@@ -375,7 +377,8 @@ class WritableLedger(ReadableLedger):
     # --- the end ---
 
     def give_up(self, code: int, withdraw: bool) -> None:
-        """Internal: stop with error `code`, and close the ledger unless `withdraw` is set or the client is closed."""
+        """Internal: stop the writer, fail its pending appends with `code`, and close the ledger. If `withdraw` is set
+        or the client is closed, the ledger is left for recovery to close."""
         if self._state.ended:
             return
         if withdraw or code == ClientClosedError.code:
@@ -398,8 +401,8 @@ class WritableLedger(ReadableLedger):
             self._activate()  # the pipeline records the failure
 
     def _seal(self, code: int) -> None:
-        """Stop the writer and start closing the ledger, or retry a close that failed because the metadata store was
-        unreachable."""
+        """Stop the writer, fail its pending appends with `code`, and start closing the ledger. A later call retries the
+        close if the metadata store was unreachable."""
         before = self._state
         if self._context.closed:
             if not before.ended:
@@ -471,7 +474,7 @@ class WritableLedger(ReadableLedger):
             raise failure
 
     async def _drain(self) -> BKError | None:
-        """Wait for the pending appends, except those after a missing entry id. Returns the first error, if any."""
+        """Wait for the pending appends, up to any gap in caller-chosen entry ids. Returns the first error, if any."""
         self._transition(WriterEvent.DRAIN)
         self._drains += 1
         try:
@@ -543,6 +546,7 @@ class WritableLedger(ReadableLedger):
 
 
 def _abandon(active: ActiveWriter) -> None:
-    """Release the add pipeline of a garbage-collected writer. Must be called on the writer's event loop."""
+    """Clean up after a writer that was dropped without `close`; pending adds may still finish. Must be called on the
+    writer's event loop."""
     active.explicit_lac.stop()
     active.adds.abandon()

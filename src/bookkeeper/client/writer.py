@@ -95,7 +95,7 @@ class LedgerWriter(WritableLedger):
         check_payloads(payloads)
         ids: list[int] = []
         if isinstance(payloads, AsyncIterable):
-            with self._reporting_progress(ids):
+            with self._listing_acknowledged(ids):
                 async for data in payloads:
                     ids.append(await self._send(data))  # noqa: PERF401 - those before a failure count
         else:
@@ -104,9 +104,8 @@ class LedgerWriter(WritableLedger):
         return ids
 
     async def send_many(self, payloads: Iterable[Payload], ids: list[int]) -> None:
-        """Internal: append each payload without waiting for its acknowledgement, and add its entry id to `ids`. This is
-        the first half of `append_many`."""
-        with self._reporting_progress(ids):
+        """Internal: send each payload and add its entry id to `ids`. `confirm_many` awaits the acknowledgements."""
+        with self._listing_acknowledged(ids):
             for data in payloads:
                 payload = self._checked(data)  # `_send`, without a coroutine for each entry
                 if self._should_yield(len(payload)):
@@ -118,13 +117,13 @@ class LedgerWriter(WritableLedger):
 
     async def confirm_many(self, ids: list[int]) -> None:
         """Internal: wait until the entries `ids`, already sent by `send_many`, are acknowledged."""
-        with self._reporting_progress(ids):
+        with self._listing_acknowledged(ids):
             if ids:
                 await self._adds.confirmed(ids[-1])
 
     @contextlib.contextmanager
-    def _reporting_progress(self, ids: list[int]) -> Iterator[None]:
-        """If the `with` body raises `BKError`, list the confirmed ones of `ids` in its `acknowledged` attribute."""
+    def _listing_acknowledged(self, ids: list[int]) -> Iterator[None]:
+        """On a `BKError`, set `error.acknowledged` to the entries in `ids` that were stored, and re-raise."""
         try:
             yield
         except BKError as caught:
@@ -136,7 +135,7 @@ class LedgerWriter(WritableLedger):
             raise error from (None if error is not caught else caught.__cause__)
 
     def _should_yield(self, size: int) -> bool:
-        """Count a payload of `size` bytes. Returns True, meaning yield to the event loop, after every `YIELD_BYTES`."""
+        """Add `size` to the bytes sent, and return whether it is time to yield to the event loop (`YIELD_BYTES`)."""
         self._ahead += size + ENTRY_BYTES
         if self._ahead <= YIELD_BYTES:
             return False
@@ -174,7 +173,8 @@ class LedgerAdvWriter(WritableLedger):
         return await (await self.write_soon(entry_id, data))
 
     async def write_soon(self, entry_id: int, data: bytes | bytearray | memoryview) -> asyncio.Future[int]:
-        """Like `write_nowait`, but wait for capacity instead of raising `BackpressureError`."""
+        """Wait until the writer has capacity, start writing an entry, and return a future for its acknowledgement.
+        Unlike `write_nowait`, this does not raise `BackpressureError`."""
         check_new_entry_id(entry_id)
         payload = self._checked(data)
         if not self._activated.gate.try_enter(entry_id):
@@ -184,7 +184,8 @@ class LedgerAdvWriter(WritableLedger):
         return future
 
     def write_nowait(self, entry_id: int, data: bytes | bytearray | memoryview) -> asyncio.Future[int]:
-        """Start a write and return a future for its result. Raises `BackpressureError` at capacity."""
+        """Start writing an entry, and return a future for its acknowledgement. Raises `BackpressureError` while
+        `maxPendingAddEntries` or `maxPendingAddBytes` are in flight."""
         check_new_entry_id(entry_id)
         payload = self._checked(data)
         if not self._activated.gate.try_enter(entry_id):

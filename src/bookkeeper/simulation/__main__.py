@@ -34,7 +34,7 @@ SWITCHES = {
     "failing_disks": "disks fail for good, beside autorecovery and rebalancing",
     "stale_reads": "ledger metadata is read from lagging replicas",
 }
-"""The help text of each boolean field of `Options` that has a command-line flag of the same name."""
+"""The help text of each on/off command-line flag, keyed by the `Options` field that the flag sets."""
 
 
 def main(argv: list[str] | None = None) -> int:

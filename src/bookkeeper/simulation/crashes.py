@@ -1,6 +1,6 @@
-"""Crashes one bookie during appends, flushes, compaction and replay, and checks what it acknowledged.
+"""Checks that a bookie keeps acknowledged entries when it crashes during appends, flushes, compaction and replay.
 
-This command runs `python -m bookkeeper.simulation --workload crashes` once for each storage engine.
+As a script, it runs `python -m bookkeeper.simulation --workload crashes` once for each storage engine.
 """
 
 from __future__ import annotations

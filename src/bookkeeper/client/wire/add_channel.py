@@ -1,14 +1,15 @@
-"""Carries one writer's adds to one bookie, delivers the responses, and detects when they time out.
+"""Sends one writer's add requests to one bookie, delivers the responses, and detects timeouts.
 
-- A writer has one `AddChannel` per bookie. Sending never calls back.
-- A channel reaches its current connection through an `AddRoute`, which counts frames and responses. A bookie responds
-  to every add exactly once, so the difference is the number in flight.
-- Each tick records the count of frames. If the responses do not reach a recorded count within the timeout, and nothing
-  sent earlier made `progress`, the route expires. This costs one addition per add, and nothing for an idle route.
-- When the connection is lost or the route expires, the sink is told once that everything in flight has failed. The next
-  `send` takes a new route on another connection. The old route stays to discard the responses still due, so that none
-  is taken for the response to a later add. A connection that served only this route ends with the timeout: a hung
-  bookie costs two connections, not one per timeout.
+- A writer has one `AddChannel` per bookie, and gets the responses through its `AddSink`, never from inside `send`.
+- An `AddRoute` links a channel to its current connection, and counts the adds sent and answered. A bookie responds to
+  every add exactly once, so the difference is the number in flight.
+- Each periodic timeout check (a *tick*) records the number sent. The adds time out if the responses do not reach that
+  number in time, unless the connection is merely slow (see `progress`). This costs one addition per add, and nothing
+  for an idle route.
+- After a timeout or a lost connection, the writer is told once that everything in flight has failed. The next `send`
+  takes a new route on another connection. The old route stays to discard the responses still due, so that none is
+  taken for the response to a later add. A connection that served only this route ends with the timeout: a hung bookie
+  costs two connections, not one per timeout.
 - Closing the client notifies every channel, even an idle one, because its writer may be waiting for something else.
 """
 
@@ -25,7 +26,8 @@ from .send_queue import SendQueue
 
 
 class AddSink(Protocol):
-    """Receives the responses to one writer's adds. Called from the loop, never from inside `AddChannel.send`."""
+    """Receives the responses to one writer's adds. It is never called from inside `AddChannel.send`, so the writer need
+    not be re-entrant."""
 
     def on_add_responses(self, bookie: BookieId, acked: list[int], failed: list[tuple[int, int]]) -> None:
         """Handle one socket read's responses. `acked` has entry ids, and `failed` has (entry id, result code) pairs."""
@@ -38,7 +40,7 @@ class AddSink(Protocol):
 
 
 class RoutedConnection(Protocol):
-    """The connection interface needed to send one ledger's adds and detect their timeouts."""
+    """The part of a bookie connection that `AddRoute` needs to send adds and detect their timeouts."""
 
     bookie: BookieId
     writable: bool
@@ -48,19 +50,19 @@ class RoutedConnection(Protocol):
         """Record failed requests."""
 
     def uses_route(self, route: AddRoute) -> None:
-        """Check one ledger's adds on this connection (`route`) for timeouts periodically, until none is pending."""
+        """Register `route` for periodic timeout checks, until it has no add in flight."""
 
     def drop_route(self, route: AddRoute) -> None:
-        """Stop tracking a ledger's adds on this connection, once its writer no longer uses the connection and all
-        responses have arrived."""
+        """Unregister `route`, which has no writer and no add in flight any more."""
 
     def give_up_route(self, route: AddRoute) -> None:
-        """Close this connection after one ledger's adds (`route`) timed out, unless something else uses it."""
+        """Handle an add timeout on `route`: close the connection if it is dedicated to that ledger."""
 
 
 @final
 class AddRoute:
-    """Tracks one ledger's adds on one connection, to detect timeouts. Times are in ticks of the client's clock."""
+    """Routes one ledger's add responses from a connection to the writer, and detects add timeouts. Times are counted in
+    ticks, the connection's periodic timeout checks."""
 
     __slots__ = (
         "_answered_before", "_bookie", "_channel", "_later", "_marked", "_moved", "_timeout_start", "answered",
@@ -72,9 +74,9 @@ class AddRoute:
         self.sent = 0
         self.answered = 0
         self.in_use = False
-        """Whether the connection periodically calls `on_tick` to check this ledger's adds for timeouts."""
+        """Whether this route is registered with its connection for timeout checks."""
         self.sink: AddSink | None = channel.sink
-        """Receives the responses to a ledger's adds. None once the writer has detached, which discards them."""
+        """Receives the responses. None once the writer has stopped using this route; later responses are dropped."""
         self._bookie = connection.bookie
         self.connection = connection
         self.ledger_id = ledger_id
@@ -82,14 +84,13 @@ class AddRoute:
         self._answered_before = 0  # `answered` at the last tick
         self._moved = False  # that tick saw new responses
         self.waits_since = math.inf
-        """When the oldest unanswered add was sent, in ticks of the client's timeout clock; infinity if there is none.
-        Updated each tick."""
+        """The tick in which the oldest unanswered add was sent, or infinity if there is none. Set by `on_tick`."""
         self._marked = 0  # frames sent by then
         self._later: list[tuple[int, int]] = []  # (tick, frames sent) for later ticks, ascending
         self._timeout_start = 0  # when that oldest add began to wait for the bookie
 
     def deliver(self, acked: list[int], failed: list[tuple[int, int]]) -> None:
-        """Count a bookie's responses to one ledger's adds, and pass them to the writer if it is still attached."""
+        """Mark adds as answered, and pass the responses to the writer if it still uses this route."""
         self.answered += len(acked) + len(failed)
         if self.sink is not None:
             self.sink.on_add_responses(self._bookie, acked, failed)
@@ -97,9 +98,9 @@ class AddRoute:
             self.connection.drop_route(self)
 
     def on_tick(self, tick: int) -> float:
-        """At each tick of the timeout clock, record how many of this ledger's adds were sent and answered.
+        """Record how many adds have been sent and answered by `tick`, to track how long the unanswered ones wait.
 
-        Returns the tick in which the oldest newly answered add was sent, or infinity if no add was answered.
+        Returns when the oldest add answered since the previous tick was sent, or infinity if none was answered.
         """
         self._moved = self.answered != self._answered_before
         self._answered_before = self.answered
@@ -116,18 +117,17 @@ class AddRoute:
         return oldest
 
     def overdue(self, tick: int, moving_since: float, timeout: float) -> bool:
-        """Whether the oldest unanswered add has waited for `timeout` clock ticks.
+        """Whether the oldest unanswered add has timed out. `timeout` is in ticks, the periodic timeout checks.
 
-        Call at each tick while `waits_since < tick - 1`.
-        The timeout restarts if that add was sent in tick `moving_since` or later; see `Progress.on_tick`.
+        If the add was sent at or after `moving_since`, it may only be queued behind slow traffic, so its timeout
+        restarts (see `Progress.on_tick`). Call this at each tick once the add is more than one tick old.
         """
         if self.waits_since >= moving_since:
             self._timeout_start = tick
         return self.waits_since < tick and tick >= self._timeout_start + timeout
 
     def expire(self) -> None:
-        """Count the ledger's adds in flight on this connection as timed out, and report the timeout to their writer if
-        it still uses the connection."""
+        """Fail all adds in flight with `RequestTimeoutError`, and record the timeouts against the bookie."""
         self.waits_since, self._marked = math.inf, self.answered
         self._later.clear()
         self.connection.count_failures(RequestTimeoutError.code, self.sent - self.answered)
@@ -136,7 +136,7 @@ class AddRoute:
 
     @property
     def idle(self) -> bool:
-        """Whether this ledger has had no add in flight on this connection since the last timeout check began."""
+        """Whether no add has been in flight since the previous timeout check."""
         return not self._moved and self.waits_since == math.inf and self.sent == self.answered == self._answered_before
 
     def cancel(self, frame: bytes) -> None:
@@ -147,8 +147,8 @@ class AddRoute:
             self._later = [(tick, min(sent, self.sent)) for tick, sent in self._later]
 
     def release_channel(self) -> AddChannel | None:
-        """Detach the writer from this connection without notifying it. Returns the writer's handle for sending adds to
-        this bookie (`AddChannel`), or None if it was already detached."""
+        """Unlink this route from its `AddChannel`, and return the channel. None if it was already unlinked. The writer
+        is not notified."""
         channel, self._channel, self.sink = self._channel, None, None
         return channel
 
@@ -178,8 +178,8 @@ class AddChannel:
         bind: Callable[[AddChannel], AddRoute | None],
         on_closed: Callable[[AddChannel], object] | None = None,
     ) -> None:
-        """Prepare to send one writer's adds to one bookie. `bind` picks a connection and returns an object that counts
-        the adds in flight on it, or None if the client is closed."""
+        """Create a channel without connecting. `send` calls `bind` whenever it needs a connection; `bind` returns None
+        if the client is closed."""
         self._route: AddRoute | None = None
         self.bookie = bookie
         self.ledger_id = ledger_id
@@ -215,15 +215,14 @@ class AddChannel:
         return route is None or route.connection.writable
 
     def lose(self, error: BKError | None) -> None:
-        """Stop using the current bookie connection for a writer's adds, until the next `send`. If `error` is given,
-        fail all adds in flight."""
+        """Forget the current connection, so that the next `send` picks another. If `error` is given, tell the writer
+        that its adds in flight have failed."""
         self._route = None
         if error is not None and not self._closed:
             self.sink.on_channel_lost(self.bookie, error)
 
     def end(self, error: BKError) -> None:
-        """Report `error` to the writer that uses this channel because the client was closed, even if no add is in
-        flight."""
+        """Tell the writer that the client was closed. `error` is reported even if no add is in flight."""
         if self._route is not None:
             self._route.release_channel()
         self.lose(error)
@@ -240,8 +239,8 @@ class AddChannel:
 
 
 def deliver_acks(routes: dict[int, AddRoute], acks: Acks) -> None:
-    """Pass acknowledgements in order to each ledger's tracker of pending adds in `routes`, with one call for
-    consecutive acknowledgements of a ledger."""
+    """Dispatch add acknowledgements, in order, to `routes`, which is keyed by ledger id. Consecutive acknowledgements
+    of one ledger are delivered in one call."""
     ledger_ids = acks.ledger_ids
     start, count = 0, len(ledger_ids)
     while start < count:

@@ -11,7 +11,7 @@ class Attempt:
     __slots__ = ("_deadline", "_frames", "_task", "waiting")
 
     def __init__(self, task: asyncio.Task[None], deadline: float) -> None:
-        """Track the connecting `task`, which times out at tick `deadline` of the client's clock."""
+        """Track `task`, which connects to a bookie. `deadline` is in ticks, the periodic timeout checks."""
         self._task = task
         self._deadline = deadline
         self._frames: list[bytes] = []

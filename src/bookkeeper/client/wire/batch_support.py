@@ -5,8 +5,8 @@ above the frame limit. So support is learned from experience:
 
 - A bookie is *confirmed* once it has responded to a batch read, until it next disconnects during one. Other bookies get
   batch reads on an isolated connection, so that a disconnect fails no other request.
-- A disconnect makes a bookie *suspect*, or `DISCONNECT_LIMIT` of them in a row if it has responded before. A suspect
-  bookie is tried last. The suspicion expires, after a time that doubles with each repetition.
+- A bookie that has never responded becomes *suspect* after one disconnect, and any other after `DISCONNECT_LIMIT` in a
+  row. A suspect bookie is tried last. The suspicion expires, after a time that doubles with each repetition.
 """
 
 from __future__ import annotations

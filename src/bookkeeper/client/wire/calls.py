@@ -21,7 +21,7 @@ EntryResult = tuple[int, int, bytes | None, int | None]
 """The outcome of one entry read: entry id, result code, the stored entry on success, and the bookie's LAC if sent."""
 
 EntryColumns = tuple[tuple[int, ...], Sequence[bytes], int | None]
-"""Several successful entry reads: the entry ids, the stored entries, and the bookie's LAC if sent."""
+"""Several successful entry reads: parallel sequences of entry ids and entries, and the bookie's LAC if sent."""
 
 MIN_BULK_ENTRIES = 4
 """The minimum number of entries to verify in bulk. Fewer are cheaper to verify one by one."""
@@ -37,7 +37,7 @@ class ReadSink(Protocol):
         """Handle successful and failed reads."""
 
     def on_entries(self, call: ReadCall, columns: EntryColumns, /) -> None:
-        """Handle a group of entry reads that all succeeded. Override this method to verify the entries in bulk."""
+        """Handle several successful reads. The default calls `on_results`; override it to verify entries in bulk."""
         self.on_results(call, results_of(columns))
 
 
@@ -47,7 +47,8 @@ def results_of(columns: EntryColumns) -> list[EntryResult]:
 
 
 class ReadCall:
-    """Entry reads sent to one bookie, with one deadline and one result receiver. Times are client clock ticks."""
+    """A group of entry reads that are sent to one bookie together, and share a deadline and a `ReadSink`. Times are
+    counted in ticks, the connection's periodic timeout checks."""
 
     __slots__ = ("bookie", "deadline", "entries", "entry_ids", "lac", "results", "sent", "sink", "timeout")
 
@@ -60,10 +61,10 @@ class ReadCall:
         self.sent = 0
         self.timeout = 0.0
         self.results: list[EntryResult] = []
-        """The undelivered results of entry reads that failed or whose responses needed full decoding. Other successful
-        reads are in `entries`."""
+        """Read results that `deliver` has yet to pass to the sink. They are usually failures: most successful reads
+        take the fast path through `entries`."""
         self.entry_ids: list[int] = []
-        """The ids of the entries received in the current socket read. `entries` has their bytes, in the same order."""
+        """The ids of the entries that `deliver` has yet to pass to the sink. `entries` is the parallel list of data."""
         self.entries: list[bytes] = []
         self.lac: int | None = None
 

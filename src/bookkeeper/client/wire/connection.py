@@ -4,8 +4,9 @@
   switches a connection to v2 at the first v2 frame (spec wire-protocol §1.2).
 - The frames of one loop iteration are written together. `writable` is False while the buffer is above its high-water
   mark, also while connecting.
-- Adds are tracked by routes (`add_channel`). Other requests are registered until their response, up to a limit.
-- `sweep` expires overdue requests at each tick of the client's clock, and their late responses are dropped.
+- Adds in flight are only counted, per ledger (`AddRoute`). Other requests are tracked one by one, up to a limit.
+- A periodic check (`sweep`) fails overdue requests, and their late responses are dropped. Time is counted in *ticks*,
+  the intervals between these checks.
 - A connection that stays silent for `SILENCE_SECONDS` after a timeout is closed, because TCP can take many minutes to
   notice a peer that vanished without a reset.
 - When the connection ends, all requests and adds in flight fail with one error. Callbacks never run inside the call
@@ -55,7 +56,7 @@ SILENCE_SECONDS = 10.0
 
 
 class PendingRequest:
-    """A request that is waiting for its response. Times are ticks of the client's clock."""
+    """A request that is waiting for its response. Times are counted in ticks, the periodic timeout checks."""
 
     __slots__ = ("deadline", "done", "operation", "sent", "timeout")
 
@@ -183,7 +184,7 @@ class Connection(asyncio.Protocol):
         self._fail_requests(ExplainedCode(error.code, error.args[0]) if explained else error.code)
 
     def count_failures(self, code: int, count: int = 1) -> None:
-        """Report to the client that `count` requests to this bookie were refused, timed out or were undeliverable."""
+        """Record `count` failed requests against this bookie, which may get it quarantined."""
         if code == TIMEOUT:
             now = self._clock.tick
             self._timeouts = (self._timeouts[0] if self._timeouts else now, now)
@@ -204,7 +205,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def written(self) -> int:
-        """The total bytes queued on this connection so far."""
+        """The total bytes ever queued on this connection, including those already sent."""
         return self._flushed + self.queue.size
 
     def _write(self, data: bytes) -> None:
@@ -238,12 +239,13 @@ class Connection(asyncio.Protocol):
     def request(self, message: Request, deadline: float, done: OnReply) -> None:
         """Send a request, and later call `done` once with its outcome.
 
-        Raises `TooManyRequestsError` at the limit, and `IllegalOpError` if this protocol version lacks the request.
+        Raises `TooManyRequestsError` beyond `maxOutstandingRequestsPerChannel`, and `IllegalOpError` if this protocol
+        version lacks the request.
         """
 
     @abstractmethod
     def read_entries(self, ledger_id: int, entry_ids: Sequence[int], call: ReadCall) -> None:
-        """Request entries. `call` gets one result for each. Raises `TooManyRequestsError`."""
+        """Send a read request for each entry. The results go to `call.sink`. Raises `TooManyRequestsError`."""
 
     @property
     def outstanding(self) -> int:
@@ -273,26 +275,26 @@ class Connection(asyncio.Protocol):
         self.routes[route.ledger_id] = route
 
     def uses_route(self, route: AddRoute) -> None:
-        """Check one ledger's adds on this connection for timeouts at each clock tick, until none are in flight."""
+        """Register `route` for periodic timeout checks, until it has no add in flight."""
         self._routes_in_use.append(route)
 
     def drop_route(self, route: AddRoute) -> None:
-        """Stop tracking one ledger's adds (`route`). Call it once they are all answered and the writer has left this
-        connection."""
+        """Unregister `route`, which has no writer and no add in flight any more."""
         if self.routes.get(route.ledger_id) is route:
             del self.routes[route.ledger_id]
             if self.close_when_idle and not self.queue.size:
                 self.close(ClientClosedError(bookie=self.bookie))
 
     def give_up_route(self, route: AddRoute) -> None:
-        """Handle a timeout of one ledger's adds (`route`): close the connection if it serves only that ledger."""
+        """Handle an add timeout on `route`: close a connection dedicated to that ledger, but keep a shared one."""
         if self.close_when_idle and self.routes.get(route.ledger_id) is route:
             self.close(RequestTimeoutError(ledger_id=route.ledger_id, bookie=self.bookie))
 
     # --- time ---
 
     def sweep(self, add_timeout: float) -> None:
-        """Expire overdue requests and adds. Call once per tick. `add_timeout` is in ticks."""
+        """Run the periodic timeout check, which fails overdue adds and other requests. `add_timeout` is in ticks, the
+        intervals between two checks."""
         now = self._clock.tick
         if self._attempt is not None and self._attempt.overdue(now):
             self._cannot_connect("timed out")
@@ -325,11 +327,10 @@ class Connection(asyncio.Protocol):
         return last == now or not (self.outstanding or any(route.sink is not None for route in self._routes_in_use))
 
     def _tick_routes(self, tick: int) -> tuple[float, list[AddRoute], list[AddRoute]]:
-        """Advance the timeout tracking of each route in use to `tick`. A route (`AddRoute`) holds the state of one
-        ledger's adds on this connection.
+        """Update how long each ledger's adds have waited, as part of the timeout check numbered `tick`.
 
-        Returns the send tick of the oldest add answered during `tick`, the routes with adds in flight from before
-        `tick`, and the routes that had no adds in flight.
+        Returns three things: when the oldest add answered since the previous check was sent; the routes with adds in
+        flight from before `tick`, which may be overdue; and the routes that had no adds in flight.
         """
         oldest = math.inf
         late, quiet = [], []
@@ -351,8 +352,8 @@ class Connection(asyncio.Protocol):
         return self.written
 
     def _expire_requests(self, now: int, moving_since: float) -> None:
-        """Time out overdue requests. Requests sent in clock tick `moving_since` or later restart their timeout instead,
-        because the connection is still making progress on them."""
+        """Fail the requests that are past their deadline. Those sent at or after `moving_since` get a new deadline
+        instead, because they may only be queued behind slow traffic (see `Progress.on_tick`)."""
         overdue = []
         for key, request in self._requests.items():
             if request.sent >= moving_since:
@@ -387,8 +388,8 @@ class Connection(asyncio.Protocol):
             self.lose(BookieUnavailableError(f"cannot process a response: {error!r}", bookie=self.bookie))
 
     def _responses_received(self, bodies: list[bytes]) -> None:
-        """Decode all responses but successful adds, which are handled earlier. Results for the same group of reads, or
-        the same ledger's adds, share one callback. Raises `ProtocolError`."""
+        """Decode responses and deliver them in batches, one per `ReadCall` or ledger. Raises `ProtocolError`. The
+        caller has already taken out the acknowledgements of successful adds."""
         at = 0
         try:
             while at < len(bodies) and self.state is not ConnectionState.CLOSED:
@@ -410,11 +411,11 @@ class Connection(asyncio.Protocol):
 
     @abstractmethod
     def _entries_received(self, results: ReadResults, bodies: list[bytes]) -> None:
-        """Pass successful entry reads, decoded from `bodies`, to the pending calls that requested them."""
+        """Match successful read responses to their requests. `results` is the decoded form of `bodies`."""
 
     @abstractmethod
     def _response_received(self, body: bytes) -> None:
-        """Handle a response of any kind. Raises `ProtocolError`."""
+        """Decode one response and match it to its request. Raises `ProtocolError` if it is invalid."""
 
     def _add_answered(self, response: AddResponse) -> None:
         acked, failed = self._add_responses.setdefault(response.ledger_id, ([], []))

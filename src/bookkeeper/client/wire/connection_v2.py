@@ -1,7 +1,7 @@
 """A connection with protocol version 2 (spec wire-protocol §2).
 
 v2 has no transaction ids, so a read response is matched to the oldest outstanding read of the same ledger and entry.
-Batch reads have a request id, and add responses go to their ledger's route.
+Batch reads have a request id, and add responses are dispatched by ledger id.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from .dialer import Dialer
 from .results import LOCAL_FAILURES, READ, TIMEOUT, result_code, status_of
 
 Waiting = ReadCall | deque[ReadCall]
-"""The batch of read requests that waits for one entry, or a queue of such batches in request order."""
+"""The `ReadCall` that requested a given entry, or a FIFO queue of them if the entry was requested more than once."""
 
 
 class V2Connection(Connection):
@@ -41,7 +41,7 @@ class V2Connection(Connection):
     def __init__(self, dialer: Dialer, bookie: BookieId, on_closed: Callable[[Connection], None]) -> None:
         super().__init__(dialer, bookie, on_closed)
         self._reads: dict[int, dict[int, Waiting]] = {}
-        """Outstanding entry reads by ledger and entry id; no ledger maps to an empty dict."""
+        """Outstanding entry reads by ledger id, then entry id. A ledger is removed with its last read."""
         self._reads_outstanding = 0
 
     @property
@@ -88,7 +88,7 @@ class V2Connection(Connection):
                 call.entries.append(entry)
 
     def _take_read(self, ledger_id: int, entry_id: int) -> ReadCall | None:
-        """Remove and return the oldest call that waits for an entry. None if no call does, as after a timeout."""
+        """Remove and return the oldest outstanding read of this entry. None if there is none, as after a timeout."""
         reads = self._reads.get(ledger_id)
         if reads is None or (waiting := reads.pop(entry_id, None)) is None:
             return None
@@ -166,7 +166,7 @@ def _next_in_queue(reads: dict[int, Waiting], entry_id: int, waiting: deque[Read
 
 
 class _SingleRead(ReadSink):
-    """Converts the result of a single entry read into a `ReadResponse`."""
+    """Adapts an `OnReply` callback to the `ReadSink` interface, for a read of a single entry."""
 
     __slots__ = ("_done", "_message")
 

@@ -1,7 +1,7 @@
 """A connection with protocol version 3 (spec wire-protocol §3).
 
-Responses are matched by transaction id, except that add responses are routed by their ledger id. A header-only response
-(§3.4) completes its request. For an add it names no entry, so it fails the whole connection.
+Responses are matched by transaction id, except that add responses are dispatched by ledger id. A response with a status
+but no body (§3.4) completes its request. It cannot be matched to an add, so there it fails the whole connection.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ class V3Connection(Connection):
     def __init__(self, dialer: Dialer, bookie: BookieId, on_closed: Callable[[Connection], None]) -> None:
         super().__init__(dialer, bookie, on_closed)
         self._reads: dict[int, tuple[ReadCall, int]] = {}
-        """Outstanding entry reads by transaction id: the call and the entry id."""
+        """Outstanding entry reads by transaction id: the `ReadCall` that each belongs to, and its entry id."""
 
     @property
     def outstanding(self) -> int:

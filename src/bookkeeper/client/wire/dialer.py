@@ -1,4 +1,4 @@
-"""Establishes connections to bookies, and holds the state that they share (spec client §12.4)."""
+"""Establishes connections to bookies (spec client §12.4)."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ class Dialer:
         self.on_failure = on_failure
         self.tasks = TaskScope(runtime, "bookie-client")
         self.clock = AwakeClock(runtime, tick_seconds(config), "timeouts of requests to bookies")
-        """The clock of all request timeouts. It runs while there are connections."""
+        """The periodic timer that drives all request timeouts. It runs only while there are connections."""
         self.send_scheduler = SendScheduler()
         self._discovery = discovery
         self._options = SocketOptions(
@@ -100,8 +100,8 @@ class Dialer:
         self._last_txn_id = 0
         self._secure = _secure_connector(runtime, config, self.tasks)
         self.handshake_failures: dict[BookieId, str] = {}
-        """The error text for each bookie whose last connection failed in TLS or authentication, or reached the wrong
-        bookie."""
+        """The error text for each bookie whose last connection attempt failed in TLS or authentication, or found
+        another bookie at its address."""
         self._failed_at: dict[BookieId, float] = {}
         self.instance_id: str | None = None
         """The instance id of the client's cluster, once it is known."""

@@ -1,12 +1,12 @@
 """Negotiates TLS and authenticates with a bookie before a connection is used (spec wire-protocol §7).
 
-The steps are START_TLS, the provider's tokens, and a probe. The connection gets the transport only after all of them,
-so no request is sent in plaintext or to a bookie that has not accepted us. The handshake is v3 even for v2
-connections, because only v3 AUTH responses have a status; bookies switch at the first v2 frame.
+The steps are START_TLS, an exchange of authentication tokens, and a final probe. The connection is used only after all
+of them, so no request is sent in plaintext or to a bookie that has not accepted us. The handshake is v3 even for v2
+connections, because only v3 AUTH responses have a status; a bookie switches to v2 at the first v2 frame.
 
 The probe is an AUTH that every bookie answers with EOK if the connection is authenticated, and with EUA otherwise. It
-is needed because TLS 1.3, GSSAPI and the role check all end without a confirmation. It also asks for the
-bookie's identity (`identity`).
+is needed because TLS 1.3, GSSAPI and the bookie's check of `authorizedRoles` all end without a confirmation. It also
+asks for the bookie's id (see `identity`).
 """
 
 from __future__ import annotations
@@ -73,8 +73,8 @@ class _Handshake(HandshakeStream):
         self._responded = False
 
     async def run(self) -> bytes:
-        """Negotiate TLS and authenticate, then send one more request to check that the bookie accepts the connection.
-        Returns the payload of its response, which may identify the bookie."""
+        """Negotiate TLS, authenticate, and confirm with an extra AUTH request that the bookie accepts the connection.
+        Returns the payload of the last response, in which a bookie may state its id."""
         tls, provider = self._security.tls, self._security.provider
         try:
             if tls is not None:
@@ -98,8 +98,8 @@ class _Handshake(HandshakeStream):
             raise SecurityError(reason) from None
 
     async def _authenticate(self, provider: ClientAuthProvider) -> int | None:
-        """Exchange authentication tokens with the bookie. Returns the transaction id of a final request that the bookie
-        may leave unanswered, or None if there is none."""
+        """Exchange authentication tokens with the bookie. If the client sends the last token, the bookie need not
+        respond, so that request's transaction id is returned without waiting. Otherwise returns None."""
         mechanism = await self._threads.run(provider.start, self.peer(self._host))
         challenge = b""
         for _ in range(MAX_ROUNDS):

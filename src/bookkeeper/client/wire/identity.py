@@ -36,10 +36,10 @@ class Target:
     instance_id: str | None
     """The instance id of the client's cluster; None if it is unknown."""
     must_confirm: bool
-    """Whether the bookie must identify itself on connecting, as its registration says it can."""
+    """Whether to reject a peer that states no bookie id. Set only if the bookie advertises that it states its id."""
 
     def verify(self, payload: bytes) -> bool:
-        """Check a bookie's response that states its id. True if it is the expected id, False if it states none.
+        """Check that the id in a handshake response is this bookie's. Returns False if the response has no id.
 
         Raises `WrongBookieError` for another bookie or cluster, and for a missing id if `must_confirm` is set.
         """
@@ -62,15 +62,15 @@ class Target:
 async def connect_plaintext(
     runtime: Runtime, target: Target, protocol: asyncio.Protocol, options: SocketOptions
 ) -> bool:
-    """Connect `protocol` without TLS; return whether the bookie confirmed its identity. Sets no timeout.
+    """Connect `protocol` without TLS, and return whether the peer stated the expected bookie id. Sets no timeout.
 
     Raises `OSError`, `ProtocolError`, `WrongBookieError`.
     """
-    question = _Question()
+    request = _IdentityRequest()
     connect = runtime.network.connect
-    transport, _ = await connect(target.host, target.port, lambda: question, timeout=None, options=options)
+    transport, _ = await connect(target.host, target.port, lambda: request, timeout=None, options=options)
     try:
-        response = await question.response()
+        response = await request.response()
         if response is not None:
             # A bookie that refuses this client also refuses every request, with the error that callers expect.
             confirmed = response.status == m.Status.EOK and target.verify(getattr(response, "payload", b""))
@@ -87,9 +87,8 @@ async def connect_plaintext(
     return False
 
 
-class _Question(asyncio.Protocol):
-    """A temporary asyncio protocol that checks which bookie a new non-TLS connection has reached. It sends one request
-    for the server's bookie id and cluster, and holds the response; the client's normal protocol then replaces it."""
+class _IdentityRequest(asyncio.Protocol):
+    """Asks the peer of a new plaintext connection for its bookie id and cluster, before the connection is used."""
 
     def __init__(self) -> None:
         self._splitter = FrameSplitter(MAX_RESPONSE_BYTES)

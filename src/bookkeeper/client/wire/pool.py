@@ -6,7 +6,7 @@
   transaction id, so a plain read's response could be mistaken for a fence (spec wire-protocol §2.7).
 - Add responses are matched by ledger and entry id only. A second writer of the same ledger, such as a recovery,
   therefore gets its own connection.
-- Requests have no timers. One sweep per tick of the client's clock (`runtime.awake`) expires them.
+- Requests have no timers of their own. One periodic check, driven by `AwakeClock`, fails all that are overdue.
 """
 
 from __future__ import annotations
@@ -39,10 +39,11 @@ from .dialer import Dialer, OnFailure, ignore_failure
 from .send_queue import SendScheduler
 
 ISOLATED = -1
-"""The key in the pool of a separate connection for requests that may make a bookie hang up. Closed if idle."""
+"""The connection number reserved for batch reads to bookies that may not support them. An old bookie disconnects on
+such a read, which must not fail other requests. The connection is closed when idle."""
 
 RECHECK_NAMES_SECONDS = 5.0
-"""Interval at which the host names of bookies that cannot confirm their identity are resolved again."""
+"""Interval between DNS lookups of connected bookies that did not state their id, to notice a change of address."""
 
 CONGESTED = 2**31 - 1
 """The number of requests in flight that is reported for a bookie while a send buffer to it is full."""
@@ -242,7 +243,8 @@ class ConnectionPool:
                 )
 
     async def _recheck_names(self) -> None:
-        """Close connections to an address that their host name no longer has, unless the bookie confirmed its id."""
+        """Resolve host names again, and close the connections to outdated addresses. Connections whose bookie stated
+        its id in the handshake are exempt."""
         by_host: dict[str, list[Connection]] = {}
         for each in self.connections:
             if each.dialled and not each.dialled.confirmed and each.peer_address not in (None, each.dialled.host):

@@ -1,9 +1,10 @@
-"""Decides when a request's timeout restarts, because the connection is slow but still making progress.
+"""Extends request timeouts while a connection is slow but still making progress.
 
-On a slow link a healthy bookie can take any time to reach a request. So a timeout restarts at each tick in which:
+On a slow link a healthy bookie can take any time to reach a request. Timeouts are checked periodically, and a request's
+timeout restarts if, since the previous check:
 
-- bytes queued no later than the request have left this process;
-- the bookie responded to a request sent no later than it. Responses to later ones do not count, so a single stuck
+- bytes of this request, or bytes queued ahead of it, have left this process;
+- the bookie responded to a request that is at least as old. Responses to newer ones do not count, so a single stuck
   request still expires;
 - part of a message arrived, which may be its response.
 """
@@ -30,15 +31,15 @@ class Progress:
         self._oldest_answered = math.inf  # the send tick of the oldest request that got a response
 
     def answered(self, sent: float) -> None:
-        """Record a response to a request that was sent at time `sent`, in ticks of the client's clock."""
+        """Count a response as progress. `sent` is the tick (timeout check) in which its request was sent."""
         if sent < self._oldest_answered:
             self._oldest_answered = sent
 
     def on_tick(self, tick: int, written: int, unsent: int) -> float:
-        """Called at each timeout check (`tick`) to decide which requests get more time because the connection made
-        progress. `written` counts all bytes ever queued, and `unsent` those still queued.
+        """Decide which requests get more time because data has moved since the previous timeout check. `tick` numbers
+        the checks. `written` counts all bytes ever queued, and `unsent` those still queued.
 
-        Returns the earliest send tick whose requests restart their timeout, or infinity if no request does.
+        Returns a tick: requests sent then or later restart their timeout. Infinity means that none does.
         """
         gone = written - unsent
         since = self._oldest_answered

@@ -59,7 +59,7 @@ class SendQueue:
 
 @final
 class SendScheduler:
-    """Flushes a client's send queues in the next loop iteration."""
+    """Flushes all of a client's `SendQueue`s in the next event loop iteration, so that frames share socket writes."""
 
     __slots__ = ("_producers", "_queues", "blocked", "due")
 
@@ -72,7 +72,7 @@ class SendScheduler:
         """Connections with a buffer above its high-water mark."""
 
     def before_flush(self, produce: Callable[[], None]) -> None:
-        """Call `produce` once, just before the next flush. Frames that `produce` queues are sent in that flush."""
+        """Call `produce` once, just before the send queues are next flushed, so that it can still add frames."""
         self._producers.append(produce)
         self._schedule()
 

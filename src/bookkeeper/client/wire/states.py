@@ -19,7 +19,7 @@ class ConnectionEvent(Enum):
     """The events that change a connection's state."""
 
     MADE = "made"
-    """The connection was established. If it was closed meanwhile, the new transport is aborted."""
+    """The connection attempt succeeded. If the client has already given up on it, the socket is closed again."""
     UNREACHABLE = "unreachable"
     """The bookie could not be reached, or not in time."""
     LOST = "lost"

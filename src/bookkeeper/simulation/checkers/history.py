@@ -15,7 +15,7 @@ class Violation(AssertionError):
 
 
 def payload(ledger_id: int, entry_id: int) -> bytes:
-    """Return the expected payload of an entry: up to 700 bytes, or up to 20,000 in every eighth ledger."""
+    """Derive an entry's test payload from its ids, padded by up to 700 bytes (20,000 in every eighth ledger)."""
     stem = b"%d/%d:" % (ledger_id, entry_id)
     size = entry_id * 7919 % 20_000 if ledger_id % 8 == 7 else entry_id * 37 % 701
     return b"" if entry_id % 17 == 16 else stem + bytes([entry_id & 0xFF]) * size
@@ -39,16 +39,17 @@ class LedgerHistory:
     forced: int = -1
     """The highest entry id that a successful `force` has made durable. Used only for DEFERRED_SYNC ledgers."""
     length_unknown: bool = False
-    """Whether a recovery could not read the last entry and recorded an estimated length."""
+    """Whether the ledger's length is only an estimate, because recovery could not read it from the last entry."""
     closed: tuple[int, int] | None = None
     """The last entry id and length from the first time that the ledger was seen closed, or None until then."""
     delete_started: bool = False
     offered: dict[bytes, None] | None = None
-    """All payloads sent, if their entry ids are unpredictable. None if `payload()` derives payloads from entry ids."""
+    """All payloads sent, if the workload cannot predict which gets which entry id. None if payloads are derived from
+    entry ids."""
     given: dict[int, bytes] = field(default_factory=dict)
-    """The payload first seen for each entry id. Used only if the test cannot predict which payload gets which id."""
+    """The payload first acknowledged or read under each entry id. Used only together with `offered`."""
     read_up_to: int = -1
-    """The highest confirmed entry that was delivered to some reader."""
+    """The highest entry id that any reader has received as confirmed."""
 
     def offer(self, padding: int = 0) -> bytes:
         """Return a new unique payload to append, and record it as valid content of the ledger."""
@@ -59,7 +60,8 @@ class LedgerHistory:
         return data
 
     def accepts(self, entry_id: int, data: bytes) -> bool:
-        """Whether `data` is a valid payload for the entry. An entry must keep the first payload seen for its id."""
+        """Whether `data` is what was written as this entry. If that is not known in advance, the first payload seen for
+        the id is recorded, and later ones must match."""
         if self.offered is None:
             return data == payload(self.ledger_id, entry_id)
         return data in self.offered and self.given.setdefault(entry_id, data) == data
@@ -72,18 +74,20 @@ class LedgerHistory:
 
 @dataclass
 class History:
-    """The histories of all ledgers of a run."""
+    """Records what clients wrote and read in a simulation, and raises `Violation` if a result contradicts the
+    record."""
 
     ledgers: dict[int, LedgerHistory] = field(default_factory=dict)
     appended: int = 0
     reads: int = 0
     recoveries: int = 0
     bytes_only: bool = False
-    """Whether to check only entry payloads. Set if the network corrupts traffic, as other fields have no checksum."""
+    """Whether to check only payloads, and not LACs, lengths or order. Set if the network corrupts traffic, because only
+    entries have a checksum."""
     on_acknowledged: Callable[[LedgerHistory, int], None] | None = None
-    """An additional check, called with the ledger and entry id of each acknowledged entry."""
+    """Called with the ledger and entry id of each successful append, so that another checker can verify it."""
     on_forced: Callable[[LedgerHistory, int], None] | None = None
-    """An additional check, called with the ledger and the last entry id that a successful `force` covers."""
+    """Called with the ledger and last entry id of each successful `force`, so that another checker can verify it."""
 
     def is_deleted(self, ledger_id: int) -> bool:
         """Whether a client has started to delete the ledger."""
@@ -91,8 +95,7 @@ class History:
         return ledger is not None and ledger.delete_started
 
     def broken(self, what: str) -> None:
-        """Report a broken guarantee by raising `Violation(what)`. Does nothing in a run that corrupts network traffic,
-        where only entry payloads are checked."""
+        """Raise `Violation(what)`, unless the run corrupts network traffic and so makes such failures legitimate."""
         if not self.bytes_only:
             raise Violation(what)
 
@@ -106,7 +109,8 @@ class History:
         return ledger
 
     def acknowledged(self, ledger_id: int, entry_id: int) -> None:
-        """Record and check a successful append (RI-4, RI-9, PI-15)."""
+        """Record a successful append, and check that it is in order and not past the end of a closed ledger (spec
+        safety RI-4, RI-9, PI-15)."""
         ledger = self.ledgers[ledger_id]
         if ledger.offered is None and entry_id != ledger.acked + 1:
             self.broken(f"ledger {ledger_id}: entry {entry_id} acknowledged after entry {ledger.acked}")
@@ -125,7 +129,7 @@ class History:
             raise Violation(f"ledger {ledger.ledger_id}: two appends got the id {entry_id}")
 
     def was_forced(self, ledger_id: int, entry_id: int) -> None:
-        """Record and check a successful `force` that covers the entries up to `entry_id` (RI-14)."""
+        """Record a successful `force`, and check that it is not past the end of a closed ledger (spec safety RI-14)."""
         ledger = self.ledgers[ledger_id]
         if ledger.closed is not None and entry_id > ledger.closed[0]:
             self.broken(f"ledger {ledger_id}: entry {entry_id} forced, closed at {ledger.closed[0]}")
@@ -139,7 +143,7 @@ class History:
         self.ledgers[ledger_id].length_unknown = True
 
     def opened(self, ledger_id: int, safe_before: int, last: int, length: int) -> None:
-        """Check the last entry id and length that a recovery returned (RI-1, RI-10, PI-3).
+        """Check that a recovery kept every acknowledged entry (spec safety RI-1, RI-10, PI-3).
 
         `safe_before` is the highest entry id that was durably acknowledged before the recovery, and must survive it.
         """
@@ -149,7 +153,8 @@ class History:
         self.saw_closed(ledger_id, last, length)
 
     def saw_closed(self, ledger_id: int, last: int, length: int) -> None:
-        """Check the last entry id and length with which a ledger was seen closed (PI-3, PI-4, PI-16)."""
+        """Check that a closed ledger's last entry id and length never change, and agree with what was written and read
+        (spec safety PI-3, PI-4, PI-16)."""
         ledger = self.ledgers[ledger_id]
         name = f"ledger {ledger_id}"
         if ledger.closed is not None:
@@ -172,7 +177,7 @@ class History:
             self.broken(f"{name}: closed with length {length}, its entries have {expected} bytes")
 
     def content(self, ledger_id: int, entry_id: int, data: bytes) -> None:
-        """Check the payload of an entry that a client read, whether confirmed or not (PI-8, RI-2, RI-12)."""
+        """Check that an entry, confirmed or not, was read as it was written (spec safety PI-8, RI-2, RI-12)."""
         ledger = self.ledgers[ledger_id]
         self.reads += 1
         if not ledger.accepts(entry_id, data):
@@ -208,7 +213,7 @@ class HandleChecker:
         self._next = first
 
     def delivered(self, entry_id: int, data: bytes, lac: int) -> None:
-        """Check a confirmed entry that the handle returned while its LAC was `lac` (RI-2 to RI-5)."""
+        """Check that an entry read as confirmed is intact, in order and not beyond `lac` (spec safety RI-2 to RI-5)."""
         ledger = self._ledger
         name = f"ledger {ledger.ledger_id}"
         self.lac(lac)

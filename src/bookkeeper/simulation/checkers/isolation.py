@@ -25,15 +25,15 @@ HOSTILE_SETTINGS: Mapping[str, Any] = {
 """Bookie settings for runs with misbehaving clients. The limits are small, so that a few requests reach them."""
 
 RESPONSES_LIMIT = 6 << 20
-"""The most response bytes that a bookie may buffer in simulations with hostile clients. A bookie always allows 4 MiB
-(sixteen frames of maximum size), and this limit adds 50% for requests in progress."""
+"""A bookie that buffers more response bytes than this fails the check. It is the bookie's own limit of 4 MiB (sixteen
+frames of maximum size), plus 50% for requests in progress."""
 
 JOURNAL_SLACK = 2 << 20
-"""Bytes by which a journal's queue may exceed its limit, since one loop iteration can admit that much."""
+"""The bytes by which the check lets a journal's queue exceed its limit, as one loop iteration can admit that much."""
 
 
 class IsolationChecker:
-    """Checks the bookies' memory use and the reads that they refuse as overloaded. Passes each violation to `fail`."""
+    """Checks that bookies bound their memory and keep serving well-behaved clients. Violations are passed to `fail`."""
 
     def __init__(self, cluster: SimulatedCluster, fail: Callable[[BaseException], None]) -> None:
         self._cluster = cluster
@@ -41,13 +41,13 @@ class IsolationChecker:
         cluster.world.on_buffered = self._buffered
 
     def refused(self, name: str, in_flight: int) -> None:
-        """Check a read that bookie `name` refused as overloaded, with `in_flight` reads of well-behaved clients
-        pending. The refusal is a violation if `in_flight` is below half of the per-connection limit, `READS_LIMIT`."""
+        """Check that a bookie refuses a well-behaved client's read only under real load: such clients must have at
+        least half of `READS_LIMIT` reads pending (`in_flight`)."""
         if in_flight < READS_LIMIT // 2:
             self._fail(Violation(f"{name} refuses a read with only {in_flight} in flight, because of hostile peers"))
 
     def _buffered(self, transport: SimulatedTransport) -> None:
-        """Check a bookie's total of buffered responses when one of its connections exceeds the high water mark."""
+        """Check that a bookie buffers at most `RESPONSES_LIMIT` bytes in total. Called when a send buffer fills."""
         name = transport.owner.machine.name
         bookie = self._cluster.bookies.get(name)
         if bookie is None or not transport.accepted:

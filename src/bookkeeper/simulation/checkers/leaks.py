@@ -1,4 +1,4 @@
-"""Checks that programs leave no task, connection or listener behind after a clean shutdown."""
+"""Checks that simulated processes leave no task, connection or listener behind after a clean shutdown."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from .history import Violation
 
 
 def check_leaks(world: World, machines: list[str]) -> None:
-    """Raise `Violation` for any leak on `machines`. Call it shortly after their programs have closed everything."""
+    """Raise `Violation` if `machines` still have tasks, connections or listeners. Call it shortly after shutdown."""
     alive = {
         machine.incarnation.name
         for name, machine in world.machines.items()

@@ -14,7 +14,7 @@ from .history import History, Violation
 
 
 class MetadataChecker:
-    """Checks each version of each ledger's metadata as the store commits it, and passes violations to `fail`."""
+    """Checks that every committed change of ledger metadata is legal, and calls `fail` with each `Violation`."""
 
     def __init__(self, store: MemoryStore, history: History, fail: Callable[[Violation], None]) -> None:
         self._history = history
@@ -93,7 +93,7 @@ def check_shape(now: LedgerMetadata) -> None:
 def moved_fragments(before: LedgerMetadata, now: LedgerMetadata) -> list[int]:
     """Return the first entry ids of the fragments whose ensemble changed between two versions.
 
-    The change that closes a ledger is excluded, because `on_closed` checks the whole ledger then.
+    Returns an empty list if `now` closes the ledger, because all its entries are then checked anyway.
     """
     if now.closed and not before.closed:
         return []
@@ -101,7 +101,7 @@ def moved_fragments(before: LedgerMetadata, now: LedgerMetadata) -> list[int]:
 
 
 def check_step(before: LedgerMetadata, now: LedgerMetadata) -> None:
-    """Check the transition between two consecutive versions of a ledger's metadata."""
+    """Raise `Violation` if a ledger's metadata may not change from `before` to `now`."""
     name = f"ledger {now.ledger_id}"
     sizes = (before.ensemble_size, before.write_quorum, before.ack_quorum)
     if sizes != (now.ensemble_size, now.write_quorum, now.ack_quorum):
@@ -121,7 +121,8 @@ def check_step(before: LedgerMetadata, now: LedgerMetadata) -> None:
 
 
 def check_step_of_recovery(before: LedgerMetadata, now: LedgerMetadata) -> None:
-    """Check that a ledger in recovery changes only by re-replication of fragments before the last."""
+    """Check that a ledger still in recovery keeps its fragments and its last ensemble. Re-replication may change the
+    earlier ensembles."""
     last = max(before.ensembles)
     if now.ensembles.keys() != before.ensembles.keys() or now.ensembles[last] != before.ensembles[last]:
         raise Violation(f"ledger {now.ledger_id}: fragments changed during recovery, before the close")

@@ -1,4 +1,4 @@
-"""Checks that every confirmed entry was acknowledged by an ack quorum on the wire (PI-6, PI-7, PI-9, RI-14).
+"""Checks that an ack quorum of bookies acknowledged every confirmed entry (spec safety PI-6, PI-7, PI-9, RI-14).
 
 The check runs when an append or a force succeeds, when a ledger is closed, and when a client sends a LAC. A bug in
 counting acknowledgements is therefore detected at once, even if the missing replica is never needed.
@@ -17,7 +17,7 @@ from .wire import BookiePromises, WireTap
 
 
 class QuorumChecker:
-    """Compares what clients treat as confirmed with the bookie acknowledgements seen on the simulated network."""
+    """Watches the simulated network to catch entries that a client treats as confirmed without an ack quorum."""
 
     def __init__(self, history: History, tap: WireTap, metadata: MetadataChecker) -> None:
         self._history = history
@@ -49,10 +49,12 @@ class QuorumChecker:
             self._on_ack_quorum(metadata, entry_id, f"is part of the ledger, closed at {metadata.last_entry_id}")
 
     def moved(self, metadata: LedgerMetadata, first: int, before: Sequence[BookieId]) -> None:
-        """Check that the bookies swapped into the fragment starting at entry `first` hold their entries.
+        """Check that replacing bookies in a fragment loses no replica: each new bookie must have acknowledged its share
+        of the fragment's entries.
 
-        `before` is the old ensemble. In an open ledger's last fragment, acknowledged entries need only stay on an ack
-        quorum, because a writer replaces bookies there before any entry of the fragment is confirmed.
+        `first` is the fragment's first entry id, and `before` its old ensemble. The last fragment of an open ledger is
+        an exception: a writer replaces bookies there without copying, which is safe while the fragment has no confirmed
+        entry. So any entry that is confirmed there must still be on an ack quorum of the new ensemble.
         """
         ledger = self._history.ledgers.get(metadata.ledger_id)
         if not metadata.closed and first == max(metadata.ensembles):

@@ -1,10 +1,13 @@
-"""Checks after every metadata change that a Spark sink publishes each batch to its streams exactly once (spec streams
-§15.7, §17.6).
+"""Checks that the Spark sink publishes each batch exactly once (spec streams §15.7, §17.6).
 
-A segment may be published only once, while the sink's marker (its commit record) names the segment's run (one try at
-writing a batch). Its ledger must come from a task attempt that the driver accepted, or from a merge in the same run.
-Neither segment nor ledger may be deleted afterwards. When the marker says that a batch is done, exactly that batch's
-records must be published. Another query may take over a sink only after a reset.
+Spark tasks write ledgers, and the driver publishes them by adding them to a stream as segments. A *run* is one attempt
+to write a batch. The sink's *marker* is a metadata record of the run being committed. After every metadata change:
+
+- A ledger is published only once, and only while the marker names its run (but see `SinkChecker.offer`).
+- It comes from a task attempt that the driver accepted, or from merging ledgers in the same run.
+- Neither a published ledger nor its segment is deleted.
+- When the marker says that a batch is done, exactly that batch's records are published.
+- A query writes to another query's sink only if it was told to reset the sink.
 """
 
 from __future__ import annotations
@@ -35,26 +38,26 @@ class SinkChecker:
         """For each ledger that a Spark sink has added to a stream, the metadata key of the segment that refers to
         it."""
         self.resets: set[str] = set()
-        """The ids of the Spark streaming queries that are allowed to take over another query's output (its sink)."""
+        """The ids of the Spark queries that may reset a sink, and so write to one that belonged to another query."""
         self._offered: dict[str, set[int]] = {}
-        """For each run (one try at writing a batch), the ledgers of the task attempts that Spark's driver accepted."""
+        """The ids of the ledgers that the Spark driver has accepted for publishing, by run id."""
         self._records: dict[str, int] = {}
-        """For each try at writing a Spark micro-batch, how many records the tasks accepted by the driver wrote."""
+        """The number of records that the Spark driver has accepted for publishing, by run id."""
         self._attempted: set[int] = set()
         """The ids of the ledgers written by finished Spark task attempts, whether or not the driver accepted them."""
         self._runs: dict[int, str] = {}
-        """For each ledger id, the id of the try at writing a Spark micro-batch that produced the ledger."""
+        """Maps each ledger id to the id of the batch attempt (run) that wrote the ledger."""
         self._uncounted: set[str] = set()
         self._queries: dict[str, str | None] = {}
 
     def attempted(self, message: Written) -> None:
-        """Record a finished attempt of a Spark task, which Spark's driver may or may not accept."""
+        """Record the ledgers that a Spark task attempt wrote, whether or not the driver will accept them."""
         self._attempted |= {draft["ledger_id"] for _, draft in message.drafts}
 
     def offer(self, run: str, messages: Sequence[Written | None], *, counted: bool = True) -> None:
-        """Record the task results that Spark's driver is about to publish in `run`, one attempt to write a batch.
+        """Record the task results that the Spark driver is about to publish. `run` identifies this attempt at a batch.
 
-        `counted` is False for a batch without an epoch, which may be published although no marker names its run.
+        `counted` is False for a batch with no sequence number (epoch), which may be published without a commit record.
         """
         ledgers = {draft["ledger_id"] for each in messages if each is not None for _, draft in each.drafts}
         self._offered[run] = ledgers
@@ -85,13 +88,13 @@ class SinkChecker:
         own = self._offered.get(run or "")
         if run is None or own is None or (ledger not in own and ledger in self._attempted):
             self.violations.append(f"ledger {ledger} is published, but the driver did not accept its attempt")
-        elif run not in self._uncounted and run not in self._staged():
+        elif run not in self._uncounted and run not in self._staged_runs():
             self.violations.append(f"ledger {ledger} is published, but no marker names its run")
         if f"{ledger}" not in {str(int(each)) for each in self._store.records(Topic.LEDGERS)}:
             self.violations.append(f"ledger {ledger} is published, and does not exist")
 
-    def _staged(self) -> set[str]:
-        """Return the ids of the runs (tries at writing a batch) that the sinks' commit records currently name."""
+    def _staged_runs(self) -> set[str]:
+        """Return the id of each sink's latest attempt to commit a batch, as stored in the metadata store."""
         records = self._store.records(Topic.TREE)
         return {json.loads(each.data)["staged"] for key, each in records.items() if MARKER.fullmatch(key) and each.data}
 

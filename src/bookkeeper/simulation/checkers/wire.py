@@ -1,12 +1,12 @@
 """Decodes the traffic of every bookie, and records what each bookie has acknowledged and fenced.
 
-It shares only the codecs with the bookie. These rules are checked here (spec safety §1.4):
+To stay independent of the bookie under test, it shares only the codecs. It checks these rules (spec safety §1.4):
 
 - PI-11: after responding to a fencing request, a bookie acknowledges no normal add to that ledger.
 - PI-12: the same holds after it has reported an entry as missing to a fencing read.
 - Every add response matches an add that was sent on the same connection.
 
-The `durability` checker compares this record with a restarted bookie's disk, and `quorums` with the ledger metadata.
+Other checkers compare this record with a restarted bookie's disk (`durability`) and with ledger metadata (`quorums`).
 """
 
 from __future__ import annotations
@@ -53,20 +53,20 @@ class BookiePromises:
     acked: dict[int, dict[int, None]] = field(default_factory=dict)
     """For each ledger, the ids of the acknowledged entries."""
     unforced: dict[int, dict[int, None]] = field(default_factory=dict)
-    """The acknowledged DEFERRED_SYNC entries that no force covers yet. A crash may lose them."""
+    """For each ledger, the DEFERRED_SYNC entries that are acknowledged but not yet synced. A crash may lose them."""
     lost: dict[int, dict[int, None]] = field(default_factory=dict)
     """For each ledger, the ids of the acknowledged entries that an injected data loss may have destroyed."""
     versions: dict[tuple[int, int], dict[bytes, None]] = field(default_factory=dict)
-    """For each (ledger id, entry id), every version of the entry that the bookie was sent."""
+    """For each (ledger id, entry id), all distinct entry bytes that clients have sent to this bookie."""
     copied_from: Sequence[BookiePromises] = ()
-    """The simulation's records of the other bookies from which this bookie may restore entries after a data loss."""
+    """The peers from which this bookie may restore lost entries. Entries sent to them are valid on its disk too."""
     fenced: dict[int, None] = field(default_factory=dict)
     """The ledgers for which the bookie has responded to a fencing request."""
     explicit_lac: dict[int, int] = field(default_factory=dict)
-    """For each ledger, the highest acknowledged explicit LAC."""
+    """For each ledger, the highest explicit LAC that this bookie has acknowledged."""
 
     def must_have(self, ledger_id: int) -> list[int]:
-        """Return the ids of a ledger's entries that must survive any crash."""
+        """Return the ids of the ledger's entries that this bookie acknowledged as durable, less any injected losses."""
         gone = {**self.unforced.get(ledger_id, {}), **self.lost.get(ledger_id, {})}
         return [entry_id for entry_id in self.acked.get(ledger_id, {}) if entry_id not in gone]
 
@@ -76,15 +76,14 @@ class BookiePromises:
         return any(entry in promises.versions.get(key, ()) for promises in (self, *self.copied_from))
 
     def lose(self, peers: Iterable[BookiePromises]) -> None:
-        """Record an injected data loss: any entry that this bookie has acknowledged so far may be missing, or restored
-        from the other bookies in `peers`."""
+        """Relax the checks after an injected data loss: the bookie may now lack entries that it has acknowledged, and
+        may hold copies from `peers`."""
         self.copied_from = [promises for promises in peers if promises is not self]
         self.lost = {ledger_id: dict(entries) for ledger_id, entries in self.acked.items()}
         self.explicit_lac.clear()
 
     def restarted(self, deleted: Callable[[int], bool]) -> None:
-        """After a bookie restarts, stop checking that deleted ledgers stay fenced on it: it remembers their fences only
-        until a restart."""
+        """Stop expecting deleted ledgers to be fenced, because a bookie forgets those fences when it restarts."""
         for ledger_id in filter(deleted, [*self.fenced]):
             del self.fenced[ledger_id]
 
@@ -120,7 +119,7 @@ class _Connection:
         self.polls: set[int] = set()
         """Transaction ids of the long polls in flight."""
         self.forces: dict[int, list[int]] = {}
-        """For each force request's transaction id, the ids of the entries acknowledged before the request arrived."""
+        """For each FORCE_LEDGER request, by transaction id, the entries it must sync: those acknowledged before it."""
         self.lacs: dict[int, int] = {}
         """The explicit LAC of each WRITE_LAC request, by transaction id."""
 
@@ -131,19 +130,19 @@ class WireTap:
     def __init__(
         self, bookies: list[str], sometimes: Callable[[str], None], fail: Callable[[BaseException], None]
     ) -> None:
-        """Watch `bookies`. `sometimes` is called with the name of each rare event, to count it. Violations are passed
-        to `fail`, because the code under test would catch a raised exception."""
+        """Watch the traffic of `bookies`. `sometimes` counts named events for coverage. Violations of the protocol are
+        passed to `fail`, because the code under test would catch a raised exception."""
         self._fail = fail
         self.promises = {name: BookiePromises() for name in bookies}
         self.unchecked_clients: dict[str, None] = {}
         """Machines whose traffic is ignored, because they send invalid requests on purpose."""
         self.on_refused: Callable[[str, int], None] | None = None
-        """Called when an overloaded bookie refuses a read. The arguments are the bookie's name and the number of its
-        pending reads, excluding those of clients that send invalid requests on purpose."""
+        """Called when an overloaded bookie refuses a read, with the bookie's name and the number of reads that
+        well-behaved clients have pending on it."""
         self.on_lac: Callable[[int, int], None] | None = None
-        """Called with the ledger id and the LAC of each entry that a client sends."""
+        """Called with the ledger id and the piggybacked LAC of each add request."""
         self.on_trigger: Callable[[str], None] | None = None
-        """Called with each protocol event that a planned fault may wait for."""
+        """Called with the name of each event that can trigger a planned fault, such as an acknowledged fence."""
         self._sometimes = sometimes
         self._connections: dict[SimulatedTransport, _Connection] = {}
 

@@ -1,7 +1,7 @@
-"""Faults that destroy entries that a bookie has acknowledged (BP-46). A command-line option enables each fault.
+"""Faults that destroy acknowledged entries, as in BookKeeper proposal BP-46. Each needs a command-line option.
 
 A ledger survives only while fewer bookies than its ack quorum have lost data. Each fault therefore either always hits
-the same bookie, or is skipped unless all bookies have their data.
+the same bookie, or is skipped while any bookie is down or still restoring lost entries.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ FAIL_JOURNAL = "a journal disk fails"
 
 
 def _may_lose(nemesis: Nemesis, ignored: str = "") -> bool:
-    """Whether every bookie except `ignored` is serving and has no data left to restore."""
+    """Whether the cluster can survive a data loss now: every bookie except `ignored` is up and has all its data."""
     cluster = nemesis.cluster
     return all(
         cluster.is_serving(name) and not cluster.in_limbo(name) and not cluster.uses_failed_disk(name)
@@ -36,8 +36,8 @@ def _may_lose(nemesis: Nemesis, ignored: str = "") -> bool:
 
 
 def _begin_loss(nemesis: Nemesis, fault: Fault) -> bool:
-    """Tell the checkers that the fault's target will lose data, and return True. If any bookie is down or restoring
-    data, do nothing and return False."""
+    """Return whether the target bookie can safely lose its data now, and if so tell the checkers to expect the loss. It
+    is unsafe while any bookie is down or restoring data."""
     if not _may_lose(nemesis):
         return False
     nemesis.on_loss(fault.target)
@@ -46,8 +46,8 @@ def _begin_loss(nemesis: Nemesis, fault: Fault) -> bool:
 
 @fault(LOSE_UNSYNCED, Group.ON_REQUEST)
 def lose_unsynced(nemesis: Nemesis, fault: Fault) -> bool:
-    """Power off a bookie that acknowledges entries before they are durable. The simulator's `--losing` option enables
-    this fault."""
+    """Power off the target bookie, so that it loses entries that it acknowledged before syncing them. Enabled by the
+    simulator's `--losing` option."""
     if allowed := _begin_loss(nemesis, fault):
         nemesis.cluster.machine(fault.target).power_off()
     return allowed
@@ -55,7 +55,8 @@ def lose_unsynced(nemesis: Nemesis, fault: Fault) -> bool:
 
 @fault(LOSE_DISK, Group.ON_REQUEST)
 def lose_disk(nemesis: Nemesis, fault: Fault) -> bool:
-    """Restart a bookie with empty disks, so that it must restore its entries from other bookies (`--losing`)."""
+    """Restart a bookie with empty disks, so that it must restore its entries from other bookies. Enabled by the
+    simulator's `--losing` option."""
     if allowed := _begin_loss(nemesis, fault):
         nemesis.cluster.machine(fault.target).kill()
         nemesis.cluster.machine(fault.target).disk.wipe()
@@ -64,7 +65,7 @@ def lose_disk(nemesis: Nemesis, fault: Fault) -> bool:
 
 @fault(FORMAT, Group.ON_REQUEST)
 def format_bookie(nemesis: Nemesis, fault: Fault) -> bool:
-    """Restart a bookie with empty disks and without its cookie (`--replacing`)."""
+    """Restart a bookie with empty disks and without its cookie. Enabled by the simulator's `--replacing` option."""
     if allowed := _begin_loss(nemesis, fault):
         nemesis.cluster.format_bookie(fault.target)
     return allowed

@@ -32,7 +32,7 @@ class Nemesis:
         self.damaged: dict[str, None] = {}
         """Bookies whose disk was corrupted or wiped on purpose. They may refuse to start."""
         self.pending_undo: dict[str, Callable[[], None]] = {}
-        """The actions that undo injected faults and have not run yet, by the key given to `undo_later`."""
+        """The callbacks that will undo the faults still in effect, each under a name that identifies its fault."""
         self.stopped = False
         self._on_restart = on_restart
         self._rng = self.world.rng_for("nemesis")
@@ -58,7 +58,7 @@ class Nemesis:
                 self._inject(number, fault)
 
     def trigger(self, event: str) -> None:
-        """Report that the named protocol event occurred, and schedule the faults planned to follow it."""
+        """Schedule the faults that are waiting for `event`, such as the start of a recovery (see `plan.TRIGGERS`)."""
         for number, fault in self._waiting.pop(event, []):
             self.later(fault.delay, self._inject, number, fault)
 
@@ -89,13 +89,14 @@ class Nemesis:
         self.world.loop.call_later(delay, call, *args)
 
     def set_for(self, seconds: float, owner: object, attribute: str, value: object, normal: object) -> bool:
-        """Set `owner`'s `attribute` to `value`, and to `normal` after `seconds`. Returns True, meaning injected."""
+        """Inject a fault by setting an attribute to `value` for `seconds`, and then back to `normal`. Always returns
+        True, for the fault's function to return as its own result."""
         setattr(owner, attribute, value)
         self.later(seconds, setattr, owner, attribute, normal)
         return True
 
     def undo_later(self, key: str, delay: float, undo: Callable[[], None]) -> None:
-        """Call `undo` once: after `delay` seconds, or in `stop` if that is earlier."""
+        """Schedule `undo` to end the fault named `key` after `delay` seconds, or in `stop` if that is earlier."""
         self.pending_undo[key] = undo
         self.later(delay, self._undo, key)
 

@@ -82,7 +82,7 @@ def reset_connections(nemesis: Nemesis, fault: Fault) -> bool:
 
 @fault("reuse an address", Group.HARDENING)
 def reuse_address(nemesis: Nemesis, fault: Fault) -> bool:
-    """Resolve a bookie's host name to another bookie, and make all its clients reconnect."""
+    """Point the target bookie's host name at another bookie, and make the target's clients reconnect."""
     world = nemesis.world
     others = [name for name in nemesis.cluster.names if name != fault.target]
     world.addresses[fault.target] = others[fault.amount % len(others)]

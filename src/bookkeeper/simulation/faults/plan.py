@@ -28,10 +28,10 @@ class Fault:
     """The machine at the other end, if the fault affects a network link."""
     duration: float = 0.0
     amount: int = 0
-    """A number from 1 to 60 that scales the fault, or seeds its random choices."""
+    """A random number from 1 to 60. Each kind of fault uses it in its own way, for example as a latency or a seed."""
     trigger: str = ""
-    """The name of a protocol event from `TRIGGERS`, or empty. If set, the fault waits for the first such event after
-    time `at`."""
+    """An event from `TRIGGERS`, such as the start of a recovery, that the fault waits for once it is due. Empty if the
+    fault does not wait."""
     delay: float = 0.0
     """Seconds between the trigger and the fault."""
 
@@ -41,11 +41,11 @@ class Fault:
 
 
 class Group(Enum):
-    """Says which simulation runs may inject a kind of fault. `BASIC` faults need no command-line option."""
+    """When a kind of fault is enabled: by default (`BASIC`), with `--hardening`, or only on request."""
 
     BASIC = auto()
     HARDENING = auto()
-    """Faults injected only in `--hardening` runs, which test bookies with low limits and misbehaving clients."""
+    """Faults injected only in `--hardening` runs, which add small resource limits and misbehaving clients."""
     ON_REQUEST = auto()
     """The fault is injected only in runs whose configuration names it."""
 
@@ -57,24 +57,23 @@ class Target(Enum):
     CLIENT = auto()
     ANY = auto()
     VICTIM = auto()
-    """One fixed bookie for the whole run. Destroying data only on this bookie leaves a good replica elsewhere."""
+    """The target is the same bookie for the whole run, so that destroying its data leaves a good replica elsewhere."""
 
 
 @dataclass(frozen=True)
 class FaultKind:
-    """The function that injects one kind of fault, and the failures that this fault may legitimately cause."""
+    """Describes one kind of fault: how to inject it, when it is enabled, and which failures it may cause."""
 
     inject: Callable[[Any, Fault], bool]
-    """Injects the fault, given the fault injector and the fault. Returns False if it does not apply right now."""
+    """Called with the `Nemesis` and the `Fault` to inject. Returns False if the fault does not apply right now."""
     group: Group = Group.BASIC
     target: Target = Target.BOOKIE
     fatal: bool = False
-    """Whether the fault may make a bookie exit. In a `--hardening` run (low limits, misbehaving clients, extra faults)
-    without such faults, an exit is a violation."""
+    """Whether the fault may make a bookie exit. If no enabled fault may, an exit fails a `--hardening` run."""
     calm: bool = False
     """Whether the fault causes only delays, which must not fail any operation. `--calm` injects only such faults."""
     lossless: bool = False
-    """Whether the fault leaves all bookies running, so that it can be combined with the loss of one bookie's data."""
+    """Whether the fault leaves all bookies running, and so loses no data. Runs that destroy data add such faults."""
 
 
 KINDS: dict[str, FaultKind] = {}
@@ -86,9 +85,9 @@ Inject = TypeVar("Inject", bound=Callable[[Any, Fault], bool])
 def fault(
     name: str, group: Group = Group.BASIC, target: Target = Target.BOOKIE, **traits: bool
 ) -> Callable[[Inject], Inject]:
-    """Register the decorated function as the injector of the fault `name`.
+    """Register the decorated function to inject the fault `name`. The other arguments are fields of `FaultKind`.
 
-    The function must take all randomness from its `Fault` argument. Its effect must end when `Nemesis.stop` is called.
+    The function must take all randomness from its `Fault` argument. The fault must end when `Nemesis.stop` is called.
     """
 
     def register(inject: Inject) -> Inject:

@@ -7,7 +7,7 @@ from .nemesis import Nemesis
 from .plan import Fault, Group, Target, fault
 
 LONGEST_FREEZE = 40.0
-"""The longest pause of a process, in seconds. It is short enough for operations to meet their 60-second limit."""
+"""The longest pause of a process, in seconds. It is below the 60 seconds that the workload allows an operation."""
 
 
 @fault("kill bookie")
