@@ -1,10 +1,10 @@
 """The read operations of an open ledger (spec client §9, §14.2).
 
-The cached last add confirmed (LAC) only rises: through the metadata of a closed ledger, LAC reads, and v3 responses.
-Confirmed reads stop at it, and never fetch a newer one by themselves.
+The cached last add confirmed (LAC) never decreases. It is updated from a closed ledger's metadata, LAC reads, and v3
+responses. Reads of confirmed entries stop at the cached LAC, and never fetch a newer one by themselves.
 
-Re-replication can move the fragments of any ledger. So a failed read reloads the metadata, and is retried once if its
-entry has moved. Replica order, speculation and verification are in `reads`.
+Re-replication can move any ledger's entries to other bookies. So a failed read reloads the metadata, and is retried
+once if the entry's ensemble has changed. Replica order, speculation and verification are in `reads`.
 """
 
 from __future__ import annotations
@@ -59,10 +59,10 @@ TAIL_SHORTEST_POLL = 0.1
 """The shortest timeout in seconds of a long poll in `tail`, so that an idle ledger is not polled in a tight loop."""
 
 MIN_BATCH_ENTRIES = 32
-"""Ranges of at least this many small entries are fetched with batch reads."""
+"""The fewest entries for which a range read uses batch requests."""
 
 MIN_BATCH_RUN_LENGTH = 4
-"""Batch reads are used only if the entry size lets at least this many consecutive entries come from one bookie."""
+"""A range read uses batch requests only if `LedgerReads.run_length` is at least this, that is, if entries are small."""
 
 TAIL_BACKOFF = Backoff(first=0.05, longest=5.0)
 """The backoff used while tailing a ledger, after an error or a long poll that returns early without the entry."""
@@ -309,8 +309,8 @@ class ReadableLedger(LedgerHandle):
         return await self._read_lac(explicit=not self._context.bookies.v2_only)
 
     async def read_explicit_last_add_confirmed(self) -> int:
-        """Fetch the LAC from the bookies, update the cached value and return it. Unlike `read_last_add_confirmed`,
-        include the explicit LAC even with `protocol=v2`."""
+        """Fetch the LAC from the bookies, including the explicit LAC, update the cached value and return it. That takes
+        a v3 request, which `read_last_add_confirmed` does not send with `protocol=v2`."""
         return await self._read_lac(explicit=True)
 
     async def _read_lac(self, *, explicit: bool) -> int:
@@ -399,7 +399,7 @@ class ReadableLedger(LedgerHandle):
             raise IncorrectParameterError(f"cannot read {max_count} entries from {start} on", ledger_id=self.id)
 
     def _check_encodable(self, entry_id: int) -> None:
-        """Raise `NoSuchEntryError` for an id too large for the protocol, as sending it would fail other reads too."""
+        """Raise `NoSuchEntryError` for an id too large to encode, which would also fail the reads sent with it."""
         if entry_id > MAX_ENTRY_ID:
             raise NoSuchEntryError("entry ids are below 2^63", ledger_id=self.id, entry_id=entry_id)
 
@@ -412,7 +412,7 @@ class ReadableLedger(LedgerHandle):
             )
 
     async def _following_moves(self, read: Callable[..., Awaitable[T]], *arguments: int) -> T:
-        """Call `read`, and retry it once if it fails on an entry that has moved to other bookies."""
+        """Call `read`. If it fails and fresh metadata shows that the entry's ensemble has changed, retry once."""
         self._check_open()
         try:
             return await read(*arguments)
@@ -434,13 +434,13 @@ class ReadableLedger(LedgerHandle):
         return tried != {self.metadata.ensemble_at(entry_id)}
 
     def _may_move(self, entry_id: int) -> bool:
-        """Whether another client may have changed the entry's ensemble."""
+        """Whether fresh metadata could show a new ensemble for the entry. False past a closed ledger's end."""
         return not self.metadata.closed or entry_id <= self.metadata.last_entry_id
 
     async def _read_range(self, first: int, last: int) -> list[LedgerEntry]:
         """Read a range, using batch reads for many small entries.
 
-        After a short batch, which suggests gaps on the bookie, the rest is read with one request per entry.
+        If a batch returns few entries, the bookie probably lacks some, so the rest is read with one request per entry.
         """
         if first == last:
             return [await self._singles.read(first)]

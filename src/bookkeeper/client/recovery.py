@@ -1,7 +1,7 @@
 """Performs the I/O of ledger recovery. `quorum.recovery` makes the decisions.
 
-Entries are written back through a writer's add pipeline with RECOVERY_ADD, so ack quorums and ensemble changes work as
-usual. Those changes stay in memory until the ledger is closed.
+Recovered entries are written back with RECOVERY_ADD through an `AddPipeline`, so ack quorums and ensemble changes work
+as for ordinary adds. Ensemble changes stay in memory until the ledger is closed.
 """
 
 from __future__ import annotations
@@ -121,7 +121,7 @@ class _Attempt:
         self._timers: dict[int, SpeculationTimer] = {}  # by entry id
         self._adds: AddPipeline | None = None  # created for the first write-back
         self.skipped: set[BookieId] = set()
-        """Bookies that missed this recovery's writes of recovered entries and could not be replaced."""
+        """Bookies that failed to store recovered entries and could not be replaced."""
         self.recovery = LedgerRecovery(
             self._distribution,
             metadata.ensembles,
@@ -145,7 +145,8 @@ class _Attempt:
                 self._adds.stop(LedgerClosedError.code)
 
     def _handler(self, take: Callable[[int, Response | None], Sequence[Action]]) -> OnReply:
-        """Return a callback that passes a bookie's reply to `take`, and runs the recovery actions `take` returns.
+        """Build a reply callback. `take` feeds the reply to the recovery state machine, and the callback executes the
+        actions that result.
 
         An unexpected error fails only this attempt.
         """
@@ -269,7 +270,7 @@ class _Attempt:
         self._do(self.recovery.on_written_back(len(entries)))
 
     def change_ensemble(self, change: AskForChange) -> None:
-        """Replace bookies that failed a write-back. The new ensemble is stored only when the ledger is closed."""
+        """Replace bookies that failed to store a recovered entry. The new ensemble is saved only at close."""
         adds = self._adds
         assert adds is not None
         try:
@@ -292,14 +293,13 @@ class _Attempt:
         return self._context.placement.replace(metadata.quorums, metadata.custom_metadata, ensemble, index, excluded)
 
     def give_up(self, code: int, withdraw: bool) -> None:  # noqa: ARG002
-        """Fail the recovery, because a recovered entry cannot be written back to an ack quorum of bookies."""
+        """Fail the recovery with error `code`, because a recovered entry cannot be written to an ack quorum."""
         assert self._adds is not None
         self._adds.stop(code)
         self._do(self.recovery.on_write_back_failed(code))
 
     def copies_missed(self) -> None:
-        """Note the bookies that missed this recovery's writes and were not replaced, so that the ledger is marked for
-        repair."""
+        """Add the failed bookies that were not replaced to `skipped`, so that the ledger is marked under-replicated."""
         assert self._adds is not None
         keeper = self._adds.keeper
         self.skipped.update(keeper.skipped.values())
@@ -307,5 +307,5 @@ class _Attempt:
             self.skipped.update(keeper.delayed.values())
 
     def rest(self) -> bool:
-        """Return False: a recovery is never idle for long, so it does not free its state for sending adds."""
+        """Decline to release the idle add pipeline, because a recovery is never idle for long. Always returns False."""
         return False

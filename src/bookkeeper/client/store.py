@@ -1,4 +1,4 @@
-"""Wraps a metadata driver with timeouts and a check of the calling event loop.
+"""Wraps a metadata driver so that calls time out, and are refused from any event loop but the client's.
 
 A driver retries for as long as its store is unreachable. Here each call is cancelled after `metadataTimeoutSec` and
 raises `StoreTimeout`; a write may then have been applied or not. Watches have no timeout. Closing the client ends all
@@ -191,7 +191,7 @@ class Marks(Protocol):
     async def mark(self, ledger_id: int, missing: Sequence[str]) -> None: ...
 
     async def withdraw(self, ledger_id: int) -> None:
-        """Remove the under-replication mark. Raises `LockHeld` if a replication worker has locked the ledger."""
+        """Remove a ledger's under-replication mark. Raises `LockHeld` if a replication worker has locked the ledger."""
 
 
 class StoreMarks:
@@ -217,8 +217,8 @@ class StoreMarks:
 
 
 class StoreTree(RecordTree):
-    """Access to the metadata store's tree of records, with a timeout on each call. Watches, and calls on the ephemeral
-    record that `enter` returns, have no timeout."""
+    """A `RecordTree` (the metadata store's ZooKeeper-style nodes) whose calls have timeouts. Watches have none, nor do
+    calls on an ephemeral node returned by `enter`."""
 
     def __init__(self, tree: RecordTree, calls: Calls) -> None:
         self._tree = tree
@@ -275,7 +275,7 @@ class ClientStore:
         return await self._calls.make(self._driver.admin.instance_id(), "reading the instance id")
 
     async def cluster_directory(self) -> str:
-        """The metadata store path of the records that describe this cluster."""
+        """Return the metadata store directory for this cluster's status records, such as the bookies' disk reports."""
         return await self._calls.make(cluster_directory(self._driver), "reading the instance id")
 
     async def gc_suspended(self) -> bool:
@@ -285,7 +285,7 @@ class ClientStore:
         return await self._calls.make(records.hold(), "checking for a restore") is not None
 
     def end_calls(self) -> None:
-        """Fail the calls in flight with `ServiceUnavailable`, and refuse new ones."""
+        """Fail the metadata store calls in flight with `ServiceUnavailable`, and refuse new ones."""
         self._calls.end()
 
     async def close(self) -> None:

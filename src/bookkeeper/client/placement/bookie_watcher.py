@@ -1,7 +1,7 @@
 """Tracks the registered bookies, and their recent slowness and failures (spec client §9.5, §12.1).
 
-Errors never stop the tracking: a failed watch is restarted, and a new list is used even if the `prepare` callback
-fails. Lists are sorted, so that a seeded random choice is reproducible.
+Errors never stop the tracking: a failed watch is restarted, and a new list of bookies is used even if looking up their
+locations fails. Lists are sorted, so that a seeded random choice is reproducible.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ WATCH_RETRY_SECONDS = 1.0
 PREPARE_AGAIN_SECONDS = 15.0
 
 Prepare = Callable[[Collection[BookieId], Collection[BookieId]], Awaitable[None]]
-"""A callback that gets each list of registered bookies, and the new ones among them, before it is used."""
+"""A callback that looks up bookies' network locations before placement can choose them. It takes a list of registered
+bookies, and the subset that has just registered."""
 
 
 async def _nothing(_bookies: Collection[BookieId], _new: Collection[BookieId]) -> None:
@@ -39,7 +40,7 @@ class BookieWatcher:
         discovery: BookieDirectory,
         prepare: Prepare = _nothing,
     ) -> None:
-        """Create a watcher with empty bookie lists. Each new list is passed to `prepare` before the watcher uses it."""
+        """Create a watcher that knows no bookies yet. It awaits `prepare` before it adopts a new list of bookies."""
         self._runtime = runtime
         self._discovery = discovery
         self._prepare = prepare
@@ -53,9 +54,8 @@ class BookieWatcher:
         self._failed_until: dict[BookieId, float] = {}
         self._version = 0
         self._changed = asyncio.Event()
-        self._learning = asyncio.Lock()
-        """A lock that makes lists of registered bookies take effect in the order they were read, even if the `prepare`
-        callback is slow for one list."""
+        self._update_lock = asyncio.Lock()
+        """Serializes updates of the bookie lists, so that an older list cannot overwrite a newer one."""
 
     @property
     def version(self) -> int:
@@ -82,8 +82,8 @@ class BookieWatcher:
             tasks.spawn(self._follow(mode), name=f"watch {mode.value} bookies")
 
     async def keep_preparing(self) -> None:
-        """Periodically pass all registered bookies to the `prepare` callback, which looks up their network locations.
-        Runs until cancelled."""
+        """Periodically recheck the bookies' network locations, as a restart or DNS change can go unnoticed. Runs until
+        cancelled."""
         while True:
             await asyncio.sleep(PREPARE_AGAIN_SECONDS)
             with guarded("preparation of bookies"):
@@ -96,7 +96,7 @@ class BookieWatcher:
         """
         if known is None:
             known = self.writable
-        async with self._learning:
+        async with self._update_lock:
             await self._learn(Mode.WRITABLE, await self._discovery.list(Mode.WRITABLE))
         return self.writable != known
 
@@ -104,7 +104,7 @@ class BookieWatcher:
         while True:
             with guarded(f"watch of {mode.value} bookies"):
                 async for bookies in self._discovery.watch(mode):
-                    async with self._learning:
+                    async with self._update_lock:
                         await self._learn(mode, bookies)
             await asyncio.sleep(WATCH_RETRY_SECONDS)
 
@@ -153,7 +153,7 @@ class BookieWatcher:
                 remembered[bookie] = until
 
     def read_class(self, bookie: BookieId) -> ReplicaClass:
-        """The category (such as slow or unavailable) that ranks a bookie for reads. It ignores regions.
+        """Classify a bookie (slow, unavailable and so on) to decide how early reads try it. All bookies count as local.
 
         The result is valid until `version` changes.
         """

@@ -39,7 +39,7 @@ class Draw:
         return self._random.sample(bookies, count) if self.free_space is None else self.order(bookies)[:count]
 
     def one_of_each_host(self, bookies: Sequence[BookieId], preferred: Sequence[BookieId] = ()) -> list[BookieId]:
-        """Sample one bookie per machine. A bookie in `preferred` wins over the others on its machine."""
+        """Choose one bookie per host at random, from `preferred` if the host has such a bookie."""
         if len({host_of(bookie) for bookie in bookies}) == len(bookies):
             return [*bookies]
         wanted = set(preferred)

@@ -1,7 +1,7 @@
-"""Confines a ledger to groups of bookies (spec client §11.12). No I/O.
+"""Confines a ledger to bookie groups: named sets of bookies that an operator defines (spec client §11.12). No I/O.
 
 A ledger's groups are stored in its custom metadata, so that every process that later replaces one of its bookies finds
-them. The key and the value are those of Pulsar's isolation policy, with the additional property `strict`.
+them. The format is that of Pulsar's isolation policy, with an extra property for `BookieGroups.strict`.
 """
 
 from __future__ import annotations
@@ -20,8 +20,7 @@ POLICY_CLASS = "org.apache.pulsar.bookie.rackawareness.IsolatedBookieEnsemblePla
 PRIMARY, SECONDARY, STRICT = "isolationBookieGroups", "secondaryIsolationBookieGroups", "strict"
 
 ALL = "*"
-"""The wildcard that, when listed among a ledger's preferred (`primary`) bookie groups, lets any bookie store the
-ledger."""
+"""The wildcard group name. In `BookieGroups.primary`, it allows any bookie."""
 
 _NAME = re.compile(r"[^\s,](?:[^,]{0,253}[^\s,])?")
 
@@ -50,8 +49,8 @@ class BookieGroups:
     """The names of the fallback groups of bookies, used only when the preferred groups (`primary`) have too few
     bookies."""
     strict: bool = True
-    """Whether only bookies in the listed groups may store the ledger. If false, bookies in no group are the last
-    resort, as in Pulsar."""
+    """Whether the ledger must stay within `primary` and `secondary`. If false, bookies in no group are the last resort,
+    as in Pulsar."""
 
     def __post_init__(self) -> None:
         for field in ("primary", "secondary"):
@@ -65,14 +64,14 @@ class BookieGroups:
         return ", ".join([*self.primary, *self.secondary]) or "(none)"
 
     def metadata(self) -> dict[str, bytes]:
-        """Return the custom metadata that lets only these groups of bookies store a new ledger."""
+        """Return the `custom_metadata` to pass to `create_ledger`, to confine the new ledger to these groups."""
         properties = {PRIMARY: ",".join(self.primary), SECONDARY: ",".join(self.secondary), STRICT: self.strict}
         value = {"policyClass": POLICY_CLASS, "properties": properties}
         return {METADATA_KEY: json.dumps(value, separators=(",", ":")).encode()}
 
     def tier(self, groups: Collection[str]) -> int | None:
-        """Rank a bookie for a ledger, given the names of the bookie's `groups`: 0 if in a group that the ledger
-        prefers, 1 if in a fallback group, 2 if ungrouped and allowed as a last resort, None if not allowed."""
+        """Rank a bookie by the `groups` it belongs to: 0 for `primary`, 1 for `secondary`, 2 for an ungrouped bookie
+        unless `strict`. None means that the bookie may not store the ledger."""
         if ALL in self.primary or any(group in groups for group in self.primary):
             return 0
         if any(group in groups for group in self.secondary):
@@ -81,8 +80,7 @@ class BookieGroups:
 
 
 def default_groups(config: ClientConfiguration) -> BookieGroups | None:
-    """The configured groups of bookies that may store a ledger whose metadata names no groups, or None if none are
-    configured. Raises `ConfigurationError`."""
+    """Return the configured bookie groups for ledgers that specify none, if any. Raises `ConfigurationError`."""
     primary, secondary = _names(config.isolationBookieGroups), _names(config.secondaryIsolationBookieGroups)
     try:
         return BookieGroups(primary, secondary, strict=False) if primary else None
@@ -91,8 +89,8 @@ def default_groups(config: ClientConfiguration) -> BookieGroups | None:
 
 
 def groups_of(custom_metadata: Mapping[str, bytes], default: BookieGroups | None = None) -> BookieGroups | None:
-    """The named sets of bookies allowed to store a ledger, from its custom metadata or else `default`; None allows
-    all."""
+    """Return the bookie groups that a ledger is confined to, or None if it may use any bookie. `default` applies if its
+    custom metadata names no groups."""
     data = custom_metadata.get(METADATA_KEY)
     groups = (None if data is None else _parse(bytes(data))) or default
     return None if groups is None or ALL in groups.primary else groups
@@ -100,8 +98,8 @@ def groups_of(custom_metadata: Mapping[str, bytes], default: BookieGroups | None
 
 @lru_cache(maxsize=1024)
 def _parse(data: bytes) -> BookieGroups | None:
-    """Parse which named sets of bookies may store a ledger, from its custom metadata. Returns None if the data is
-    invalid or names another placement policy; the default sets then apply, as in Pulsar."""
+    """Parse a ledger's `EnsemblePlacementPolicyConfig` value. Returns None unless it is a valid configuration of
+    Pulsar's isolation policy; the client's default groups then apply, as in Pulsar."""
     try:
         value = json.loads(data)
         if not value["policyClass"].endswith("IsolatedBookieEnsemblePlacementPolicy"):

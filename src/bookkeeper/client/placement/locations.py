@@ -1,10 +1,10 @@
 """Resolves the network location of each bookie (spec client §11.3).
 
-A bookie is resolved when it registers, before placement sees it. A restart can go unnoticed and DNS can lag, so
-addresses and unresolved bookies are also checked periodically.
+A bookie is resolved when it registers, before placement sees it. The client can miss a bookie's restart and DNS can
+lag, so addresses and unresolved bookies are also checked periodically.
 
-An error in the resolver, which may be the user's class, leaves bookies at the default location. If it fails for a list,
-each bookie is resolved alone, so that one bad name does not affect the others.
+An error in the resolver, which may be the user's class, leaves bookies at the default location. If a call for several
+bookies fails, each is resolved alone, so that one bad name does not affect the others.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ log = logging.getLogger(__name__)
 async def started(
     resolver: DNSToSwitchMapping | None, config: ClientConfiguration, default: str
 ) -> DNSToSwitchMapping | None:
-    """Start and return the rack resolver. A missing or failing resolver gives None, unless
-    `enforceMinNumRacksPerWriteQuorum` is set, which raises `ConfigurationError`."""
+    """Start and return the rack resolver. If it is missing or fails to start, return None, or raise
+    `ConfigurationError` when `enforceMinNumRacksPerWriteQuorum` is true."""
     if resolver is None:
         if config.enforceMinNumRacksPerWriteQuorum:
             raise ConfigurationError(
@@ -75,7 +75,8 @@ class Locations:
     async def start(self, tasks: TaskScope) -> None:
         """Look up the client's own rack, and subscribe to changes in the resolver that maps hosts to racks.
 
-        A broken resolver is ignored, or raises `ConfigurationError` with `enforceMinNumRacksPerWriteQuorum`.
+        A resolver that fails to start is ignored, unless `enforceMinNumRacksPerWriteQuorum` is true: then this raises
+        `ConfigurationError`.
         """
         config = self._config
         self._resolver = await started(self._resolver, config, self._default)
@@ -105,7 +106,7 @@ class Locations:
         return self._found.get(bookie, self._default)
 
     async def locate(self, bookies: Collection[BookieId], registered: Collection[BookieId] = ()) -> None:
-        """Look up the rack of each bookie that has just registered, has a new address, or has no known rack yet."""
+        """Look up the rack of each bookie that is new (listed in `registered`), has a new address or has no rack."""
         if self._resolver is None:
             return
         hosts = await self._hosts_of(bookies)
@@ -142,7 +143,7 @@ class Locations:
             self.version += self._found.get(bookie) != before
 
     async def _ask(self, resolver: DNSToSwitchMapping, hosts: Sequence[str]) -> Sequence[str | None] | None:
-        """Call the resolver. Returns None if it fails or its result is unusable."""
+        """Resolve `hosts` to network locations. Returns None if the resolver raises or its result is invalid."""
         try:
             answers = list(await resolver.resolve(hosts))
         except Exception:
@@ -158,7 +159,7 @@ class Locations:
         return answers
 
     async def _host(self, bookie: BookieId) -> str | None:
-        """The host name or IP address to pass to the resolver, or None if the lookup fails."""
+        """Return a bookie's host name or IP address, whichever the rack resolver takes; None if it is unknown."""
         assert self._resolver is not None
         try:
             endpoint = (await self._discovery.info(bookie)).bookie_rpc()

@@ -2,8 +2,8 @@
 
     bookies    {"GROUP": {"BOOKIE": {"rack": "/r1"}}}
 
-The record is beside the ledgers root or, as a fallback, at the top of the store. A client reads it only when it needs
-racks or groups from it, and watches it from then on.
+The record is `bookies` in the parent of the ledgers root or, as a fallback, `/bookies`. A client reads it only when it
+needs racks or groups from it, and watches it from then on.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from ...types import BookieId
 log = logging.getLogger(__name__)
 
 DEFAULT_GROUP = "default"
-"""The name of the Pulsar-style bookie group used for a bookie that was assigned a rack but no group."""
+"""The group under which a bookie is stored if it is assigned a rack but no group."""
 
 WATCH_RETRY_SECONDS = 1.0
 UPDATE_ATTEMPTS = 100
@@ -32,7 +32,7 @@ UPDATE_ATTEMPTS = 100
 
 @dataclass(frozen=True, slots=True)
 class Assignments:
-    """The racks and named groups of bookies, parsed from the Pulsar-style record in the metadata store."""
+    """The rack and the isolation groups that an operator has assigned to each bookie."""
 
     racks: dict[str, str] = field(default_factory=dict)
     """The rack of each bookie. Both bookie ids and host names are keys."""
@@ -72,9 +72,8 @@ class BookieMapping:
         """A counter that grows whenever the cached assignment of bookies to racks or isolation groups changes."""
 
     async def load(self, tasks: TaskScope | None = None) -> None:
-        """Read from the metadata store each bookie's rack and groups: the operator-defined sets of bookies to which a
-        ledger can be confined. If the first call passes `tasks`, also start tasks there that keep this cache current.
-        Raises `MetadataError`."""
+        """Load the bookies' racks and groups from the metadata store. If the first call passes `tasks`, also watch for
+        changes in that scope. Raises `MetadataError`."""
         for path in self._records:
             assert self._tree is not None
             version = self.version
@@ -96,8 +95,7 @@ class BookieMapping:
 
     @property
     def members(self) -> dict[str, set[str]]:
-        """The names of the groups that each bookie belongs to, by bookie id, for confining ledgers to certain bookies.
-        Read from the metadata store's `bookies` record beside the ledgers root, or else the top-level one."""
+        """The names of the isolation groups that each bookie belongs to, by bookie id."""
         return next((each.groups for each in self._records.values() if each.groups), {})
 
     async def _follow(self, path: str) -> None:
@@ -151,7 +149,8 @@ async def update_record(tree: RecordTree, change: Callable[[dict[str, Any]], Non
 
 
 async def assign(tree: RecordTree, bookie: BookieId, groups: Collection[str] | None, rack: str | None) -> None:
-    """Store a bookie's named groups and rack; None keeps a value. Empty `groups` removes its rack too.
+    """Set a bookie's groups and rack in the metadata store. An argument of None leaves that setting unchanged. Empty
+    `groups` also removes the rack, which is stored under the groups.
 
     Raises `MetadataError`.
     """

@@ -1,6 +1,7 @@
 """Decides whether a healthy replica may move to a given bookie (spec autorecovery-admin §7.7). No I/O.
 
-Repair must take the best bookie there is. A voluntary move can be left undone, so it must make nothing worse.
+Repairing a lost replica must settle for the best bookie available. Moving a healthy one, as in rebalancing, is
+optional, so the move must not weaken the ledger's fault tolerance.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from .topology import region_of
 
 
 class Obstacle(Enum):
-    """Why a replica should not move to a bookie. Each value is message text that follows the words "the target"."""
+    """A reason not to move a replica to a bookie. In messages, the value follows that bookie's name."""
 
     MEMBER = "already stores a replica"
     NOT_WRITABLE = "is not writable"
@@ -28,15 +29,15 @@ class Obstacle(Enum):
 
     @property
     def mild(self) -> bool:
-        """Whether this reason against moving a replica to a bookie may be ignored when the replica has to leave its
-        current bookie."""
+        """Whether the obstacle may be ignored when the replica has to leave its current bookie."""
         return self in (Obstacle.FALLBACK_GROUP, Obstacle.UNKNOWN_RACK, Obstacle.FEWER_RACKS)
 
 
 def location_obstacle(
     policy: EnsemblePlacementPolicy, quorums: Quorums, ensemble: Sequence[BookieId], index: int, target: BookieId
 ) -> Obstacle | None:
-    """Why replacing `ensemble[index]` with `target` would worsen the spread over racks or regions, or None."""
+    """Check that replacing `ensemble[index]` with `target` keeps the replicas as well spread over racks and regions.
+    Returns None if so, or else the reason against the move."""
     before = [policy.topology.last_rack(bookie) for bookie in ensemble]
     location = policy.topology.rack(target)
     if location == before[index]:

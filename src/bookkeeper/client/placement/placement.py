@@ -1,8 +1,8 @@
 """Applies a placement policy to the current state of the cluster.
 
-The topology is updated before each decision. If the policy finds too few bookies, it is retried with those that left
-within `networkTopologyStabilizePeriodSeconds`, and then with quarantined ones (spec client §12.3). For a ledger that is
-confined to groups, all of that is tried within its primary groups first.
+The topology is updated before each decision. If the policy finds too few bookies, it may also use bookies that
+unregistered within `networkTopologyStabilizePeriodSeconds`, and then quarantined ones (spec client §12.3). A ledger
+that is confined to bookie groups exhausts these options in its primary groups before it uses its fallback groups.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ def _worse_replacements(
     index: int,
     excluded: Collection[BookieId],
 ) -> list[BookieId]:
-    """List the possible replacements for `ensemble[index]` that fit the placement policy worse than the best one."""
+    """List the candidates to avoid when replacing `ensemble[index]`, because another fits the policy better."""
     places = [policy.topology.last_rack(bookie) for bookie in ensemble]
 
     def rate(location: str | None) -> list[Adherence]:
@@ -103,7 +103,8 @@ class _Placed:
     def follow(
         self, bookies: Collection[BookieId], read_only: Collection[BookieId], location_of: Callable[[BookieId], str]
     ) -> None:
-        """Update the topology to contain exactly `bookies`, and record the locations of the `read_only` ones."""
+        """Sync the policy's topology with the eligible `bookies`. The `read_only` bookies cannot be chosen, but their
+        locations are recorded because they still hold replicas."""
         present = set(bookies)
         self.topology.read_only = {bookie: location_of(bookie) for bookie in read_only if bookie not in present}
         for bookie in [bookie for bookie in self.topology.bookies if bookie not in present]:
@@ -118,7 +119,8 @@ class _Placed:
 
 
 class EnsemblePlacement:
-    """Chooses ensembles and read orders for a client. See `context.Placement` for the methods. Call `start` first."""
+    """Chooses the bookies for a client's ledgers, and the order in which replicas are read. Implements
+    `context.Placement`. Call `start` first."""
 
     def __init__(
         self,
@@ -211,8 +213,8 @@ class EnsemblePlacement:
         return [bookie for bookie in bookies if groups.tier(self.groups(bookie)) is None]
 
     def _within_groups(self, custom_metadata: Mapping[str, bytes], choose: Callable[[set[BookieId]], T]) -> T:
-        """Select bookies with `choose(excluded)` from the named groups of bookies that the ledger is confined to: its
-        preferred groups first, adding its fallback groups if those have too few bookies."""
+        """Call `choose(excluded)` with the bookies outside the ledger's primary groups excluded. If too few remain,
+        retry with its fallback groups allowed too."""
         self._follow()
         groups = self.confinement(custom_metadata)
         if groups is None:
@@ -315,7 +317,7 @@ class EnsemblePlacement:
     def _one_per_host(
         self, policy: EnsemblePlacementPolicy, out: Collection[BookieId], preferred: Sequence[BookieId] = ()
     ) -> Collection[BookieId]:
-        """Extend the excluded bookies so that at most one per machine remains eligible."""
+        """Return the excluded bookies `out`, extended so that the policy can choose at most one bookie per host."""
         if self._share_hosts:
             return out
         may = [bookie for bookie in policy.topology.leaves() if bookie not in out]
@@ -362,7 +364,7 @@ class EnsemblePlacement:
         return self._now.policy.acked_adheres(acked, Quorums(write_quorum, write_quorum, ack_quorum))
 
     def _follow(self) -> None:
-        """Update the policies' topologies with the current bookie lists and locations."""
+        """Bring the topology that placement uses up to date with the registered bookies and their locations."""
         writable, read_only = self.bookies.writable, self.bookies.readonly
         self._forget_the_long_gone()
         if self._followed == (writable, read_only, self._locations.version):

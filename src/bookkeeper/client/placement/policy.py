@@ -1,8 +1,8 @@
 """The interface of placement policies (spec client §11.1).
 
 A policy uses only a topology of writable bookies and a random source, and does no I/O. It raises
-`NotEnoughBookiesError` if no bookies fit, and `IncorrectParameterError` for quorums that it can never satisfy.
-Adherence is only reported, because a badly placed ledger is better than none.
+`NotEnoughBookiesError` if no bookies fit, and `IncorrectParameterError` for quorums that it can never satisfy. An
+ensemble with poor `Adherence` is still used, because a badly placed ledger is better than none.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class EnsemblePlacementPolicy(ABC):
     """Base class of placement policies. Select a subclass with `ensemblePlacementPolicy=module:Class`."""
 
     default_location: ClassVar[str] = "/default-rack"
-    """The location assumed for a bookie that cannot be resolved."""
+    """The network location assumed for a bookie whose rack is unknown."""
     prefers_own_region: ClassVar[bool] = False
     """Whether replicas of the client's own region are read first."""
 
@@ -67,7 +67,8 @@ class EnsemblePlacementPolicy(ABC):
         return Adherence.MEETS_STRICT
 
     def adherence(self, ensemble: Sequence[BookieId], quorums: Quorums) -> Adherence:
-        """Rate an ensemble by its worst write set, ignoring unavailable bookies."""
+        """Rate how well an ensemble satisfies the policy: the lowest rating of any of its write sets. Unavailable
+        bookies are ignored."""
         places = [self.topology.rack(bookie) for bookie in ensemble]
         return min(
             (self.write_set_adherence(write_set, quorums) for write_set in windows(places, quorums.write_quorum)),
@@ -77,7 +78,7 @@ class EnsemblePlacementPolicy(ABC):
     def replace_to_adhere(
         self, quorums: Quorums, ensemble: Sequence[BookieId], excluded: Collection[BookieId]
     ) -> list[BookieId]:
-        """Return an ensemble that meets the policy's minimum (`MEETS_SOFT`), with as few changes as possible.
+        """Change as few members of `ensemble` as possible so that it satisfies the policy (at least `MEETS_SOFT`).
 
         Members may change positions, and `excluded` bookies are not added. Raises `NotEnoughBookiesError` if there is
         no such ensemble, and `IncorrectParameterError` for unsupported quorums.
@@ -105,7 +106,7 @@ class EnsemblePlacementPolicy(ABC):
         return chosen
 
     def acked_adheres(self, acked: Sequence[BookieId], quorums: Quorums) -> bool:  # noqa: ARG002
-        """Return whether the acknowledging bookies span enough fault domains."""
+        """Return whether the bookies that acknowledged an add span as many racks or zones as the policy requires."""
         return True
 
     # --- for policies ---
@@ -115,7 +116,7 @@ class EnsemblePlacementPolicy(ABC):
         return [bookie for bookie in self.topology.leaves(within) if bookie not in excluded]
 
     def take(self, count: int, excluded: Collection[BookieId], within: str = "") -> list[BookieId]:
-        """Choose `count` eligible bookies at random. Raises `NotEnoughBookiesError`."""
+        """Choose `count` bookies at random from `candidates(excluded, within)`. Raises `NotEnoughBookiesError`."""
         found = self.candidates(excluded, within)
         if len(found) < count:
             writable = len(self.topology.leaves(within))

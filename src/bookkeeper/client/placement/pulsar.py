@@ -50,7 +50,8 @@ class PulsarLocations:
             self.local = self._mapping.rack(self._hostname)
 
     def of(self, bookie: BookieId) -> str:
-        """The rack recorded for a bookie's id, address or host, else the default. The bookie may be unregistered."""
+        """Return a bookie's rack from Pulsar's mapping, or else the default location. Tries the bookie's id, address
+        and host. The bookie may be unregistered."""
         address = self._addresses.get(bookie, bookie)
         return self._mapping.rack(bookie, address, address.rpartition(":")[0]) or self._default
 

@@ -5,7 +5,7 @@ A bookie with `bookieErrorThresholdPerInterval` errors in one `bookieHealthCheck
 it at once. A switch in the metadata store disables quarantine for the whole cluster.
 
 Quarantine is a preference: such a bookie is still chosen if there are too few others, and stays in existing ensembles.
-A lost connection does not count as an error, because restarts are normal.
+Restarts are normal, so a lost connection counts as an error only with `bookieConnectionErrorQuarantineEnabled`.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Quarantine:
     """The set of bookies to avoid because of recent errors; supports `in`. Empty unless `bookieHealthCheckEnabled`."""
 
     def __init__(self, runtime: Runtime, config: ClientConfiguration, allowed: Callable[[], Awaitable[bool]]) -> None:
-        """Start empty. `allowed` asks the metadata store whether quarantine is enabled for the cluster."""
+        """Start with no bookie quarantined. `allowed` asks the metadata store whether the cluster uses quarantine."""
         self._runtime = runtime
         self._random = runtime.random("quarantine")
         self._config = config

@@ -1,8 +1,8 @@
 """The default policy, which spreads each write set over racks (spec client §11.5).
 
-An ensemble is filled in index order, starting in the client's rack. Each index prefers a rack that is not used yet, and
-requires one with which every write set can still reach its minimum (`RackCoverage`). If there is none, any bookie is
-taken, unless `enforceMinNumRacksPerWriteQuorum` is set.
+Bookies are chosen one at a time, starting in the client's rack and then preferring unused racks. Each choice must leave
+every write set able to span `minNumRacksPerWriteQuorum` racks (`RackCoverage`). If no bookie does, any bookie is taken,
+unless `enforceMinNumRacksPerWriteQuorum` is set.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class RackCoverage:
         return [self._racks[(place - i) % self._size] for i in range(self._write_quorum)]
 
     def allows(self, place: int, rack: str) -> bool:
-        """Whether every write set can still reach enough racks if ensemble index `place` gets a bookie in `rack`."""
+        """Whether every write set can still span `min_racks` racks if ensemble index `place` is in `rack`."""
         for members in self._write_sets(place):
             empty = self._write_quorum - len(members) - 1
             if len({*members, rack}) + empty < self._min:
@@ -44,7 +44,7 @@ class RackCoverage:
 
 
 class RackawareEnsemblePlacementPolicy(EnsemblePlacementPolicy):
-    """The placement policy that spreads each write set over racks. A `within` path limits it to one region."""
+    """Spreads each write set over racks. To use only one region, pass its path to the constructor as `within`."""
 
     def __init__(
         self,

@@ -1,7 +1,7 @@
 """Decides the order in which the replicas of an entry are read (spec client §9.5).
 
-It is the write set's order, stably sorted by `ReplicaClass`. Slow and unregistered bookies come last, but are still
-tried.
+The write set is stably sorted by `ReplicaClass`, so slow and unregistered bookies come last but are still tried. The
+sort is skipped if there are no such bookies, and neither regions nor shuffling apply.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from enum import IntEnum
 
 from ...runtime import Random
 
-REMOTE_PLACE = 2
-"""How many local replicas a read tries at most before a remote one. This bounds the delay if the local region fails."""
+MAX_LOCAL_BEFORE_REMOTE = 2
+"""A read tries at most this many local replicas before a remote one, to bound the delay if the local region fails."""
 
 
 class ReplicaClass(IntEnum):
@@ -33,14 +33,14 @@ class ReplicaClass(IntEnum):
 
     @property
     def plain(self) -> ReplicaClass:
-        """This replica's rank in the read order, ignoring any penalty for a failed long poll."""
+        """This class without its `_FAIL` suffix: `LOCAL` for `LOCAL_FAIL`, and `REMOTE` for `REMOTE_FAIL`."""
         if self is ReplicaClass.LOCAL_FAIL:
             return ReplicaClass.LOCAL
         return ReplicaClass.REMOTE if self is ReplicaClass.REMOTE_FAIL else self
 
 
-SHUFFLED = (ReplicaClass.LOCAL, ReplicaClass.REMOTE, ReplicaClass.READ_ONLY, ReplicaClass.UNAVAILABLE)
-"""The read-preference ranks whose bookies are shuffled, rank by rank, by `ensembleRandomReadReordering`."""
+SHUFFLED_CLASSES = (ReplicaClass.LOCAL, ReplicaClass.REMOTE, ReplicaClass.READ_ONLY, ReplicaClass.UNAVAILABLE)
+"""With `ensembleRandomReadReordering`, replicas that share one of these classes are read in random order."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,9 +48,9 @@ class ReadOrder:
     """A client's settings for ordering replicas."""
 
     regions: bool = False
-    """Whether replicas in other regions are ranked after those in the client's region."""
+    """Whether reads prefer replicas in the client's own region."""
     shuffle: Random | None = None
-    """The generator that shuffles replicas of equal rank. None unless `ensembleRandomReadReordering` is set."""
+    """The generator that shuffles replicas of the same `ReplicaClass`; None without `ensembleRandomReadReordering`."""
     pending_threshold: int = 0
     """If the preferred replica has this many more pending requests than the least busy replica, the least busy one is
     read first. 0 disables this rule."""
@@ -86,7 +86,7 @@ class ReadOrder:
         mixed: list[int] = []
         for replica_class in ReplicaClass:
             group = [index for index in indexes if classes[index] is replica_class]
-            if replica_class in SHUFFLED:
+            if replica_class in SHUFFLED_CLASSES:
                 random.shuffle(group)
             mixed += group
         return mixed
@@ -98,4 +98,4 @@ def _try_a_remote_early(indexes: list[int], classes: dict[int, ReplicaClass]) ->
         return
     place = plain.index(ReplicaClass.REMOTE)
     leading = next((i for i, replica in enumerate(plain) if replica is not ReplicaClass.LOCAL), len(plain))
-    indexes.insert(min(REMOTE_PLACE, leading), indexes.pop(place))
+    indexes.insert(min(MAX_LOCAL_BEFORE_REMOTE, leading), indexes.pop(place))

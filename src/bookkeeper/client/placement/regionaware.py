@@ -21,8 +21,8 @@ from .policy import Adherence, EnsemblePlacementPolicy, not_enough
 from .rackaware import RackawareEnsemblePlacementPolicy
 from .topology import Topology, region_of
 
-ASSIGNMENT_ATTEMPTS = 10_000
-"""The search for a region for each ensemble index gives up after this many steps."""
+MAX_SEARCH_STEPS = 10_000
+"""The step limit of the backtracking search in `RegionAssignment.seat`, after which it reports no solution."""
 
 DEFAULT_REGIONS_FOR_DURABILITY = 2
 
@@ -35,13 +35,13 @@ class RegionAssignment:
         self._durability = durability
 
     def seat(self, capacities: Mapping[str, int]) -> list[str] | None:
-        """Return a region for each ensemble index, or None if no valid assignment is found.
+        """Choose a region for each ensemble index so that every ack quorum spans `durability` regions; None on failure.
 
         `capacities` is the number of usable bookies in each region, with the preferred regions first.
         """
         seats: list[str] = []
         untried = [self._choices(seats, capacities)]
-        for _ in range(ASSIGNMENT_ATTEMPTS):
+        for _ in range(MAX_SEARCH_STEPS):
             if not untried[-1]:
                 untried.pop()
                 # If every write set is the whole ensemble, another order cannot help.
@@ -56,13 +56,13 @@ class RegionAssignment:
         return None
 
     def _choices(self, seats: Sequence[str], capacities: Mapping[str, int]) -> list[str]:
-        """The regions allowed for the next ensemble index, the least used first."""
+        """List the regions that can take the next ensemble index, those with the fewest indexes first."""
         possible = [region for region, capacity in capacities.items() if seats.count(region) < capacity]
         fit = [region for region in possible if self.allows(seats, len(seats), region)]
         return sorted(fit, key=seats.count)
 
     def allows(self, seats: Sequence[str | None], place: int, region: str) -> bool:
-        """Whether ack quorums can still span enough regions if ensemble index `place` is assigned to `region`.
+        """Whether every ack quorum can still span `durability` regions if ensemble index `place` goes to `region`.
 
         `seats` lists the region of each index so far, with None for an unassigned index.
         """
@@ -73,7 +73,7 @@ class RegionAssignment:
         return all(self._durable(write_set, region) for write_set in self._write_sets(seated, place))
 
     def _write_sets(self, seated: Sequence[str | None], place: int) -> list[list[str | None]]:
-        """The regions of the members of each write set that contains ensemble index `place`."""
+        """Return the write sets that contain ensemble index `place`, each as a list of its members' regions."""
         return [
             [seated[(place - first + i) % self._size] for i in range(self._write_quorum)]
             for first in range(self._write_quorum)
@@ -85,7 +85,7 @@ class RegionAssignment:
         return self._durability < 2 or all(self._durable(write_set, region) for region in regions)
 
     def _durable(self, write_set: Sequence[str | None], region: str) -> bool:
-        """Whether every ack quorum of `write_set` that includes a bookie in `region` spans enough regions."""
+        """Whether every ack quorum of `write_set` that includes a bookie in `region` spans `durability` regions."""
         counts = {name: write_set.count(name) for name in write_set if name is not None}
         own = counts.pop(region)
         others = sorted(counts.values(), reverse=True)[: self._durability - 2]
@@ -171,18 +171,20 @@ class RegionAwareEnsemblePlacementPolicy(EnsemblePlacementPolicy):
         index: int,
         excluded: Collection[BookieId],
     ) -> BookieId:
-        """Choose a replacement in the failed bookie's region, or else where ack quorums still span enough regions.
+        """Choose a replacement in the failed bookie's region, or else in a region with which every ack quorum still
+        spans `reppMinimumRegionsForDurability` regions.
 
-        Any region is allowed if durability is already broken, or `reppEnableDurabilityEnforcementInReplace` is off.
+        Any region is allowed if the ensemble already violates that rule, or `reppEnableDurabilityEnforcementInReplace`
+        is off.
         """
         self._check(quorums)
-        owner_loop = region_of(self.topology.last_rack(ensemble[index]) or self.default_location)
+        old_region = region_of(self.topology.last_rack(ensemble[index]) or self.default_location)
         seats = [self._region_of(bookie) if i != index else None for i, bookie in enumerate(ensemble)]
         enforced = self.config.reppEnableDurabilityEnforcementInReplace and self._durable(seats, quorums)
         seating = RegionAssignment(quorums, self._durability if enforced else 0)
         regions = self._regions_in_order()
-        for region in [owner_loop, *(region for region in regions if region != owner_loop)]:
-            if region != owner_loop and not seating.allows(seats, index, region):
+        for region in [old_region, *(region for region in regions if region != old_region)]:
+            if region != old_region and not seating.allows(seats, index, region):
                 continue
             try:
                 return self._region(region).replace(quorums, custom_metadata, ensemble, index, excluded)
@@ -199,7 +201,8 @@ class RegionAwareEnsemblePlacementPolicy(EnsemblePlacementPolicy):
         return all(seating.allows(seats, place, region) for place, region in enumerate(seats) if region is not None)
 
     def write_set_adherence(self, places: Sequence[Place], quorums: Quorums) -> Adherence:
-        """Rate a write set by its regions only. Racks within a region are no reason to move a replica."""
+        """Pass a write set if every ack quorum spans `reppMinimumRegionsForDurability` regions, and fail it otherwise.
+        Racks are ignored, so that no replica is moved only because of its rack."""
         regions = [None if place is None else region_of(place) for place in places]
         durable = RegionAssignment(quorums, self._durability).durable(regions)
         return Adherence.MEETS_STRICT if durable else Adherence.FAIL
@@ -211,7 +214,7 @@ class RegionAwareEnsemblePlacementPolicy(EnsemblePlacementPolicy):
         return super().replace_to_adhere(quorums, ensemble, excluded)
 
     def acked_adheres(self, acked: Sequence[BookieId], quorums: Quorums) -> bool:
-        """Whether the acknowledging bookies span enough racks, regardless of their regions."""
+        """Whether the bookies that acknowledged an add span `minNumRacksPerWriteQuorum` racks, in any regions."""
         return self._everywhere.acked_adheres(acked, quorums)
 
     def _check(self, quorums: Quorums) -> None:
@@ -226,6 +229,6 @@ class RegionAwareEnsemblePlacementPolicy(EnsemblePlacementPolicy):
 
 
 def _share(quorums: Quorums, seats: int) -> Quorums:
-    """The ensemble size and quorums, scaled down for a region that supplies `seats` of the ensemble's bookies."""
+    """Scale `quorums` down proportionally for a region that supplies only `seats` bookies of the ensemble."""
     write = max(1, min(seats, round(quorums.write_quorum * seats / quorums.ensemble_size)))
     return Quorums(seats, write, min(write, quorums.ack_quorum))

@@ -38,11 +38,12 @@ class DNSToSwitchMapping(ABC):
         """The location of each host; None for one that is not known."""
 
     def on_rack_change(self, listener: Callable[[Sequence[str]], None]) -> None:  # noqa: B027 - most never notice
-        """Register a listener to call with the hosts that have moved. An empty list means all hosts."""
+        """Register a listener to call with the hosts whose rack has changed. An empty list means all hosts."""
 
 
 class ScriptBasedMapping(DNSToSwitchMapping):
-    """Runs the topology script. A result is cached until a bookie at that address registers again."""
+    """Resolves IP addresses to network locations by running the script `networkTopologyScriptFileName`. An address's
+    location is cached until a bookie registers there again."""
 
     def __init__(self, runtime: Runtime, config: ClientConfiguration) -> None:
         assert config.networkTopologyScriptFileName

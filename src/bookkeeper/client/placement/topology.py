@@ -57,7 +57,8 @@ class Topology:
         return self._locations.keys()
 
     def add(self, bookie: BookieId, location: str) -> None:
-        """Add or move a bookie. A bad location or depth raises `ConfigurationError` and leaves the bookie removed."""
+        """Add or move a bookie. If `location` is malformed or differs in depth from the other locations, raise
+        `ConfigurationError` and leave the bookie out of the topology."""
         self.remove(bookie)
         location = parse_location(location)
         depth = next((rack.count("/") for rack in self._racks), location.count("/"))
@@ -69,7 +70,7 @@ class Topology:
         self._racks.setdefault(location, {})[bookie] = None
 
     def remove(self, bookie: BookieId) -> None:
-        """Remove a bookie if it is present. `last_rack` still returns its location."""
+        """Remove a bookie if it is present. Its location is remembered, so that a replacement can be chosen nearby."""
         location = self._locations.pop(bookie, None)
         if location is None:
             return
@@ -83,7 +84,7 @@ class Topology:
         return self._locations.get(bookie) or self.read_only.get(bookie)
 
     def last_rack(self, bookie: BookieId) -> str | None:
-        """The current location of a bookie, or its last one if it has left."""
+        """Return a bookie's last known network location, even if it has been removed from the topology."""
         return self.rack(bookie) or self._history.get(bookie)
 
     def racks(self, within: str = "") -> list[str]:
@@ -91,7 +92,7 @@ class Topology:
         return [rack for rack in self._racks if _below(rack, within)]
 
     def regions(self) -> list[str]:
-        """The names of the regions, in order of appearance."""
+        """The names of the regions that have writable bookies, in the order in which their racks were added."""
         return list(dict.fromkeys(map(region_of, self._racks)))
 
     def leaves(self, within: str = "") -> list[BookieId]:

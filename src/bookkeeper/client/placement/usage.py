@@ -1,7 +1,8 @@
 """Estimates how much each bookie stores, and how much it can store (spec autorecovery-admin §7.7). No I/O.
 
 Usage is computed from ledger metadata instead of free disk space. A bookie keeps a replica that has moved away until
-its next garbage collection and compaction, so free space would ask for the same move again for a day.
+its next garbage collection and compaction, which can take a day. Judged by free space, it would still look full, and
+rebalancing would keep moving data off it.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ FILE_SYSTEMS = "ledgerFileSystems"
 
 
 def replica_sizes(record: LedgerMetadata) -> list[int]:
-    """Estimate the bytes that one bookie stores for each fragment. An open ledger's payload is not counted."""
+    """Estimate the bytes that one bookie stores for each fragment. For an open ledger, only entry overhead counts."""
     firsts, count = [*record.ensembles], record.last_entry_id + 1
     entry_size = ENTRY_OVERHEAD + (max(record.length, 0) / count if count > 0 else 0)
     share = entry_size * record.write_quorum / max(record.ensemble_size, 1)
@@ -29,7 +30,8 @@ def replica_sizes(record: LedgerMetadata) -> list[int]:
 
 
 def capacities(totals: Mapping[BookieId, int], services: Mapping[BookieId, BookieServiceInfo]) -> dict[BookieId, int]:
-    """Return each bookie's capacity in bytes: its disk size in `totals`, reduced if bookies share a file system."""
+    """Return each bookie's capacity in bytes, given its disk size in `totals`. A file system that several bookies share
+    is divided equally among them."""
     mounts = {bookie: _file_systems(services.get(bookie)) for bookie in totals}
     sharers = Counter(mount for each in mounts.values() for mount in each)
     found = {}

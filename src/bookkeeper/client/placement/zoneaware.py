@@ -1,10 +1,12 @@
 """Spreads replicas over zones, and over upgrade domains within a zone (spec client §11.8).
 
-A location is `/zone/upgradedomain`. Each ensemble index takes the first of these options that some bookie fits:
+A location is `/zone/upgradedomain`. Bookies are chosen one ensemble index at a time, by the first rule that works:
 
-1. A zone that its n nearest indexes on either side do not use, for n from the desired number of zones minus 1 down to
-the minimum minus 1. Within it, an upgrade domain that they do not use is preferred.
-2. Any zone with which every write set can still reach the minimum, in two upgrade domains if possible.
+1. Use a zone that the neighbouring indexes do not use, preferably in an upgrade domain that they do not use either. The
+check covers `desiredNumZonesPerWriteQuorum - 1` neighbours on each side, and is relaxed step by step to
+`minNumZonesPerWriteQuorum - 1`.
+2. Use any zone that lets every write set still span the minimum number of zones. If possible, replicas that share a
+zone get two upgrade domains.
 
 Without `enforceStrictZoneawarePlacement`, ensembles are random.
 """
@@ -27,7 +29,7 @@ Places = Sequence[Place]
 
 
 class ZoneawareEnsemblePlacementPolicy(EnsemblePlacementPolicy):
-    """Spreads each write set over availability zones. A bookie's zone is the first part of its network location."""
+    """Spreads each write set over availability zones. Network locations have the form `/zone/upgradedomain`."""
 
     default_location = "/default-zone/default-upgradedomain"
 
@@ -81,14 +83,14 @@ class ZoneawareEnsemblePlacementPolicy(EnsemblePlacementPolicy):
             for bookie in self.draw.order(self.candidates(refused))
             if (location := self.topology.rack(bookie)) is not None and location != self.default_location
         }
-        for fits in self._demands(quorums, places, place):
+        for fits in self._criteria(quorums, places, place):
             for bookie, location in found.items():
                 if fits(location):
                     return bookie
         raise not_enough(f"no bookie gives every write set {self._least} zones", self.topology.bookies)
 
-    def _demands(self, quorums: Quorums, places: Places, place: int) -> Iterator[Callable[[str], bool]]:
-        """Yield tests of whether a bookie's network location suits ensemble index `place`, strictest first."""
+    def _criteria(self, quorums: Quorums, places: Places, place: int) -> Iterator[Callable[[str], bool]]:
+        """Yield predicates on the location of a bookie for ensemble index `place`, from ideal to barely acceptable."""
         write_quorum = quorums.write_quorum
         near = [at for at in _neighbours(places, place, write_quorum - 1) if at is not None]
         sets = [_write_set(places, first, write_quorum) for first in range(place - write_quorum + 1, place + 1)]
@@ -152,24 +154,25 @@ def _neighbours(places: Places, place: int, distance: int) -> list[str | None]:
 
 
 def _write_set(places: Places, first: int, write_quorum: int) -> list[str]:
-    """The network locations of the bookies chosen so far for the write set that starts at ensemble index `first`."""
+    """The locations of the write set that starts at ensemble index `first`, omitting indexes that are still empty."""
     members = [places[(first + i) % len(places)] for i in range(write_quorum)]
     return [at for at in members if at is not None]
 
 
 def _apart(zones: Collection[str], domains: Collection[str], location: str) -> bool:
-    """Whether `location` is in none of `zones` and is none of the upgrade domains in `domains`."""
+    """Whether `location` avoids the given zones and upgrade domains (full `/zone/upgradedomain` paths)."""
     return region_of(location) not in zones and location not in domains
 
 
 def _mixed(zones: Collection[str], write_sets: Sequence[Sequence[str]], location: str) -> bool:
-    """Whether a bookie at `location` is outside `zones` and would, in each write set, be alone in its zone or make the
-    zone span two or more upgrade domains."""
-    return region_of(location) not in zones and all(_two_domains(write_set, location) for write_set in write_sets)
+    """Whether `location` avoids `zones` and passes the upgrade domain check for every write set."""
+    return region_of(location) not in zones and all(
+        _spans_upgrade_domains(write_set, location) for write_set in write_sets
+    )
 
 
-def _two_domains(write_set: Sequence[str], location: str) -> bool:
-    """Whether a bookie added at `location` (`/zone/upgradedomain`) would be the write set's only one in that zone, or
-    the write set would then span two or more of the zone's upgrade domains. `write_set` holds bookie locations."""
+def _spans_upgrade_domains(write_set: Sequence[str], location: str) -> bool:
+    """Check that adding `location` to a write set does not leave several replicas in its zone, all in one upgrade
+    domain. A single upgrade would take them down together."""
     domains = [at for at in write_set if region_of(at) == region_of(location)]
     return not domains or len({*domains, location}) > 1

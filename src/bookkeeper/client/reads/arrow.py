@@ -23,7 +23,7 @@ SCHEMA = pa.schema([pa.field(name, kind) for name, kind in TYPES.items()])
 
 
 def column(name: str, run: PackedRun) -> pa.Array:
-    """Build the Arrow column `name` from a batch of decoded entries. Only the id columns allocate memory."""
+    """Build the Arrow column `name` (a key of `TYPES`). Only `ledger_id` and `entry_id` allocate memory."""
     match name:
         case "ledger_id":
             return pa.array(np.full(run.rows, run.ledger_id, np.int64))
@@ -40,8 +40,8 @@ def column(name: str, run: PackedRun) -> pa.Array:
 
 
 async def read_record_batch(reads: LedgerReads, first: int, max_count: int, max_size: int) -> list[pa.RecordBatch]:
-    """Read entries from id `first` on, and return a list that holds a single Arrow record batch. Raises `BKError` if
-    `first` is unreadable."""
+    """Read up to `max_count` entries and about `max_size` bytes from `first` on, as one Arrow record batch. The batch
+    is wrapped in a list, as `ReadAhead` expects. Raises `BKError` if `first` is unreadable."""
     run = await read_packed(reads, first, max_count, max_size, decoder(reads.ledger_id, reads.digest, max_count))
     reads.record_sizes(run.rows, run.payload_bytes / run.rows, run.last, int(run.length[-1]))
     return [pa.RecordBatch.from_arrays([column(name, run) for name in TYPES], schema=SCHEMA)]

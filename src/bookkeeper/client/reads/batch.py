@@ -36,7 +36,7 @@ Decoder = Callable[[int, Packed], tuple[T | None, int | None]]
 """A function that verifies and decodes a batch response, given the first entry's id and the packed entries. Each packed
 entry is an int32 size followed by the stored entry.
 
-Returns the intact prefix, or None if it is empty, and the id of the first damaged entry, if any.
+Returns a pair: the entries before the first damaged one, and that entry's id. Either is None if there is none.
 """
 
 
@@ -68,7 +68,8 @@ class BatchRead(Generic[T]):
         self._result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
 
     async def run(self) -> T:
-        """Return at least one decoded entry. Raises a `BKError` if no replica can serve the first entry."""
+        """Send the request and return one or more decoded entries. Raises `BKError` if no replica can serve
+        `first`."""
         self._try_next()
         timer = SpeculationTimer(self._reads.context.runtime, self._reads.speculation, self._try_next)
         try:
@@ -111,7 +112,7 @@ async def read_packed(reads: LedgerReads, first: int, max_count: int, max_size: 
     """Read one or more entries from `first` on, at most `max_count` and about `max_size` bytes, and return what
     `decode` makes of them. Does not check the LAC.
 
-    Without batch reads, the entries are read singly and packed here, so that `decode` sees one format.
+    Without batch reads, the entries are read singly and joined into the format of a batch response for `decode`.
     Raises the `BKError` of the first entry.
     """
     max_count, max_size = _limits(reads, first, max_count, max_size)

@@ -34,11 +34,11 @@ class PackedRun(NamedTuple):
     first: int
     last_confirmed: Int64s
     length: Int64s
-    """For each entry, the ledger's payload bytes up to and including that entry."""
+    """The cumulative ledger length at each entry: the total size in bytes of the payloads up to and including it."""
     offsets: npt.NDArray[np.int32]
     """Entry i's payload is `payload[offsets[i]:offsets[i + 1]]`."""
     payloads: Bytes | list[memoryview]
-    """The payloads, either in one contiguous array or as a view of the response for each entry."""
+    """The entries' payloads: one contiguous array indexed by `offsets`, or a list of views into the response."""
     digests: Bytes
     """The digest that is stored with each entry, as an array with one row of bytes per entry."""
 
@@ -67,7 +67,8 @@ class PackedRun(NamedTuple):
         return int(self.offsets[-1])
 
     def cut(self, start: int, stop: int) -> PackedRun:
-        """The entries at indexes `start` to `stop`, exclusive, where index 0 is the first entry held in this object."""
+        """Slice the entries, like `[start:stop]` on a list. The arguments are positions, not entry
+        ids."""
         begin, end = int(self.offsets[start]), int(self.offsets[stop])
         alone = isinstance(self.payloads, list)
         return PackedRun(
@@ -160,7 +161,8 @@ def _take_uneven(ledger_id: int, digest: Digest, first: int, body: Packed) -> tu
 
 
 def _split(body: Packed, digest_size: int) -> tuple[list[bytes], list[bytes], list[memoryview], bool]:
-    """Split `body` into headers, digests and payloads. The fourth result is False if malformed bytes remain."""
+    """Split a batch response into its entries' headers, digests and payloads. The fourth result is False if the
+    response ends in malformed bytes."""
     headers: list[bytes] = []
     marks: list[bytes] = []
     payloads: list[memoryview] = []
@@ -189,7 +191,7 @@ def _headers(rows: Bytes) -> tuple[Int64s, Int64s, Int64s, Int64s]:
 
 
 def _good(run: PackedRun, headers: tuple[Int64s, Int64s, Int64s, Int64s], sums: list[int | bytes]) -> int:
-    """Count the leading entries whose ids and digests are correct."""
+    """Count the entries of `run` before the first with wrong ids or a digest that does not match `sums`."""
     count, size = run.digests.shape
     good = (headers[0] == run.ledger_id) & (headers[1] == np.arange(run.first, run.first + count))
     if size:

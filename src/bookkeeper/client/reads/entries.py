@@ -1,8 +1,8 @@
 """Reads with one request per entry: ranges, and independent single entries (spec client §9.1 to §9.4).
 
-Entries are requested in groups, with one call per replica and one speculation timer per group. An entry that its first
-replica returns intact costs only the digest check. An `EntryRead`, which tracks the replicas and the final error, is
-created only after an error or a delay.
+Requests are sent in groups, with one `read_entries` call per bookie and one speculation timer per group. An entry that
+its first replica returns intact costs only the digest check. An `EntryRead`, which tracks the replicas and the final
+error, is created only after an error or a delay.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ INITIAL_WINDOW = 16
 """The maximum number of entry reads in flight until a response gives an estimate of the entry size."""
 
 MIN_REMAINDER_DIVISOR = 8
-"""A read with a byte limit stops early if the entries that would still fit number at most 1/MIN_REMAINDER_DIVISOR of
-those already requested."""
+"""Avoids a round trip for only a few entries. A read near its byte limit stops once it could request at most
+1/MIN_REMAINDER_DIVISOR as many entries as it has requested so far."""
 
 
 class _Call(ReadCall):
-    """A group of entry reads sent to one bookie. It remembers the order in which retries try the other replicas."""
+    """Entry reads that are sent to one bookie together, with the replica order to use if they must be retried."""
 
     __slots__ = ("ensemble", "index", "orders", "run_length")
 
@@ -52,8 +52,8 @@ class _EntryFetch(ReadSink):
     """Requests entries, verifies them and retries on other replicas. Subclasses collect the outcomes."""
 
     _independent = False
-    """Whether each entry was requested by a separate caller. If so, reads that were sent together and refused with
-    `TooManyRequestsError` are resent in two halves."""
+    """Whether each entry has its own caller. If so, a group of reads refused with `TooManyRequestsError` is split in
+    half and resent, so that some callers may still succeed."""
 
     def __init__(self, reads: LedgerReads, *, raw: bool = False) -> None:
         self._reads = reads
@@ -67,15 +67,14 @@ class _EntryFetch(ReadSink):
 
     @abstractmethod
     def _succeed(self, bookie: BookieId, entries: list[LedgerEntry], average_size: float) -> None:
-        """Handle entries that were read from `bookie` and passed their digest check. Called at most once per entry,
-        even if nobody waits for that entry any more."""
+        """Deliver verified entries from `bookie`. Called at most once per entry, even if the caller has given up."""
 
     @abstractmethod
     def _fail(self, entry_id: int, error: Exception) -> None:
-        """Handle the failure to read an entry, once no more retries will be made."""
+        """Deliver the final error for an entry that could not be read."""
 
     def _is_responsive(self, bookie: BookieId) -> bool:  # noqa: ARG002
-        """Whether the bookie has returned entries for this read. If so, speculative requests would only add load."""
+        """Whether the bookie has already returned entries for this read, which makes speculative reads needless."""
         return False
 
     def _cancel_timers(self) -> None:
@@ -243,7 +242,8 @@ class ReadBudget:
         return max(1, min(self._window, int(self._window_bytes / entry_size)))
 
     def remaining(self, entry_size: float, requested: int, in_flight: int) -> int:
-        """Return how many more entries may be requested within `max_bytes`. The first entry is always allowed."""
+        """Return how many more entries fit in the read's byte limit, given the number `requested` so far and the number
+        still `in_flight`. The first entry is always allowed."""
         if not self._max_bytes or not entry_size:
             return self._window
         count = int((self._max_bytes - self.received_bytes) / entry_size) - in_flight
@@ -253,7 +253,7 @@ class ReadBudget:
 
 
 class RangeRead(_EntryFetch):
-    """Reads the entries `first` to `last`, sending more requests whenever half of those allowed in flight are done.
+    """Reads the entries `first` to `last` with a sliding window of requests, which is refilled when half empty.
 
     - `prefix`: after an entry fails, still read those before it.
     - `max_bytes`: with `prefix`, stop after about this many bytes.
@@ -281,8 +281,8 @@ class RangeRead(_EntryFetch):
         self._finished: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def run(self) -> tuple[list[LedgerEntry], BKError | None]:
-        """Read the range, and return the entries and the first failed entry's error, if any. After a failure, the list
-        holds the entries before the failed one if `prefix` is set, and is otherwise empty."""
+        """Return the entries and the first failed entry's error, or None. After a failure the list is empty, unless the
+        read was created with `prefix`, which keeps the entries before the failed one."""
         try:
             self._fill_window()
             await self._finished

@@ -1,4 +1,4 @@
-"""The core of every read from replicas: sending requests, speculation and replica order (spec client §9.4 to §9.7).
+"""Code shared by all reads: sending requests, speculative reads and replica order (spec client §9.4 to §9.7).
 
 Single, range and batch reads, long polls, recovery and repair differ in what they request and in when they are done.
 They all use this module to decide which replica comes next, and when.
@@ -28,20 +28,23 @@ MAX_RUN_LENGTH = 64
 """Reads switch to another replica after at most this many consecutive entries. A power of two."""
 
 RUN_BYTES = 64 << 10
-"""Reads switch to another replica after about this many bytes, which spreads large entries over all replicas."""
+"""The approximate bytes of consecutive entries to read from one replica before switching to the next. It spreads the
+load when entries are large."""
 
 ENTRY_OVERHEAD = 64
 """Approximate bytes that an entry takes on the wire besides its payload."""
 
 SIZE_HISTORY_WEIGHT = 16
-"""The smoothing of the average entry size: the previous average weighs as much as this many new entries."""
+"""The weight of the old value in the moving average of a ledger's entry size. Each new entry has weight 1."""
 
 ReadOrders = tuple[tuple[int, ...], ...]
-"""For each write set, the ensemble indexes of its bookies in the order to try them. An entry uses item `entry_id //
-run_length % ensemble_size`, where `run_length` consecutive entries prefer the same replica."""
+"""The order in which to try replicas: one tuple of ensemble indexes for each write set of an ensemble.
+
+An entry's tuple is at position `entry_id // LedgerReads.run_length % ensemble_size`.
+"""
 
 OnDamage = Callable[[BookieId, int], None]
-"""A callback for an entry with a wrong digest: takes the bookie and entry id. Calls may repeat."""
+"""A callback that takes the bookie and entry id when a read finds a wrong digest. It may get the same replica twice."""
 
 
 # --- requests ---
@@ -89,7 +92,8 @@ class SpeculationPolicy:
     longest: float
 
     def after(self, delay: float) -> float:
-        """The next delay in seconds: `delay` times `multiplier`, at most `longest`, rounded half up to milliseconds."""
+        """Return the seconds to wait before the next speculative request, given the previous `delay`. The result is
+        capped at `longest` and rounded half up to milliseconds."""
         return int(min(delay * self.multiplier, self.longest) * 1000 + 0.5) / 1000
 
     @classmethod
@@ -152,16 +156,17 @@ def read_order(context: ClientContext, ensemble: Sequence[BookieId], indexes: Se
 
 
 def slower_replicas(read: EntryRead, ensemble: Sequence[BookieId], winner: int) -> Iterator[BookieId]:
-    """The bookies to report as slow, given that the replica at ensemble index `winner` returned the entry first."""
+    """The bookies to report as slow after a read: all that were asked, except the last one and the one that returned
+    the entry (ensemble index `winner`)."""
     return (ensemble[index] for index in read.asked[:-1] if index != winner)
 
 
 class LedgerReads:
     """The state that all reads of one ledger share: the replica order, and an estimate of the entry size.
 
-    If every bookie of the ensemble has every entry, small entries are read in *runs*: the preferred replica changes
-    with each run instead of each entry. The load is still even, but a bookie reads adjacent entries and caches only its
-    share of the ledger.
+    If every bookie of the ensemble has every entry, reads take `run_length` consecutive entries from one replica before
+    they switch to the next. The load is still even, but a bookie reads adjacent entries and caches only its share of
+    the ledger.
     """
 
     def __init__(
@@ -172,7 +177,7 @@ class LedgerReads:
         raise_lac: Callable[[int, int], None] = lambda _lac, _length: None,
         on_damage: OnDamage = lambda _bookie, _entry_id: None,
     ) -> None:
-        """Set up a ledger's reads. `raise_lac` receives each reported LAC and the ledger's length (0 if unknown)."""
+        """`raise_lac` is called with each LAC that a bookie reports, and with the ledger's length (0 if unknown)."""
         self.context = context
         self.digest = digest
         self.current_metadata = metadata
@@ -183,7 +188,7 @@ class LedgerReads:
         self.speculation = SpeculationPolicy.for_reads(context.config)
         self.batches_in_flight = 0
         self.entry_size = 0.0
-        """The expected response size of the next entry in bytes, or 0 while it is unknown."""
+        """The estimated size in bytes of an entry on the wire, or 0 while it is unknown."""
         self.run_length = 1
         """Reads prefer the same replica for each aligned block of this many consecutive entry ids."""
         self._striped = distribution.ensemble_size > distribution.write_quorum
@@ -211,14 +216,15 @@ class LedgerReads:
         return orders
 
     def batch_order(self, ensemble: tuple[BookieId, ...], rotation: int) -> tuple[int, ...]:
-        """The ensemble indexes to try for a batch read, in order. `rotation` is the batch's number, which selects the
-        write set. Bookies that may not support batch reads come last."""
+        """The ensemble indexes to try for a batch read, in order. Successive values of `rotation` cycle through the
+        write sets, to spread the load. Bookies that may not support batch reads come last."""
         orders = self.read_orders(ensemble)
         support, now = self.context.batch_support, self.context.runtime.now()
         return tuple(sorted(orders[rotation % len(orders)], key=lambda index: support.is_suspect(ensemble[index], now)))
 
     def can_batch(self, entry_id: int) -> bool:
-        """Whether the entries from `entry_id` on should be fetched with batch reads.
+        """Whether to use batch reads from `entry_id` on: they are enabled, the ledger is not striped, and a bookie of
+        the ensemble may support them.
 
         A bookie holds only a few consecutive entries of a striped ledger, and such short batches cost it several times
         as much as pipelined single reads.
@@ -229,7 +235,8 @@ class LedgerReads:
         return self.context.batch_support.any_usable(ensemble, self.context.runtime.now())
 
     def record_failure(self, index: int, bookie: BookieId, entry_id: int, code: int) -> None:
-        """Note that the replica at an ensemble index failed to return an entry."""
+        """React to a failed read from ensemble index `index`: move sticky reads to the next replica, and report a wrong
+        digest to `on_damage`."""
         if self._sticky_index is not None:
             self._sticky_index = (index + 1) % self.distribution.ensemble_size
             self._orders.clear()
@@ -250,8 +257,8 @@ class LedgerReads:
         return max(1, min(max_count, int(max_bytes / self.entry_size))) if self.entry_size else max_count
 
     def _estimate_size(self, entry_id: int, ledger_length: int) -> None:
-        """Update the expected entry size and how many entries in a row to read from one replica. Uses the larger mean:
-        of recent entries, or of a closed ledger's rest after `entry_id` (`ledger_length` bytes in)."""
+        """Update `entry_size` and `run_length`, given the last entry read and the ledger's cumulative length there. The
+        estimate is the average size of recent entries or, if larger, of a closed ledger's remaining entries."""
         metadata = self.current_metadata()
         remaining = metadata.last_entry_id - entry_id if metadata.closed else 0
         size = max(self._recent_size, (metadata.length - ledger_length) / remaining if remaining > 0 else 0.0)

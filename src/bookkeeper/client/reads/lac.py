@@ -77,7 +77,8 @@ class _EnsembleRead(ABC):
 
 
 class LacRead(_EnsembleRead):
-    """Reads the LAC from the ensemble, and returns the highest value once some bookie of every ack quorum responded."""
+    """Asks all bookies of the ensemble for the LAC and returns the highest value. It waits until the bookies that have
+    not responded are too few to form an ack quorum."""
 
     def __init__(self, reads: LedgerReads, *, explicit: bool) -> None:
         super().__init__(reads, explicit=explicit)
@@ -95,7 +96,7 @@ class LacRead(_EnsembleRead):
 
 
 class TryLacRead(_EnsembleRead):
-    """Reads the LAC until a bookie reports one above `known`, or all bookies have responded."""
+    """Asks each bookie once for the LAC. Finishes when one reports more than the `known` LAC, or all have responded."""
 
     def __init__(self, reads: LedgerReads, known: int) -> None:
         super().__init__(reads, explicit=False)

@@ -1,8 +1,8 @@
 """Waits for the LAC to advance, and returns the next entry with it (spec client §9.9).
 
 The bookies of the ensemble are tried in turn: the next one after an empty response, an error or a speculation delay.
-With `parallel`, all are polled at once. An entry or a higher LAC ends the poll. Empty responses end it once they cover
-every ack quorum.
+With `parallel`, all are polled at once. An entry or a higher LAC ends the poll. So do empty responses, once the other
+bookies are too few to form an ack quorum.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from .fetch import LedgerReads, SpeculationPolicy, SpeculationTimer, read_order,
 
 
 class LongPollRead:
-    """One long poll for the confirmation of `entry_id`."""
+    """A long poll that waits for the LAC to reach `entry_id`, and returns that entry too if a bookie sends it."""
 
     def __init__(self, reads: LedgerReads, entry_id: int, lac: int, timeout: float, *, parallel: bool) -> None:
         distribution = reads.distribution

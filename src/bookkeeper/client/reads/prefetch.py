@@ -12,8 +12,8 @@ R = TypeVar("R")
 
 
 class Prefetcher(Generic[C, R]):
-    """Runs reads ahead of their consumer. Yields, in order, pairs of a chunk (the description of one read) and the task
-    that reads that chunk.
+    """An async iterator that runs reads ahead of their consumer. It yields `(chunk, task)` pairs in order, where the
+    chunk says what to read, such as a range of entry ids, and the task reads it.
 
     Await each task before taking the next pair, and call `aclose` at the end.
 
@@ -45,7 +45,7 @@ class Prefetcher(Generic[C, R]):
         return self._in_flight.popleft()
 
     def resume(self, rest: C) -> None:
-        """Start reading `rest`, the remainder of an incomplete read, and make its result the next one yielded."""
+        """Start reading `rest`, the part of a chunk that a short read left out, and yield it next."""
         self._in_flight.appendleft((rest, self._start(rest)))
 
     async def aclose(self) -> None:

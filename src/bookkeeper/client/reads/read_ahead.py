@@ -1,8 +1,8 @@
-"""Reads a long range in order, ahead of its consumer.
+"""Reads a long range of entries in order, prefetching ahead of the consumer.
 
-The range is divided into *chunks*, of which `CHUNKS_AHEAD` are in flight and share the window's bytes. A chunk's entry
-count is planned from the estimated entry size, so the first chunk is read alone. If a chunk reaches its share of bytes
-early, its remainder is read next, before the other chunks are consumed.
+The range is divided into *chunks*, of which `CHUNKS_AHEAD` are in flight and share `window_bytes` equally. A chunk's
+entry count is planned from the estimated entry size, so the first chunk is read alone. If a chunk reaches its share of
+bytes early, its remainder is read next, before the other chunks are consumed.
 """
 
 from __future__ import annotations
@@ -20,12 +20,10 @@ CHUNKS_AHEAD = 4
 MAX_CHUNK_ENTRIES = 4096
 
 MIN_REMAINING_SHARE = 0.125
-"""Read-ahead stops adding to a batch of entries once less than this fraction of its byte limit is left: too little for
-another request."""
+"""Reading a chunk stops once at most this fraction of its byte limit is left: too little for another request."""
 
 PLANNED_SHARE = 0.9
-"""Each read-ahead asks for enough entries to fill this fraction of its byte limit, so that slightly larger entries
-fit."""
+"""A chunk is planned to fill only this fraction of its byte limit, in case entries are larger than estimated."""
 
 T = TypeVar("T")
 """The type of the items that are read ahead: single entries, or batches of entries."""
@@ -48,8 +46,8 @@ class ReadAhead(Generic[T]):
         window: int,
         window_bytes: int,
     ) -> None:
-        """Read ahead with `read_some`, which returns items (entries or record batches). `last_id` gives an item's last
-        entry id, and `payload_bytes` its size.
+        """`read_some` fetches the items to yield, which are entries or Arrow record batches. `last_id` gives an item's
+        last entry id, and `payload_bytes` its size.
 
         `window` limits the single-entry reads in flight, and `window_bytes` the bytes read ahead.
         """
@@ -96,8 +94,8 @@ class ReadAhead(Generic[T]):
         return reads.context.runtime.spawn(self._read_chunk(*chunk), name=f"entries of ledger {reads.ledger_id}")
 
     async def _read_chunk(self, first: int, last: int) -> _Chunk[T]:
-        """Read entries `first` to `last` in one or more requests, stopping early near the byte limit of one read-ahead.
-        Returns what was read, and the error that ended the read or None."""
+        """Read entries `first` to `last`, stopping early near the chunk's share of `window_bytes`. Returns what was
+        read, and the error that ended the read or None."""
         items: list[T] = []
         space = self._chunk_bytes
         try:

@@ -3,8 +3,8 @@
 Intact replicas can have different digests, because recovery and Java's re-replication rewrite an entry with another
 LAC. So replicas are compared by payload and length only.
 
-A bookie can serve an entry that its index has lost, if the entry follows another one in an entry log. `listed` returns
-what the index has.
+A bookie can serve an entry that its index has lost, by reading on from the previous entry in the entry log. Use
+`Replicas.listed` to check the index itself.
 """
 
 from __future__ import annotations
@@ -70,8 +70,8 @@ class CopyStatus(StrEnum):
     UNREACHABLE = "unreachable"
     """The bookie gave no usable response, which says nothing about the replica."""
     UNREADABLE = "unreadable"
-    """The bookie responded that it cannot read its replica, or may have lost it (`Reply.unreadable`). `Reply.status`
-    does not distinguish this case, and returns `UNREACHABLE`."""
+    """The bookie responded that it cannot read its replica, or may have lost it. Callers detect this case with
+    `Reply.unreadable`; `Reply.status` reports it as `UNREACHABLE`."""
 
 
 class Problem(NamedTuple):
@@ -124,7 +124,7 @@ class Copy(NamedTuple):
     """A verified replica of an entry."""
 
     length: int
-    """Payload bytes of the ledger up to and including this entry."""
+    """The cumulative ledger length: the total size in bytes of the payloads up to and including this one."""
     payload: bytes
     digest: bytes
     """The stored digest; empty for a ledger without digests."""
@@ -143,7 +143,7 @@ class Diagnosis:
     """The state of all replicas of an entry that could not be read."""
 
     lost: bool
-    """Whether every bookie responded, and none has an intact replica."""
+    """Whether the entry is lost: every bookie responded, and none has an intact replica."""
     reasons: list[tuple[str, str]]
     """For each bookie that was asked for the entry: its id, and a description of the state of its replica."""
 
@@ -199,7 +199,8 @@ class Replicas:
     async def each(self, bookie: BookieId, entry_ids: Sequence[int]) -> AsyncIterator[tuple[int, Reply]]:
         """Read entries from one bookie with pipelined requests, retrying transient failures once.
 
-        If `SINGLE_READS` entries all fail that way, the remaining ones get the same reply without a request.
+        Requests go out in groups of `SINGLE_READS`. If a whole group still fails with transient errors, the remaining
+        entries are reported with that group's first error and are not requested.
         """
         for start in range(0, len(entry_ids), SINGLE_READS):
             wanted = entry_ids[start : start + SINGLE_READS]
@@ -226,7 +227,7 @@ class Replicas:
         return collector.replies
 
     async def listed(self, bookie: BookieId) -> Availability | None:
-        """The ledger's entries in a bookie's index, or None if the request fails."""
+        """Ask a bookie which entry ids of this ledger are in its index. Returns None if the request fails."""
         request = GetListOfEntriesRequest(self._ledger_id)
         try:
             response = await self._context.bookies.request(bookie, request, timeout=LIST_SECONDS)
