@@ -1,7 +1,7 @@
 """InterleavedLedgerStorage and SortedLedgerStorage: an index file per ledger (spec bookie-storage §7).
 
-The two have the same files. Both buffer and sort entries here, because appending them one by one would be slow in
-Python; they differ only in the setting that sizes the buffer. All ledger directories form one pool of entry logs.
+The two engines share one on-disk format. Both buffer and sort entries, because appending them one by one would be slow
+in Python; they differ only in the setting that sizes the buffer. All ledger directories form one pool of entry logs.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ from .index_files.table import FileState, FileTable, IndexOptions
 from .storage import LedgerStorage
 
 JAVA_MARK_SIZE = 16
-"""The size of the `lastMark` file (the journal's checkpoint) as the Java bookie writes it at each start, without a
-checksum. A file of this size shows that the Java bookie ran last."""
+"""The size in bytes of a `lastMark` (journal checkpoint) file in Java's format, which has no checksum. A Java bookie
+rewrites the file at each start, so this size shows that Java ran last."""
 
 PAGE_CACHE_SHARE = 10
 DESCRIPTOR_SHARE = 4
-"""Index files may hold open at most 1/DESCRIPTOR_SHARE of the file descriptors left over after connections."""
+"""Open index files may use at most 1/DESCRIPTOR_SHARE of the file descriptors not set aside for connections."""
 
 
 class InterleavedLedgerStorage(LedgerStorage):
@@ -51,7 +51,8 @@ class InterleavedLedgerStorage(LedgerStorage):
 
 
 class SortedLedgerStorage(InterleavedLedgerStorage):
-    """Java's default engine. Here it is the Interleaved engine with a write cache limited by `skipListSizeLimit`."""
+    """The Java bookie's default storage engine. Implemented as `InterleavedLedgerStorage` with a write cache limited by
+    `skipListSizeLimit`."""
 
     name = "SortedLedgerStorage"
 
@@ -120,7 +121,7 @@ def is_index_lost(files: Files, config: ServerConfiguration) -> bool:
 def reconcile(runtime: Runtime, config: ServerConfiguration, progress: Progress) -> None:
     """Make the index agree with the entry logs after files were lost. The caller puts all ledgers in limbo.
 
-    A missing catalog is not created here, so an interrupted call starts again. Blocks.
+    A missing catalog stays missing, so that the next start detects the loss again if this call is interrupted. Blocks.
     """
     index = open_file_index(runtime, config, inspect=True)
     try:

@@ -1,4 +1,4 @@
-"""A constant-time snapshot of the ledger ids in a storage."""
+"""A snapshot of the ids of a bookie's ledgers that can be taken in constant time."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ class LedgerSet:
     def __init__(self, indexes: Sequence[LedgerIndex]) -> None:
         self._indexes = indexes
         self.version = tuple(index.version for index in indexes)
-        """Each ledger index's count of ledger creations and deletions when this set was made. Ledgers created later are
-        not in the set."""
+        """The `LedgerIndex.version` of each partition when the snapshot was taken. Used to exclude newer ledgers."""
 
     def between(self, first: int, end: int) -> list[int]:
         """The ledger ids in `range(first, end)`, ascending. Takes at most linear time in the size of the range."""

@@ -21,7 +21,7 @@ class OpenLog(NamedTuple):
 
     file: File
     sealed: bool
-    """Whether the log was sealed when it was opened, in which case all its records have been indexed."""
+    """Whether the entry log was already sealed (finished, with all its records indexed) when it was opened."""
 
     @classmethod
     def of(cls, file: File) -> OpenLog:
@@ -40,7 +40,7 @@ class LogReader:
     def __init__(self, files: Files, path: str, locations: StorageIndex, writer: EntryLogWriter) -> None:
         self.locations = locations
         self.open_logs: Opened = {}
-        """The cache of open logs, oldest first. An evicted file closes when its last reader drops it."""
+        """The cache of open entry logs, in order of opening. An evicted file closes when its last reader drops it."""
         self._files = files
         self._path = path
         self._writer = writer
@@ -54,8 +54,8 @@ class LogReader:
                 del self.open_logs[next(iter(self.open_logs))]
 
     def open(self, location: int, opened: Opened) -> OpenLog:
-        """Return the entry log that contains `location`. A log that has to be opened is also added to `opened`, the
-        caller's map of newly opened logs."""
+        """Return the entry log that contains `location`. A newly opened log is added to `opened`, because only the
+        event loop may add it to the shared cache (`keep_open`)."""
         log_id = fmt.log_of(location)
         log = self.open_logs.get(log_id) or opened.get(log_id)
         if log is None:
@@ -72,7 +72,7 @@ class LogReader:
         window: int = 1,
         rewritten: tuple[int, int] | None = None,
     ) -> Records | None:
-        """Read an entry, and those that directly follow it in the log. None if the index has no such entry."""
+        """Read an entry and the ledger's entries that directly follow it on disk. None if the entry is not indexed."""
         missing = 0
         while location := self.locations.get(ledger_id, entry_id):
             log_id = fmt.log_of(location)
@@ -102,7 +102,7 @@ class LogReader:
         settled: int,
         rewritten: tuple[int, int] | None,
     ) -> Records:
-        """Return `records`, read from an entry log, up to the first stale copy (one the index does not point at).
+        """Truncate `records` before the first stale copy of an entry, that is, a record the index does not point at.
 
         A record needs an index lookup only if it ends beyond offset `settled`, or its id is in the `rewritten` range.
         """

@@ -1,6 +1,6 @@
 """The hot loops that encode and parse entries for journal writes, flushes, log scans and batch reads.
 
-Compiled loops never release the interpreter lock, so callers pass at most a chunk of entries at a time.
+Loops compiled with mypyc never release the GIL, so callers pass at most a chunk of entries at a time.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ SIZE_PREFIX: Final = 4
 """The length in bytes of the size field that precedes the entry in a record."""
 
 JOIN_BELOW: Final = 4096
-"""Entries below this average size in bytes are joined into one buffer, which is cheaper than handling each alone."""
+"""A batch of entries whose average size in bytes is below this is copied into one buffer, which is cheaper to write."""
 
 CHUNK: Final = 2048
 """The number of entries that a worker thread handles (in about 1 ms) before it yields the GIL with `Runtime.give_way`.
 
-Each call costs up to 30 µs and a thread switch. With chunks of 512, that is a tenth of the bookie's cost per entry.
+Each yield costs up to 30 µs and a thread switch. Chunks of 512 would make that a tenth of the bookie's cost per entry.
 """
 
 INDEX_CHUNK = 1024
 """The number of entries per write batch of the location index. Writing a batch holds the GIL for 0.5 to 1 ms."""
 
 READ_CHUNK = 512
-"""How many entries a batch read takes from a write cache per step, which bounds those taken but not sent."""
+"""How many entries a batch read fetches from a write cache at a time. Limits the waste if the response fills up."""
 
 _PREFIXES: Final = [size.to_bytes(SIZE_PREFIX, "big") for size in range(JOIN_BELOW)]
 
@@ -72,7 +72,8 @@ def fit(entries: list[bytes], limit: int, overhead: int, at_least: int) -> tuple
 
 
 def locate(ledger_ids: list[int], entries: list[bytes], start: int, ledger_sizes: dict[int, int]) -> list[int]:
-    """Return each entry's location if the records are written from `start` on. Adds their sizes to `ledger_sizes`."""
+    """Return the location that each entry will have when appended to an entry log at location `start`. Also adds the
+    bytes used to each ledger's total in `ledger_sizes`."""
     assert len(ledger_ids) == len(entries)
     locations: list[int] = []
     position = counted = start
@@ -105,7 +106,7 @@ def pairs(firsts: Sequence[int], seconds: Sequence[int]) -> bytes:
 
 
 def set_slots(page: bytes, first: i64, ids: list[int], values: list[int]) -> tuple[bytes, int]:
-    """Set the elements `ids` of an index page to `values`. The page is an int64 array starting at id `first`.
+    """Store `values` in the slots `ids` of an index page. The page is an array of int64 slots starting at id `first`.
 
     Returns (the new page, the number of written slots that were 0 before).
     """
@@ -172,8 +173,8 @@ class RecordColumns:
         self.sizes.append(size)
 
     def parse(self, data: bytes, start: i64, base: i64, max_bytes: i64) -> int:
-        """Parse the complete entry log records in `data` from offset `start`, and append their ids, locations and
-        sizes. Stops after `CHUNK` records or about `max_bytes`.
+        """Parse the complete entry log records in `data` from offset `start`, and add them to this batch without their
+        entry bytes. Stops after `CHUNK` records or about `max_bytes`.
 
         `base` is the location of `data[0]`. Returns the offset in `data` after the last appended record.
         """
@@ -209,7 +210,7 @@ class RecordColumns:
         return rows
 
     def located_at(self, rows: list[int], locations: list[int]) -> RecordColumns:
-        """Select each record `rows[i]` whose entry log location equals `locations[i]`."""
+        """Return a new batch of the live records among `rows`, given the location that the index has for each row."""
         return self.select([row for place, row in enumerate(rows) if self.locations[row] == locations[place]])
 
     def select(self, rows: list[int]) -> RecordColumns:
@@ -231,8 +232,8 @@ class RecordColumns:
         return [(self.ledger_ids[row], self.entry_ids[row]) for row in rows]
 
     def take_entries(self, data: bytes, base: int) -> None:
-        """Copy each record's entry bytes from `data` into `entries`. `data` is a part of an entry log that starts at
-        location `base` and must contain every record."""
+        """Load the entry bytes of this batch's records from `data`, a part of an entry log that starts at location
+        `base` and must contain every record."""
         for row, location in enumerate(self.locations):
             self.entries.append(data[location - base : location - base + self.sizes[row]])
 

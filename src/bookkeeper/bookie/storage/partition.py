@@ -1,4 +1,4 @@
-"""A partition: an independent set of caches, entry logs and indexes (spec bookie-storage §6).
+"""A partition: a shard of a bookie's storage, with its own caches, entry logs and indexes (spec bookie-storage §6).
 
 DbLedgerStorage has one partition per ledger directory. The other engines have one for all directories.
 
@@ -6,7 +6,7 @@ An add goes into the active write cache. A flush swaps the caches, and the parti
 in this order, each step durable before the next begins (BI-11):
 
     1. append entries to the entry log, by ledger and entry id; sync
-    2. drop the locations of deleted ledgers, put those of the new entries; sync
+    2. remove deleted ledgers from the location index, and add the new entries; sync
     3. write changed ledger attributes; sync; seal the logs that became full
 
 The flushed cache is then released. Attributes are written even without entries (defect A1), and locations never before
@@ -54,12 +54,11 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 LEDGERS_AT_ONCE = 1024
-"""The number of ledgers that a flush processes per event loop iteration, which takes about 0.3 ms."""
+"""How many ledgers a flush updates in memory before it yields to the event loop. That many take about 0.3 ms."""
 
 
 class Partition:
-    """An independent set of caches, entry logs and indexes, which caches, flushes and deletes the entries of the
-    ledgers assigned to it."""
+    """A shard of a bookie's storage, which keeps the ledgers assigned to it in its own caches, logs and indexes."""
 
     def __init__(
         self,
@@ -70,8 +69,7 @@ class Partition:
         name: str,
         on_failure: Callable[[BaseException], None],
     ) -> None:
-        """Create an independent set of caches, entry logs and indexes. `on_failure` is called once, with the first
-        fatal write error."""
+        """Create the partition; call `open` next. `on_failure` is called once, with the first fatal write error."""
         self.path = layout.log_paths[0]
         self._runtime = runtime
         self._options = options
@@ -91,8 +89,8 @@ class Partition:
         self._deleted: dict[int, object] = {}  # ledgers whose locations are to be dropped; a token for each deletion
         self.completed_flushes = 0
         self.deletions = 0
-        """A counter that grows when a ledger is deleted and again when the deletion is flushed, so that garbage
-        collection can tell when to recheck an entry log."""
+        """A counter that increases when a ledger is deleted, and again when the deletion is flushed. A change tells
+        garbage collection that more entry logs may have become unused."""
         self._changes_begun = self._changes_ended = 0  # jobs that may change locations, except compaction's
         self._capacity_waiters: OneByOne[tuple[int, int]] = OneByOne(lambda entries: self.has_capacity(*entries))
 
@@ -191,7 +189,8 @@ class Partition:
     # --- write cache capacity ---
 
     def has_capacity(self, size: int, count: int) -> bool:
-        """Whether `count` entries totalling `size` bytes fit in the write cache. If it is full, try to flush it."""
+        """Whether `count` entries totalling `size` bytes can be added now. A full write cache is swapped for an empty
+        one and flushed in the background, unless a flush is already pending."""
         if self.caches.active.has_capacity(size, count) and not self._runtime.buggify("write cache is full", 0.02):
             return True
         if self.caches.flushing is not None or self._failure is not None:
@@ -224,7 +223,8 @@ class Partition:
         return self.caches.flushing is None
 
     async def keep_stored(self, ledger_id: int, entry_id: int, entry: bytes) -> bool:
-        """Return whether an identical entry is already stored, and if so have the next `flush` make it durable."""
+        """Whether an identical entry is already stored, so that the caller need not write it again. A crash may have
+        left that copy unsynced, so the next `flush` syncs it."""
         last = self._index.get(ledger_id).last_indexed
         try:
             if (last is not None and entry_id > last) or await self.reads.read_entry(ledger_id, entry_id) != entry:
@@ -255,7 +255,7 @@ class Partition:
 
     @property
     def has_deleted(self) -> bool:
-        """Whether the location index still has entries of deleted ledgers, which the next flush drops."""
+        """Whether deleted ledgers are still waiting for a flush to remove them from the location index."""
         return bool(self._deleted)
 
     async def flush(self) -> None:
@@ -279,7 +279,7 @@ class Partition:
                 await self._change(self._flusher.checkpoint)
 
     async def flush_deletions(self) -> None:
-        """Flush only the ledger deletions, when the disk has no space for the cached entries. Raises like `flush`."""
+        """Remove deleted ledgers from the index, on a disk too full for a whole flush. Raises like `flush`."""
         async with self._flush_lock:
             deleted = dict(self._deleted)
             changes = await self._index.take_changes()
@@ -345,10 +345,10 @@ class Partition:
         await self._thread.submit(release, buffers, pace)
 
     async def _note_rewrites(self, buffers: Buffers) -> None:
-        """Find buffered entries that replace an already flushed copy, and record their ids in `LedgerData.rewritten`.
+        """Record in `LedgerData.rewritten` which of the entries being flushed already have an older copy on disk.
 
-        The old copy of such an entry may directly follow its predecessor in a log. Read-ahead must not return that copy
-        (BI-1), or a damaged copy would hide its repair.
+        Read-ahead could come across the older copy, which may be damaged, and must not return it in place of the new
+        one (spec safety BI-1).
         """
         suspects: Buffers = []
         for number, (ledger_id, buffer) in enumerate(buffers, 1):
@@ -381,11 +381,13 @@ class Partition:
                 ledger.last_indexed = max(ledger.last_indexed, buffer.last())
 
     async def change_index(self, change: Callable[[], T]) -> T:
-        """Call `change` on the index's writer thread. The next `flush` makes it durable. Raises what `flush` raises."""
+        """Run `change`, a function that modifies the index, on the partition's writer thread. The next `flush` makes
+        the change durable. Raises `OSError` if the disk is full, or `FatalBookieError`."""
         return await self._change(self._flusher.change_index, change)
 
     async def _change(self, job: Callable[..., T], *args: Any, compacting: bool = False) -> T:
-        """Run `job` on the storage's writer thread. `OSError` (a full disk) may be retried; other errors are fatal."""
+        """Run `job` on the writer thread. Callers may retry after `OSError` (a full disk); other errors are
+        fatal."""
         self._check_failure()
         try:
             done = self._thread.submit(job, *args)
@@ -415,7 +417,7 @@ class Partition:
             raise self._fatal()
 
     def _fatal(self) -> FatalBookieError:
-        """The error to raise for a write after a failure has left this part of the ledger storage unwritable."""
+        """The error to raise for any write after this partition has failed."""
         error = FatalBookieError(f"{self.path} cannot be written any more: {self._failure}")
         error.__cause__ = self._failure
         return error
@@ -427,7 +429,7 @@ class Partition:
         return await self._thread.submit(self._flusher.closed_logs)
 
     async def sealed_logs(self) -> dict[int, dict[int, int]]:
-        """Return {log id: {ledger id: bytes written}} for the entry logs marked complete since the last call."""
+        """Return {log id: {ledger id: bytes written}} for the entry logs sealed since the last call."""
         return await self._thread.submit(self._writer.take_sealed)
 
     async def active_sizes(self) -> dict[int, int]:
@@ -439,7 +441,7 @@ class Partition:
         await self._change(self._flusher.close_log)
 
     async def movable_bytes(self) -> int:
-        """The bytes that compaction can copy before disk space must be freed."""
+        """How many bytes of live entries compaction has the disk space to copy."""
         return await self._thread.submit(self._reserve.movable)
 
     def flushable_bytes(self) -> int:
@@ -451,17 +453,16 @@ class Partition:
         await self._thread.submit(self._reserve.restore)
 
     def is_sealed(self, log_id: int) -> bool:
-        """Whether a log was finished with its ledger map. Blocks. Raises like `log_sizes`."""
+        """Whether an entry log is sealed: its ledgers map has been written. Blocks. Raises like `log_sizes`."""
         with self._runtime.files.open(self.log_path(log_id)) as file:
             return OpenLog.of(file).sealed
 
     def known_ledgers(self) -> frozenset[int]:
-        """The ledgers that may have locations in the index, including those deleted since the last flush."""
+        """The ledgers that may have entries in the index. Deleted ledgers count until a flush removes their entries."""
         return frozenset([*self._index.ledgers, *self._deleted])
 
     def unknown(self, ledger_ids: Iterable[int]) -> list[int]:
-        """Return those of `ledger_ids` that this storage directory neither holds nor has deleted since the last flush,
-        and that therefore have no entries in its index."""
+        """Return the `ledger_ids` that are not in `known_ledgers`, and so have no entries in this partition's index."""
         return [i for i in filterfalse(self._index.ledgers.__contains__, ledger_ids) if i not in self._deleted]
 
     def log_path(self, log_id: int) -> str:
@@ -478,16 +479,16 @@ class Partition:
         return take_inventory(self._runtime.files, self.log_path(log_id), log_id, self._runtime.give_way)
 
     def vouch_for_map(self, log_id: int, pointing: Iterable[int]) -> bool:
-        """Write the checksum of an entry log's ledgers map into its header, if the map lists all of `pointing`, the
-        ledgers with indexed entries in the log.
+        """Mark an entry log's ledgers map as verified, provided that it lists every ledger in `pointing` (the ledgers
+        that the index locates in this log). The mark is the map's checksum, written to the log's header.
 
         Garbage collection then trusts the map. Returns whether the checksum was recorded. Blocks.
         """
         return vouch_for_map(self._runtime.files, self.log_path(log_id), log_id, pointing)
 
     def superseded_sizes(self, log_id: int, spans: Mapping[int, tuple[int, int]]) -> dict[int, int]:
-        """Return the bytes of a closed log's records that the index no longer points at, by ledger id. `spans` gives
-        each ledger's range of entry ids to check. Blocks. Raises the same errors as `log_sizes`."""
+        """Measure the stale copies of entries in a closed entry log, in bytes by ledger id. `spans` gives each ledger's
+        range of entry ids to check. Blocks. Raises `CorruptStorageError`, `OSError`."""
         runtime = self._runtime
         return measure_superseded(
             runtime.files, self.log_path(log_id), log_id, self._locations, spans, runtime.give_way
@@ -518,8 +519,8 @@ class Partition:
 
     @property
     def index_generation(self) -> int:
-        """How many times the index has lost writes. Read this before checking that an entry log is unused, and pass it
-        to `remove_log`, which refuses if the count has changed."""
+        """A counter that increases when a full disk may have made the index lose unsynced changes. Read it before
+        checking that an entry log is unused, and pass it to `remove_log`: after a loss the log may be in use again."""
         return self._locations.generation
 
     def holds_none_of(self, log_id: int, living: frozenset[int]) -> bool:
@@ -528,17 +529,15 @@ class Partition:
         return not holds_any(self._runtime.files, self.log_path(log_id), log_id, living, self._runtime.give_way)
 
     async def remove_log(self, log_id: int, generation: int | None) -> None:
-        """Delete an unused entry log. `generation` is the index's count of possible losses of unsynced writes, read
-        before the log was found unused.
+        """Delete an entry log that the index no longer points into.
 
-        Pass None if all the log's ledgers are deleted. Raises `OSError` if the index has lost writes since that
-        generation, or `FatalBookieError`.
+        `generation` is the `index_generation` from before the log was found unused, or None if all its ledgers are
+        deleted. Raises `OSError` if the index has lost changes since then, or `FatalBookieError`.
         """
         await self._shrink(self._flusher.remove_log, log_id, generation)
 
     async def truncate_log(self, log_id: int, end: int, generation: int) -> None:
-        """Truncate an entry log at offset `end`. Raises `FatalBookieError`, or `OSError` if the index has lost writes
-        since the tail was found unused; `generation` is the count of such losses at that time."""
+        """Cut off an entry log's unused end, from offset `end` on. `generation` and errors are as for `remove_log`."""
         await self._readers.drain()  # they may have looked up the old locations
         await self._shrink(self._flusher.truncate_log, log_id, end, generation)
 
@@ -548,8 +547,8 @@ class Partition:
         self.caches.log_removed()
 
     async def confirm_index(self, generation: int) -> None:
-        """Sync the index. Raises `OSError` if it has lost writes since the caller read `index_generation`, whose value
-        is passed as `generation`. May also raise `FatalBookieError`."""
+        """Sync the index, and check that it has lost no changes since `generation` was read from `index_generation`.
+        Raises `OSError` if it has, or `FatalBookieError`."""
         await self._on_thread(self._flusher.confirm_index, generation, self.index_path)
 
     async def _on_thread(self, job: Callable[..., None], *args: object) -> None:

@@ -1,11 +1,11 @@
 """The read cache: records read from the entry logs.
 
 The result of one log read is kept unchanged as a *block* of consecutive records, at a cost of 4 extra bytes per entry.
-Single reads cut their entry out of the block, and batch reads take a slice. Entries read without their neighbours are
+Single reads copy their entry from the block, and batch reads take a slice. Entries read without their neighbours are
 kept individually. Eviction is FIFO, so hits need no accounting.
 
-`forget` invalidates a ledger immediately when it is flushed or deleted. Its memory is freed a little with each later
-call, because freeing hundreds of thousands of entries at once would stall the event loop.
+`forget` invalidates a ledger immediately when it is flushed or deleted. Its memory is freed gradually, because freeing
+hundreds of thousands of entries at once would stall the event loop.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ BLOCK_OVERHEAD = 400
 """The bookkeeping memory, in bytes, charged for each cached block of records on top of its data and offsets."""
 
 SINGLE_OVERHEAD = 250
-"""The overhead in bytes that the read cache counts for an entry cached without its neighbours."""
+"""The bookkeeping memory, in bytes, charged for each entry that is cached on its own instead of in a block."""
 
 EMPTIED_AT_ONCE = 256
-"""The most invalidated items that one read cache operation frees. Freeing this many takes about 0.1 ms."""
+"""How many invalidated blocks or entries one cache operation may free, to keep it short (about 0.1 ms)."""
 
 
 class _Block:
@@ -120,7 +120,7 @@ class ReadCache:
         self.entries += entries
 
     def _keep(self, item: _Block | _Single) -> None:
-        self._empty_some()
+        self._free_invalidated()
         self._queue.append(item)
         self.used += item.memory()
         while self.used > self.limit:
@@ -147,7 +147,7 @@ class ReadCache:
         """Return consecutive cached records from entry id `first` on, and their count. The result stays within
         `max_count` and `max_bytes`, except that one record is returned even if it is too large.
 
-        All come from the same log read. Returns b"" and 0 if entry `first` is not cached, or is cached individually.
+        All come from one cached block. Returns b"" and 0 if no block holds entry `first`.
         """
         held = self._ledgers.get(ledger_id)
         index = bisect_right(held.firsts, first) - 1 if held else -1
@@ -166,13 +166,13 @@ class ReadCache:
     def forget(self, ledger_id: int) -> None:
         """Invalidate everything cached for a ledger."""
         self._drop(ledger_id)
-        self._empty_some()
+        self._free_invalidated()
 
     def forget_all(self, ledgers: Mapping[int, object]) -> None:
         """Invalidate several ledgers, in time proportional to the smaller of `ledgers` and the cache."""
         for ledger_id in (self._ledgers.keys() & ledgers.keys()) | (self._singles.keys() & ledgers.keys()):
             self._drop(ledger_id)
-        self._empty_some()
+        self._free_invalidated()
 
     def _drop(self, ledger_id: int) -> None:
         singles = self._singles.pop(ledger_id, None)
@@ -184,8 +184,8 @@ class ReadCache:
             self.entries -= held.entries
             self._forgotten.append(held.blocks)
 
-    def _empty_some(self) -> None:
-        """Free the data of a few invalidated read cache items, which stay in the eviction queue."""
+    def _free_invalidated(self) -> None:
+        """Free the data of a few invalidated blocks and entries. The empty objects stay queued until eviction."""
         for _ in range(EMPTIED_AT_ONCE):
             if not self._forgotten:
                 return
@@ -207,8 +207,7 @@ class ReadCache:
         item.empty()  # `_forgotten` may still refer to it
 
     def _remove_single(self, single: _Single) -> None:
-        """Remove an evicted, individually cached entry from the lookup table, unless it was already invalidated or
-        replaced."""
+        """Remove an evicted entry from `_singles`, unless it was already invalidated or replaced."""
         singles = self._singles.get(single.ledger_id)
         if singles is not None and singles.get(single.entry_id) is single:
             del singles[single.entry_id]

@@ -1,11 +1,10 @@
-"""Serves entry reads from the caches, or with one index lookup and one entry log read. Each partition (an independent
-set of caches, entry logs and indexes) has its own reader.
+"""Serves a storage partition's entry reads: from the caches, or with one index lookup and one entry log read.
 
 An entry leaves the write cache only after it is indexed, so a read finds it in the cache or the index. Sequential
 reads, and requests for adjacent entries, read ahead. Random reads fetch only their entry (`scattered_reads`).
 
-Read-ahead must not return stale records. It checks suspect records against the index (`log_reader`), and stops at an
-entry that has a newer version in a write cache.
+An entry log can hold stale copies of an entry, which read-ahead must not return. So it checks records that may be stale
+against the index (`log_reader`), and stops at an entry that has a newer version in a write cache.
 
 All state here belongs to the event loop.
 """
@@ -36,14 +35,14 @@ from .scattered_reads import SMALL_ENTRY, Found, Key, ScatteredReads
 from .verification import Examined, Verifier, examine
 
 SEQUENTIAL_READ = 128 << 10
-"""The bytes read ahead for a sequential reader, if the ledger's records were contiguous in the last read."""
+"""The read-ahead size in bytes for sequential reads of a ledger whose entries lie together on disk."""
 
 NEAR = 16
 """The largest gap in entry ids between two reads that count as sequential. Striping leaves such gaps on a bookie."""
 
-RANDOM_JUMPS = 3
-"""The number of non-sequential reads in a row after which only a read that exactly continues an earlier read counts as
-sequential. Without this rule, random reads of a short ledger would often look sequential."""
+RANDOM_READ_THRESHOLD = 3
+"""After this many non-sequential reads in a row, a ledger gets no read-ahead until a read starts exactly where another
+ended. Otherwise random reads of a short ledger would often fall within `NEAR` and look sequential."""
 
 READ_ENDS = 8
 """The number of recent read positions remembered per ledger, to recognise several concurrent readers."""
@@ -65,8 +64,7 @@ class _Loading:
 
 
 class PartitionReader:
-    """Reads entries from one ledger directory, or from all if they share an index. Index entries of deleted ledgers are
-    ignored."""
+    """Reads one storage partition's entries from its caches or entry logs. Ignores deleted ledgers' index entries."""
 
     def __init__(
         self,
@@ -93,9 +91,9 @@ class PartitionReader:
         self._loading: dict[int, _Loading] = {}  # the latest read ahead of each ledger
         self._scattered = ScatteredReads(readers, caches, self._logs)
         self.of_logs = 0
-        """The number of reads that went to the entry logs."""
+        """The number of entry reads since startup that missed the caches and went to the entry logs."""
         self.log_reads = OpStats()
-        """The latency of each batch of reads from disk, including its index lookups."""
+        """Latency statistics of the batches of reads from disk, including their index lookups."""
         self.read_ahead_sizes = Histogram()
         """The number of entries in each read-ahead."""
         self.on_damage: Callable[[int, int], None] = _no_listener
@@ -123,7 +121,7 @@ class PartitionReader:
         return found
 
     async def _in_memory(self, ledger_id: int, entry_id: int) -> bytes | None:
-        """The entry if it is cached, after waiting for a read-ahead that covers it."""
+        """Return the entry from the caches, or None. First waits for any read-ahead that is fetching the entry."""
         entry = self._caches.get(ledger_id, entry_id)
         loading = self._loading.get(ledger_id)
         if entry is None and loading is not None and loading.first < entry_id < loading.end:
@@ -169,7 +167,8 @@ class PartitionReader:
     async def _read_scattered(
         self, ledger: Ledger, ledger_id: int, entry_ids: Sequence[int], max_bytes: int
     ) -> list[bytes | Exception]:
-        """Read a non-empty prefix of `entry_ids`, up to about `max_bytes`, without read-ahead."""
+        """Read entries without read-ahead, giving an entry or an error for each. Stops at about `max_bytes`, but reads
+        at least one."""
         if ledger.entry_bytes * len(entry_ids) > max_bytes:
             entry_ids = entry_ids[: max(1, max_bytes // ledger.entry_bytes)]
         found: dict[int, Found] = {entry_id: self._caches.get(ledger_id, entry_id) for entry_id in entry_ids}
@@ -198,7 +197,7 @@ class PartitionReader:
         return outcome
 
     def is_random(self, ledger_id: int, entry_id: int) -> bool:
-        """Whether a read should skip read-ahead, because it is not sequential and the ledger's entries are small."""
+        """Whether this is a random read of a ledger with small entries, which `read_small` can serve in a batch."""
         ledger = self._index.ledgers.get(ledger_id)
         return ledger is not None and ledger.entry_bytes <= SMALL_ENTRY and not _is_sequential(ledger, entry_id)
 
@@ -222,7 +221,7 @@ class PartitionReader:
 
     def _note_read(self, ledger: Ledger, first: int, end: int) -> None:
         """Record that entries `first` to `end - 1` were read from an entry log, to detect sequential readers."""
-        ledger.jumps = 0 if _is_sequential(ledger, first) else min(ledger.jumps + 1, RANDOM_JUMPS)
+        ledger.jumps = 0 if _is_sequential(ledger, first) else min(ledger.jumps + 1, RANDOM_READ_THRESHOLD)
         ledger.read_ends = (end, *ledger.read_ends[: READ_ENDS - 1])
 
     async def read_run(self, ledger_id: int, first: int, max_count: int, max_bytes: int, max_reads: int) -> bytes:
@@ -273,7 +272,8 @@ class PartitionReader:
             return await self._readers.submit(_list_entries, locations, ledger_id, held, self._runtime.give_way)
 
     async def examine(self, ledger_id: int, first: int, max_count: int, verify: Verifier) -> Examined:
-        """Verify entries on disk. Damage is not reported for an entry that has a newer copy in a write cache."""
+        """Check up to `max_count` entries on disk from id `first` on with `verify`, and return the damage found. Damage
+        is left out if the entry has a newer copy in a write cache."""
         if ledger_id not in self._index.ledgers or ledger_id in self._deleted:
             return Examined(0, None, ())
         found = await self._readers.submit(
@@ -344,7 +344,7 @@ class PartitionReader:
                     first,
                     max_count,
                     max_bytes,
-                    _first_read(ledger, first, max_count),
+                    _initial_read_size(ledger, first, max_count),
                     ledger.data.rewritten,
                 )
             if records is None:
@@ -370,25 +370,25 @@ class PartitionReader:
 def _is_sequential(ledger: Ledger, entry_id: int) -> bool:
     """Whether a read of this entry continues a recent read."""
     ends = ledger.read_ends
-    if ledger.jumps >= RANDOM_JUMPS:
+    if ledger.jumps >= RANDOM_READ_THRESHOLD:
         return entry_id in ends
     place = bisect_right(ordered := sorted(ends), entry_id)
     return place > 0 and entry_id - ordered[place - 1] <= NEAR
 
 
 def _are_adjacent(entry_ids: Sequence[int]) -> bool:
-    """Whether there are several ids, ascending with only small gaps."""
+    """Whether there are several ids, ascending in steps of at most `NEAR`, so that read-ahead pays off."""
     return len(entry_ids) > 1 and all(0 < after - before <= NEAR for before, after in pairwise(entry_ids))
 
 
 def _window(ledger: Ledger, entry_id: int) -> int:
-    """The number of bytes to read ahead. It is larger if this read continues a read of contiguous records."""
+    """The read-ahead size in bytes. It is larger for sequential reads of entries that lie together on disk."""
     return SEQUENTIAL_READ if entry_id in ledger.read_ends and ledger.read_together else FIRST_READ
 
 
-def _first_read(ledger: Ledger, entry_id: int, count: int) -> int:
-    """The size in bytes of the first entry log read when fetching `count` entries: about their expected size, at most
-    the read-ahead size."""
+def _initial_read_size(ledger: Ledger, entry_id: int, count: int) -> int:
+    """How many bytes to read initially when fetching `count` entries, whose sizes are not known in advance. It is an
+    estimate from earlier reads, capped at the read-ahead size."""
     window = _window(ledger, entry_id)
     return min(window, count * ledger.entry_bytes * 9 // 8) if ledger.entry_bytes else window
 
@@ -404,7 +404,7 @@ def _is_beyond_end(ledger: Ledger, entry_id: int) -> bool:
 def _list_entries(
     locations: StorageIndex | None, ledger_id: int, held: Sequence[Sequence[int]], give_way: Callable[[], None]
 ) -> array[int]:
-    """Merge a ledger's indexed ids, if `locations` is given, with the cached ids in `held`. Blocks."""
+    """Merge a ledger's entry ids from the index `locations` (if given) and the write caches (`held`). Blocks."""
     parts: list[Sequence[int]] = [sorted(part) if isinstance(part, array) else part for part in held]
     if locations is not None:
         parts.append(locations.entries(ledger_id))

@@ -28,20 +28,21 @@ MAX_SHARE = 32
 """The placeholder file that reserves disk space takes at most 1/`MAX_SHARE` of the file system."""
 
 PLENTY = 4
-"""The placeholder file that reserves disk space is created only when this multiple of its size is free."""
+"""The placeholder file is created only if the free disk space is at least this many times its size."""
 
 LEAST_FREE = 512 << 10
 """The free bytes that must remain on the disk after a write to an index, or the write is refused."""
 
 
 class Reserve:
-    """Manages the placeholder file that reserves disk space for one index directory."""
+    """Keeps emergency disk space for an index directory, as a placeholder file that is deleted when the disk fills."""
 
     def __init__(
         self, files: Files, directory: str, size: int, log_paths: Sequence[str] = (), largest_flush: int = 0
     ) -> None:
-        """Set aside `size` bytes of disk space (0 for none) in the index `directory`, and on each other file system of
-        the entry log directories `log_paths`. `largest_flush` is the largest expected flush in bytes."""
+        """Reserve `size` bytes (0 for none) in the index `directory`. Entry log directories in `log_paths` get a
+        reserve of their own if they are on another file system. `largest_flush` is the largest expected flush in
+        bytes."""
         self._files = files
         self._directory = directory
         self._path = f"{directory}/{RESERVED_SPACE}"
@@ -57,16 +58,15 @@ class Reserve:
         self._of_logs = [self, *self._others] if shared else self._others
 
     def require(self, size: int) -> None:
-        """Ensure that the index can write `size` bytes, if necessary by deleting the placeholder file that reserves
-        disk space. Raises `OSError`."""
+        """Ensure that the index can write `size` bytes, releasing the reserved space if necessary. Raises `OSError`."""
         if self._free() < size + LEAST_FREE:
             self.release()
             if self._free() < size + LEAST_FREE:
                 raise OSError(errno.ENOSPC, "No space left for the index", self._directory)
 
     def leave_for_index(self, size: Callable[[], int]) -> None:
-        """Raise `OSError` if a flush of `size()` bytes would need the space that is reserved for the index. Call this
-        before flushing, because a partial flush leaves garbage."""
+        """Raise `OSError` if flushing `size()` bytes would use the disk space reserved for the index. Call this first,
+        because a flush that fails midway leaves useless records in the entry log."""
         free = self.flushable()
         if not 0 < self.largest_flush <= free and free < size():
             raise OSError(errno.ENOSPC, "No space left except the reserve for the index", self._directory)
@@ -76,13 +76,11 @@ class Reserve:
         return max(each._free() - (0 if each._held else each._size) for each in self._of_logs)
 
     def movable(self) -> int:
-        """The bytes that compaction may write before it must free space. It may borrow most of the space set aside for
-        use on a full disk."""
+        """How many bytes compaction has room to write: the free disk space plus most of the reserved space."""
         return max(each._borrowable() for each in self._of_logs)
 
     def borrow(self, size: int) -> None:
-        """Ensure that compaction can write `size` bytes, if necessary by deleting the placeholder file that reserves
-        disk space. Raises `OSError`."""
+        """Ensure that compaction can write `size` bytes, releasing the reserved space if needed. Raises `OSError`."""
         best = max(self._of_logs, key=Reserve._borrowable)
         if best._borrowable() < size:
             raise OSError(errno.ENOSPC, "No space left for compaction", best._directory)
@@ -107,8 +105,7 @@ class Reserve:
             log.info("%s: released the reserved disk space", self._directory)
 
     def restore(self) -> None:
-        """Recreate the placeholder file that reserves disk space, if the free space is at least `PLENTY` times the
-        file's size."""
+        """Reserve the disk space again, on each file system where at least `PLENTY` times that amount is free."""
         for other in self._others:
             other.restore()
         if self._held or not self._size or self._free() < PLENTY * self._size:

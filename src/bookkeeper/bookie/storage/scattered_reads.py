@@ -1,12 +1,12 @@
-"""Serves random reads in batches, without read-ahead.
+"""Serves random (non-sequential) entry reads in batches, without read-ahead.
 
-Read-ahead would cost a random reader more than its entry, and would evict entries that others need.
+For a random reader, read-ahead would fetch entries that it never uses, and evict entries that others need.
 
 The main cost of such a read is the handoff to a reader thread. So reads that arrive in the same loop iteration, or
 while all threads are busy, share one job with one index lookup. Several jobs run concurrently, because a disk serves
 reads in parallel.
 
-Results go into the read cache unless the caches' epoch changed during the read.
+Results go into the read cache unless a flush or deletion during the read may have made them stale (`Caches.epoch`).
 """
 
 from __future__ import annotations
@@ -27,8 +27,7 @@ from .index.api import IndexDamagedError
 from .log_reader import LogReader, Opened
 
 ENTRIES_AT_ONCE = 16
-"""The most random reads handed to a reader thread at once. At this size, the handoff costs less per entry than the
-read."""
+"""The most entries in one job for a reader thread. At this size, the thread switch costs less than the reads."""
 
 SMALL_ENTRY = SINGLE_READ - fmt.SIZE_WORD
 
@@ -51,7 +50,7 @@ class ScatteredReads:
         self._due = False  # `_begin_jobs` is scheduled
 
     async def read(self, ledger_id: int, entry_ids: Sequence[int], max_bytes: int) -> list[Found]:
-        """Read a non-empty prefix of `entry_ids` from the logs, up to about `max_bytes`.
+        """Read a ledger's entries from the entry logs. Stops at about `max_bytes`, but reads at least one entry.
 
         Disk errors are returned in the list instead of being raised.
         """
@@ -76,8 +75,8 @@ class ScatteredReads:
         return found
 
     async def read_small(self, keys: Sequence[Key]) -> list[bytes | None]:
-        """Read entries of any ledgers in one call to a reader thread. An entry that is large, absent or unreadable
-        gives None."""
+        """Read small entries of any ledgers in one job on a reader thread. An entry that is absent, unreadable or
+        larger than `SMALL_ENTRY` bytes gives None."""
         if not keys:
             return []
         epoch = self._caches.epoch
@@ -139,7 +138,7 @@ class ScatteredReads:
 
 
 class _Request(NamedTuple):
-    """A request for entries of one ledger, limited to about `max_bytes` but at least one entry."""
+    """A queued read of entries of one ledger. It stops at about `max_bytes`, but reads at least one entry."""
 
     ledger_id: int
     entry_ids: Sequence[int]
@@ -161,7 +160,7 @@ class _Outcome(NamedTuple):
 
 
 def read_each(logs: LogReader, requests: Sequence[_Request]) -> _Outcome:
-    """Look up all requested entries at once, then read them one by one. Blocks."""
+    """Serve a batch of read requests with one index lookup, then one entry log read per entry. Blocks."""
     keys = [(request.ledger_id, entry_id) for request in requests for entry_id in request.entry_ids]
     try:
         locations = iter(logs.locations.get_many(keys))
@@ -190,8 +189,8 @@ def read_each(logs: LogReader, requests: Sequence[_Request]) -> _Outcome:
 
 
 def _read_small(logs: LogReader, keys: Sequence[Key]) -> tuple[list[bytes | None], Opened]:
-    """Read each (ledger id, entry id) key's entry if it is small. Blocks. Returns the entries and the entry logs
-    opened. An unread entry is None, and the caller must read it another way."""
+    """Read entries of up to `SMALL_ENTRY` bytes, and return them with the entry logs opened. Blocks. A larger, absent
+    or unreadable entry gives None, and the caller must read it another way."""
     entries: list[bytes | None] = []
     opened: Opened = {}
     with suppress(CorruptStorageError, OSError):

@@ -1,5 +1,5 @@
-"""Saves the last seen state of the metadata store in `current/STORE_MARK` of each ledger directory, to detect that the
-store was restored from a backup.
+"""Saves the metadata store's counters in `current/STORE_MARK` of each ledger directory. If a counter later goes
+backwards, the store was restored from a backup.
 
 The file has two lines: JSON with `"v": 1` and the fields of `StoreMark`, then its CRC-32 in hex. All calls block.
 """
@@ -22,21 +22,21 @@ FORMAT = 1
 
 @dataclass(frozen=True, slots=True)
 class StoreMark:
-    """The metadata store's counters as this bookie last saw them. If the store later shows lower values, it was
-    restored from a backup."""
+    """The metadata store's counters as this bookie last saw them: the next ledger id, and a sequence number that the
+    bookie increases there. Lower values later reveal a restore from a backup."""
 
     owner: str
-    """Who saved this record: the cluster's instance id, a space, and the bookie's id."""
+    """The cluster instance id and bookie id that the counters belong to, separated by a space."""
     sequence: int = 0
     next_id: int = 0
     chosen_ids: list[int] = field(default_factory=list)
-    """Ids of this bookie's ledgers that applications chose themselves and that lie just above the metadata store's id
-    counter. Any other id above the counter would suggest that the store was restored from a backup."""
+    """The ids of local ledgers that were already ahead of the id counter (by less than `store_guard.NEAR_IDS`) at the
+    last check. Applications chose these ids, so they are no sign of a restore."""
 
 
 def read_mark(files: Files, directories: Sequence[str], owner: str) -> StoreMark:
-    """Read the newest intact record of the metadata store's ledger id counter that `owner` (a cluster and bookie id)
-    saved in `directories`, or an empty one."""
+    """Read the metadata store counters that the bookie `owner` last saved in `directories`. Damaged files are ignored,
+    and the counters are 0 if none are found."""
     marks = [StoreMark(owner)]
     for directory in directories:
         try:
@@ -53,8 +53,8 @@ def read_mark(files: Files, directories: Sequence[str], owner: str) -> StoreMark
 
 
 def write_mark(files: Files, directories: Sequence[str], mark: StoreMark) -> None:
-    """Save `mark`, which lets the bookie detect a rollback of the metadata store, in every directory. A failure is only
-    logged: garbage collection must still run on a full disk."""
+    """Save the metadata store's counters in every directory. A failure is only logged, so that a full disk does not
+    stop garbage collection."""
     body = json.dumps({"v": FORMAT, **asdict(mark)}).encode()
     for directory in directories:
         try:

@@ -54,7 +54,7 @@ class StorageIndex(ABC):
         """Store the result of a flush: drop the entries of the `deleted` ledgers, add the entry locations in `located`,
         then apply `changes` to the ledger attributes.
 
-        The entries are sorted by ledger and id, and durable in the logs. A call that deletes is durable at return.
+        The entries must be sorted by ledger and id, and durable in the logs. Syncs if any ledger is deleted.
         """
 
     @abstractmethod
@@ -66,7 +66,7 @@ class StorageIndex(ABC):
 
     @abstractmethod
     def sync(self) -> None:
-        """Make all changes durable, including an earlier process's changes that a lookup has returned."""
+        """Make all changes durable. This includes unsynced changes from before a restart, if a lookup has seen them."""
 
     @abstractmethod
     def read_flags(self) -> int:
@@ -102,8 +102,8 @@ class StorageIndex(ABC):
         return None
 
     def expect_only_fence(self, ledger_id: int) -> None:  # noqa: B027 - optional
-        """Hint that a ledger new to this bookie needs no index file, because it is closed and its entries are on other
-        bookies. Does not block."""
+        """Hint that this bookie will store only a closed ledger's fenced state and none of its entries, so the ledger
+        needs no index file. Does not block."""
 
     def repair(self) -> None:  # noqa: B027 - optional
         """Rebuild the parts of the index that lookups found damaged. All entry log records must be synced first."""
@@ -112,7 +112,7 @@ class StorageIndex(ABC):
         """Reclaim the space of obsolete records."""
 
     def upgrade_step(self) -> bool:
-        """Rewrite a small part of the index that is in an older, slower format. Returns False if none is left."""
+        """Convert a small part of the index from an older, slower format. Returns False if nothing is left."""
         return False
 
     def growth(self, entries: int, deleted: Sequence[int], changes: Changes) -> int:

@@ -53,8 +53,8 @@ def open_db_index(
     location_options: Mapping[str, Any],
     ledger_options: Mapping[str, Any],
 ) -> DbIndex:
-    """Open or create the index databases of entry locations and of ledger attributes, and rebuild the first if it is
-    damaged. Raises `CorruptStorageError`, `OSError`."""
+    """Open or create the `locations` and `ledgers` databases. A damaged `locations` database is rebuilt from the entry
+    logs. Raises `CorruptStorageError`, `OSError`."""
     install_replacement(runtime, index_path, LEDGERS)
     try:
         store = runtime.open_key_value(f"{index_path}/{LEDGERS}", ledger_options)

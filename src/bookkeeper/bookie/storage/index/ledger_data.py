@@ -32,8 +32,8 @@ NEEDS_INTEGRITY_CHECK = 0x1
 KNOWN_FLAGS = NEEDS_INTEGRITY_CHECK
 
 ALL_ENTRIES = (0, (1 << 63) - 1)
-"""The range of all entry ids. Stored as a ledger's range of rewritten entries (`LedgerData.rewritten`), it means that
-the ledger's entries were dropped and only its fence is kept."""
+"""The range of all entry ids. As the value of `LedgerData.rewritten`, it marks a ledger whose entries were dropped and
+whose fence was kept: any copy of its entries in the entry logs may be stale."""
 
 _ID = Struct(">q")
 _IDS = Struct(">qq")
@@ -62,7 +62,7 @@ def long_ledger_key(ledger_id: int) -> bytes:
 
 
 def ledger_of_key(key: bytes) -> int:
-    """The ledger id in a key of the ledger index. Raises `CorruptStorageError` unless it has 8 or 16 bytes."""
+    """Decode a database key into a ledger id. Raises `CorruptStorageError` unless the key has 8 or 16 bytes."""
     if len(key) not in (8, 16):
         raise CorruptStorageError(f"key of {len(key)} bytes in the ledger index: {key.hex()}")
     return int(_ID.unpack_from(key)[0])
@@ -85,7 +85,7 @@ def encode(data: LedgerData) -> bytes:
 
 
 def decode(value: bytes) -> LedgerData:
-    """Decode a ledger record. Raises `CorruptStorageError` if it is malformed or lacks a required field."""
+    """Decode a stored `LedgerData`. Raises `CorruptStorageError` if it is malformed or lacks a required field."""
     try:
         fields = {number: item for number, _, item in protobuf.fields(value)}
     except NotProtobuf as error:
@@ -110,7 +110,7 @@ def encode_flags(flags: int) -> bytes:
 
 
 def decode_flags(value: bytes | None) -> int:
-    """Decode the storage's state flags; 0 if `value` is None. Raises `CorruptStorageError` for an unknown flag."""
+    """Decode flags such as `NEEDS_INTEGRITY_CHECK`; 0 for None. Raises `CorruptStorageError` for an unknown flag."""
     if value is None:
         return 0
     if len(value) != 8:

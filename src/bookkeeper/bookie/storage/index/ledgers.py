@@ -1,9 +1,9 @@
-"""The `ledgers` database: attributes of the ledgers of one directory (spec bookie-storage §6.2).
+"""The `ledgers` database: each ledger's master key, fenced flag and other attributes (spec bookie-storage §6.2).
 
-All ledgers are kept in memory, and the database is read only at startup. Changes are written by the next flush even if
-no entry was added, because a fence must be durable before a checkpoint passes its journal record (defect A1).
+All ledgers are kept in memory, and the database is read only at startup. The next flush writes changes even if no entry
+was added, because a fence must be durable before a checkpoint passes its journal record (Java defect A1 in the spec).
 
-`LedgerIndex` belongs to the loop. `load` and `write` do the blocking part and get all they need as arguments.
+Use `LedgerIndex` only on the event loop. `load` and `write` block, and share no state with it.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from . import ledger_data
 from .ledger_data import LedgerData
 
 ENCODE_CHUNK = 256
-"""The number of changed ledgers encoded per event loop iteration, which takes about a millisecond."""
+"""How many changed ledgers a flush serializes before it yields to the event loop. That takes about a millisecond."""
 
 KNOWN_KEYS = 1000
 """The maximum number of distinct master keys to intern. Interning saves memory, as most ledgers share a few keys."""
@@ -31,28 +31,28 @@ _FIRST_NEGATIVE_KEY = b"\x80"
 
 @dataclass(slots=True)
 class Ledger:
-    """A ledger's attributes and its in-memory read statistics."""
+    """A ledger's in-memory state: its persistent attributes, and the access pattern that guides read-ahead."""
 
     data: LedgerData
     last_indexed: int | None = None
     """The highest entry id in the location index; -1 if there is no entry, and None until the first lookup."""
     read_ends: tuple[int, ...] = (0,)
-    """The entry ids at which recent log reads ended, newest first. A read that continues there is sequential."""
+    """The next entry id after each recent read from disk, newest first. A read that starts there is sequential."""
     jumps: int = 0
-    """How many consecutive reads of this ledger from entry logs were not sequential. Detects random access."""
+    """The current streak of non-sequential reads of this ledger from disk. Used to detect random access."""
     read_together: bool = False
     """Whether the last read-ahead found the ledger's entries contiguous, which justifies reading further ahead."""
     entry_bytes: int = 0
     """The typical size in bytes of the entries last read from the logs; 0 if none has been read."""
     rewritten_in: int = 0
-    """The number of the last flush (counted from startup) that replaced entries of this ledger; 0 if none has."""
+    """The number (since startup) of the last flush that overwrote or dropped entries of this ledger; 0 if none has."""
     created_in: int = 0
-    """How many ledger creations and deletions the index had seen just after this ledger was created; 0 if it was loaded
-    at startup."""
+    """The `LedgerIndex.version` at which this ledger was created, so that older snapshots of the ledger ids can exclude
+    it. 0 for a ledger loaded at startup."""
 
 
 Changes = dict[int, bytes | None]
-"""The encoded attributes of each changed ledger, by ledger id; None for a deleted ledger."""
+"""The ledger updates for a flush to store: the encoded `LedgerData` by ledger id, or None for a deleted ledger."""
 
 
 class LedgerIndex:
@@ -68,7 +68,7 @@ class LedgerIndex:
         self.version = 0
         """A counter that increases whenever a ledger is created or deleted."""
         self.complete = False
-        """Whether journal replay has ended. Ledgers created afterwards are known to have no indexed entries yet."""
+        """Whether journal replay has ended. From then on, a new ledger is known to be empty without an index lookup."""
 
     def get(self, ledger_id: int) -> Ledger:
         """A ledger's state. Raises `NoLedgerError`."""
@@ -120,7 +120,8 @@ class LedgerIndex:
             self._changed[ledger_id] = None
 
     def note_rewritten(self, ledger_id: int, least: int, greatest: int) -> None:
-        """Record that flushed entries with ids from `least` to `greatest` were added again. Ignores unknown ledgers."""
+        """Record that entries `least` to `greatest` were written again, so that read-ahead checks for stale copies.
+        Ignores unknown ledgers."""
         ledger = self.ledgers.get(ledger_id)
         if ledger is None:
             return
@@ -136,7 +137,7 @@ class LedgerIndex:
             self._changed[ledger_id] = None
 
     def restore(self, ledger_id: int, data: LedgerData) -> None:
-        """Recreate a ledger that was just deleted, with these attributes and no entries."""
+        """Recreate a just-deleted ledger with the attributes `data`. Used to drop its entries but keep its fence."""
         assert ledger_id not in self.ledgers
         self._create(ledger_id, data, -1)
         self._changed[ledger_id] = None
@@ -146,9 +147,9 @@ class LedgerIndex:
         return bool(self._changed)
 
     async def take_changes(self) -> Changes:
-        """Return the ledger records changed since the last call. If `write` fails to save them, call `put_back`.
+        """Return the ledger updates since the last call, for a flush to store. If the flush fails, call `put_back`.
 
-        Many changes take several loop iterations. A concurrent change may be included, and is returned again next time.
+        Yields to the event loop if there are many. An update made meanwhile may be returned both now and next time.
         """
         changed, self._changed = self._changed, {}
         changes: Changes = {}
@@ -164,8 +165,7 @@ class LedgerIndex:
         return changes
 
     def put_back(self, changes: Changes) -> None:
-        """Mark the ledgers in `changes` as changed again after writing them to the index failed, so a later flush
-        retries."""
+        """Requeue updates from `take_changes` that were not stored, so that a later flush retries them."""
         self._changed = dict.fromkeys([*changes, *self._changed])
 
 
@@ -173,8 +173,8 @@ def load(store: KeyValueStore) -> dict[int, LedgerData]:
     """Load every ledger's stored state, such as its master key and fenced flag, and sync the database. Blocks. Raises
     `CorruptStorageError`.
 
-    A crash during a flush can leave unsynced records. Replay would find nothing to change in them, so without this sync
-    the next checkpoint would drop their only durable copy.
+    A crash during a flush can leave unsynced records. Journal replay would see them as up to date and not write them
+    again, so without this sync the next checkpoint would discard their only durable copy, in the journal.
 
     Records with 16-byte keys (see `ledger_data`) are replaced by ones with 8-byte keys, which win if there are both.
     """
@@ -201,7 +201,7 @@ def load(store: KeyValueStore) -> dict[int, LedgerData]:
 
 
 def write(store: KeyValueStore, changes: Changes, give_way: Callable[[], None]) -> None:
-    """Durably store changed ledger attributes, in small batches because each batch holds the GIL. Blocks."""
+    """Durably store ledger updates. Blocks. Writes small batches, and yields the GIL between them with `give_way`."""
     items = list(changes.items())
     for start in range(0, len(items), INDEX_CHUNK):
         batch = store.batch()

@@ -25,11 +25,11 @@ _AFTER_ID = 1 << 63
 KEY_SIZE = 16
 
 Move = tuple[int, int, int, int]
-"""A ledger id, an entry id, the entry's old location and its new one."""
+"""An entry that compaction has relocated: (ledger id, entry id, old location, new location)."""
 
 
 class Located:
-    """The index keys and locations of the entries that a flush has written."""
+    """A batch of index updates: the keys and locations of the entries that a flush has appended to the entry logs."""
 
     __slots__ = ("keys", "locations")
 
@@ -39,7 +39,7 @@ class Located:
         self.locations: array[int] = array("q")
 
     def add(self, ledger_ids: Sequence[int], entry_ids: Sequence[int], locations: array[int]) -> None:
-        """Add entries, given as parallel sequences of ledger ids, entry ids and locations."""
+        """Append entries to the batch, given as parallel sequences of ledger ids, entry ids and locations."""
         self.keys += pairs(ledger_ids, entry_ids)
         self.locations += locations
 
@@ -86,7 +86,7 @@ class LocationIndex:
             yield ledger_id, entry_id, _location(value)
 
     def write(self, deleted: Iterable[int], located: Located, give_way: Callable[[], None]) -> None:
-        """Drop the locations of the `deleted` ledgers, then store the locations in `located`; durable at return.
+        """Drop the locations of the `deleted` ledgers, store the new locations in `located`, and sync.
 
         The RocksDB binding holds the GIL while it applies a batch. So batches are small, with `give_way` between them
         and one sync at the end.
@@ -118,7 +118,7 @@ class LocationIndex:
     def move(self, moves: Sequence[Move], give_way: Callable[[], None], check: bool = True) -> int:
         """Durably update the location of each entry that is still at its old location. Returns the number updated.
 
-        Without the condition a compaction could undo a later add, or bring back a deleted ledger's keys.
+        `check` verifies the old location, so that compaction cannot undo a later add or revive a deleted ledger.
         """
         moved = 0
         for start in range(0, len(moves), INDEX_CHUNK):
@@ -144,7 +144,8 @@ class LocationIndex:
         self._store.compact()
 
     def upgrade_step(self) -> bool:
-        """Rewrite one RocksDB table from Java or an older release to speed up lookups. Returns False if none remain."""
+        """Convert one RocksDB table file that Java or an older release wrote to a layout with faster lookups. Returns
+        False if none remain."""
         return self._store.upgrade_table()
 
     def close(self) -> None:
@@ -152,7 +153,7 @@ class LocationIndex:
 
 
 def _range(ledger_id: int) -> tuple[bytes, bytes]:
-    """The start and the exclusive end of a ledger's keys."""
+    """The half-open range of database keys that covers a ledger's entries."""
     return _KEY.pack(ledger_id, 0), ledger_id.to_bytes(8, "big") + _AFTER_ID.to_bytes(8, "big")
 
 

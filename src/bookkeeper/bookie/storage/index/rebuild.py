@@ -4,8 +4,8 @@ The logs hold every flushed entry, and replay restores the rest afterwards. For 
 an entry's last copy in the logs wins, because compaction and repeated adds only write to newer logs.
 
 The rebuild fails if a sealed log cannot be read to its end, because the index would report the unread entries as
-absent. An unsealed log may end early, as all synced data precedes the tear. A torn copy can be indexed this way, and is
-then caught by its digest.
+absent. An unsealed log may end in a torn write, as all synced data precedes it. A torn copy can be indexed this way,
+and is then caught by its digest.
 
 The new index is built in `locations.new`, and renamed to `locations.ready` once it is durable. It then replaces the old
 one, which is kept as `locations.damaged`. The next start completes an interrupted replacement.
@@ -41,7 +41,7 @@ def open_locations(
 ) -> KeyValueStore:
     """Open the location index, rebuilding it if it is damaged. Blocks.
 
-    `ledgers` returns the ids of the ledgers to index. Raises `CorruptStorageError` if the rebuild fails, `OSError`.
+    `ledgers` returns the ids of the ledgers to index. Raises `CorruptStorageError` if the rebuild fails, or `OSError`.
     """
     path = f"{index_path}/{LOCATIONS}"
     install_replacement(runtime, index_path, LOCATIONS)
@@ -62,7 +62,7 @@ def rebuild_locations(
     ledgers: Collection[int],
     progress: Callable[[str], None] = lambda _: None,
 ) -> int:
-    """Rebuild the location index unconditionally, and return its number of entries. Blocks.
+    """Rebuild the location index from the entry logs, damaged or not. Returns the number of records indexed. Blocks.
 
     `progress` is called with the path of each log. The bookie must be stopped. Raises like `open_locations`.
     """
@@ -85,7 +85,7 @@ def create_replacement(runtime: Runtime, path: str, options: Mapping[str, Any]) 
 def install_replacement(runtime: Runtime, index_path: str, name: str, *, ready: bool = False) -> None:
     """Replace an index database with its rebuilt copy, keeping the old one. Blocks. Raises `OSError`.
 
-    Pass `ready` when the rebuild has just been closed. Without it, this only resumes an interrupted replacement.
+    Pass `ready` once the new database is complete and closed. Otherwise this only resumes an interrupted replacement.
     """
     files, path = runtime.files, f"{index_path}/{name}"
     if ready:
@@ -109,7 +109,7 @@ def _fill(
     ledgers: Collection[int],
     progress: Callable[[str], None],
 ) -> int:
-    """Durably index all entries of the given ledgers, and return the number of records."""
+    """Scan the entry logs and durably index the given ledgers' records. Returns their number, including duplicates."""
     count = 0
     for log_id in list_logs(runtime.files, logs_path):
         path = f"{logs_path}/{log_name(log_id)}"

@@ -30,8 +30,8 @@ class Summary(NamedTuple):
     last: int
     entries: int
     checksum: int | None
-    """The sum of the CRCs of an index file's pages. None while entry locations are being overwritten; the entry count
-    `entries` is then a lower bound."""
+    """The sum of the CRCs of the index file's pages. None while locations are being overwritten, because a crash could
+    leave a mix of old and new; the file may then hold more than `entries` entries."""
 
 
 EMPTY = Summary(-1, 0, 0)
@@ -43,20 +43,20 @@ class Record(NamedTuple):
     attributes: bytes
     """An encoded `LedgerData`."""
     summary: Summary | None
-    """The file's expected entry count and checksum; None for a file that Java wrote and that has not been read yet."""
+    """The expected entry count and checksum of the index file; None until a Java bookie's file is first read."""
     damaged: bool = False
     fileless: bool = False
 
 
 def find_catalog(files: Files, directories: Sequence[str]) -> str | None:
-    """The index directory that holds the catalog (the database of what each index file must contain), or None. All
-    directories are searched, as their configured order may change."""
+    """Return the index directory that holds the catalog database, or None. All directories are searched, as their
+    configured order may change."""
     return next((directory for directory in directories if files.exists(f"{directory}/{CATALOG}")), None)
 
 
 class Catalog:
-    """A database of each ledger's attributes and the expected entry count and checksum of its index file. All calls
-    block.
+    """A database of each index file's entry count and checksum, used to detect damage. It also stores each ledger's
+    attributes, such as its master key. All calls block.
 
     If the database is missing and `create` is False, it reads as empty and discards writes.
     """
@@ -88,8 +88,7 @@ class Catalog:
         )
 
     def load(self) -> dict[int, Record]:
-        """Sync the database that records what each ledger's index file must contain, and return its records by ledger
-        id."""
+        """Return every ledger's record by ledger id. Syncs first, because a crash may have left unsynced records."""
         if self._store is None:
             return {}
         self._store.write(self._store.batch(), sync=True)
@@ -104,8 +103,7 @@ class Catalog:
         return None if value is None else self._decode(value)
 
     def write(self, records: Mapping[int, Record | None]) -> None:
-        """Durably store each ledger's attributes and expected index file contents, given by ledger id. A value of None
-        deletes that ledger's record."""
+        """Durably store catalog records, given by ledger id. A value of None deletes that ledger's record."""
         if records and self._store is not None:
             changes = {ledger_id: record and self._encode(record) for ledger_id, record in records.items()}
             ledgers.write(self._store, changes, self._runtime.give_way)

@@ -40,7 +40,7 @@ def path_of(directory: str, ledger_id: int) -> str:
 
 
 def buckets(files: Files, directory: str) -> list[str]:
-    """The paths of the subdirectories that are named after one byte of a ledger id."""
+    """List the subdirectories of `directory` that index files are spread over, named `0` to `ff` (see `path_of`)."""
     names = files.listdir(directory) if files.is_dir(directory) else []
     return [f"{directory}/{name}" for name in names if _BUCKET.fullmatch(name) and files.is_dir(f"{directory}/{name}")]
 

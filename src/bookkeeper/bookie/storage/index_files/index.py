@@ -61,8 +61,8 @@ class FileIndex(StorageIndex):
     # --- lookups ---
 
     def _read(self, ledger_id: int, read: Callable[..., T], *args: object) -> T | None:
-        """Call `read` on the ledger's verified index file and return the result; None if the ledger has no index
-        file."""
+        """Call `read` on the ledger's index file and return the result; None if the ledger has no index file. Raises
+        `IndexDamagedError` if the file is damaged."""
         table = self.table
         with table.lock(ledger_id):
             index = None if ledger_id in table.damaged else table.open(ledger_id)
@@ -83,7 +83,7 @@ class FileIndex(StorageIndex):
                 self.table.open(ledger_id)
 
     def require_complete(self, ledger_id: int) -> None:
-        """Raise `IndexDamagedError` if this ledger's index was only partly repaired, and so may have lost entries."""
+        """Raise `IndexDamagedError` if the ledger's index file was damaged and its rebuild may have missed entries."""
         if ledger_id in self.table.incomplete:
             raise IndexDamagedError(
                 f"the index file and entry logs of ledger {ledger_id} are both damaged, so entries are missing here: "
@@ -137,7 +137,7 @@ class FileIndex(StorageIndex):
         return not entry_ids or bool(self._read(ledger_id, IndexFile.has_all, entry_ids))
 
     def unindexed(self, ledger_id: int, places: Sequence[int]) -> array[int]:
-        """Return the pairs in `places` whose entries are not indexed. `places` alternates entry ids and locations."""
+        """Filter `places`, a flat list [entry id, location, entry id, ...], down to the unindexed entries."""
         empty = array("q")
         for start in range(0, len(places), 2 * CHUNK):
             part = places[start : start + 2 * CHUNK]
@@ -153,10 +153,10 @@ class FileIndex(StorageIndex):
         self.table.fileless.add(ledger_id)
 
     def fill_empty(self, ledger_id: int, places: Sequence[int]) -> bool:
-        """Add entries that a scan of the entry logs found to be missing from an index file written by Java BookKeeper.
+        """Add the entries that a Java bookie's index file lacks, as found by a scan of the entry logs.
 
-        `places` alternates entry ids and locations; an id's last pair wins. Returns False if a flush must first create
-        or repair the file.
+        `places` alternates entry ids and locations; the last location given for an id wins. Returns False if a flush
+        must first create or repair the file.
         """
         if ledger_id not in self.table.unverified:
             return True  # its entries were deleted since the logs were read
@@ -188,7 +188,7 @@ class FileIndex(StorageIndex):
         for ledger_id, value in changes.items():
             if value is not None:
                 table.set_attributes(ledger_id, value)
-        table.allow_overwrites(each for each, first in _run_starts(located) if self._covers(each, first))
+        table.allow_overwrites(each for each, first in _lowest_entry_ids(located) if self._covers(each, first))
         for base in range(0, len(located.locations), CHUNK):
             keys = bytes(located.keys[base * KEY_SIZE : (base + CHUNK) * KEY_SIZE])
             for ledger_id, entry_ids, locations in split_runs(keys, located.locations[base : base + CHUNK].tolist()):
@@ -255,8 +255,8 @@ def _unverified(ledger_id: int) -> IndexDamagedError:
     )
 
 
-def _run_starts(located: Located) -> Iterator[tuple[int, int]]:
-    """The (ledger id, lowest entry id) of each ledger in `located`, which must be sorted by ledger and entry."""
+def _lowest_entry_ids(located: Located) -> Iterator[tuple[int, int]]:
+    """Yield (ledger id, lowest entry id) for each ledger in a batch of index updates sorted by ledger and entry."""
     keys = memoryview(fmt.decode_slots(located.keys))
     ledger_ids, start = keys[::2], 0
     while start < len(ledger_ids):

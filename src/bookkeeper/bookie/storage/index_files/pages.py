@@ -67,13 +67,13 @@ PageCache = LruCache[tuple[int, int], bytes]
 
 
 class PageSums:
-    """The expected page CRCs and size of an index file, kept after it is closed to verify pages read later."""
+    """The expected page CRCs and size of an index file. Cached so that reopening the file needs no full scan."""
 
     __slots__ = ("checksum", "crcs", "size")
 
     def __init__(self, size: int) -> None:
         self.crcs: dict[int, int] = {}
-        """The CRC of each page that has an entry, by page number."""
+        """The CRC of each non-empty page of the index file, by page number."""
         self.checksum = 0
         """The sum of the page CRCs."""
         self.size = size
@@ -81,7 +81,7 @@ class PageSums:
 
 
 class IndexFile:
-    """One ledger's open index file, for one thread at a time. The descriptor closes with the last reference."""
+    """One ledger's open index file, for one thread at a time. The file closes when this object is garbage collected."""
 
     __slots__ = ("_cache", "_crcs", "_ledger_id", "_page_size", "file", "intact", "sums")
 
@@ -102,7 +102,7 @@ class IndexFile:
         self.sums = sums
         self._crcs = sums.crcs
         self.intact = True
-        """False once a page has changed on disk unexpectedly."""
+        """False once a page read from the index file has failed its CRC check."""
 
     @property
     def checksum(self) -> int:
@@ -184,7 +184,7 @@ class IndexFile:
 
     @property
     def used_size(self) -> int:
-        """The size to trim the file to: the end of its last non-empty page, where Java expects the last entry."""
+        """The index file's size without trailing empty pages. A Java bookie expects the last entry in the last page."""
         return fmt.HEADER_SIZE + (max(self._crcs, default=-1) + 1) * self._page_size
 
     def summarize(self, up_to: int | None = None) -> Summary:

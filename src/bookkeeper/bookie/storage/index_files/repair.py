@@ -1,8 +1,8 @@
-"""Rebuilds damaged index files from the entry logs.
+"""Rebuilds damaged per-ledger index files by scanning the entry logs.
 
-A slot that points at its entry is kept. Every other slot gets the newest copy in the logs. The damage is recorded in
-the catalog first, so an interrupted repair starts again. If fewer entries are found than the file once had, the ledger
-is *incomplete*: what was found is served, and any other read is an error.
+Correct locations are kept. A wrong or missing location is replaced by that of the entry's newest copy in the logs. The
+damage is recorded first, so an interrupted repair starts again. If fewer entries are found than the file once had, the
+ledger is *incomplete*: what was found is served, and any other read is an error.
 """
 
 from __future__ import annotations
@@ -30,8 +30,9 @@ Progress = Callable[[str], None]
 def repair(table: FileTable, progress: Progress, *, accept_loss: bool = False, past_last: bool = False) -> None:
     """Rebuild all index files marked as damaged from the entry logs. Call `table.sync` to make the result durable.
 
-    `accept_loss` forgets entries that are not found. The caller must then put the ledgers in limbo. `past_last`
-    also indexes records above a ledger's last known entry. Normally those were never indexed and may be torn.
+    `accept_loss` treats entries that are not found as absent; the caller must then put the ledgers in limbo.
+    `past_last` also indexes records above a ledger's last known entry. Normally those were never indexed and may be
+    torn.
     """
     ledger_ids = sorted(table.damaged)
     if not ledger_ids:
@@ -57,7 +58,8 @@ def repair(table: FileTable, progress: Progress, *, accept_loss: bool = False, p
 def scan_log(
     runtime: Runtime, path: str, log_id: int, ledger_ids: Collection[int], cancelled: Callable[[], bool] = lambda: False
 ) -> tuple[dict[int, array[int]], bool]:
-    """Find the given ledgers' entries in an entry log. Returns (the entries, whether the whole log could be read).
+    """Find the locations of the given ledgers' entries in an entry log. Also returns whether the scan was complete,
+    that is, not cut short by damage, an I/O error or cancellation.
 
     The result maps each ledger id to a flat array of (entry id, location) pairs.
     """
@@ -116,7 +118,7 @@ def _fill(table: FileTable, ledger_id: int, places: array[int], wrong: set[int],
 def _finish(table: FileTable, ledger_id: int, wrong: set[int], all_read: bool, accept_loss: bool) -> None:
     """Finish repairing a ledger's index file, and record whether all its entries were found.
 
-    A wrong location is kept if the entry itself may be damaged, so that scrubbing repairs the entry.
+    A location that does not lead to its entry is kept if the entry itself may be damaged, so that scrubbing finds it.
     """
     index, state = _open(table, ledger_id), table.ledgers[ledger_id]
     expected, complete = state.summary, all_read

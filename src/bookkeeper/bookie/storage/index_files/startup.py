@@ -1,8 +1,8 @@
-"""Reconciles the index files at startup with the catalog, the database of what each file must contain. Only headers are
-read; entry locations are verified on first use.
+"""Loads the index files at startup, and reconciles them with the catalog database. Only headers are read; entry
+locations are verified on first use.
 
-If this implementation ran last, the catalog is authoritative: whatever is newer is also in the journal. If Java ran
-last, it has changed and deleted files without updating the catalog, so the files are authoritative.
+If this implementation last used the directories, the catalog is authoritative: later changes are also in the journal.
+If a Java bookie did, it changed and deleted files without updating the catalog, so the files are authoritative.
 """
 
 from __future__ import annotations
@@ -23,10 +23,9 @@ log = logging.getLogger(__name__)
 
 
 def load(table: FileTable, *, trust_catalog: bool, inspect: bool) -> list[int]:
-    """Load each ledger's state into `table` from the index file headers and the catalog (a database of what each index
-    file must contain). Needs no free disk space.
+    """Load each ledger's state into `table` from the index file headers and the catalog. Needs no free disk space.
 
-    Returns the ids of the ledgers whose file Java wrote and has only a header, because it may have been truncated.
+    Returns the ledgers for which a Java bookie left an index file with no entries. Such a file may have been truncated.
     """
     files = table.runtime.files
     records = table.catalog.load()

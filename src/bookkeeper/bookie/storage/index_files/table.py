@@ -1,9 +1,9 @@
-"""The index files of all ledgers: opening, verifying, writing and syncing them.
+"""Opens, verifies, writes and syncs the index files, and keeps their checksums in the catalog database up to date.
 
 Write order. The catalog must never claim more than a crash would leave in a file:
 
-- Appended slots and headers are written, synced at the next checkpoint, and only then recorded in the catalog.
-- Before slots are overwritten, the catalog's checksum is withdrawn (`allow_overwrites`).
+- New entry locations and headers are written, synced at the next checkpoint, and only then recorded in the catalog.
+- Before locations are overwritten, the file's checksum in the catalog is cleared (`allow_overwrites`).
 - A file's catalog record is emptied or removed before the file itself.
 
 Threads. One thread makes all changes; any thread may look up. Both hold the ledger's lock while they use its file. No
@@ -35,7 +35,8 @@ log = logging.getLogger(__name__)
 LOCKS = 61
 
 VERIFIED_FILES = 50_000
-"""The most closed index files whose page CRCs are cached to skip verification. Each takes 500 bytes + 100 per page."""
+"""How many closed index files keep their page CRCs in memory, so that reopening them needs no full scan. Each takes 500
+bytes, plus 100 bytes per page."""
 
 
 class IndexOptions(NamedTuple):
@@ -58,11 +59,11 @@ class FileState:
     header_stale: bool = False
     unsynced: bool = False
     counted: int = 0
-    """This ledger's share of the total count of indexed entries (`FileTable.entry_count`)."""
+    """This ledger's entry count when it was last added to the total, `FileTable.entry_count`."""
 
 
 class FileTable:
-    """The state of every ledger's index file, and a cache of open files. All calls block."""
+    """Caches the open per-ledger index files, and tracks which files need a sync or repair. All calls block."""
 
     def __init__(self, runtime: Runtime, options: IndexOptions, catalog: Catalog) -> None:
         self.runtime = runtime
@@ -70,17 +71,16 @@ class FileTable:
         self.catalog = catalog
         self.ledgers: dict[int, FileState] = {}
         self.pending: set[int] = set()
-        """The ledgers whose index file, or whose expected entry count and checksum, the next `sync` must make
-        durable."""
+        """The ledgers whose index file or catalog record the next `sync` must make durable."""
         self.damaged: set[int] = set()
         """Ledgers whose index file awaits repair. None of their stored locations can be trusted."""
         self.incomplete: set[int] = set()
         """Ledgers whose index could not be fully repaired. An entry missing from the index may have been lost."""
         self.unverified: set[int] = set()
-        """Ledgers whose index file was written by a Java bookie and may lack entries, until it is compared with the
-        entry logs."""
+        """Ledgers whose index file a Java bookie wrote and that still await a check of the entry logs for unindexed
+        entries."""
         self.fileless: set[int] = set()
-        """The ids of closed ledgers that are fenced on this bookie but stored on others. Such a ledger gets no index
+        """Closed ledgers for which this bookie stores only the fenced state and no entries. Such a ledger gets no index
         file until an entry is added to it."""
         self.sync_unfinished = False
         """Whether a `sync` of index files has started but not completed, so those files may not be durable yet."""
@@ -131,7 +131,7 @@ class FileTable:
     def open(self, ledger_id: int, *, keep: bool = True) -> IndexFile | None:
         """The ledger's index file; None if it has none. A file that fails verification is returned and marked damaged.
 
-        Flushes pass `keep=False`, which skips caching the file if that would evict another that they are about to need.
+        With `keep=False`, the file is not cached if that would evict another open file, which a flush may need next.
         """
         index = self.open_files.get(ledger_id)
         if index is None and (file := self._open_raw(ledger_id)) is not None:
@@ -200,8 +200,8 @@ class FileTable:
         state.header_stale = False
 
     def _verify(self, ledger_id: int, index: IndexFile) -> bool:
-        """Whether a ledger's index file matches the entry count and checksum last recorded for it. Entries added since
-        that record are accepted if the last one points to the right place in an entry log; the record is updated."""
+        """Check a ledger's index file against its expected entry count and checksum. Extra entries at the end are
+        accepted, and become expected, if the last of them is found at its location in the entry logs."""
         state = self.ledgers[ledger_id]
         expected = state.summary
         if expected is not None and expected.checksum == index.checksum:
@@ -238,8 +238,8 @@ class FileTable:
     # --- changes ---
 
     def set_attributes(self, ledger_id: int, attributes: bytes) -> None:
-        """Set a ledger's encoded state (master key, fence, etc.), creating the ledger if needed. Its index file's
-        header follows by the next `sync`."""
+        """Set a ledger's encoded state (master key, fence, etc.), creating the ledger if needed. The next `sync` writes
+        the state to the header of the ledger's index file."""
         state = self.ledgers.setdefault(ledger_id, FileState(attributes, EMPTY))
         state.attributes, state.header_stale = attributes, True
         self.mark_unsynced(ledger_id)
@@ -348,8 +348,8 @@ class FileTable:
             untrack(state.summary)
 
     def _prepare_sync(self, ledger_id: int, paths: list[str]) -> Record | None:
-        """Update the header of a ledger's index file, and add the file to `paths` if it needs a sync. Returns a summary
-        of its content, stored separately to detect damage."""
+        """Update the header of a ledger's index file, and add the file to `paths` if it needs a sync. Returns the
+        catalog record to store after the sync, or None for a deleted ledger."""
         state = self.ledgers.get(ledger_id)
         if state is None:
             return None
@@ -364,7 +364,8 @@ class FileTable:
             return self.record(ledger_id)
 
     def _sync(self, paths: Sequence[str]) -> None:
-        """Sync files. A failure is permanent, because a retry could report success for dropped pages."""
+        """Sync files. After a failure every later `sync` fails too: the kernel may have discarded the unwritten data,
+        so a retry could falsely succeed."""
         try:
             self.runtime.files.sync_all(paths)
         except OSError as error:
