@@ -31,7 +31,7 @@ BATCH = 1000
 
 
 def check_seed(seed: int, options: Options | None = None) -> Report:
-    """Run one seed and return its report. A violation is raised as the original exception."""
+    """Simulate one seed and return its report. Unlike `run_seed`, this raises the exception that fails the run."""
     sim = Simulation(seed, options)
     _execute(sim)
     return sim.report
@@ -105,9 +105,9 @@ class Summary:
     cancellations: int = 0
     cancelled: Counter[str] = field(default_factory=Counter)
     seen: Counter[str] = field(default_factory=Counter)
-    """For each rare situation that the simulation aims to reach, the number of runs that reached it."""
+    """For each coverage event (see `World.sometimes`), the number of runs in which it occurred."""
     first_seen: dict[str, int] = field(default_factory=dict)
-    """For each rare event, the seed of the first finished run in which it occurred."""
+    """For each coverage event, the seed of the first finished run in which it occurred."""
     failures: list[tuple[int, str, str]] = field(default_factory=list)
     """The seed, violation and configuration of each failed run."""
 
@@ -187,9 +187,9 @@ def run_many(
     stop_after: int = 0,
     cancellations: int = 0,
 ) -> Summary:
-    """Run the seeds in `jobs` processes, and call `progress` after each run.
+    """Run one simulation per seed in `jobs` processes, and call `progress` with the totals after each run.
 
-    It stops early after `hours`, after `stop_after` failures or after `cancellations` cancelled operations, if given.
+    Optionally stops early: after `hours`, `stop_after` failed runs or `cancellations` cancelled client operations.
     """
     summary, started, remaining = Summary(), time.monotonic(), iter(seeds)
     # Spawned, not forked, so that nothing that this process has imported or patched affects a run.

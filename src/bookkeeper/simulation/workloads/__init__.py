@@ -1,6 +1,6 @@
-"""The workloads that the runner can simulate. Each builds a cluster, uses it under faults, and checks the results.
+"""The simulation's test scenarios (workloads). Each builds a cluster, uses it under faults, and checks the results.
 
-A workload is a class with the `Workload` interface and a line in `WORKLOADS`.
+A workload is a class with the `Workload` interface and an entry in `WORKLOADS`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ WORKLOADS = {
 
 
 class Workload(Protocol):
-    """One run of a workload. The constructor takes the `Simulation`, and must call its `create_cluster`."""
+    """A simulated test scenario. Its constructor takes a `Simulation`, and must call `Simulation.create_cluster`."""
 
     async def run(self) -> None:
         """Run the workload against the cluster, whose bookies are already up. Any exception counts as a violation."""

@@ -32,8 +32,8 @@ ROUNDS = 3
 KEY = master_key(b"")
 DIGEST = digest_for(DigestType.CRC32C, b"")
 FIRST_LEDGER = 1 << 20
-"""The first ledger id to use. It is high because a low id that the metadata store never issued makes a bookie suspect
-that the store was rolled back."""
+"""The first ledger id to use. It is far above the metadata store's id counter, because a bookie takes an id just above
+the counter as a sign that the store was rolled back."""
 
 Request = AddRequest | ReadRequest | WriteLacRequest
 
@@ -44,14 +44,15 @@ class Ledger:
 
     stride: int
     sent: dict[int, list[bytes]] = field(default_factory=dict)
-    """For each entry id, the contents that the bookie may hold: the last acknowledged version and any sent later."""
+    """The valid contents of each entry, by id. The workload overwrites some entries, so the bookie may hold the last
+    acknowledged write or any later one."""
     acknowledged: set[int] = field(default_factory=set)
     fenced: bool = False
     explicit_lac: int = -1
 
 
 class _Connection(asyncio.Protocol):
-    """Sends a list of requests to the bookie, and records each acknowledgement as it arrives."""
+    """A connection that sends `requests` to the bookie under test, and records its acknowledgements in `ledgers`."""
 
     def __init__(self, ledgers: dict[int, Ledger], requests: list[Request]) -> None:
         self._ledgers = ledgers
@@ -127,7 +128,7 @@ class CrashWorkload:
         assert self._cluster.is_serving(BOOKIE), "the bookie stopped during verification"
 
     async def _round(self) -> None:
-        """Append, flush and compact until the bookie crashes, in a random disk call or else after the last step."""
+        """Append, flush and compact, and crash the bookie in a random disk operation or, at the latest, at the end."""
         steps = [("append", self._append), ("flush", self._flush)] * 2 + [("compaction", self._compact)]
         armed = self._rng.choice((0, 1, 3, 3, 4, 4, 4))
         await self._replace_ledgers()

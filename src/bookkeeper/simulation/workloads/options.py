@@ -15,10 +15,11 @@ class Options:
     skip: frozenset[int] = frozenset()
     """The faults to omit, as indexes into the run's plan of faults."""
     fault_count: int | None = None
-    """The number of faults to inject. With 0, stream and sink workloads leave bookies and the metadata store intact."""
+    """The number of faults to inject. With 0, the stream and Spark sink workloads may still crash their clients, but
+    leave bookies and the metadata store intact."""
     calm: bool | None = None
-    """Whether to inject only delays and require every operation to succeed. In the ledger workload, this takes effect
-    only with the `hardening` option (low request limits and extra faults)."""
+    """Whether to inject only delays and require every operation to succeed. The ledger workload implements this as a
+    variant of `hardening`, so it needs that option too."""
     engine: str | None = None
     """The storage engine of all bookies."""
     faults: tuple[str, ...] | None = None
@@ -38,16 +39,17 @@ class Options:
     corrupt_network: bool = False
     """Flip bits in network traffic. The only remaining guarantee is that readers never get wrong payloads."""
     hardening: bool = False
-    """Add low request limits, misbehaving clients and extra faults (`Group.HARDENING`), such as frozen processes."""
+    """Whether to stress bookies with misbehaving clients, low limits on requests in progress, and extra faults
+    (`Group.HARDENING`) such as frozen processes."""
     losing: bool = False
-    """Let bookies acknowledge entries before they are durable and then lose them, one bookie at a time."""
+    """Whether bookies lose acknowledged entries, one bookie at a time, by losing unsynced writes or a whole disk."""
     healing: bool = False
     """Run autorecovery, and lose a bookie permanently."""
     scrubbing: bool = False
     """Corrupt the entry logs of one bookie, whose scrubber must repair them."""
     replacing: bool = False
-    """Format bookies or roll their disks back to a snapshot, one bookie at a time."""
+    """Whether to wipe bookies' disks or roll them back to a snapshot, one bookie at a time."""
     failing_disks: bool = False
-    """Fail one of a bookie's three ledger disks, or its journal, while autorecovery and rebalancing run."""
+    """Whether to fail ledger and journal disks, on one bookie at a time, while autorecovery and rebalancing run."""
     stale_reads: bool = False
     """Whether ledger metadata is read from lagging metadata store replicas. Works with any other option."""

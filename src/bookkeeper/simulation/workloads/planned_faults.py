@@ -1,4 +1,4 @@
-"""Injects a random schedule of faults into a simulated cluster, and brings its bookies back afterwards."""
+"""Injects a random schedule of faults into a simulated cluster, and afterwards restarts the bookies that are down."""
 
 from __future__ import annotations
 
@@ -33,13 +33,12 @@ class PlannedFaults:
 
     @property
     def lost(self) -> list[str]:
-        """The bookies that were damaged on purpose and refuse to start."""
+        """The bookies that refuse to start because an injected fault damaged their data."""
         return [name for name in self.nemesis.damaged if not self._cluster.is_up(name)]
 
     @property
     def live(self) -> list[str]:
-        """The names of the bookies that must be running once the faults have ended: all except those that were damaged
-        on purpose and refuse to start."""
+        """The bookies that are expected to run after the faults have ended: all that are not `lost`."""
         return [name for name in self._cluster.names if name not in self.lost]
 
     async def inject(self, clients: list[str], kinds: Sequence[str], count: int, seconds: float) -> None:
@@ -96,7 +95,7 @@ class PlannedFaults:
         return self._world.loop.create_task(self._check_bookie(name), name=f"check {name}")
 
     async def _check_bookie(self, name: str) -> None:
-        """Check that a bookie still has everything it acknowledged, unless a new fault interferes with the check."""
+        """Check that a bookie still has everything it acknowledged. Skipped if the bookie stops or its reads fail."""
         sim, machine, bookie = self._sim, self._cluster.machine(name), self._cluster.bookies[name]
         if not sim.checked or not self._cluster.is_up(name) or machine.disk.faults.fail_reads_of is not None:
             return

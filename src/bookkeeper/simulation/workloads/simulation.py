@@ -53,15 +53,15 @@ class Report:
     compared: int = 0
     """The number of entries that were verified on a bookie after it restarted."""
     counts: Counter[str] = field(default_factory=Counter)
-    """Workload-specific counters by name, such as "produce retries"."""
+    """Counts of workload-specific events in this run, such as "produce retries"."""
     cancelled: Counter[str] = field(default_factory=Counter)
     """The number of cancellations, by operation and the `await` at which the operation was suspended."""
     injected: Counter[str] = field(default_factory=Counter)
     """Injected faults, by kind."""
     seen: dict[str, int] = field(default_factory=dict)
-    """How often each rare event occurred."""
+    """How often each coverage event (see `World.sometimes`) occurred."""
     plan: list[Fault] = field(default_factory=list)
-    """All faults planned for the simulation, even skipped ones. The `--skip` option takes an index into it."""
+    """All faults planned for the run, including those omitted with `--skip`, which takes indexes into this list."""
 
 
 class Died(Exception):
@@ -69,7 +69,8 @@ class Died(Exception):
 
 
 class Simulation:
-    """One simulated run. The main coroutine belongs to no machine, and runs code on machines with `on` or `begin`."""
+    """One simulated run: its cluster, checkers and report. Test code runs outside the simulated machines, so that it
+    survives their crashes, and uses `on` or `begin` to run code on them."""
 
     def __init__(self, seed: int, options: Options | None = None) -> None:
         self.options = options or Options()
@@ -185,7 +186,7 @@ class Simulation:
     # --- bookies and faults ---
 
     async def start(self, *names: str) -> None:
-        """Start bookies that are down, and check that each still has what it acknowledged."""
+        """Start the named bookies, which must be down, and check that none has lost acknowledged data."""
         for name in names:
             assert await self.cluster.start_bookie(name), f"{name} does not start"
             await self.check(name)
@@ -207,8 +208,7 @@ class Simulation:
         self.mute(other, one, cut)
 
     def allow_fault(self, kind: str, target: str) -> bool:
-        """Record a fault that the workload is about to inject itself. Returns False if the run's options
-        (`Options.skip`) say to omit this fault."""
+        """Add a fault to the report's plan, and return whether the caller should inject it (see `Options.skip`)."""
         number, fault = len(self.report.plan), Fault(self.world.loop.time(), kind, target)
         self.report.plan.append(fault)
         if number in self.options.skip:

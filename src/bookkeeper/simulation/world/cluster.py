@@ -133,7 +133,7 @@ class SimulatedCluster:
         self._kill_on_exit: dict[str, bool] = {}
         """Whether each machine is killed when its bookie exits."""
         self.overrides: dict[str, Mapping[str, Any]] = {}
-        """Settings that replace the cluster's at a bookie's next start, such as an operator's misconfiguration."""
+        """Per-bookie settings, by machine name, that override the shared ones from the bookie's next start."""
         self.on_end: Callable[[str, ExitCode], None] | None = None
         """Called when a bookie exits without having been asked to."""
         self._stop_requested: dict[str, Incarnation] = {}
@@ -260,7 +260,7 @@ class SimulatedCluster:
             self.machine(name).kill()
 
     async def stop_bookie(self, name: str) -> None:
-        """Stop a bookie cleanly and take its machine down. Also returns if the machine crashes meanwhile."""
+        """Stop a bookie cleanly and take its machine down. Does not hang if the machine crashes during the shutdown."""
         incarnation = self.machine(name).incarnation
         assert incarnation is not None
         await self._stop(name, incarnation)
@@ -298,13 +298,14 @@ class SimulatedCluster:
         return driver
 
     def snapshot_metadata(self) -> dict[Topic, list[Record]]:
-        """Return a backup of the store's persistent records, as the store's own tools would take it."""
+        """Return a backup of the metadata store's persistent records. Ephemeral records are left out."""
         return {topic: [r for r in self.store.records(topic).values() if r.session == PERMANENT] for topic in Topic}
 
     def restore_metadata(self, snapshot: Mapping[Topic, list[Record]]) -> None:
-        """Replace all records by a snapshot, and expire the sessions. The records get new versions.
+        """Restore the metadata store from a snapshot, and expire the clients' and bookies' sessions. The records get
+        new versions.
 
-        `store.on_change` does not see this; call `MetadataChecker.restored`.
+        This bypasses `store.on_change`, so call `MetadataChecker.restored` afterwards to update the checker.
         """
 
         def restore(tx: Transaction) -> None:

@@ -40,7 +40,7 @@ class Inode:
     touched: dict[int, None] = field(default_factory=dict)
     """Sectors written since the last sync, in order of their first write."""
     forgotten: dict[int, None] = field(default_factory=dict)
-    """Sectors that a failed sync left unwritten. Reads still see their data, but it is durable only if rewritten."""
+    """The sectors that a failed sync dropped. Reads still see their data, but no sync persists it until rewritten."""
 
     def write(self, data: Buffer, offset: int) -> None:
         end = offset + len(data)
@@ -112,7 +112,7 @@ class SimulatedDisk:
         self.stores: dict[str, KeyValueState] = {}
         self.faults = DiskFaults()
         self.given_back = 0
-        """Bytes freed by deleting or truncating files while the disk is full."""
+        """Bytes freed since the disk became full. Files may grow by this much before writes fail with ENOSPC again."""
         self.calls = 0
         self.epoch = 0
         """Incremented when the machine goes down, which invalidates every file opened before."""
@@ -121,15 +121,16 @@ class SimulatedDisk:
         self.stall: Callable[[float], None] | None = None
         """A callback that pauses the machine for a number of seconds. The `Machine` sets it."""
         self.index_seconds = 0.0
-        """Seconds of delay that a slow key-value store has added to the current worker call. Reset after each call."""
+        """Seconds by which slow key-value store accesses will delay the current worker thread call."""
         self._unmounted: dict[str, _Mount] = {}
         self.failed: dict[str, int] = {}
-        """The errno of each failed mount point, kept across restarts. EIO fails every call, and EROFS only writes."""
+        """The errno of each failed mount point, kept across restarts. EROFS still allows reads; EIO allows nothing."""
 
     # --- faults ---
 
     def call(self, what: str, epoch: int, path: str = "", *, writes: bool = True) -> None:
-        """Count and trace a disk call, and raise the error of a failed device, if any.
+        """Count and trace one file system operation, and raise any injected error. `epoch` is the value of `self.epoch`
+        when the caller opened the file.
 
         Raises `MachineCrashed` if the machine has gone down since `epoch`, or if an injected crash is due at this call.
         """
@@ -172,7 +173,7 @@ class SimulatedDisk:
         self.check_space(growth, path)
 
     def index_call(self, path: str) -> None:
-        """Apply the injected device failure, delay or stall to one call to the key-value store at `path`."""
+        """Simulate an access to the key-value store at `path`, with any injected disk failure, delay or stall."""
         self.check_device(path)
         self.index_seconds += self.faults.index_slowness
         seconds, self.faults.index_stall = self.faults.index_stall, 0.0
@@ -225,7 +226,7 @@ class SimulatedDisk:
         self.faults = DiskFaults()
 
     def process_killed(self) -> None:
-        """Apply a process kill: written file data survives unsynced, but key-value stores may lose unsynced batches."""
+        """Simulate a process kill. Files keep even their unsynced writes, but key-value stores may lose theirs."""
         self.epoch += 1
         self.mount()
         for state in self.stores.values():
@@ -241,7 +242,8 @@ class SimulatedDisk:
                 content[offset] ^= bit
 
     def flip_log(self, path: str, batch: int = 0) -> bool:
-        """Silently corrupt a batch in a key-value store's write-ahead log. Returns whether the log is now corrupt."""
+        """Silently corrupt batch number `batch`, if it exists, in the write-ahead log of the key-value store at `path`.
+        Returns whether the log is now corrupt."""
         state = self.stores[path]
         if batch < len(state.log):
             self._note(f"flip log of {path} {batch}")
@@ -264,7 +266,7 @@ class SimulatedDisk:
         return not any(path == root or path.startswith(root + "/") for root in self._unmounted)
 
     def mount(self) -> None:
-        """Mount all unmounted file systems again, which hides whatever was written to their mount points meanwhile."""
+        """Undo every `unmount`. Files written below a mount point while it was unmounted disappear."""
         for root, mount in self._unmounted.items():
             self._detach(root)
             for mine, kept in zip(self._tables(), mount, strict=True):
@@ -314,13 +316,13 @@ class SimulatedDisk:
                 self._durable_names[name] = inode
 
     def created_and_synced(self, path: str, inode: Inode) -> None:
-        """Make a synced file's name durable too, as ext4 does for a new file."""
+        """Make a synced file's directory entry durable too, as ext4 does for a new file."""
         if self.names.get(path) is inode:
             self._durable_names[path] = inode
 
 
 _Mount = tuple[dict[str, Any], ...]
-"""The content of a mount point: its files, durable file names, directories and key-value stores."""
+"""The content of a mount point: its files, synced directory entries, directories and key-value stores."""
 
 
 def _parent(path: str) -> str:

@@ -23,21 +23,21 @@ class KeyValueState:
     unsynced: list[list[Change]] = field(default_factory=list)
     opened: bool = False
     base: dict[bytes, bytes] = field(default_factory=dict)
-    """The data in table files, which is everything that the store held when it was opened."""
+    """The data at the time when the store was last opened. It models RocksDB's SST files; later writes are in `log`."""
     log: list[list[Change]] = field(default_factory=list)
-    """The batches synced since the store was opened. They exist only in the write-ahead log."""
+    """The simulated write-ahead log: the write batches synced since the store was opened."""
     damaged_at: int | None = None
     """The position of the corrupt batch in the simulated write-ahead log (`log`); None if no batch is corrupt."""
 
     def open(self, path: str) -> None:
-        """Replay the write-ahead log. Raises `CorruptStorageError` if it is corrupt."""
+        """Open the store and merge its write-ahead log into `base`. Raises `CorruptStorageError` for a corrupt log."""
         if self.damaged_at is not None:
             self.found_damage(path, self.damaged_at)
         self.base, self.log = dict(self.durable), []
         self.opened = True
 
     def found_damage(self, path: str, batch: int) -> None:
-        """Raise `CorruptStorageError` for a store whose write-ahead log is corrupt at index `batch`."""
+        """Report the corrupt batch that `open` found in the write-ahead log, by raising `CorruptStorageError`."""
         raise CorruptStorageError(f"{path}: the write-ahead log is damaged in batch {batch} (simulated)")
 
     def apply(self, changes: list[Change]) -> None:
@@ -69,7 +69,7 @@ class KeyValueState:
         self.unsynced = []
 
     def forget_unsynced(self) -> None:
-        """Revert the visible data to the synced data."""
+        """Discard all writes since the last sync, so that reads return only durable data."""
         self.values = dict(self.durable)
         self.keys = sorted(self.values)
         self.unsynced = []

@@ -45,20 +45,19 @@ class ResumeOrder(Enum):
 
     AS_SCHEDULED = "as it came"
     TIMERS_FIRST = "timers first"
-    """Overdue timers run before I/O callbacks, as in uvloop."""
+    """After a pause, overdue timers run before I/O callbacks, as in uvloop."""
     INPUT_FIRST = "input first"
     """I/O callbacks run before overdue timers, as in asyncio's own loops."""
 
 
 def io_callback(call: F) -> F:
-    """Mark a callback as I/O (it delivers socket bytes or a thread's result). This decides whether it runs before or
-    after overdue timers when a paused machine resumes."""
+    """Mark a callback as delivering I/O (socket bytes or a thread's result), for the purposes of `ResumeOrder`."""
     call.io_callback = True  # type: ignore[attr-defined]
     return call
 
 
 class Process(Protocol):
-    """The event loop's view of one simulated machine, from its start to its crash."""
+    """The state that tells the event loop whether to run, hold or drop a simulated process's callbacks."""
 
     name: str
     alive: bool
@@ -272,7 +271,7 @@ def _is_input(handle: events.Handle) -> bool:
 
 
 def _label(handle: events.Handle) -> str:
-    """Name a callback for the trace, without memory addresses or anything else that varies between runs."""
+    """Name a callback for `trace_hash`, without memory addresses or anything else that varies between runs."""
     callback: Any = handle._callback  # type: ignore[attr-defined]
     owner = getattr(callback, "__self__", None)
     if isinstance(owner, asyncio.Task):

@@ -134,7 +134,7 @@ class SimulatedTransport(asyncio.Transport):
         self._outgoing: list[bytes] = []
         self._outgoing_bytes = 0
         self._in_flight = 0
-        """Bytes that were sent and that the peer has not read yet."""
+        """The number of bytes that were sent and that the peer has not read yet."""
         self._unread: list[bytes] = []
         self._reading_paused = False
         self._eof_pending = False
@@ -144,7 +144,7 @@ class SimulatedTransport(asyncio.Transport):
         self._wire: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
         self._arrivals: deque[asyncio.TimerHandle] = deque()
         self._stalled = 0
-        """The number of in-flight deliveries that have no arrival timer, because a blocked link holds them back."""
+        """The number of writes and close notifications that are waiting for a blocked link to be restored."""
 
     # --- asyncio.Transport ---
 

@@ -19,7 +19,7 @@ class NetworkOptions:
     tail_chance: float = 0.01
     """Probability that a write is delayed further, as by a lost packet."""
     tail: float = 0.05
-    """Maximum extra delay, in seconds, of the occasional slow write (see `tail_chance`)."""
+    """Maximum extra delay, in seconds, of the occasional slow socket write (see `tail_chance`)."""
     fragment_chance: float = 0.05
     """Probability that a write arrives in two pieces."""
     corrupt_chance: float = 0.0
@@ -33,18 +33,18 @@ class DiskOptions:
     kept_shares: tuple[float, ...] = (0.0, 0.5, 1.0)
     """Candidate probabilities that an unsynced sector survives. A power loss picks one of them for each file."""
     name_chance: float = 0.5
-    """Probability that an unsynced creation, rename or removal of a file survives."""
+    """Probability that an unsynced creation, rename or removal of a file survives a power loss."""
 
 
 @dataclass(frozen=True)
 class WorkerOptions:
-    """How long a call on a worker thread takes."""
+    """The distribution of the virtual time that a call on a worker thread takes."""
 
     shortest: float = 0.0001
     spread: float = 0.002
     """Maximum random time added to each call."""
     stall_chance: float = 0.01
-    """Probability that a call is delayed further, as by a stalled disk."""
+    """Probability that a worker thread call takes much longer than usual, as on a stalled disk."""
     stall: float = 0.2
     """Maximum extra delay, in seconds, of a worker thread call that is randomly stalled (see `stall_chance`)."""
 

@@ -1,8 +1,8 @@
 """Simulates reads of ledger metadata from a lagging replica of the metadata store.
 
-The model is as weak as the driver contract allows: a plain read may return an old record. A fresh read, a miss, a
-listing, a write and a watch event bring the replica up to date, after which it falls behind again. A client never sees
-a record older than one that it has seen.
+Reads are as stale as `LedgerStore` allows: without `fresh=True`, a read may return an old record. Any other operation
+(including a read of a ledger that the replica lacks, and a watch event) brings the replica up to date, after which it
+falls behind again. A client never sees a record older than one that it has seen.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Replicas:
         self._frozen: dict[str, dict[str, Record]] = {}
 
     def lag(self, machine: str) -> None:
-        """Make the metadata store replica that `machine` reads from stop applying the changes of other machines."""
+        """Let `machine` read stale metadata: its replica stops following the changes that other machines make."""
         self._frozen.setdefault(machine, self._store.records(Topic.LEDGERS))
 
     def sync(self, machine: str) -> None:

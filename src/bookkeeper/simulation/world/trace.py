@@ -1,6 +1,6 @@
 """Turns the log records and events of a run into counts and a readable trace.
 
-Each log template counts as one kind of event, so the summary of many runs shows which rare code paths they reached.
+Log records are counted by format string, so the summary of many runs shows which rare code paths they reached.
 """
 
 from __future__ import annotations

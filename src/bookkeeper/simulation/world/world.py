@@ -30,12 +30,12 @@ EPOCH_MS = 1_700_000_000_000
 MEMORY = 1 << 30
 HANG_POLL_SECONDS = 0.5
 MAX_CLOCK_LEAD = 0.005
-"""The most seconds by which `Machine.clock_step` may put a machine's monotonic clock ahead of the event loop's."""
+"""The most seconds that simulated CPU time (`Machine.clock_step`) may put a machine's clock ahead of virtual time."""
 
 
 @dataclass
 class Incarnation:
-    """The processes of a machine between a start and a crash. The loop drops the callbacks of a dead incarnation."""
+    """One boot of a simulated machine. Once the machine crashes, the event loop drops this boot's callbacks."""
 
     machine: Machine
     number: int
@@ -124,7 +124,7 @@ class Machine:
             self.incarnation.paused_until = self.world.loop.time() + seconds
 
     def freeze(self, seconds: float, resume_order: ResumeOrder) -> None:
-        """Pause the machine for at least `seconds`. `resume_order` orders the timers and I/O that are then overdue."""
+        """Pause the machine for at least `seconds`. `resume_order` says whether timers or I/O run first afterwards."""
         if self.incarnation is not None:
             until = self.world.loop.time() + seconds
             self.incarnation.paused_until = max(until, self.incarnation.paused_until)
@@ -166,7 +166,7 @@ class World:
         self.addresses: dict[str, str] = {}
         """DNS overrides: host names that resolve to a machine with another name."""
         self.seen: dict[str, int] = {}
-        """How often each named rare event has occurred."""
+        """How often each coverage event has occurred, by the name passed to `sometimes`."""
         self.tap: Tap | None = None
         """Observes the traffic of all connections."""
         self.on_buffered: Callable[[SimulatedTransport], None] | None = None
@@ -196,14 +196,13 @@ class World:
         return None if found is None else found.powered
 
     def note(self, where: str, what: str) -> None:
-        """Add the event `what` from the source `where` to the simulation's trace hash, and pass it to the `observer`
-        callback."""
+        """Record an event in the run's trace. It goes to `observer`, and into the hash that checks determinism."""
         self.loop.note(where, what)
         if self.observer is not None:
             self.observer(where, what)
 
     def sometimes(self, name: str) -> None:
-        """Count one occurrence of the rare event `name`, so that reports show which situations the runs reached."""
+        """Count a coverage event, such as reaching an error path, so that reports show what the runs exercised."""
         self.seen[name] = self.seen.get(name, 0) + 1
 
     def run(self, main: Coroutine[Any, Any, T]) -> T:
@@ -460,7 +459,7 @@ class SimulatedBackgroundSync(BackgroundSync):
 
 
 class SimulatedRuntime(Runtime):
-    """The simulated clock, files, network and randomness of a machine's process, from one start until it stops."""
+    """The `Runtime` for one boot of a simulated machine: its clock, files, network and randomness."""
 
     def __init__(self, world: World, incarnation: Incarnation) -> None:
         self.world = world

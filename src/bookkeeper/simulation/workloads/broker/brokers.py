@@ -1,4 +1,4 @@
-"""Starts and stops real brokers on simulated machines."""
+"""Starts and stops the Kafka-protocol broker, unmodified, on simulated machines."""
 
 from __future__ import annotations
 

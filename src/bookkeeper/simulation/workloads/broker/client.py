@@ -201,7 +201,8 @@ class KafkaClient:
         return produce_result(await self.call(await self.leader(topic, partition), "Produce", **request))
 
     async def fetch(self, topic: str, partition: int, offset: int, wait_ms: int = 500, size: int = 1 << 20) -> Message:
-        """Fetch without retrying. Returns the partition's response, with `records` decoded from `offset` onwards."""
+        """Fetch a partition's records from `offset` on, without retrying. Returns the partition's part of the Fetch
+        response, with `records` decoded into a dict by offset."""
         wanted = [{"partition": partition, "fetch_offset": offset, "partition_max_bytes": size}]
         request = {"max_wait_ms": wait_ms, "min_bytes": 1, "topics": [{"topic": topic, "partitions": wanted}]}
         result = (await self.call(await self.leader(topic, partition), "Fetch", **request))["responses"][0]

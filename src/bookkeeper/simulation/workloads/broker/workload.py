@@ -1,5 +1,5 @@
-"""The `broker` workload: Kafka producers and a consumer group use three brokers that fail, while another writer
-bypasses the brokers and appends directly.
+"""The `broker` workload: Kafka producers and a consumer group use one topic while its three brokers fail. Another
+writer appends directly to the streams that store the topic.
 
 Every acknowledged record must be in the log once, at its acknowledged offset, and after its producer's earlier records.
 Every fetched record must be in the final log, and no offset may be reported as out of range. The group must process
@@ -63,7 +63,8 @@ class BrokerWorkload:
         sim.on_log = self._on_log
         self.brokers = SimulatedBrokers(sim, 3, {"tail.cache.bytes": self.rng.choice([0, 2000, 1 << 20])})
         self.acknowledged: dict[bytes, tuple[int, int]] = {}
-        """The (partition, offset) of each acknowledged record, by its value. The offset is -1 if unknown."""
+        """Maps each acknowledged record's value to its (partition, offset). The offset is -1 if the broker reported
+        none, which can happen for a resent batch."""
         self.fetched: dict[tuple[int, int], bytes | None] = {}
         self.committed = [0] * PARTITIONS
         self.producing = True
@@ -120,8 +121,8 @@ class BrokerWorkload:
                     self.counts["native records"] += 1
 
     async def consumer(self) -> None:
-        """Run one member of the consumer group until cancelled. After a failed offset commit it rejoins as a new
-        member, so that the delayed commit cannot overwrite a newer one."""
+        """Run one member of the consumer group until cancelled. If an offset commit fails, it rejoins as a new member,
+        because that commit could still arrive late and overwrite a newer one."""
         client, member_id = self.brokers.client(CLIENTS, 2 * REQUEST_SECONDS), ""
         while True:
             try:
@@ -168,7 +169,8 @@ class BrokerWorkload:
             await asyncio.sleep(0.6)
 
     async def _fetch(self, client: KafkaClient, partition: int, offset: int) -> int:
-        """Fetch once, check the records, and return their number."""
+        """Fetch from a partition once, and return the number of records. Raises `Violation` if their offsets have a
+        gap, or a value differs from an earlier fetch."""
         try:
             records = _checked(await client.fetch(TOPIC, partition, offset, 300))["records"]
         except (OSError, _Failed):
@@ -248,8 +250,8 @@ class BrokerWorkload:
             self.sim.fail(error)
 
     async def _final_logs(self, namespace: Namespace) -> list[list[bytes | None]]:
-        """Return each Kafka partition's record values, after checking that a broker and a direct read of its stream
-        give the same records."""
+        """Return each partition's record values, read directly from the stream that stores it. Also fetches them
+        through a broker, for `_check` to compare."""
         client, logs = self.brokers.client(CLIENTS), []
         for partition in range(PARTITIONS):
             stream = f"{TOPIC}/{partition}"

@@ -1,4 +1,4 @@
-"""Runs autorecovery and rebalancing as simulated clients that faults can hit (`--healing`, `--failing-disks`)."""
+"""Runs autorecovery and rebalancing on client machines, which can fail too (`--healing`, `--failing-disks`)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from .programs import Programs
 
 
 def _draw_settings(rng: random.Random) -> dict[str, Any]:
-    """Choose random autorecovery settings with short intervals. All guarantees must hold for any choice."""
+    """Choose random autorecovery settings that act within a short run. The run must pass with any of them."""
     settings: dict[str, Any] = {
         "rwRereplicateBackoffMs": rng.choice((100, 1000)),
         "openLedgerRereplicationGracePeriod": rng.choice((100, 1000, 5000)),
@@ -62,7 +62,7 @@ class Healers:
 
 
 class Rebalancers:
-    """A simulated client that rebalances the cluster or drains a bookie, and gives up after a random time."""
+    """A simulated client that rebalances replicas across bookies or drains a bookie, and may be interrupted midway."""
 
     def __init__(self, programs: Programs) -> None:
         self._programs = programs

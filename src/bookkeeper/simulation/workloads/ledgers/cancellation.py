@@ -27,8 +27,8 @@ from .programs import Programs, open_unfenced, recover, time_limit
 
 T = TypeVar("T")
 
-AWAITS = (1, 1, 1, 2, 2, 3, 4, 6, 9, 15)
-"""The values from which n is drawn, to cancel an operation the nth time that it waits, unless it finishes first."""
+SUSPENSION_LIMITS = (1, 1, 1, 2, 2, 3, 4, 6, 9, 15)
+"""How many times an operation suspends before it is cancelled. Each cancellation uses a random one of these counts."""
 
 PADDINGS = (0, 10, 300, 3000)
 
@@ -97,14 +97,14 @@ class Cancellers:
     """A simulated client program that cancels its own ledger operations at random, and checks for hangs and leaks."""
 
     def __init__(self, programs: Programs, cancelled: Counter[str]) -> None:
-        """Set up clients that cancel their own operations. `cancelled` counts these by operation and `await` point."""
+        """Count each cancellation in `cancelled`, by operation and the `await` at which it was suspended."""
         self._programs = programs
         self._cluster = programs.cluster
         self._history = programs.history
         self._cancelled = cancelled
 
     async def run(self, bk: BookKeeper, rng: random.Random) -> None:
-        """Take one ledger from creation to close with a new client, then check that the client leaked nothing."""
+        """Create, use and close a ledger with a new client, cancelling calls at random. Then check for leaks."""
         runtime = bk.context.runtime
         assert isinstance(runtime, SimulatedRuntime)
         before = self._tasks(runtime)
@@ -129,7 +129,7 @@ class Cancellers:
 
     async def _maybe_cancel(self, name: str, work: Coroutine[Any, Any, T], rng: random.Random) -> tuple[bool, T | None]:
         """Run an operation, and perhaps cancel it. Returns (whether it finished, its result), or raises its error."""
-        number = rng.choice(AWAITS) if rng.random() < 0.8 else 0
+        number = rng.choice(SUSPENSION_LIMITS) if rng.random() < 0.8 else 0
         delay = rng.choice((0.0, 0.0, 0.001, 0.05))
         cancellable = CancelAt(work, number, delay, lambda place: self._cancelled.update([f"{name} in {place}"]))
         task = asyncio.get_running_loop().create_task(_wait_for(cancellable), name=_named(name))
@@ -143,7 +143,7 @@ class Cancellers:
     async def _until_done(
         self, name: str, work: Callable[[], Coroutine[Any, Any, T]], rng: random.Random, *, tries: int = 20
     ) -> T | None:
-        """Retry `work` until a try is not cancelled. Returns its result, or None after `tries` cancellations."""
+        """Call `work`, cancelling it at random, until it completes. Returns its result, or None after `tries` calls."""
         for _ in range(tries):
             ended, result = await self._maybe_cancel(name, work(), rng)
             if ended:
@@ -273,7 +273,7 @@ class Cancellers:
             self._programs.sometimes(f"cancellers: close: {type(error).__name__}")
 
     async def _exit_context(self, writer: LedgerWriter, ledger: LedgerHistory, rng: random.Random) -> None:
-        """Exit the writer's `async with`, perhaps cancelling that. Check that it is then closed or accepts appends."""
+        """Check that cancelling the writer's `__aexit__` leaves the writer either closed or able to append."""
         try:
             ended, _ = await self._maybe_cancel("async with", writer.__aexit__(None, None, None), rng)
         except BookKeeperError:
@@ -329,7 +329,7 @@ async def _wait_for(what: Awaitable[T]) -> T:
 
 
 def _named(operation: str) -> str:
-    """Name an operation's task. The name omits the simulated machine, so the check for leaked tasks skips the task."""
+    """Name an operation's task. The leak check ignores it, because the name lacks the machine's prefix."""
     return f"cancellable/{operation}"
 
 

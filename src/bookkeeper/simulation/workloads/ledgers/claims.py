@@ -14,7 +14,7 @@ from .programs import PASSWORD, Programs, time_limit
 
 
 class Claimers:
-    """A workload in which simulated clients race to become the writer of ledgers that were created without one."""
+    """Simulated clients that reserve ledgers (`reserve_ledger`) and race to become their writer (`claim_ledger`)."""
 
     def __init__(self, programs: Programs) -> None:
         self._programs = programs
@@ -24,8 +24,7 @@ class Claimers:
         """For each ledger that was created without a writer, the machine that won the race to become its writer."""
 
     async def run(self, bk: BookKeeper, rng: random.Random) -> None:
-        """Try to become the writer of the newest ledger that was created without one, and write to it. Some calls first
-        create such a ledger."""
+        """Try to claim the most recently reserved ledger and write to it. Sometimes reserves a new ledger first."""
         if not self._reserved or rng.random() < 0.2:
             await self._reserve(bk)
         ledger = self._reserved[-1]
@@ -34,7 +33,7 @@ class Claimers:
                 writer = await bk.claim_ledger(ledger.ledger_id, password=PASSWORD)
         except IllegalOpError:
             self._programs.sometimes("claim: another client was first")
-            await self._await_next(ledger, rng)
+            await self._await_reservation(ledger, rng)
             return
         name = bk.context.runtime.hostname()
         first = self._writers.get(ledger.ledger_id)
@@ -44,9 +43,8 @@ class Claimers:
         self._programs.sometimes("claim: became the writer")
         await self._write(writer, ledger, rng)
 
-    async def _await_next(self, ledger: LedgerHistory, rng: random.Random) -> None:
-        """Wait up to a second for a client to create the next writerless ledger, which the clients will race to
-        write."""
+    async def _await_reservation(self, ledger: LedgerHistory, rng: random.Random) -> None:
+        """Wait up to a second for a client to reserve a newer ledger than `ledger`."""
         for _ in range(rng.randint(1, 50)):
             if self._reserved[-1] is not ledger:
                 return

@@ -26,7 +26,8 @@ from .hostile import HostilePeers
 from .programs import OPERATION_SECONDS, Programs, unexpected
 
 Program = Callable[[BookKeeper, random.Random], Coroutine[Any, Any, None]]
-"""One round of a simulated client's work. It is called repeatedly, sometimes with new client settings."""
+"""A coroutine function that does one unit of a simulated client's work, such as writing a ledger. It is called
+repeatedly, sometimes with new client settings."""
 
 
 class Clients:
@@ -67,8 +68,8 @@ class Clients:
         self._programs.stopped = True
 
     async def wait_stopped(self) -> None:
-        """Wait for the simulated clients' tasks to end after `stop`. Raises `Violation` if any hangs on the healthy
-        cluster (LV-2)."""
+        """Wait for the clients to finish after `stop`. Raises `Violation` if one hangs although the faults have ended
+        (spec safety LV-2)."""
         waiting = {name: task for name, task in self._running.items() if self._cluster.is_up(name) and not task.done()}
         if waiting:
             await asyncio.wait(waiting.values(), timeout=2 * OPERATION_SECONDS)

@@ -1,4 +1,4 @@
-"""Chooses from a seed the configuration of one ledger simulation: cluster, quorums, client activities, settings and
+"""Generates the random configuration of a ledger simulation from its seed: cluster, quorums, clients, settings and
 fault kinds.
 
 Each run omits about half of the possible features and faults. Such swarm testing finds more bugs than runs that always
@@ -35,10 +35,10 @@ CANCELLING = {"cancellers": 3}
 """How many simulated clients cancel their own operations in runs with `--impatient` or `--cancellations`."""
 
 CORRUPT_CHANCE = 0.02
-"""Probability that a write arrives with a flipped bit, in runs with `--corrupt-network`."""
+"""Probability that a socket write reaches the peer with a flipped bit, in runs with `--corrupt-network`."""
 
 CORRUPT_SETTINGS = {"addEntryQuorumTimeoutSec": 20}
-"""Client settings for `--corrupt-network`: a timeout, without which a corrupted response could hang an append."""
+"""Client settings for `--corrupt-network`. A corrupted response could hang an append, so appends get a deadline."""
 
 BASIC_FAULTS = kinds_where(lambda kind: kind.group is Group.BASIC)
 HARDENING_FAULTS = kinds_where(lambda kind: kind.group is Group.HARDENING)
@@ -54,15 +54,15 @@ EARLY_ACKS: Sequence[Mapping[str, Any]] = (
     {"journalWriteData": False, "journalSyncData": False},
     {},
 )
-"""Alternative settings that make bookies acknowledge entries before they are durable.
+"""Settings that make bookies acknowledge entries before they are durable. A run with `--losing` picks one mapping.
 
-The empty alternative keeps acknowledgements durable, so that only the loss of a disk loses data.
+The empty mapping keeps acknowledgements durable, so that only the loss of a disk loses data.
 """
 
 
 @dataclass
 class Configuration:
-    """Everything that the seed and the options decide about a run, except its plan of faults."""
+    """The cluster, quorums, clients and fault kinds of one ledger simulation. The faults are scheduled separately."""
 
     quorums: tuple[int, int, int]
     """Ensemble size, write quorum and ack quorum of all ledgers."""
@@ -93,7 +93,7 @@ class Configuration:
 
     @property
     def tolerates_corruption(self) -> bool:
-        """Whether the digest lets readers detect a corrupt replica, and the ack quorum guarantees a second replica."""
+        """Whether ledgers survive one corrupt replica. That takes a real digest and an ack quorum of at least 2."""
         return self.quorums[2] > 1 and self.digest is not DigestType.DUMMY
 
     @property
@@ -183,7 +183,8 @@ def _draw_basic(rng: random.Random, options: Options) -> Configuration:
 
 
 def _add_losses(rng: random.Random, run: Configuration, replacing: bool) -> None:
-    """Configure a simulation in which bookies lose their data one at a time, and no other fault takes them down."""
+    """Configure `run` so that bookies lose data one at a time, and no other fault takes them down. With `replacing`,
+    their disks are formatted or rolled back. Otherwise they lose unsynced writes or a disk."""
     if run.quorums[2] == 1:
         run.quorums = (3, 3, 2)
     if not replacing:  # a replaced bookie must recover with default settings
@@ -201,7 +202,7 @@ def _add_losses(rng: random.Random, run: Configuration, replacing: bool) -> None
 
 
 def _add_failing_disks(rng: random.Random, run: Configuration) -> None:
-    """Fail the disks of one bookie at a time, while autorecovery and rebalancing move replicas."""
+    """Configure `run` to fail the disks of one bookie at a time, while autorecovery and rebalancing move replicas."""
     if run.quorums[2] == 1:
         run.quorums = (3, 3, 2)
     run.settings |= {
@@ -217,14 +218,14 @@ def _add_failing_disks(rng: random.Random, run: Configuration) -> None:
 
 
 def _add_healing(rng: random.Random, run: Configuration) -> None:
-    """Add autorecovery, and sometimes the permanent loss of a bookie."""
+    """Configure `run` with autorecovery, and sometimes the permanent loss of a bookie."""
     run.programs["healers"] = rng.randint(1, 3)
     losses = [LOSE_BOOKIE] * 3 if rng.random() < 0.6 else []
     _make_long(rng, run, "healing", *run.kinds, "kill client", "cut off from store", *losses)
 
 
 def _add_scrubbing(rng: random.Random, run: Configuration) -> None:
-    """Enable scrubbing, and replace the run's corruption faults with bit rot in one bookie's entry logs."""
+    """Configure `run` so that its only corruption is bit rot in one bookie's entry logs, for the scrubber to repair."""
     if not run.tolerates_corruption:
         run.quorums, run.digest = (3, 3, 2), DigestType.CRC32C
     run.settings |= {
@@ -237,15 +238,14 @@ def _add_scrubbing(rng: random.Random, run: Configuration) -> None:
 
 
 def _make_long(rng: random.Random, run: Configuration, variant: str, *kinds: str) -> None:
-    """Set a simulation's scenario name (`variant`) and fault kinds, and lengthen it so that repairs can happen between
-    the faults."""
+    """Set the variant and fault kinds of `run`, and choose a duration long enough for repairs between the faults."""
     run.variant, run.kinds = variant, kinds
     run.seconds, run.fault_count = rng.choice((10.0, 20.0, 40.0)), rng.choice((3, 8, 20))
 
 
 def _add_hardening(rng: random.Random, run: Configuration, calm: bool | None) -> None:
-    """Add extra fault kinds (`HARDENING_FAULTS`), low request limits and misbehaving clients to a run. If `calm`,
-    faults only cause delays."""
+    """Configure `run` with misbehaving clients, low limits on requests in progress, and extra faults such as frozen
+    processes. If `calm`, faults only cause delays."""
     run.variant = "calm" if (rng.random() < 0.25 and calm is None) or calm else "hardening"
     run.kinds += _subset(rng, HARDENING_FAULTS)
     run.fault_count += rng.choice((0, 3, 8))
@@ -263,8 +263,7 @@ def _add_hardening(rng: random.Random, run: Configuration, calm: bool | None) ->
 
 
 def _add_load(rng: random.Random, run: Configuration) -> None:
-    """Add single-entry readers and competing heavy and light clients to a simulation's configuration, and make the
-    bookies' work take simulated CPU time."""
+    """Configure `run` to load the bookies with random reads and bursts of appends, and simulate their CPU time."""
     run.programs["samplers"] = rng.choice((0, 1, 1, 1, 2))
     # The heavy client's megabyte would outlast the time limits on a throttled link, or in a throttled repair.
     if (

@@ -20,12 +20,11 @@ from .programs import Programs, complete_all, read_singly, time_limit
 
 BURSTS = 10
 BURST_BYTES = 96 << 10
-"""The bytes in one burst of appends: more than a bookie lets one client address queue for the journal while other
-clients wait."""
+"""The size of each of the heavy client's bursts of appends. It exceeds a client's fair share of the journal queue."""
 BURST_INTERVAL = 0.02
 
 CLIENT_SETTINGS = {"maxPendingAddEntries": 50_000}
-"""Fixed client settings for the simulation where clients compete for bookies: they need many appends in flight."""
+"""Settings that let the heavy and the light client keep many appends in flight, so that their requests overlap."""
 
 
 class Contention:

@@ -1,4 +1,4 @@
-"""Placement plug-ins and settings that fail in unexpected ways, which a client must survive."""
+"""Injects failures into a client's bookie placement: rack lookups that raise, and replacements that find no bookie."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any
 from ....client.placement.resolver import DNSToSwitchMapping
 
 RELIABLE_CALLS = 2
-"""How many initial rack lookups never fail, because a client may refuse to start if such lookups are broken."""
+"""The number of calls before `FlakyResolver` may fail. A client could refuse to start if its first lookups failed."""
 
 
 class FlakyResolver(DNSToSwitchMapping):
@@ -26,8 +26,8 @@ class FlakyResolver(DNSToSwitchMapping):
 
 
 def draw_flaky_settings(rng: Random, program: str) -> dict[str, Any]:
-    """Draw client settings that sometimes select a rack resolver that fails intermittently and, for a client that
-    recovers ledgers, a placement policy that finds no replacement bookies."""
+    """Choose client settings that may break bookie placement. Any client may get `FlakyResolver`, and a client that
+    recovers ledgers may also get `REFUSES_REPLACEMENTS`."""
     settings: dict[str, Any] = {}
     if rng.random() < 0.2:
         settings["reppDnsResolverClass"] = f"{__name__}:{FlakyResolver.__name__}"

@@ -1,7 +1,8 @@
 """Peers that misbehave towards bookies: they never read responses, send partial frames, or send oversized requests.
 
-They use raw connections and write only to ledgers of their own. The wire tap ignores them, because what matters is that
-the other clients do not suffer. Only `_large_adds` is legitimate traffic, and each of its adds must get a response.
+They use raw connections and write only to ledgers of their own. The protocol checker (`WireTap`) ignores them, because
+what matters is that other clients do not suffer. The exception is a flood of large but valid adds (`_large_adds`), each
+of which must get a response.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ LARGE = 40 << 10
 """The size in bytes of the large entries, oversized master keys and explicit LACs that misbehaving clients send."""
 
 LARGE_ADD = 200 << 10
-"""The bytes in each entry when hostile clients send large adds on several connections at once. Three such entries fill
-more than half of the smallest journal queue."""
+"""The entry size in bytes for `_large_adds`. Three such entries fill more than half of the journal queue, which holds
+at most 1 MiB in runs with misbehaving clients."""
 
 KEY = bytes(20)
 
@@ -65,7 +66,7 @@ class RawConnection(asyncio.Protocol):
 
 
 class HostilePeers:
-    """A simulated client that misbehaves towards bookies on purpose. All machines that run it share one instance."""
+    """Simulated clients that abuse bookies, such as by never reading responses. One instance serves all of them."""
 
     def __init__(self, programs: Programs) -> None:
         self._programs = programs
@@ -73,7 +74,7 @@ class HostilePeers:
         self._next_ledger = OWN_LEDGERS
 
     async def run(self, bk: BookKeeper, rng: random.Random) -> None:
-        """Open several connections to one bookie, and misbehave on them in one random way."""
+        """Open several connections to one bookie, and send one kind of abusive traffic, such as partial frames."""
         runtime = bk.context.runtime
         assert isinstance(runtime, SimulatedRuntime)
         behaviours = (
@@ -109,7 +110,7 @@ class HostilePeers:
                     peer.transport.abort()
 
     def _random_entries(self, rng: random.Random) -> list[tuple[int, int]]:
-        """Choose (ledger id, entry id) pairs of other clients' ledgers. Some of the entries do not exist."""
+        """Choose random (ledger id, entry id) pairs to read from the workload's ledgers. Some entries do not exist."""
         ledgers = [ledger for ledger in self._programs.history.ledgers.values() if ledger.sent]
         return [
             ((ledger := rng.choice(ledgers)).ledger_id, rng.randrange(ledger.sent + 2))
@@ -132,7 +133,7 @@ class HostilePeers:
             await asyncio.sleep(0.001)
 
     async def _polls(self, peers: list[RawConnection], rng: random.Random) -> None:
-        """Send long polls that wait a minute for an unreachable LAC."""
+        """Flood the bookie with one-minute long polls for a LAC that no ledger will reach."""
         ledgers = list(self._programs.history.ledgers) or [0]
         for peer in peers:
             ledger = rng.choice(ledgers[-3:])
@@ -145,7 +146,7 @@ class HostilePeers:
             await asyncio.sleep(0.001)
 
     async def _half_frames(self, peers: list[RawConnection], rng: random.Random) -> None:
-        """Send only the beginning of a large request."""
+        """Send only the beginning of a large request, so that the bookie is left waiting for the rest."""
         for peer in peers:
             frame = v2.encode_request(AddRequest(0, 0, _entry(OWN_LEDGERS - 1, 0, LARGE), KEY))
             assert peer.transport is not None

@@ -29,7 +29,7 @@ from .configuration import Configuration
 
 PASSWORD = b"simulated"
 OPERATION_SECONDS = 60.0
-"""Virtual seconds within which every operation must succeed or fail, under any fault (LV-2)."""
+"""Virtual seconds within which every client call must succeed or fail, under any fault (spec safety LV-2)."""
 
 
 def check_writer(writer: LedgerWriter | LedgerAdvWriter) -> None:
@@ -41,7 +41,7 @@ def check_writer(writer: LedgerWriter | LedgerAdvWriter) -> None:
 
 
 def unexpected(what: str, error: BaseException | None) -> Violation:
-    """Build the `Violation` for an operation that failed in a calm run (one whose faults only cause delays)."""
+    """Return the error that reports a failed operation in a run where faults only cause delays (`calm`)."""
     return Violation(f"{what}: {error!r} in a calm run, where nothing may fail")
 
 
@@ -58,8 +58,7 @@ async def time_limit(what: str, operations: int = 1) -> AsyncIterator[None]:
 
 
 class Programs:
-    """The basic routines of simulated clients, such as writing, recovering, reading and deleting ledgers, and the state
-    that all client routines of a simulation run share."""
+    """The basic actions of simulated clients, such as writing or reading a ledger. All clients share one instance."""
 
     def __init__(self, cluster: SimulatedCluster, history: History, configuration: Configuration) -> None:
         self.calm = configuration.variant == "calm"
@@ -84,8 +83,7 @@ class Programs:
         return await bk.create_ledger(**self.ledger_arguments)
 
     def track(self, ledger_id: int) -> LedgerHistory:
-        """Create the history against which a new ledger's appends and reads are checked. It accepts only the test
-        payloads that it generated."""
+        """Start recording a new ledger's appends and reads for checking. Get payloads from `LedgerHistory.offer`."""
         ledger = self.history.created(ledger_id, self.configuration.quorums[2])
         ledger.offered = {}
         return ledger
@@ -174,7 +172,8 @@ class Programs:
         check_writer(writer)
 
     def _append_done(self, ledger: LedgerHistory, entry_id: int, future: asyncio.Future[int]) -> None:
-        """Check a finished append. A violation raised here fails the run through the loop's exception handler."""
+        """Record an append's acknowledgement, and check its entry id. A `Violation` raised here fails the run through
+        the loop's exception handler."""
         if not future.cancelled() and future.exception() is None:
             if future.result() != entry_id:
                 raise Violation(f"ledger {ledger.ledger_id}: entry {entry_id} got the id {future.result()}")
@@ -211,7 +210,7 @@ class Programs:
     # --- readers ---
 
     def _choose_ledger(self, rng: random.Random) -> LedgerHistory | None:
-        """Choose a ledger that is not deleted, preferring recent and open ones."""
+        """Choose a random ledger of this run, preferring recent and open ones. Returns None if no ledger exists."""
         candidates = [ledger for ledger in self.history.ledgers.values() if not ledger.delete_started]
         if rng.random() < 0.6:
             candidates = [ledger for ledger in candidates if ledger.closed is None] or candidates

@@ -46,7 +46,7 @@ TASK_FAILED = "task %s failed"
 
 
 class LedgerWorkload:
-    """One simulation in which clients use ledgers, with a random cluster, settings and client activities."""
+    """Runs ledger clients on a random cluster under faults, and checks that no acknowledged entry is lost."""
 
     def __init__(self, sim: Simulation) -> None:
         self.sim, self.world, self.history = sim, sim.world, sim.history
@@ -118,7 +118,7 @@ class LedgerWorkload:
     # --- checks after the faults ---
 
     async def _verify(self) -> None:
-        """Check every ledger before and after a power loss, then shut down and check for leaks."""
+        """Check that every ledger is complete, cut the bookies' power, and check again. Then check for leaks."""
         variant = self.configuration.variant
         await self._on_verifier(self._check_ledgers())
         if variant in ("healing", "failing"):
@@ -151,7 +151,8 @@ class LedgerWorkload:
         return [self.cluster.bookie_id(name) for name in self.faults.lost]
 
     async def _await_rereplication(self) -> None:
-        """Run autorecovery until every entry is on all bookies of its write set (PI-19)."""
+        """Run autorecovery until every entry is on all bookies of its write set (spec safety PI-19). Raises `Violation`
+        after `REPAIR_SECONDS`."""
         done, report = asyncio.Event(), self.sim.report
 
         async def repair() -> None:

@@ -1,1 +1,1 @@
-"""Workloads on the Spark sink. They run the sink's real write and commit code, and simulate Spark's part."""
+"""Workloads that test writing from Spark to streams. The sink's code is real; drivers and executors are simulated."""

@@ -1,8 +1,8 @@
 """The `appends` workload: the Spark sink with `delivery=at-least-once`, while executors crash (spec streams §17.6).
 
-Three tasks write each batch, and their attempts may fail, crash or race. All tasks append to the same two streams in
-random order, so they constantly compete for the streams' locks. In the end every row must be stored at least once, in
-the order of its task, and nothing else may be stored.
+Three Spark tasks write each micro-batch, and their attempts may fail, crash or race. All tasks append to the same two
+streams in random order. A stream has one writer at a time, so they constantly compete for the streams' locks. In the
+end every row must be stored at least once, in the order of its task, and nothing else may be stored.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from .exactly_once import STREAMS, QueryEndedError, Records, SinkWorkload, rows
 
 BATCHES = 5
 ROWS = 16
-"""The number of records (integers) in each batch that the simulated Spark query writes."""
+"""The number of input rows in each micro-batch of the simulated Spark query."""
 LOCK_TIMEOUT = 60.0
-"""Seconds that a task waits for a stream's lock. It exceeds the session timeout of a crashed owner."""
+"""Seconds that a Spark task waits for a stream's writer lock: long enough for a crashed holder's session to expire."""
 
 
 class AppendWorkload(SinkWorkload):
@@ -46,7 +46,7 @@ class AppendWorkload(SinkWorkload):
             raise
 
     def interleaved(self, records: Records) -> list[tuple[str, bytes]]:
-        """Interleave the streams' records at random, keeping the order within each stream."""
+        """Flatten `records` into (stream, payload) pairs in a random order that keeps the order within each stream."""
         left = {stream: list(payloads) for stream, payloads in records.items()}
         found = []
         while left:

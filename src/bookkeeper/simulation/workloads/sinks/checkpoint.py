@@ -1,8 +1,8 @@
 """A model of a Spark streaming query's checkpoint, as far as a sink depends on it (spec streams §16, §17.6).
 
-Spark writes `offsets/<batch>` before it runs a batch, and `commits/<batch>` after the commit. A restarted query repeats
-a batch that has offsets but no commit, with the same offsets. Both files are created atomically, so the slower of two
-drivers notices the other one and stops.
+Spark writes `offsets/<batch>` before it runs a batch, and `commits/<batch>` after the sink has committed it. A
+restarted query repeats a batch that has offsets but no commit, with the same offsets. If two Spark drivers share a
+checkpoint, the slower one finds that a file it wants to create already exists, and stops.
 """
 
 from __future__ import annotations
@@ -27,22 +27,22 @@ class Checkpoint:
         return Checkpoint(self.query, dict(self.offsets), set(self.commits))
 
     def next_batch(self) -> int:
-        """Return the number of the next Spark micro-batch, which is the last planned one if that is uncommitted."""
+        """Return the number of the micro-batch to run next. A batch that was started but not committed runs again."""
         last = max(self.offsets, default=-1)
         return last + 1 if last in self.commits or last < 0 else last
 
     def end(self, batch: int) -> int:
-        """Return the input offset at which a batch ends (exclusive). Returns 0 for batch -1, before the first batch."""
+        """Return the input offset at which a micro-batch ends (exclusive), or 0 for batch -1."""
         return int(self.offsets[batch].rpartition(b"\n")[2]) if batch >= 0 else 0
 
     def plan(self, batch: int, end: int, now: float) -> None:
-        """Record that a batch will read up to input offset `end`. Raises `ConcurrentDriverError` if already planned."""
+        """Write a micro-batch's end offset to `offsets/<batch>`. Raises `ConcurrentDriverError` if the file exists."""
         if batch in self.offsets:
             raise ConcurrentDriverError
         self.offsets[batch] = b'v1\n{"batchTimestampMs":%d}\n%d' % (now * 1000, end)
 
     def committed(self, batch: int) -> None:
-        """Write a batch's commit file. Raises `ConcurrentDriverError` if it exists."""
+        """Mark a micro-batch as done in `commits/<batch>`. Raises `ConcurrentDriverError` if the file exists."""
         if batch in self.commits:
             raise ConcurrentDriverError
         self.commits.add(batch)

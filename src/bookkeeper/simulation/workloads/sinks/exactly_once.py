@@ -1,11 +1,11 @@
 """The `sinks` workload: the exactly-once Spark sink writes batches while drivers and executors crash (spec streams
 §17.6, §15.7).
 
-A driver plans a batch in its checkpoint, runs three tasks on three executors, publishes the first successful attempt of
-each, and records the commit. An attempt may fail, crash or race with a speculative one, and the loser keeps writing. A
-crashed driver is replaced by one with the same checkpoint. Meanwhile batch jobs write to the same stream, and a
-collector deletes staged runs (written but unpublished batches) that miss their heartbeats. The seed also chooses the
-merge policy and what happens to the checkpoint.
+A driver records a batch in the query's checkpoint, and runs three tasks on three executors. It then publishes (makes
+visible) the output of each task's first successful attempt, and records the commit. An attempt may fail, crash or race
+with a speculative one, and the loser keeps writing. A crashed driver is replaced by one with the same checkpoint.
+Meanwhile batch jobs write to the same stream, and a collector deletes staged runs (written but unpublished batches)
+that miss their heartbeats. The seed also chooses from `MERGE_POLICIES` and `CHECKPOINT_FATES`.
 
 In the end each input number must be in its stream once, in the order of batches and partitions. Nothing of a failed
 batch may be visible, and no staged run or unpublished ledger may remain.
@@ -37,22 +37,21 @@ PARTITIONS = 3
 STREAMS = ("a", "b")
 SINK = "sink"
 JOBS = 3
-"""How many Spark batch jobs of each kind (with and without a sequence number) must succeed while the streaming query
-runs."""
+"""How many Spark batch jobs of each kind (see `run_jobs`) must succeed alongside the streaming query."""
 ATTEMPTS = 4
 """The maximum number of attempts at a simulated Spark task before its batch fails."""
 LOST_AFTER = 6.0
-"""Seconds without a heartbeat after which a batch's written but unpublished ledgers may be deleted as abandoned."""
+"""Seconds without a heartbeat from its Spark tasks after which an uncommitted batch's ledgers may be deleted."""
 HEARTBEAT = 1.0
-MERGES = (MergePolicy(), MergePolicy(target=100), MergePolicy(target=0))
-"""The merge policies from which each run picks one. Before the Spark sink publishes a batch, it combines the tasks'
-ledgers that are smaller than `target` bytes. The default target covers all of this workload's ledgers, 100 covers some,
-and 0 disables merging."""
+MERGE_POLICIES = (MergePolicy(), MergePolicy(target=100), MergePolicy(target=0))
+"""Policies for merging the small ledgers of a batch before it is published. They merge all, some and none of this
+workload's ledgers. Each run picks one."""
 COMMIT_SECONDS = (0.1, 20.0)
-"""The possible commit timeouts of the Spark sink, in seconds. With the shorter, most faults end the query."""
+"""The Spark sink's commit timeout in seconds; each run picks one. At 0.1, most faults fail the commit and the query."""
 
 CHECKPOINT_FATES = ("kept", "two drivers", "restored", "lost")
-"""What may happen to the Spark query's checkpoint. If it is lost, a query with a new id takes over the sink."""
+"""What happens to the Spark query's checkpoint; each run picks one. A lost checkpoint is replaced by an empty one with
+a new query id."""
 
 Records = dict[str, list[bytes]]
 """The payloads to write to each stream."""
@@ -67,8 +66,8 @@ class QueryEndedError(Exception):
 
 
 def rows(query: str, first: int, end: int) -> list[Records]:
-    """Return the records that a simulated Spark query outputs for the input numbers `first` to `end - 1`, grouped by
-    Spark partition. Multiples of 4 yield no record."""
+    """Simulate the Spark query on the integers in `range(first, end)`, and return each partition's output records. The
+    query filters out multiples of 4."""
     parts: list[Records] = [{} for _ in range(PARTITIONS)]
     for number in range(first, end):
         if number % 4:
@@ -83,7 +82,7 @@ def rows_in(parts: Iterable[Records], stream: str) -> list[bytes]:
 
 @dataclass
 class Job:
-    """A simulated Spark batch job that writes its records independently of the workload's streaming query."""
+    """A simulated Spark batch job, which writes to the same stream as the streaming query."""
 
     name: str
     parts: list[Records]
@@ -100,13 +99,13 @@ class SinkWorkload(CrashingClients):
         self.limits = self.rng.choice((SMALL_TRANSACTIONS, TransactionLimits()))
         self.commit_seconds = self.rng.choice(COMMIT_SECONDS)
         self.loss_chance = 0.02 if self.commit_seconds > 1 else 0.08
-        self.merge = sim.world.rng_for("merging").choice(MERGES)
+        self.merge = sim.world.rng_for("merging").choice(MERGE_POLICIES)
         self.checker = SinkChecker(sim.cluster.store)
         self.checkpoints = [Checkpoint("q1")]
-        """The checkpoints that a Spark driver may start from. Those that the sink rejects as outdated are removed."""
+        """The Spark checkpoints that a driver may start from. Outdated ones are removed when the sink rejects them."""
         self.backups: list[Checkpoint] = []
         self.lost: list[Checkpoint] = []
-        """The Spark query checkpoints that the simulation has deliberately lost, as they were at that moment."""
+        """The Spark checkpoints that were discarded as a fault, kept to check that their committed batches survive."""
         self.reset = False
         self.finished: Checkpoint | None = None
         self.jobs: list[Job] = []
@@ -114,15 +113,15 @@ class SinkWorkload(CrashingClients):
         self.attempts: list[asyncio.Task[Written]] = []
 
     def tolerate(self, error: Exception) -> None:
-        """Ignore an error that an injected fault may have caused. In a simulation where nothing may fail (`calm`),
-        raise it."""
+        """Ignore an error that an injected fault may have caused, or raise it if faults are off (`Options.calm`)."""
         if self.calm:
             raise error
 
     # --- tasks ---
 
     async def attempt(self, machine: Namespace, batch: Batch, partition: int, records: Records) -> Written:
-        """Run one attempt of a Spark task: write a partition's `records` without publishing them. Abort on failure."""
+        """Run one attempt of a Spark task: write `records` to ledgers that stay invisible until the batch commits. On
+        failure, abort the write."""
         writer = TaskWriter(machine, batch, beat_seconds=HEARTBEAT)
         await writer.begin()
         try:
@@ -173,7 +172,7 @@ class SinkWorkload(CrashingClients):
         return self.sim.cluster.is_up(machine_of(executor))
 
     async def run_tasks(self, batch: Batch, parts: Sequence[Records]) -> list[Written | None]:
-        """Run one task for each partition of a batch, including empty partitions."""
+        """Run a Spark task for each partition, even an empty one. Returns each task's result, or None if it failed."""
         return list(await asyncio.gather(*(self.task(batch, n, each) for n, each in enumerate(parts))))
 
     async def run_batch(
@@ -211,7 +210,7 @@ class SinkWorkload(CrashingClients):
     # --- the query ---
 
     async def query(self, namespace: Namespace, checkpoint: Checkpoint) -> None:
-        """Run the streaming query from its checkpoint to the end of the input."""
+        """Run the simulated Spark streaming query from `checkpoint` until it has processed all `INPUT` records."""
         while True:
             if self.fate == "restored" and self.rng.random() < 0.3:
                 self.backups.append(checkpoint.copy())
@@ -235,7 +234,7 @@ class SinkWorkload(CrashingClients):
                 raise StoppedError
 
     def choose_checkpoint(self) -> Checkpoint:
-        """Choose the checkpoint that the Spark query restarts from: one in use, a restored backup or an empty one."""
+        """Choose the checkpoint that the Spark query restarts from: an existing one, a backup or a new empty one."""
         if self.backups and self.rng.random() < 0.5:
             self.checkpoints.append(self.backups.pop(self.rng.randrange(len(self.backups))))
         lose = self.fate == "lost" and not self.lost and self.checkpoints[0].commits
@@ -263,9 +262,12 @@ class SinkWorkload(CrashingClients):
                 await asyncio.sleep(0.1)
 
     def check_refusal(self, checkpoint: Checkpoint) -> None:
-        """Assert that this run gives the Spark sink a reason to reject a batch of `checkpoint` (`EpochConflictError`).
-        The valid reasons are a checkpoint restored from a backup (the rejected one is then discarded), a new query that
-        replaces a lost checkpoint (its retry takes over the sink id), and two drivers that run at once."""
+        """Assert that the sink had a reason to reject a batch with `EpochConflictError`, and prepare the retry.
+
+        There are three valid reasons. After a restore from a backup, `checkpoint` may be outdated, and is discarded.
+        After a lost checkpoint, the sink still belongs to the old query, and the retry takes it over. Finally, two
+        drivers may be running at once.
+        """
         if self.fate == "restored":
             if checkpoint in self.checkpoints:
                 self.checkpoints.remove(checkpoint)
@@ -281,8 +283,8 @@ class SinkWorkload(CrashingClients):
     # --- concurrent work ---
 
     async def run_jobs(self, namespace: Namespace, *, counted: bool) -> None:
-        """Run Spark batch jobs until `JOBS` have succeeded. If `counted`, each job has a sequence number (epoch) and is
-        retried after a failure. Otherwise a failed job is replaced by a new one."""
+        """Run Spark batch jobs until `JOBS` of them have succeeded. If `counted`, each job has an epoch number that
+        makes it idempotent, and is retried after a failure. Otherwise a failed job is replaced by a new one."""
         while (number := sum(job.done for job in self.jobs if job.counted == counted)) < JOBS:
             name = f"job{number}" if counted else f"once{len(self.jobs)}"
             parts = [{"a": [f"{name} {part} {n}".encode() for n in range(2)]} for part in range(PARTITIONS)]
@@ -312,8 +314,7 @@ class SinkWorkload(CrashingClients):
                 assert self.cluster_faults, "collecting staged runs failed on a healthy cluster"
 
     async def executor(self, slot: int) -> None:
-        """Start simulated Spark executor number `slot`, and replace it after each crash. Its final replacement never
-        crashes."""
+        """Run simulated Spark executor number `slot`, crashing and restarting it up to `MAX_CRASHES - 1` times."""
         for crashes in range(MAX_CRASHES):
             machine = f"x{slot}.{crashes}"
             namespace = await self.namespace(machine, crashable=not self.calm and crashes < MAX_CRASHES - 1)
@@ -348,7 +349,7 @@ class SinkWorkload(CrashingClients):
         await sim.on("m", self.check(main))
 
     async def wait_for_attempts(self) -> None:
-        """Wait for the task attempts that still run because another attempt of their task finished first."""
+        """Wait for leftover speculative attempts of Spark tasks, which keep running after another attempt has won."""
         for attempt in self.attempts:
             with suppress(Died, BookKeeperError, QueryEndedError):
                 await self.sim.wait(attempt)

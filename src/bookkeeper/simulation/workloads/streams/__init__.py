@@ -1,1 +1,1 @@
-"""Workloads on streams: publishing and truncation, the stream writer, and delivery to consumers."""
+"""Workloads that test streams (logs made of ledgers): writing, publishing, truncation and delivery to consumers."""

@@ -1,4 +1,4 @@
-"""Client setup and fault injection, shared by the simulated stream publishing and Spark sink workloads."""
+"""Client setup and fault injection for the workloads that use streams."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from ..simulation import Died, Simulation
 PATH = "/namespace"
 
 MAX_CRASHES = 6
-"""How often one client may crash. After that it runs on a machine that never crashes, so that the run ends."""
+"""The most times that one client crashes. After that it stays up, so that the run ends."""
 
 SMALL_TRANSACTIONS = TransactionLimits(operations=8)
-"""Limits under which one metadata transaction can add one segment to a stream, but not three. Adding three then takes
-several steps, tracked by a stored record."""
+"""A metadata transaction size limit that fits one new stream segment, but not three. It forces larger batches to be
+published in several transactions."""
 
 
 class CrashableLedgers(StreamLedgers):
@@ -52,7 +52,7 @@ def namespace_of(sim: Simulation, client: BookKeeper, tree: RecordTree | None = 
 
 
 async def namespace_on(sim: Simulation, machine: str, **settings: Any) -> Namespace:
-    """Connect a client on `machine` and open the namespace `/ns`, creating it if necessary."""
+    """Connect a client on `machine` and open the stream namespace `/ns`, creating it if necessary."""
     client = await sim.connect(machine, metadataTimeoutSec=2, **settings)
     await sim.on(machine, client.context.driver.tree.make("/ns"))
     return namespace_of(sim, client, path="/ns")
@@ -63,7 +63,7 @@ def machine_of(namespace: Namespace) -> str:
 
 
 class CrashingClients:
-    """Base class of workloads whose stream clients crash, while the store and the bookies fail too.
+    """Base class of stream workloads in which clients crash, while the metadata store and the bookies fail too.
 
     With `Options.calm` nothing fails. With a `fault_count` of 0, only clients crash.
     """
@@ -106,7 +106,7 @@ class CrashingClients:
                 crashes += 1
 
     def crash(self, machine: str) -> bool:
-        """Power off a client's machine. Returns False if it is already down, or this fault is set to be skipped."""
+        """Power off a client's machine. Returns False if it is already down, or `Options.skip` omits this crash."""
         if not self.sim.cluster.is_up(machine) or not self.sim.allow_fault("power off client", machine):
             return False
         self.sim.cluster.machine(machine).power_off()
@@ -114,7 +114,8 @@ class CrashingClients:
 
     @asynccontextmanager
     async def failing_cluster(self) -> AsyncIterator[None]:
-        """Inject store and bookie faults during the block, if `cluster_faults` is set. Then heal the cluster."""
+        """Inject metadata store and bookie faults during the block, if `cluster_faults` is set. Afterwards, restore the
+        network and restart the bookies."""
         if not self.cluster_faults:
             yield
             return
@@ -158,7 +159,7 @@ class CrashingClients:
         return crashing
 
     async def _inject_faults(self) -> None:
-        """Inject faults until cancelled, one at a time so that the three bookies needed for a segment stay up."""
+        """Inject faults until cancelled, one at a time so that enough bookies stay up for an ensemble of three."""
         sim, cluster, rng = self.sim, self.sim.cluster, self.rng
         cluster.faults.lost_response_chance = cluster.faults.lost_request_chance = self.loss_chance
         while True:

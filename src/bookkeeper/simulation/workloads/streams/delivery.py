@@ -1,9 +1,13 @@
-"""The `delivery` workload: consumers read a stream (a log made of ledgers) while its writers die, clocks are wrong and
+"""The `delivery` workload: checks that a stream's readers miss no record while writers crash, clocks are wrong and
 metadata is restored from a backup.
 
-A consumer that saves its position must get every surviving acknowledged record once, or an error that reports it
-as missed. A subscriber must get each at least once. No position may be issued twice, no record may expire early, and a
-replaced owner must not confirm its ownership. The last records must arrive even with the writers and maintenance dead.
+There are two readers. The consumer remembers how far it has read, and must get every acknowledged record exactly once,
+or an error that reports it as missed. The subscriber keeps its progress in the metadata store, and must get every
+record at least once. Records that a restore removed are exempt.
+
+No two records may get the same position in the stream, and retention must not delete a record early. A writer that has
+lost the stream to another must fail `confirm_ownership`. The last records must arrive even if the writers and the
+client that runs `Namespace.maintain` are dead.
 """
 
 from __future__ import annotations
@@ -62,7 +66,7 @@ class DeliveryWorkload:
         self.now = sim.world.loop.time
         self.numbers, self.terms = count(), count()
         self.surviving: dict[bytes, Acknowledged] = {}
-        """The acknowledged stream records, by payload, except those lost by restoring a metadata backup."""
+        """The acknowledged records that must be delivered, by payload. Restoring a metadata backup can remove some."""
         self.lost: set[bytes] = set()
         self.last_owner = -1
         self.issued: dict[str, bytes] = {}

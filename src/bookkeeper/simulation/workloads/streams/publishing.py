@@ -1,8 +1,9 @@
-"""The `streams` workload: one stream is published to, written, truncated and read at once (spec streams §15.7, §10).
+"""The `streams` workload: clients append to one stream, publish batches to it atomically, truncate it and read it, all
+concurrently (spec streams §15.7, §10).
 
-Two publishers each publish a series of epochs. After a crash, the successor does not know whether the last epoch was
-published, and repeats it. Two writers compete for the stream and append to it. One reader tails it from the start, and
-the stream is truncated behind that reader.
+Two publishers each write numbered batches (epochs) to new ledgers, and then add those to the stream in one step. After
+a crash, a publisher does not know whether its last batch was added, and repeats it. Two writers compete for the stream
+and append to it. One reader tails it from the start, and the stream is truncated behind that reader.
 
 The reader must receive every acknowledged or published record exactly once, in the order of its producer and with
 consecutive sequence ids. What remains of the stream must be a suffix of those records.
@@ -44,8 +45,7 @@ class PublishingWorkload(CrashingClients):
         self.truncated_to = EARLIEST
 
     async def publish(self, sink: str, namespace: Namespace) -> None:
-        """Publish the numbered record batches (epochs) of the producer `sink` to the stream in order, starting at the
-        first that is not known to be published."""
+        """Publish `EPOCHS` numbered batches as the publisher `sink`, resuming after the last known success."""
         while (epoch := sum(1 for each in self.published if each.startswith(f"{sink} ".encode())) // 4) < EPOCHS:
             records = [f"{sink} {epoch} {n}".encode() for n in range(4)]
             self.attempted.update(records)
@@ -107,7 +107,7 @@ class PublishingWorkload(CrashingClients):
                 await asyncio.sleep(0.1)
 
     async def truncate(self, namespace: Namespace) -> None:
-        """Until cancelled, keep truncating the stream up to 20 records behind the last one read."""
+        """Until cancelled, keep truncating the stream, leaving the last 20 records that the tailing reader received."""
         while True:
             await asyncio.sleep(self.rng.uniform(0.05, 0.3))
             if not self.seen:

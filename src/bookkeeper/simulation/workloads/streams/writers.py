@@ -1,9 +1,10 @@
-"""The `writers` workload: tasks share one stream writer, under cancellations, outages and a rival writer that takes
-over the stream (spec streams §15.6).
+"""The `writers` workload: several tasks append through one stream writer (spec streams §15.6). They face cancellations,
+outages and a rival writer that takes over the stream.
 
-No record may be stored twice or out of order, and every returned position must be right. Every accepted record must be
-stored, unless an error was raised. A writer with `reopen=True` may fail only if a rival writer takes the stream, and
-must never write after the rival. A tailing reader whose reads time out must still see exactly the stream's records.
+No record may be stored twice or out of order, and each must be at the position that its append returned. Every record
+that the writer has queued must be stored, unless an error was raised. A writer with `reopen=True` may fail only if a
+rival writer takes the stream, and must never write after the rival. A tailing reader whose reads time out must still
+see exactly the stream's records.
 """
 
 from __future__ import annotations
@@ -113,10 +114,9 @@ class WriterWorkload:
         self.positions.update(zip(payloads, positions, strict=True))
 
     async def barrier(self, writer: StreamWriter, call: Callable[[], Awaitable[object]]) -> None:
-        """Await `call`, the stream writer's flush, close or roll (start a new segment) method, and note which records
-        must now be durable.
+        """Await `call`, which is the writer's `flush`, `close` or `roll`, and note which records must now be durable.
 
-        A successful flush or close covers all records accepted earlier, unless an earlier `call` has failed.
+        A successful flush or close makes all earlier records durable, unless one of these methods has failed before.
         """
         before = list(self.accepted)
         try:
