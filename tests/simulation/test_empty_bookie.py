@@ -95,6 +95,27 @@ def test_fences_and_entries_come_back(loss, engine):
     play(partial(replaced_in_turn, lose=lose), bookies=2, settings={"journalMaxBackups": 0, **settings})
 
 
+async def journal_cut_before_its_mark(s):
+    writer = await s.create(await s.connect("w"), 2, 2, 2)
+    await s.append(writer, 3)
+    await s.cluster.stop_bookie("b1")
+    names = s.cluster.machine("b1").disk.names
+    journal = names[max(path for path in names if path.endswith(".txn"))]
+    del journal.seen[512:], journal.durable[512:]
+    assert not await s.cluster.start_bookie("b1")
+    s.cluster.overrides["b1"] = {"skipReplayJournalInvalidRecord": True}
+    await restart(s, "b1")
+    await until_restored(s, "b1")
+    await s.cluster.stop_bookie("b1")
+    del s.cluster.overrides["b1"]
+    await restart(s, "b1")
+    await s.check("b1")
+
+
+def test_one_start_that_skips_damage_gets_past_a_truncated_journal():
+    play(journal_cut_before_its_mark, bookies=2)
+
+
 async def decommissioned(s):
     writer = await s.create(await s.connect("w"), 2, 2, 2)
     await s.append(writer)

@@ -154,7 +154,11 @@ async def _replay_file(
 ) -> tuple[int, UnsyncedRange]:
     """Replay one journal file. Returns the offset reached, and the range that may be only in the page cache."""
     count = 0
-    scan = JournalScan(file, source.journal_id, source.start, max_entry=max_entry, end=source.end, last=source.last)
+    try:
+        scan = JournalScan(file, source.journal_id, source.start, max_entry=max_entry, end=source.end, last=source.last)
+    except CorruptStorageError as error:
+        damage.found(error)
+        return source.start, UnsyncedRange(source.journal_id, source.start, source.start)
     while True:
         try:
             records = await worker.submit(scan.next_records)

@@ -281,6 +281,15 @@ def test_skipping_invalid_records_drops_the_rest_of_the_file_and_logs_it(caplog:
         assert all("skipReplayJournalInvalidRecord" in record.message for record in caplog.records)
 
 
+@pytest.mark.parametrize(("inner_id", "offset"), [(5, 1 << 20), (4, 0)], ids=["shorter than the mark", "wrong name"])
+def test_skipping_passes_over_a_file_that_cannot_be_read_at_all(inner_id: int, offset: int) -> None:
+    with Box(skipReplayJournalInvalidRecord=True) as box:
+        box.journal(5, ours(inner_id, (0, 0), [[0]]))
+        box.journal(6, ours(6, (5, 1024), [[1]]))
+        box.mark(5, offset)
+        assert box.replayed()[0] == [1]
+
+
 # --- applying ------------------------------------------------------------------------------------
 
 
