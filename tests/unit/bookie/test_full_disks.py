@@ -1,7 +1,9 @@
 """A bookie on a full disk starts, serves reads, frees garbage and becomes writable again."""
 
 import asyncio
+import errno
 import itertools
+import os
 import threading
 
 import pytest
@@ -17,6 +19,7 @@ from bookkeeper.bookie.storage.gc.policy import Pressure
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.doctor.findings import disk_full
 from bookkeeper.doctor.picture import Picture
+from bookkeeper.errors import FatalBookieError
 from bookkeeper.protocol.messages import Status
 from bookkeeper.runtime import rocks
 from bookkeeper.runtime.real import RealRuntime
@@ -222,6 +225,27 @@ async def compact(storage):
 
 async def check_survivor(storage):
     assert [await storage.read_entry(1, i) for i in range(20)] == [stores.entry(1, i, 100) for i in range(20)]
+
+
+@pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
+@pytest.mark.parametrize("operation", ["remove_log", "truncate_log"])
+async def test_a_failed_sync_after_shrinking_a_log_is_fatal_unless_the_disk_is_full(
+    tmp_path, monkeypatch, operation, code
+):
+    """BI-17."""
+
+    def fail(*_):
+        raise OSError(code, "no sync")
+
+    async with stores.opened(tmp_path, logSizeLimit=2000) as storage:
+        await half_dead_log(storage)
+        (directory,) = storage.directories
+        log_id, size = min((await directory.closed_logs()).items())
+        arguments = (None,) if operation == "remove_log" else (size, directory.index_generation)
+        with monkeypatch.context() as patch:
+            patch.setattr(os, "fsync", fail)
+            with pytest.raises(OSError if code == errno.ENOSPC else FatalBookieError, match="no sync"):
+                await getattr(directory, operation)(log_id, *arguments)
 
 
 @pytest.mark.parametrize("engine", ENGINES)

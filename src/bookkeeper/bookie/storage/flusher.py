@@ -253,8 +253,9 @@ class Flusher:
         if generation is not None:
             self.confirm_index(generation, path)
         self._files.unlink(path)
-        self._files.fsync_dir(directory)
         self.writer.forget(log_id)
+        with _fatal(f"cannot sync {directory}", on_no_space=lambda: None):
+            self._files.fsync_dir(directory)
 
     def truncate_log(self, log_id: int, end: int, generation: int) -> None:
         """Truncate a closed log at `end`, a record boundary past all indexed records. Raises like `confirm_index`.
@@ -265,7 +266,7 @@ class Flusher:
         assert end >= fmt.HEADER_SIZE
         path = self.writer.logs.path(log_id)
         self.confirm_index(generation, path)
-        with self._files.open(path, "r+") as file:
+        with self._files.open(path, "r+") as file, _fatal(f"cannot truncate {path}", on_no_space=lambda: None):
             header = fmt.new_header(fmt.Extent(end))
             file.pwrite(header[fmt.SEAL_OFFSET : fmt.EXTENT_END], fmt.SEAL_OFFSET)
             file.fdatasync()
