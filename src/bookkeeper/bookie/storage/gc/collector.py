@@ -541,6 +541,7 @@ class GarbageCollector:
             log.warning("cannot scan %s for superseded entries: %s", directory.log_path(log_id), error)
             return False
         use.scanned_after = flushes
+        use.orphans_counted = False  # the new figures leave them out
         use.count_live(live)
         return True
 

@@ -2,7 +2,10 @@
 
 import pytest
 
-from tests.support.storage import KEY, opened
+from bookkeeper.bookie.storage.entry_log import format as fmt
+from bookkeeper.bookie.storage.gc.collector import READ_ONLY_THRESHOLD
+from bookkeeper.bookie.storage.gc.policy import Pressure
+from tests.support.storage import KEY, entry, opened, record
 
 from .test_collector import LOGS, check, collect, collector, fill, logs
 
@@ -53,6 +56,26 @@ async def test_a_log_is_scanned_again_only_after_another_rewrite(tmp_path, monke
         finally:
             await garbage.close()
         await check(storage, 0, range(400))
+
+
+async def test_a_full_bookie_counts_unindexed_and_rewritten_entries_together(tmp_path):
+    few = int(1000 * (1 - READ_ONLY_THRESHOLD) * 0.7)  # each kind alone is too little to compact for
+    async with opened(tmp_path) as storage:
+        await fill(storage, range(1), 1000)
+    unsealed = fmt.new_header() + b"".join(record(entry(0, entry_id, 100)) for entry_id in range(1000 + few))
+    (tmp_path / "d0/current/0.log").write_bytes(unsealed)
+    async with opened(tmp_path) as storage:
+        garbage = collector(storage, tmp_path)
+        try:
+            garbage.set_pressure(Pressure.READ_ONLY)
+            await garbage.collect()
+            assert 0 in logs(tmp_path)
+            await fill(storage, range(1), few)
+            await garbage.collect()
+            assert 0 not in logs(tmp_path)
+        finally:
+            await garbage.close()
+        await check(storage, 0, range(1000))
 
 
 async def test_dropping_entries_keeps_the_fence_and_frees_logs_without_compaction(tmp_path):
