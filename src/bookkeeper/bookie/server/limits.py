@@ -197,8 +197,9 @@ class Limits(Generic[C]):
 
         self.connections: dict[C, None] = {}
         self._peers: dict[str, Peer] = {}  # only peers with a connection
-        self.may_have_idle = True
-        """Whether an idle connection may exist. While False, the search for one to evict is skipped."""
+        self.without_idle: set[str | None] = set()
+        """The client addresses found to have no idle connection since the last timeout check; None stands for all.
+        They are not searched again, so refusing a flood of connections stays cheap."""
         self.set_open_files(runtime.open_files_limit())
 
     # --- connections ---
@@ -229,11 +230,13 @@ class Limits(Generic[C]):
     def _longest_idle(self, peer: Peer | None) -> C | None:
         """Return the longest-idle connection of `peer`, or None. Without a `peer`, prefer the client with the most
         connections."""
-        if not self.may_have_idle:
+        address = None if peer is None else peer.address
+        if address in self.without_idle:
             return None
         seconds = self._config.idleConnectionEvictionMs / 1000
         idle = [each for each in self.connections if peer in (None, each.peer) and each.idle_seconds > seconds]
-        self.may_have_idle = bool(idle)
+        if not idle:
+            self.without_idle.add(address)
         return max(idle, key=lambda each: (each.peer.connections, each.idle_seconds), default=None)
 
     def remove(self, connection: C) -> None:

@@ -165,7 +165,7 @@ class RequestService:
         interval = min(min(config.frameCompletionTimeoutMs, config.firstRequestTimeoutMs) / 1000 / 4, 1.0)
         while True:
             await asyncio.sleep(interval)
-            self.limits.may_have_idle = True
+            self.limits.without_idle.clear()
             for connection in self.connections():
                 connection.check_timeouts(interval)
 

@@ -188,7 +188,7 @@ async def test_a_new_connection_replaces_the_longest_idle_one_of_the_largest_pee
     server = FakeServer(maxConnections=8, firstRequestTimeoutMs=10**6)
     connections = [server.connect(address) for address in "aaaaabbc"]
     assert server.connect("d").transport.closing, "none has been idle for long enough"
-    server.limits.may_have_idle = True
+    server.limits.without_idle.clear()
     for number, each in enumerate(connections):
         each.check_timeouts(100.0 + number)
     connections[4].count_pending(1)
@@ -196,6 +196,15 @@ async def test_a_new_connection_replaces_the_longest_idle_one_of_the_largest_pee
     assert [each for each in connections if each.transport.closing] == [connections[3]]
     connections[3].connection_lost(None)
     assert len(server.limits.connections) == 8
+
+
+async def test_a_busy_peer_at_its_limit_does_not_keep_others_from_replacing_idle_connections():
+    server = FakeServer(maxConnections=8, firstRequestTimeoutMs=10**6)
+    connections = [server.connect(address) for address in "aaaaaabc"]
+    connections[6].check_timeouts(100.0)
+    assert server.connect("a").transport.closing
+    assert not server.connect("d").transport.closing
+    assert [each for each in connections if each.transport.closing] == [connections[6]]
 
 
 async def test_connections_are_limited_per_address():
