@@ -12,6 +12,7 @@ from bookkeeper.bookie.bookie import Bookie
 from bookkeeper.bookie.node import stalls, substitutes
 from bookkeeper.bookie.repair import handover
 from bookkeeper.bookie.storage.engines import DB, SORTED
+from bookkeeper.bookie.storage.entry_log.reader import LogScan
 from bookkeeper.cli.settings import Sources
 from bookkeeper.errors import BookKeeperError, InvalidCookieError
 from bookkeeper.runtime.disk.files import RealFile
@@ -95,7 +96,14 @@ async def test_a_disk_that_returns_gives_back_the_only_replicas(host, tmp_path):
     assert "Java refuses to start" in (await command("config", "check", "--java", "--conf", host.conf, code=1)).output
     assert "mount its disk" in (await host.shell("restore-disk", disk, 2)).output
     away.rename(disk)
-    assert "recovered 0 " not in (await host.shell("restore-disk", disk)).output
+    lost = 0
+    for path in list(disk.glob("current/*.log")):
+        log_id = int(path.stem, 16)
+        with RealRuntime().files.open(str(path)) as file:
+            lost += sum(1 for _ in LogScan(file, log_id).records())
+        path.with_name(f"{log_id + 0x100:x}.log").write_bytes(path.read_bytes())  # as after an interrupted compaction
+    assert lost > 0
+    assert f"recovered {lost} entries" in (await host.shell("restore-disk", disk)).output
     assert "recovered 0 " in (await host.shell("restore-disk", disk)).output
     assert not list(tmp_path.glob("*/substitute-*"))
     await host.check()

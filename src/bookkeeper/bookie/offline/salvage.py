@@ -36,16 +36,15 @@ async def salvage(
             with suppress(NoSuchLedger, CorruptMetadata):
                 verifiers[ledger_id] = verifier_for((await store.read(ledger_id)).value)
         held = {ledger_id: await storage.held_entries(ledger_id) for ledger_id in verifiers}
-        added = 0
         for ledger_id, entry_id, entry in _entries(runtime.files, paths if verifiers else (), verifiers, show):
             place = bisect_left(held[ledger_id], entry_id)
             if 0 <= entry_id <= storage.max_entry_id and entry_id not in held[ledger_id][place : place + 1]:
                 while not storage.has_capacity(ledger_id, len(entry), 1):
                     await storage.flush()
                 storage.add_entry(ledger_id, entry_id, entry)
-                added += 1
         await storage.flush()
-        return added
+        # The logs can hold several copies of an entry, so count what is new in the index.
+        return sum([len(await storage.held_entries(ledger_id)) - len(before) for ledger_id, before in held.items()])
     finally:
         await storage.close()
 
