@@ -1,4 +1,4 @@
-"""Builds a bookie's components and connects them, without starting them or changing the disk."""
+"""Builds a bookie's components and connects them, without starting them."""
 
 from __future__ import annotations
 

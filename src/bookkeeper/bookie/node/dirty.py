@@ -1,9 +1,9 @@
 """The DIRTY marker, by which startup detects an unclean shutdown (spec bookie-server §1.6).
 
 `current/DIRTY` is created in every ledger directory before the first add can be acknowledged, and deleted at the end of
-a clean shutdown. It is empty, like Java's, if acknowledged writes are durable in the journal. Otherwise it lists what a
-crash may lose (adds, fences), so that the next start knows the risk even if the settings have changed. Java ignores
-the content.
+a clean shutdown. It is empty, like Java's, if acknowledged writes are durable in the journal or `dataIntegrityChecking`
+is off. Otherwise it lists what a crash may lose (adds, fences), so that the next start knows the risk even if the
+settings have changed. Java ignores the content.
 """
 
 from __future__ import annotations

@@ -133,8 +133,7 @@ class AddPipeline:
     # --- sending ---
 
     def open_channel(self, bookie: BookieId) -> AddChannel:
-        """Open a connection dedicated to this writer's adds to one bookie. The writer's `AddSender` gets the
-        responses."""
+        """Open a channel that sends this writer's adds to one bookie, and passes the responses to the writer."""
         return self._context.bookies.open_add_channel(bookie, self._ledger_id, self.sender, version=self._version)
 
     def before_push(self) -> None:

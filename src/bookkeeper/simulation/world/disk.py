@@ -39,8 +39,6 @@ class Inode:
     durable: bytearray = field(default_factory=bytearray)
     touched: dict[int, None] = field(default_factory=dict)
     """Sectors written since the last sync, in order of their first write."""
-    forgotten: dict[int, None] = field(default_factory=dict)
-    """The sectors that a failed sync dropped. Reads still see their data, but no sync persists it until rewritten."""
 
     def write(self, data: Buffer, offset: int) -> None:
         end = offset + len(data)
@@ -49,7 +47,6 @@ class Inode:
         self.seen[offset:end] = data
         for sector in range(offset // SECTOR, -(-end // SECTOR)):
             self.touched[sector] = None
-            self.forgotten.pop(sector, None)
 
     def sync(self) -> None:
         if len(self.durable) < len(self.seen):
@@ -191,8 +188,7 @@ class SimulatedDisk:
         try:
             self.check_sync()
         except OSError:
-            inode.forgotten.update(inode.touched)
-            inode.touched.clear()
+            inode.touched.clear()  # as on Linux: reads still see the data, but no later sync writes it
             raise
         inode.sync()
 

@@ -8,19 +8,16 @@ from typing import Any
 
 from ....client.placement.resolver import DNSToSwitchMapping
 
-RELIABLE_CALLS = 2
-"""The number of calls before `FlakyResolver` may fail. A client could refuse to start if its first lookups failed."""
-
 
 class FlakyResolver(DNSToSwitchMapping):
-    """A rack resolver that raises an unexpected error on every third call."""
+    """A rack resolver that raises an unexpected error on every third call. The first two let the client start."""
 
     def __init__(self) -> None:
         self._calls = 0
 
     async def resolve(self, names: Sequence[str]) -> Sequence[str | None]:
         self._calls += 1
-        if self._calls > RELIABLE_CALLS and self._calls % 3 == 0:
+        if self._calls % 3 == 0:
             raise KeyError("the inventory is unavailable (simulated)")
         return ["/default-region/default-rack"] * len(names)
 

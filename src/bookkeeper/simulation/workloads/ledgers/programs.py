@@ -179,7 +179,8 @@ class Programs:
                 raise Violation(f"ledger {ledger.ledger_id}: entry {entry_id} got the id {future.result()}")
             self.history.acknowledged(ledger.ledger_id, entry_id)
         elif self.calm:
-            raise unexpected(f"ledger {ledger.ledger_id}: append of entry {entry_id}", future.exception())
+            error = asyncio.CancelledError() if future.cancelled() else future.exception()
+            raise unexpected(f"ledger {ledger.ledger_id}: append of entry {entry_id}", error)
 
     async def _wait(self, futures: dict[int, asyncio.Future[int]]) -> None:
         """Wait until all these appends have succeeded or failed."""
