@@ -12,6 +12,8 @@ from urllib.parse import quote
 
 import pytest
 
+from tests.support.pages import check_quick_start
+
 from .process import ROOT, run
 
 pytestmark = pytest.mark.long
@@ -60,6 +62,9 @@ class Environment:
         source.write_text("".join(f"line {number}\n" for number in range(5000)))
         assert "lost = 0" in run(command, "demo", source, cwd=self.directory)
 
+    def check_quick_start(self):
+        check_quick_start(self.directory, self.python.parent)
+
     def check_tests(self, *paths):
         self.install("--constraint", ROOT / "constraints.txt", *TEST_TOOLS)
         options = ("-p", "no:cacheprovider", "--tb=short", f"--basetemp={self.directory / 'tmp'}")
@@ -92,6 +97,8 @@ def test_install_from_a_wheel(wheel, tmp_path):
     assert f"-cp3{sys.version_info.minor}-" in wheel.name
     environment.install(wheel, **NO_COMPILER)
     environment.check_commands()
+    environment.install(f"{wheel}[broker]", "confluent-kafka", **NO_COMPILER)
+    environment.check_quick_start()
 
 
 def test_broken_compiler_builds_a_pure_wheel(tmp_path):
@@ -112,9 +119,11 @@ def test_broken_compiler_builds_a_pure_wheel(tmp_path):
 def test_install_from_a_git_url(tmp_path, environ, build):
     """This installs the last commit, not the working tree."""
     environment = Environment(tmp_path)
-    environment.install(f"bookkeeper-ledger[zookeeper] @ git+file://localhost{quote(str(ROOT))}", **environ)
+    url = f"git+file://localhost{quote(str(ROOT))}"
+    environment.install(f"bookkeeper-ledger[broker,zookeeper] @ {url}", "confluent-kafka", **environ)
     run(environment.python, "-c", "import bookkeeper.metadata.zookeeper", cwd=tmp_path)
     environment.check_commands(build)
+    environment.check_quick_start()
 
 
 def test_lowest_declared_versions(wheel, tmp_path):

@@ -8,19 +8,30 @@ import subprocess
 import sys
 from pathlib import Path
 
+from bookkeeper.runtime.ports import free_port
+
+ROOT = Path(__file__).parents[2]
+
 AT_THE_END = "code=$?; set +e; kill $(jobs -p) 2>/dev/null; wait; exit $code"
 
 BLOCK = re.compile(r"(?ms)^```(sh|python)\n(.*?)^```$")
 
 
-def run(script: str, directory: Path) -> str:
-    """Run a script in one shell, as in a terminal: jobs in the background are %1, %2. Every command must succeed."""
-    commands = directory / "bin"
+def _commands_of_this_python(commands: Path) -> Path:
     commands.mkdir(exist_ok=True)
     for name, program in (("bookkeeper", "-m bookkeeper"), ("python3", "")):
         path = commands / name
         path.write_text(f'#!/bin/sh\nexec {sys.executable} {program} "$@"\n')
         path.chmod(0o755)
+    return commands
+
+
+def run(script: str, directory: Path, commands: Path | None = None) -> str:
+    """Run a script in one shell, as in a terminal: jobs in the background are %1, %2. Every command must succeed.
+
+    `commands` is the `bin` directory of another installation to use.
+    """
+    commands = commands or _commands_of_this_python(directory / "bin")
     environ = {**os.environ, "PATH": f"{commands}:{os.environ['PATH']}"}
     environ.pop("BOOKKEEPER_URI", None)
     with subprocess.Popen(
@@ -42,3 +53,22 @@ def run(script: str, directory: Path) -> str:
 
 def save(name: str, text: str) -> str:
     return f"cat > {name} <<'END_OF_FILE'\n{text}END_OF_FILE\n"
+
+
+def run_page(text: str, directory: Path, commands: Path | None = None) -> str:
+    """Run a page's blocks in order. A Python block is saved under the last file name that precedes it."""
+    ports = {port: str(free_port()) for port in ("3181", "3182", "3183", "3184", "9092")}
+    text = re.sub("|".join(ports), lambda match: ports[match[0]], text).replace("/tmp/", f"{directory}/")
+    script = []
+    for block in BLOCK.finditer(text):
+        language, code = block.groups()
+        if language == "python":
+            code = save(re.findall(r"`(\w+\.py)`", text[: block.start()])[-1], code)
+        script.append(code)
+    return run("".join(script), directory, commands)
+
+
+def check_quick_start(directory: Path, commands: Path | None = None) -> None:
+    printed = run_page((ROOT / "README.md").read_text(), directory, commands)
+    assert "\nhello\nworld\n" in printed, printed
+    assert "0 b'placed'\n1 b'paid'\n" in printed, printed
