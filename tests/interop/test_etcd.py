@@ -14,6 +14,9 @@ from tests.interop.support.cluster import JAVA, OURS, Bookie, Cluster
 from tests.interop.support.report import verifies
 from tests.support.programs import require
 
+DEFAULT_VERSION = "4.17.3"
+"""Its etcd driver is known to be available, so these tests are never skipped for it."""
+
 
 class EtcdCluster(Cluster):
     @property
@@ -33,7 +36,12 @@ class EtcdBookie(Bookie):
 def java(etcd_server, tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PEER_ETCD", "1")
-        peer.set_up()
+        try:
+            peer.set_up()
+        except RuntimeError as error:
+            if peer.version() == DEFAULT_VERSION or "Unable to find artifact" not in str(error):
+                raise
+            pytest.skip(f"the Maven repository has no metadata-stores-etcd {peer.version()}")
         with closing(peer.JavaSession(tmp_path_factory.mktemp("etcd-session") / "log.txt")) as session:
             yield session
 
