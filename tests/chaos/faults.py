@@ -47,7 +47,7 @@ async def kill_during_compaction(cluster, rng):
     async def crash(bookie, phase, deleted):
         await bookie.restart(f"crash {phase}")
         assert await bookie.exit_code() == -signal.SIGKILL
-        await bookie.start()
+        await bookie.start(majorCompactionThreshold=1)  # the ledgers may be a small part of their first log
         await until(lambda: reclaimed(bookie, deleted), f"{bookie.name} to reclaim a deleted ledger", interval=3)
 
     async with cluster.wide_ledgers(10, 4, 4) as (client, writers):
