@@ -37,7 +37,7 @@ from dataclasses import dataclass, field
 
 from ....config import ServerConfiguration
 from ....errors import BookKeeperError, CorruptStorageError
-from ....runtime import NO_SPACE, Runtime, TaskScope
+from ....runtime import Runtime, TaskScope
 from ....runtime.waiting.rate_limit import RateLimit
 from ...stats import OpStats
 from ..compaction import BATCH_BYTES, BATCH_ENTRIES, LiveEntries
@@ -575,8 +575,6 @@ class GarbageCollector:
         except CorruptStorageError as error:
             self._keep(number, directory, log_id, str(error))
         except OSError as error:
-            if error.errno not in NO_SPACE:
-                raise
             log.warning("%s is not compacted for now: %s", directory.log_path(log_id), error)
         finally:
             if stepwise:

@@ -21,7 +21,7 @@ from itertools import compress
 from typing import Any
 
 from ....config import ServerConfiguration
-from ....errors import LockHeld, MetadataError, NoSuchLedger
+from ....errors import BookieError, LockHeld, MetadataError, NoSuchLedger
 from ....metadata.api import LedgerStore, UnderreplicationStore
 from ....metadata.ledger_metadata import LedgerMetadata
 from ....metadata.walking import AT_ONCE, concurrently
@@ -179,8 +179,11 @@ class LedgerCollector:
     async def _with_entries(self) -> list[int]:
         found = []
         for number, ledger_id in enumerate(self._local(), 1):
-            if self._has_entries is None or await self._has_entries(ledger_id):
-                found.append(ledger_id)
+            try:
+                if self._has_entries is None or await self._has_entries(ledger_id):
+                    found.append(ledger_id)
+            except (BookieError, OSError) as error:
+                log.warning("ledger %d is kept, because its index cannot be read: %s", ledger_id, error)
             if number % AT_ONCE == 0:
                 await asyncio.sleep(0)
         return found

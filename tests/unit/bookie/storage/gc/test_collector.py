@@ -273,6 +273,33 @@ async def test_a_damaged_log_does_not_keep_others_from_being_collected(tmp_path:
         await check(storage, 4, range(100))
 
 
+async def test_an_unreadable_sector_does_not_keep_other_logs_from_being_compacted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with opened(tmp_path, logSizeLimit=LOGS) as storage:
+        for count in range(0, 100, 10):
+            for ledger_id in range(10):
+                await add(storage, ledger_id, range(count, count + 10), size=100)
+            await storage.flush()
+        for ledger_id in range(1, 10):
+            storage.delete_ledger(ledger_id)
+        closed = set(await storage.directories[0].closed_logs())
+        with RealFiles().open(str(tmp_path / "d0/current/0.log")) as file:
+            pread, failed = type(file).pread, []
+
+        def fail_in_one_log(self: Any, size: int, offset: int) -> bytes:
+            if offset <= 8192 < offset + size and failed[:1] in ([], [self.path]):
+                failed.append(self.path)
+                raise OSError(errno.EIO, "bad sector")
+            return pread(self, size, offset)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(type(file), "pread", fail_in_one_log)
+            await collect(storage, tmp_path)
+        assert closed & set(logs(tmp_path)) == {int(Path(failed[0]).stem, 16)}
+        await check(storage, 0, range(100))
+
+
 async def test_empty_logs_and_torn_logs_of_a_crash_are_cleared_away(tmp_path: Path) -> None:
     path = await one_log(tmp_path)
     (path.parent / "7.log").touch()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -175,6 +176,24 @@ async def test_closed_overreplicated_ledgers_are_deleted(tmp_path: Path) -> None
     store.records[3] = metadata(3, ME, LedgerState.CLOSED)
     assert await collect_overreplicated(tmp_path, store) == [1]
     assert store.locked == []
+
+
+async def test_a_failing_index_lookup_keeps_only_that_ledger(tmp_path: Path) -> None:
+    async def has_entries(ledger_id: int) -> bool:
+        if ledger_id == 1:
+            raise OSError(errno.EIO, "block checksum mismatch")
+        return True
+
+    runtime, store = ClockRuntime(), FakeStore()
+    store.records = {ledger_id: metadata(ledger_id, OTHER, LedgerState.CLOSED) for ledger_id in (1, 2)}
+    async with opened(tmp_path) as storage:
+        for ledger_id in (1, 2, 3):
+            storage.set_master_key(ledger_id, KEY)
+        collector = ledger_collector(runtime, storage, store, gcOverreplicatedLedgerWaitTime=1000)
+        collector._has_entries = has_entries
+        runtime.ahead = 2.0
+        await collector.collect()
+        assert list(storage.ledgers()) == [1]
 
 
 async def test_a_ledger_under_replication_is_kept(tmp_path: Path) -> None:
