@@ -83,7 +83,7 @@ def _add_journal(runtime: Runtime, path: str, journal_id: int, found: Found) -> 
 def scan_logs(runtime: Runtime, logs_path: str, found: Found, progress: Progress) -> None:
     """Add the ledgers that have entries in a directory's logs to `found`. Blocks.
 
-    Raises `OSError`, or `CorruptStorageError` if a sealed log cannot be read to its end.
+    Raises `OSError`, or `CorruptStorageError` if synced records of a log cannot be read.
     """
     greatest: dict[int, int] = {}
     for log_id in list_logs(runtime.files, logs_path):
@@ -92,7 +92,7 @@ def scan_logs(runtime: Runtime, logs_path: str, found: Found, progress: Progress
         with runtime.files.open(path) as file:
             scan = LogScan(file, log_id)
             _add_log(scan, found, greatest, runtime.give_way)
-            if scan.torn and scan.sealed:
+            if scan.damaged:
                 raise CorruptStorageError(
                     f"{path} cannot be read to its end, so some ledgers in it might stay unfenced: if other bookies "
                     "have copies, run `bookkeeper shell bookieformat -d` and restart this bookie to restore them"

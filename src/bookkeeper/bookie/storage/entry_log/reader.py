@@ -155,6 +155,17 @@ class LogRecord(NamedTuple):
     """The entry's size in bytes, without the record's 4-byte length prefix."""
 
 
+def _read_header(file: File, size: int) -> fmt.LogHeader:
+    """Read a log's header. A crash during the log's creation can leave it empty or zeroed, with nothing after it."""
+    data = file.pread(fmt.HEADER_SIZE, 0)
+    if size <= fmt.HEADER_SIZE and not any(data):
+        return fmt.LogHeader(1, 0, 0)
+    try:
+        return fmt.parse_header(data)
+    except CorruptStorageError as error:
+        raise CorruptStorageError(f"{file.path}: {error}") from error
+
+
 class LogScan:
     """One pass over a log's records. Raises `CorruptStorageError` at once if the file is not an entry log."""
 
@@ -164,7 +175,7 @@ class LogScan:
         """Whether the scan stopped early at bytes that cannot be parsed as records."""
         self._file = file
         self._size = file.size()
-        self.header = fmt.parse_header(file.pread(fmt.HEADER_SIZE, 0)) if self._size else fmt.LogHeader(1, 0, 0)
+        self.header = _read_header(file, self._size)
         sealed_inside = fmt.HEADER_SIZE <= self.header.map_offset <= self._size
         self.torn = bool(self.header.map_offset) and not sealed_inside
         self.end = self.header.map_offset if sealed_inside else self._size
@@ -188,6 +199,22 @@ class LogScan:
             return (self.sealed or reached) and not self.torn
         counted = self._skipped or self._in_extent == extent.records
         return counted and self._reached == extent.length and not (self.sealed and self.torn)
+
+    @property
+    def damaged(self) -> bool:
+        """Whether the header proves that the scan missed records that had been synced. Valid once it has ended."""
+        extent = self.header.extent
+        if extent is not None and extent.records != fmt.UNKNOWN:
+            return not self.complete
+        if extent is None or self.sealed:
+            return self.sealed and self.torn
+        return self._size < extent.length or (self.torn and self._reached < extent.length)
+
+    def synced_records(self) -> Iterator[LogRecord]:
+        """Like `records`, but omit those beyond the header's extent. They were never indexed, and may be torn."""
+        extent = self.header.extent
+        end = fmt.location_of(self.log_id, self.end if extent is None else extent.length)
+        return (record for record in self.records() if record.location < end)
 
     def ledgers_map(self) -> dict[int, int]:
         """Map each ledger id to its bytes in this completed entry log, using the map stored at the log's end. Raises

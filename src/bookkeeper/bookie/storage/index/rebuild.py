@@ -3,9 +3,9 @@
 The logs hold every flushed entry, and replay restores the rest afterwards. For each ledger in the `ledgers` database,
 an entry's last copy in the logs wins, because compaction and repeated adds only write to newer logs.
 
-The rebuild fails if a sealed log cannot be read to its end, because the index would report the unread entries as
-absent. An unsealed log may end in a torn write, as all synced data precedes it. A torn copy can be indexed this way,
-and is then caught by its digest.
+The rebuild fails if synced records of a log cannot be read, because the index would report them as absent. Records
+beyond a log's extent are ignored. An unsealed log without an extent may end in a torn write. A torn copy can then be
+indexed, and is caught by its digest.
 
 The new index is built in `locations.new`, and renamed to `locations.ready` once it is durable. It then replaces the old
 one, which is kept as `locations.damaged`. The next start completes an interrupted replacement.
@@ -117,7 +117,7 @@ def _fill(
         with runtime.files.open(path) as file:
             scan = LogScan(file, log_id)
             count += _fill_from(scan, index, ledgers, runtime.give_way)
-            if scan.torn and scan.sealed:
+            if scan.damaged:
                 raise CorruptStorageError(
                     f"{path} cannot be read to its end, so the location index cannot be rebuilt: if other bookies "
                     "have copies, run `bookkeeper shell bookieformat -d` and restart this bookie to restore them"
@@ -128,7 +128,7 @@ def _fill(
 
 def _fill_from(scan: LogScan, index: LocationIndex, ledgers: Collection[int], give_way: Callable[[], None]) -> int:
     count = 0
-    records = scan.records()
+    records = scan.synced_records()
     while part := list(islice(records, INDEX_CHUNK)):
         places = [(found.ledger_id, found.entry_id, found.location) for found in part if found.ledger_id in ledgers]
         index.put(places)

@@ -72,14 +72,14 @@ def scan_log(
             with suppress(CorruptStorageError):  # no usable map
                 if not any(ledger_id in ledger_ids for ledger_id in scan.ledgers_map()):
                     return found, True
-            for number, record in enumerate(scan.records(), 1):
+            for number, record in enumerate(scan.synced_records(), 1):
                 if record.ledger_id in ledger_ids and 0 <= record.entry_id <= fmt.MAX_ENTRY_ID:
                     found[record.ledger_id].extend((record.entry_id, record.location))
                 if number % CHUNK == 0:
                     if cancelled():
                         return found, False
                     runtime.give_way()
-            return found, not (scan.torn and scan.sealed)
+            return found, not scan.damaged
     except (CorruptStorageError, OSError) as error:
         log.error("cannot read %s to rebuild the index: %s", path, error)
         return found, False
