@@ -83,6 +83,8 @@ class Log:
         self.start = 0
         self.end = 0
         """The high watermark. It never falls."""
+        self.lost_records = False
+        """Whether records below `end` were dropped. Their offsets are used again, so a new `Log` must take over."""
         self.segments: list[SegmentMetadata] = []
         """Those whose first offset is known, including offloaded ones."""
         self.ledger_segments: Sequence[SegmentMetadata] = ()
@@ -131,9 +133,12 @@ class Log:
         """Reload the segments, and the end of a native writer's open segment."""
         async with self._refreshing:
             self._history = history = self._history or await self._namespace._history(self.stream)
-            before = self.loaded, self.start, self.segments[-2:]
+            before, end = (self.loaded, self.start, self.segments[-2:]), self.end
             own = (await history.store.load()).segments
             segments = with_offsets(await history.with_offloaded(own))
+            if not self.lost_records and _lacks_records(segments, self.segments, end):
+                self.lost_records = True
+                self._on_change()
             if not self.loaded or segments[-1:] != self.segments[-1:]:
                 self._keyed = await history.keyed()  # a change of the codec applies from a writer's next segment
             first = next((each for each in segments if each.truncation is not Truncation.TRUNCATED), None)
@@ -325,6 +330,20 @@ class Log:
                         if (time := shown_time(record)) is not None and time >= time_ms:
                             return record.sequence_id, time
         return None
+
+
+def _lacks_records(segments: Sequence[SegmentMetadata], earlier: Sequence[SegmentMetadata], end: int) -> bool:
+    """Return whether an open segment with records below `end` was dropped. Another may have its number by now."""
+    if not segments:
+        return end > 0
+    if segments[-1].completed and segments[-1].sequence_id + segments[-1].records < end:
+        return True
+    return any(
+        not old.completed
+        and segments[0].sequence_id <= old.sequence_id < end  # retention may have deleted an older one
+        and all(each.ledger_id != old.ledger_id for each in reversed(segments))
+        for old in earlier[-2:]
+    )
 
 
 def _offset_after(segment: SegmentMetadata, entry: LedgerEntry) -> int:

@@ -85,9 +85,9 @@ async def close_writer(writer: StreamWriter) -> None:
 
 
 class Partition:
-    """Serves one partition from its creation until `stop`. `on_deleted` is called if the stream disappears."""
+    """Serves one partition from its creation until `stop`. It calls `retire` if its stream or records disappear."""
 
-    def __init__(self, shared: Shared, topic: Topic, index: int, on_deleted: Callable[[Partition], None]) -> None:
+    def __init__(self, shared: Shared, topic: Topic, index: int, retire: Callable[[Partition, Code], None]) -> None:
         self.topic = topic
         self.index = index
         self.log = Log(shared.namespace, topic.stream(index), shared.cluster.epoch, shared.archives, self._changed)
@@ -100,7 +100,7 @@ class Partition:
         """Whether a producer has sent it a batch."""
         self._writer_expected = False
         self._shared = shared
-        self._on_deleted = on_deleted
+        self._retire = retire
         self._waiting: deque[tuple[ProducedBatch, Outcome]] = deque()
         self._waiting_bytes = 0
         self._writer_wanted = asyncio.Event()
@@ -128,6 +128,14 @@ class Partition:
         self.topic = topic
 
     def _changed(self) -> None:
+        if self.log.lost_records and self.stopped is None:
+            log.warning(
+                "%s has lost records below offset %d, and their offsets are used again: reset the consumer groups that "
+                "had read them, or they skip new records",
+                self.log.stream,
+                self.log.end,
+            )
+            self._retire(self, Code.NOT_LEADER_OR_FOLLOWER)
         if self.appender is None and self.log.has_open_broker_segment:
             self._writer_wanted.set()
         for waiter in self.waiters:
@@ -137,7 +145,7 @@ class Partition:
         try:
             await self.log.follow()
         except StreamNotFoundError:
-            self._on_deleted(self)
+            self._retire(self, Code.UNKNOWN_TOPIC_OR_PARTITION)
 
     @property
     def end_is_known(self) -> bool:
@@ -347,7 +355,7 @@ class Partitions:
                 raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
             if topic is None or not cluster.leads(topic, index):
                 raise KafkaError(Code.NOT_LEADER_OR_FOLLOWER)
-            partition = self.open[name, index] = Partition(self._shared, topic, index, self._stream_deleted)
+            partition = self.open[name, index] = Partition(self._shared, topic, index, self._retire)
         partition.used_at = self._runtime.now()
         return partition
 
@@ -387,9 +395,6 @@ class Partitions:
                 partition.update(cluster.topics[partition.topic.name])
             else:
                 self._retire(partition, Code.NOT_LEADER_OR_FOLLOWER)
-
-    def _stream_deleted(self, partition: Partition) -> None:
-        self._retire(partition, Code.UNKNOWN_TOPIC_OR_PARTITION)
 
     def _retire(self, partition: Partition, code: Code) -> None:
         if partition.stopped is None:

@@ -4,6 +4,7 @@ import asyncio
 import gzip
 import random
 import struct
+from contextlib import nullcontext
 
 import cramjam
 import pyarrow as pa
@@ -353,3 +354,27 @@ async def test_a_producer_that_needs_many_partitions_has_the_others_opened_for_i
     assert not (await k.ns.info("t/4")).segments
     await publish_batch(k.ns, "t/4", 1, lock_timeout=2)
     assert [await k.send(b"a", partition=partition) for partition in (4, 5)] == [1, 0]
+
+
+@pytest.mark.parametrize("native", [0, 3, 4])
+@simulated()
+async def test_a_partition_forgets_the_records_of_a_dropped_segment(k, native, monkeypatch):
+    warnings = []
+    monkeypatch.setattr("bookkeeper.broker.partition.log.warning", lambda text, *values: warnings.append(text % values))
+    await k.create()
+    await k.send(b"kept")
+    await k.restart()
+    await k.send(b"lost", b"lost", b"lost")
+    await asyncio.sleep(1)
+    await k.ns._ledgers.delete((await k.ns.info("t/0")).segments[-1].ledger_id)
+    await asyncio.sleep(1)
+    async with k.brokers.running["k1"].partitions.open["t", 0].log._refreshing if native else nullcontext():
+        await k.ns.recover("t/0", drop_missing=True, lock_timeout=60)
+        if native:  # the offsets are used again before the broker sees the change
+            async with k.ns.open_writer("t/0") as writer:
+                await writer.append_batch(numbers(0, native))
+    await asyncio.sleep(1)
+    assert await k.values() == [b"kept", *numbers(0, native)]
+    assert await k.send(b"new") == 1 + native
+    assert await k.values() == [b"kept", *numbers(0, native), b"new"]
+    assert ["t/0 has lost records below offset 4" in each for each in warnings] == [True]
