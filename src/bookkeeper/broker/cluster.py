@@ -37,6 +37,7 @@ FINISH_AFTER_SECONDS = 10.0
 """The controller finishes a topic operation that has made no progress for this long."""
 
 PRODUCER_ID_BLOCK = 1000
+PRODUCER_ID_BLOCK_SECONDS = 1.0
 PRODUCER_IDS_PER_MS = 1 << 16
 
 
@@ -246,34 +247,42 @@ class ProducerIds:
 
     A reused id would make new records look like duplicates. So a block starts above the stored counter, and also above
     a value derived from the time, because a restore sets the counter back.
+
+    A partition takes an id above those that it may have forgotten for a new producer's. So ids must grow with the time
+    of issue across brokers, and a block is used only briefly.
     """
 
     def __init__(self, namespace: Namespace) -> None:
         self._tree = namespace._tree
         self._runtime = namespace._runtime
         self._path = f"{namespace.path}/{DIRECTORY}/producer-ids"
-        self._block = iter(range(0))
+        self._next = self._block_end = 0
+        self._block_expiry = 0.0
         self._reserving = asyncio.Lock()
 
     async def next(self) -> int:
         """Raises `MetadataError`, `StreamMetadataError` and `KafkaError`."""
         async with self._reserving:
             for _ in range(MAX_ATTEMPTS):
-                if (producer_id := next(self._block, None)) is not None:
-                    return producer_id
+                if self._next < self._block_end and self._runtime.now() < self._block_expiry:
+                    self._next += 1
+                    return self._next - 1
                 await self._tree.make(self._path)
                 counter, version = await self._read()
-                first = max(counter, self._runtime.wall_ms() * PRODUCER_IDS_PER_MS)
+                first = max(counter, self._next, self._runtime.wall_ms() * PRODUCER_IDS_PER_MS)
                 # The token tells this write from an equal one by another broker if the response is lost.
                 record = {"v": 1, "next": first + PRODUCER_ID_BLOCK, "token": self._runtime.uuid()}
                 with suppress(RecordChanged):
                     await self._tree.write(self._path, json.dumps(record).encode(), version)
-                    self._block = iter(range(first, first + PRODUCER_ID_BLOCK))
+                    self._next, self._block_end = max(self._next, first), first + PRODUCER_ID_BLOCK
+                    self._block_expiry = self._runtime.now() + PRODUCER_ID_BLOCK_SECONDS
         raise KafkaError(Code.COORDINATOR_LOAD_IN_PROGRESS)
 
     async def highest(self) -> int:
-        """Return an upper bound of all ids that were issued."""
-        return (await self._read())[0] - 1
+        """Return an upper bound of all ids that were issued. This broker's later ids are above it."""
+        counter, _ = await self._read()
+        self._next = max(self._next, counter)
+        return counter - 1
 
     async def _read(self) -> tuple[int, int]:
         node = await self._tree.get(self._path, fresh=True)

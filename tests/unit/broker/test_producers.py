@@ -161,3 +161,24 @@ async def test_producer_ids_stay_unique_through_lost_responses_and_a_restore(k):
     ids += await issue()
     assert len(set(ids)) == 4
     assert min(ids) > 0
+
+
+@pytest.mark.parametrize("issuer", ["leader", "other"])
+@simulated(brokers=2)
+async def test_a_new_producer_starts_at_zero_in_a_topic_that_was_created_again(k, issuer):
+    async def issue(name):
+        return (await k.client.call(k.brokers.address(name), "InitProducerId", transactional_id=None))["producer_id"]
+
+    await k.create()
+    await k.send(b"deleted")
+    await k.call("DeleteTopics", topic_names=["t"])
+    await k.create()
+    leader = await k.leader()
+    name = leader if issuer == "leader" else next(each for each in k.brokers.running if each != leader)
+    old = await issue(name)
+    assert await k.send(b"old", producer=(old, 0, 7)) == 0
+    if issuer == "other":
+        await asyncio.sleep(1)
+    new = await issue(name)
+    assert await k.send(b"second", producer=(new, 0, 1)) == "OUT_OF_ORDER_SEQUENCE_NUMBER"
+    assert [await k.send(b"new", producer=(new, 0, sequence)) for sequence in (0, 1)] == [1, 2]
