@@ -90,9 +90,10 @@ class Appender:
         return len(self._accepted)
 
     def append(self, batch: ProducedBatch, done: Outcome) -> None:
-        """Queue a batch. The writer must be open. Batches complete in the order of the calls, unless refused."""
+        """Queue a batch that has no `refusal`. The writer must be open. Accepted batches complete in order."""
         try:
-            self._check(batch)
+            if self.writer.last_txid == END_TXID:
+                raise kafka_error(EndOfStreamError(f"stream {self._log.stream} is sealed"), Code.POLICY_VIOLATION)
             stored, offset = 0, -1
             if batch.producer_id >= 0:
                 identity = batch.producer_id, batch.producer_epoch, batch.sequence, batch.record_count
@@ -117,18 +118,18 @@ class Appender:
             offset = self._accepted.add(marker, append.count, append.offset, self._runtime.wall_ms())
         self._latest.add_done_callback(partial(self._acknowledged, append, offset, done))
 
-    def _check(self, batch: ProducedBatch) -> None:
+    def refusal(self, batch: ProducedBatch) -> KafkaError | None:
+        """Return the error for a batch that does not suit the codec and schema that the writer opened with."""
         stream, schema = self._log.stream, self.writer._schema
-        if self.writer.last_txid == END_TXID:
-            raise kafka_error(EndOfStreamError(f"stream {stream} is sealed"), Code.POLICY_VIOLATION)
         if not (self.writer._keyed or batch.summary.values_only):
-            raise KafkaError(
+            return KafkaError(
                 Code.INVALID_RECORD,
                 f"stream {stream} cannot store keys, headers or null values; convert it with `bookkeeper stream policy "
                 f"{stream} --codec kv1`",
             )
         if schema is not None and not all(map(schema.recognises, value_prefixes(batch.records, batch.start))):
-            raise KafkaError(Code.INVALID_RECORD, f"stream {stream} has typed rows: encode the values with its schema")
+            return KafkaError(Code.INVALID_RECORD, f"stream {stream} has typed rows: encode the values with its schema")
+        return None
 
     def _when_durable(self, done: Outcome, outcome: int | KafkaError) -> None:
         """Answer a duplicate. Its first copy may still be in flight, and may yet fail."""

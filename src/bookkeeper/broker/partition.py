@@ -19,6 +19,7 @@ from ..errors import BookKeeperError, NotOwnerError, StreamNotFoundError
 from ..metadata.walking import gather_bounded
 from ..runtime import TaskScope
 from ..runtime.tasks import first_completed
+from ..streams.formats.keyed import Codec
 from ..streams.formats.segment import PRODUCER_STATE
 from ..streams.namespace import Namespace
 from ..streams.policy import WritePolicy
@@ -43,6 +44,9 @@ VISIBILITY_SECONDS = 0.05
 
 MAX_WAITING_BYTES = 32 << 20
 """For one partition without a writer, so that it cannot hold up the others."""
+
+SETTINGS_SECONDS = 1.0
+"""Refused batches cause at most one read of a stream's codec and schema in this time."""
 
 READY_SECONDS = 10.0
 CLOSE_SECONDS = 10.0
@@ -105,6 +109,8 @@ class Partition:
         self._waiting_bytes = 0
         self._writer_wanted = asyncio.Event()
         self._reopen = asyncio.Event()
+        self._settings_wanted = asyncio.Event()
+        self._settings_expiry = 0.0
         self._tasks = TaskScope(shared.namespace._runtime, f"partition {self.log.stream}")
         self._tasks.spawn(repeat(f"reading the segments of {self.log.stream}", self._follow, 0.1), name="follow")
         self._tasks.spawn(repeat(f"opening {self.log.stream} for writing", self._write), name="write")
@@ -178,15 +184,24 @@ class Partition:
         if self.stopped is not None:
             done(self.stopped)
         elif self.appender is not None and not self._waiting and self.appender.writer.is_owner:
-            self.appender.append(batch, done)
+            if (refusal := self.appender.refusal(batch)) is None:
+                self.appender.append(batch, done)
+            elif self._shared.namespace._runtime.now() < self._settings_expiry:
+                done(refusal)
+            else:
+                self._wait(batch, done)
+                self._settings_wanted.set()
         elif self._waiting and self._waiting_bytes + batch.size > MAX_WAITING_BYTES:
             done(
                 KafkaError(Code.KAFKA_STORAGE_ERROR, f"too many batches are waiting for the lock of {self.log.stream}")
             )
         else:
-            self._waiting.append((batch, done))
-            self._waiting_bytes += batch.size
-            self._writer_wanted.set()
+            self._wait(batch, done)
+
+    def _wait(self, batch: ProducedBatch, done: Outcome) -> None:
+        self._waiting.append((batch, done))
+        self._waiting_bytes += batch.size
+        self._writer_wanted.set()
 
     async def prefetch_writer(self) -> None:
         """Open the writer before a batch needs it, unless a native writer was the last. This starts no segment."""
@@ -202,6 +217,13 @@ class Partition:
         while self._waiting:
             self._waiting_bytes -= self._waiting[0][0].size
             yield self._waiting.popleft()
+
+    def _append_waiting(self, appender: Appender) -> None:
+        for batch, done in self._take_waiting():
+            if (refusal := appender.refusal(batch)) is None:
+                appender.append(batch, done)
+            else:
+                done(refusal)
 
     def _refuse_waiting(self, error: KafkaError) -> None:
         for _, done in self._take_waiting():
@@ -219,6 +241,7 @@ class Partition:
         writer = None
         try:
             self._reopen.clear()
+            self._settings_wanted.clear()
             writer = await self._open_writer()
             await self._serve(writer)
         except Exception as error:
@@ -253,10 +276,22 @@ class Partition:
         expiration_ms = shared.config.producer_id_expiration_ms
         self.appender = Appender(runtime, writer, self.log, table, shared.cache, shared.cluster.epoch, expiration_ms)
         self._writer_expected = False
-        for batch, done in self._take_waiting():
-            self.appender.append(batch, done)
+        self._append_waiting(self.appender)
         self._changed()
-        await first_completed([writer.lock_requested(), writer.ownership_lost(in_doubt=True), self._reopen.wait()])
+        outdated = self._reopen.wait(), self._until_settings_differ(self.appender)
+        await first_completed([writer.lock_requested(), writer.ownership_lost(in_doubt=True), *outdated])
+
+    async def _until_settings_differ(self, appender: Appender) -> None:
+        """Clients do not retry INVALID_RECORD, so such a batch waits while the codec and schema are read again."""
+        namespace, stream, writer = self._shared.namespace, self.log.stream, appender.writer
+        while True:
+            await self._settings_wanted.wait()
+            keyed, schema = await namespace.codec(stream) is Codec.KV1, await namespace.schema(stream)
+            if (keyed, schema) != (writer._keyed, writer._schema) or not writer.is_owner:
+                return
+            self._settings_wanted.clear()
+            self._settings_expiry = namespace._runtime.now() + SETTINGS_SECONDS
+            self._append_waiting(appender)
 
     async def _forgotten(self, lost: bool) -> int:
         """Producers of a deleted topic continue with their sequence numbers in the next topic of that name."""

@@ -22,6 +22,7 @@ from bookkeeper.simulation.workloads.broker.client import (
     produce_result,
 )
 from bookkeeper.simulation.workloads.streams.base import namespace_on
+from bookkeeper.streams.formats.keyed import Codec
 from bookkeeper.streams.formats.records import LARGEST_PAYLOAD
 from bookkeeper.streams.retention.offloaded import Offloaded
 from tests.support.long_streams import publish_batch
@@ -378,3 +379,40 @@ async def test_a_partition_forgets_the_records_of_a_dropped_segment(k, native, m
     assert await k.send(b"new") == 1 + native
     assert await k.values() == [b"kept", *numbers(0, native), b"new"]
     assert ["t/0 has lost records below offset 4" in each for each in warnings] == [True]
+
+
+@simulated()
+async def test_a_new_codec_or_schema_applies_to_an_open_partition(k):
+    await k.ns.create("t")
+    keyed = KafkaRecord(b"v", b"key")
+    assert [await k.send(value) for value in (b"before", keyed)] == [0, "INVALID_RECORD"]
+    await k.ns.set_policy(StreamPolicy(codec=Codec.KV1), "t")
+    await asyncio.sleep(1)
+    connection = await k.client.new_connection(k.brokers.address("k1"))
+    sent = [connection.send("Produce", **produce_request("t", 0, batch_of(value))) for value in (keyed, b"after")]
+    assert [produce_result(each)["base_offset"] for each in await asyncio.gather(*sent)] == [1, 2]
+    assert [(each.key, each.value) for each in await k.records()] == [
+        (None, b"before"),
+        (b"key", b"v"),
+        (None, b"after"),
+    ]
+
+    await k.ns.create("typed", columns="id bigint")
+    assert await k.send((await k.ns.schema("typed")).encode({"id": 1}), topic="typed") == 0
+    row = (await k.ns.add_columns("typed", "note string")).encode({"id": 2, "note": "x"})
+    assert await k.send(row, topic="typed") == 1
+
+
+@simulated()
+async def test_refused_batches_cost_few_reads_of_the_settings_and_no_segment(k, monkeypatch):
+    await k.ns.create("t")
+    await k.send(b"first")
+    reads, schema = [], type(k.ns).schema
+    monkeypatch.setattr(type(k.ns), "schema", lambda self, name: reads.append(name) or schema(self, name))
+    connection = await k.client.new_connection(k.brokers.address("k1"))
+    for _ in range(3):
+        values = KafkaRecord(b"v", b"key"), b"valid"
+        sent = [connection.send("Produce", **produce_request("t", 0, batch_of(value))) for value in values]
+        assert [produce_result(each)["error_code"] for each in await asyncio.gather(*sent)] == [Code.INVALID_RECORD, 0]
+    assert reads == ["t"]
+    assert len((await k.ns.info("t")).segments) == 1
