@@ -85,6 +85,7 @@ class NamedSegments:
             return list(names[-self._newest :]) if completed else []
 
         if self._newest and (found := await self._list.refresh(interest=newest)):
+            self._unread_tags |= self._last is None
             return found
         if self.windowed and not allocator.has_leftover:  # any segment may have the leftover's ledger
             found = await self._list.refresh(focus=NEWEST)

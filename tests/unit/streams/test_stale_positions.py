@@ -2,12 +2,17 @@
 
 import json
 import pickle
+from dataclasses import replace
 
 import pytest
 
 from bookkeeper import EARLIEST, LATEST, Position, StalePositionError, TruncatedError
 from bookkeeper.metadata.records.store import PERMANENT, Topic
+from bookkeeper.metadata.tree import Create, Delete
 from bookkeeper.streams.dlsn import position_text
+from bookkeeper.streams.formats.segment import TAGGED, encode_segment
+from bookkeeper.streams.names.paths import completed_name
+from tests.support.long_streams import publish_batch
 
 FORMS = {
     "object": lambda position: position,
@@ -193,3 +198,17 @@ async def test_purging_the_new_records_does_not_make_a_stale_position_valid(ns, 
             await read(ns, str(position))
     for position in (*valid, kept, (await ns.truncate("a", kept)).truncated, await ns.position_for("a", txid=0)):
         assert (await read(ns, str(position)))[0] == "y"
+
+
+async def test_a_keyed_publish_keeps_tagging_after_an_untagged_segment(ns):
+    old = await write(ns, *"abcd")
+    await ns.delete("a")
+    await write(ns, "x", "y")
+    second, path = (await ns.info("a")).segments[1], ns._logs.paths("a").segment(completed_name(2))
+    as_java_writes = replace(second, status=second.status & ~TAGGED)
+    await ns._tree.commit([Delete(path), Create(path, encode_segment(as_java_writes))])
+    for epoch in range(2):
+        await publish_batch(ns, "a", epoch)
+    assert [segment.tag is not None for segment in (await ns.info("a")).segments] == [True, False, True, True]
+    with pytest.raises(StalePositionError):
+        await read(ns, str(old[2].next()))
