@@ -56,6 +56,7 @@ from .names.federation import Federation
 from .names.lock import LogLock
 from .names.logs import Logs
 from .names.namespaces import NamespaceSettings, unbind, watch_names
+from .names.paths import check_layout
 from .orphans import GRACE_SECONDS, OrphanCollector
 from .policy import WritePolicy
 from .publishing.collecting import Collected, Collector
@@ -356,15 +357,17 @@ class Namespace:
         return NamedSegments(self._tree, logs, name, self._ledgers)
 
     async def _catalog(self, name: str) -> Catalog:
-        paths = (await self._home(name)).paths(name)
+        logs = await self._home(name)
+        paths = logs.paths(name)
 
         async def keyed() -> bool:
             return bool((await self._settings.effective(paths.name)).get(CODEC) == Codec.KV1)
 
         async def identity() -> int:
-            node = await self._tree.get(paths.root, fresh=True)
+            node = await self._tree.get(paths.version, fresh=True)  # it lives as long as the root, and shows a rename
             if node is None:
                 raise StreamNotFoundError(f"there is no stream {name} in {self.path}")
+            check_layout(node.data, paths)
             return node.stamp
 
         opened = await identity()
@@ -375,10 +378,14 @@ class Namespace:
                     f"stream {name} was deleted and created again; discard its saved positions and open a new reader"
                 )
 
-        mark = partial(read_mark, self._tree, paths)
-        return Catalog(
-            self._runtime, OffloadIndex(self._tree, paths), mark, keyed, check_identity, partial(self.schema, name)
-        )
+        async def check_not_emptied() -> None:
+            state = await NamedSegments(self._tree, logs, name, self._ledgers).load()
+            if state.max_segment and not any(each.completed or each.number <= 1 for each in state.segments):
+                raise StreamNotFoundError(f"stream {name} is being deleted; if that was interrupted, delete it again")
+
+        offloads, mark = OffloadIndex(self._tree, paths), partial(read_mark, self._tree, paths)
+        schema = partial(self.schema, name)
+        return Catalog(self._runtime, offloads, mark, keyed, check_identity, check_not_emptied, schema)
 
     async def _home(self, name: str) -> Logs:
         """Where a stream is to be read."""

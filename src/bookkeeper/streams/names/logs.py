@@ -179,9 +179,7 @@ class Logs:
         paths = records.paths
         found = await self._unused(paths, lock)
         segments = {
-            path: [*map(ledger_of, segment_records(path, node.data))]
-            for path, node in found
-            if path.startswith(f"{paths.segments}/")
+            path: [*map(ledger_of, segment_records(path, node.data))] for path, node in _oldest_first(paths, found)
         }
         await self._retire(records)
         if before is not None:
@@ -257,9 +255,7 @@ class Logs:
         return False
 
     async def _finish_rename(self, source: LogPaths, target: LogPaths, lock: Member, also: Sequence[Operation]) -> None:
-        segments = [each for each in await self._unused(source, lock) if each[0].startswith(f"{source.segments}/")]
-        # Oldest first: an active reader then gets an error, not an early end of the stream.
-        segments.sort(key=lambda each: each[0].startswith(source.segment(INPROGRESS)))
+        segments = _oldest_first(source, await self._unused(source, lock))
         count = MOVED_AT_ONCE
         while segments:
             step = [Check(lock.path), *_moves(source, target, segments[:count])]
@@ -316,6 +312,12 @@ class Logs:
                 listing = None if leaf else await self._tree.children(path)
                 level += [f"{path}/{name}" for name in (() if listing is None else listing.names)]
         return found
+
+
+def _oldest_first(paths: LogPaths, records: Sequence[tuple[str, Node]]) -> list[tuple[str, Node]]:
+    """The segment records in the order of removal, so that an active reader does not find an early end."""
+    segments = [each for each in records if each[0].startswith(f"{paths.segments}/")]
+    return sorted(segments, key=lambda each: each[0].startswith(paths.segment(INPROGRESS)))
 
 
 def _moves(source: LogPaths, target: LogPaths, records: Sequence[tuple[str, Node]]) -> list[Operation]:

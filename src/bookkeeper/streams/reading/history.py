@@ -39,7 +39,11 @@ class Catalog:
     mark: Callable[[], Awaitable[Mark | None]]
     keyed: Callable[[], Awaitable[bool]]
     check_identity: Callable[[], Awaitable[None]]
-    """Raises `StreamNotFoundError` unless the name still refers to the stream that was opened."""
+    """Raises `StreamNotFoundError` unless the name still refers to the stream that was opened, and
+    `StreamMetadataError` while that is being renamed."""
+    check_not_emptied: Callable[[], Awaitable[None]]
+    """For a stream that had a completed segment: raises `StreamNotFoundError` if a deletion has removed them all.
+    A purge keeps the newest, and a restore that leaves none goes back to segment 1 or before it."""
     schema: Callable[[], Awaitable[StreamSchema | None]] | None = None
 
 
@@ -55,6 +59,7 @@ class History:
         self._catalog = catalog
         self.is_long = False
         """Whether a window has been used."""
+        self._had_completed = False
 
     async def keyed(self) -> bool:
         return self._catalog is not None and await self._catalog.keyed()
@@ -84,7 +89,7 @@ class History:
         """Return a window if it gives the same answers at a position as the whole list; otherwise the whole list."""
         if not isinstance(live, Window):
             return await self.with_offloaded(live)
-        self.is_long = True
+        self.is_long = self._had_completed = True
         if not _decides(live, position):
             return await self.segments()
         if live.at_start:
@@ -96,6 +101,10 @@ class History:
     async def with_offloaded(self, live: Sequence[SegmentMetadata]) -> Sequence[SegmentMetadata]:
         if self._catalog is None:
             return live
+        if any(segment.completed for segment in live):
+            self._had_completed = True
+        elif self._had_completed:
+            await self._catalog.check_not_emptied()
         if live and (live[0].number > 1 or live[0].truncation is not Truncation.ACTIVE):
             live = with_copies(live, await self._catalog.offloads.load())
         await self._catalog.check_identity()  # last, so that it covers everything read before
@@ -227,8 +236,12 @@ class History:
             at = at.next_segment()
 
     async def _ends_deleted_segment(self, position: DLSN) -> bool:
-        mark = None if self._catalog is None else await self._catalog.mark()
-        ends = () if mark is None else (mark.deleted, mark.before, mark.discarded)
+        if self._catalog is None:
+            return False
+        if (mark := await self._catalog.mark()) is None:
+            await self._catalog.check_identity()  # a rename may have removed the mark since the listing
+            return False
+        ends = mark.deleted, mark.before, mark.discarded
         return any(DLSN(position.segment, 0, 0) < end <= position for end in ends)
 
     async def _has_records(self, segment: SegmentMetadata, start: DLSN, end: DLSN) -> bool:

@@ -168,8 +168,9 @@ class StreamReader:
 
         Raises `EndOfStreamError` when a tailing reader reaches the end of a sealed stream; `TruncatedError` if unread
         records were truncated; `StreamNotFoundError` if the stream was deleted, even if its name is in use again;
-        `IdleReaderError`, `CorruptEntryError`, `ArchiveError`. In an outage even a tailing reader raises the client's
-        errors, such as `BookieUnavailableError`: iterate again to retry at `position`.
+        `StreamMetadataError` while it is being renamed; `IdleReaderError`, `CorruptEntryError`, `ArchiveError`. In an
+        outage even a tailing reader raises the client's errors, such as `BookieUnavailableError`: iterate again to
+        retry at `position`.
         """
         closes = self._closes
         try:

@@ -167,7 +167,7 @@ class Scan:
                 self._counted = self._position, stored.positions[-1]
                 if wanted := stored.users(start.slot if entry == start.entry else 0, self._min_txid):
                     if lacks_number(segment):  # it has records, so its predecessor is completed by now
-                        segment = numbered(await self._history.store.listed(Focus(segment.number)), segment)
+                        segment = numbered(await self._history.near(DLSN(segment.number, 0, 0)), segment)
                     whole = kind(segment, entry, wanted)
                     if (batch := whole if until is None else whole.before(until)) is not None:
                         yield batch
