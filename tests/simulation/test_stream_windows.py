@@ -1,0 +1,27 @@
+"""The stream workloads with limits so small that they read windows of the segment list (spec streams §9.2)."""
+
+import pytest
+
+from bookkeeper.simulation.runner import check_seed
+from bookkeeper.simulation.workloads.options import Options
+from bookkeeper.streams.names import windows
+from bookkeeper.streams.names.segments import SegmentList
+from tests.support.scale import scaled
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("workload", ["streams", "delivery", "sinks", "broker"])
+def test_a_workload_passes_with_windows(workload, monkeypatch):
+    partial, read_window = [], SegmentList._window
+
+    async def counted(self, names, focus):
+        window = await read_window(self, names, focus)
+        partial.append(window is not None and len(window) < window.total)
+        return window
+
+    monkeypatch.setattr(windows, "SHORT", 2)
+    monkeypatch.setattr(windows, "MARGIN", 2)
+    monkeypatch.setattr(SegmentList, "_window", counted)
+    for seed in range(scaled(1, 10)):
+        check_seed(seed, Options(workload))
+    assert any(partial)
