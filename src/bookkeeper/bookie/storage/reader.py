@@ -322,7 +322,7 @@ class PartitionReader:
                 return -1
             epoch = self._caches.epoch
             found = await self._readers.submit(self._locations.last, ledger_id)
-            if epoch == self._caches.epoch:  # otherwise a flush may have added entries: retry
+            if epoch == self._caches.epoch and ledger.last_indexed is None:  # otherwise a flush has overtaken it
                 ledger.last_indexed = -1 if found is None else found[0]
 
     async def _load(self, ledger_id: int, first: int, max_count: int, max_bytes: int) -> Records | None:

@@ -30,6 +30,7 @@ from bookkeeper.runtime.real import RealRuntime
 from tests.support import golden
 from tests.support import storage as support
 from tests.support.storage import KEY, StorageMachine, add, check, configuration, entry, opened, record
+from tests.support.waiting import until
 
 # --- what Java wrote ---
 
@@ -657,3 +658,32 @@ async def test_a_deleted_ledgers_entries_are_freed_by_a_worker(tmp_path: Path, m
         storage.delete_ledger(3)  # nothing else is to be written
         await storage.flush()
         assert freed[3] == 50
+
+
+async def test_a_slow_lookup_of_the_last_entry_does_not_hide_what_a_flush_indexed(tmp_path, monkeypatch):
+    async with opened(tmp_path) as storage:
+        await add(storage, 1, [0])
+    async with opened(tmp_path) as storage:
+        (directory,) = storage.directories
+        looked_up, proceed = threading.Event(), threading.Event()
+        last, note_indexed = directory.locations.last, directory._note_indexed
+
+        def slow_last(ledger_id):
+            found = last(ledger_id)
+            if not looked_up.is_set():
+                looked_up.set()
+                assert proceed.wait(90)
+            return found
+
+        async def note_and_let_the_lookup_end(*arguments):
+            await note_indexed(*arguments)
+            proceed.set()
+            await lookup
+
+        monkeypatch.setattr(directory.locations, "last", slow_last)
+        monkeypatch.setattr(directory, "_note_indexed", note_and_let_the_lookup_end)
+        lookup = asyncio.ensure_future(directory.reads._last_indexed(1))
+        await until(looked_up.is_set)
+        await add(storage, 1, [1])
+        await storage.flush()
+        assert await storage.read_entry(1, 1) == entry(1, 1)
