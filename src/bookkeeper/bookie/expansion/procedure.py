@@ -21,6 +21,7 @@ from ..file_names import VERSION_FILE, current
 from ..node import dirty
 from ..node.cookies import EXPANDING, copy_marks
 from ..node.directories import Directories
+from ..node.generations import Generations
 from ..node.mounts import check_mounts
 from ..node.validate import check_user, validate
 from ..repair.lost_files import emptied_directories
@@ -54,18 +55,19 @@ async def expand_storage(
     )
     before, cookie = _existing_directories(old, new, directories), encode_cookie(new)
     guard = _cookie_path(directories.ledger[0])
-    by_place = choose_engine(files, config).chosen == DB
+    engine = choose_engine(files, config).chosen
     if not _is_resumed(files, guard, cookie, directories):
         if before == directories:
             return None
         _check_directories(files, config, old, before, cookie)
+        await _check_not_rolled_back(Generations(runtime, driver, bookie_id, before, engine))
         check_mounts(runtime, before.applied_to(config))
         directories.prepare(files, allow_shared_partition=config.allowMultipleDirsUnderSameDiskPartition)
-        if by_place:
+        if engine == DB:
             await check_space(runtime, config, before)
         _prepare(files, config, before, cookie)
         files.write_atomically(guard, EXPANDING + cookie)
-    if by_place:
+    if engine == DB:
         moved = await move_ledgers(runtime, config, progress, skip_damaged=skip_damaged)
     else:
         moved = await balance_logs(runtime, [current(root) for root in directories.ledger], progress)
@@ -122,6 +124,17 @@ def _check_directories(
         files, before.ledger
     ):
         raise ConfigurationError("this bookie has lost files: start it once with its previous directories first")
+
+
+async def _check_not_rolled_back(generations: Generations) -> None:
+    """Moving data by an outdated index would delete the entries that only the logs have."""
+    try:
+        if roots := await generations.rolled_back():
+            raise ConfigurationError(
+                f"{roots[0]} is outdated: start the bookie once with its previous directories first"
+            )
+    finally:
+        await generations.close()
 
 
 def _prepare(files: Files, config: ServerConfiguration, before: Directories, cookie: bytes) -> None:

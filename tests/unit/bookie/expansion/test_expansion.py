@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import shutil
 
 import pytest
 
@@ -126,6 +127,20 @@ async def test_an_interrupted_expansion_is_resumed(tmp_path, engine, stride, mon
         if not isinstance(outcome, Exception):
             break
     assert step > 1
+
+
+async def test_a_rolled_back_disk_must_be_started_before_an_expansion(tmp_path):
+    host = Host(tmp_path)
+    await host.populate()
+    shutil.copytree(host.disks[1], tmp_path / "snapshot")
+    await host.check("ab")
+    shutil.rmtree(host.disks[1])
+    (tmp_path / "snapshot").rename(host.disks[1])
+    with pytest.raises(ConfigurationError, match="b is outdated: start the bookie once"):
+        await host.expand()
+    async with host.bookie("ab"):
+        pass
+    assert await host.expand() is not None
 
 
 async def test_a_damaged_entry_stops_the_expansion_and_the_bookie_until_it_is_skipped(tmp_path):
