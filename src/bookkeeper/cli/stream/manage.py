@@ -214,6 +214,8 @@ def recover(
 
     at.run(work, doing=f"recovering {name}")
     remark(f"recovered {at.describe(name)}")
+    if drop_missing:
+        remark("new records reuse the offsets of dropped ones: reset any Kafka consumer groups that read this stream")
 
 
 @grouped
