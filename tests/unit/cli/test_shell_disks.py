@@ -1,5 +1,6 @@
 """`shell restore-disk` and `shell remove-disk`, and failing directories of a bookie with the only replicas."""
 
+import asyncio
 import contextlib
 import shutil
 import threading
@@ -10,6 +11,7 @@ import bookkeeper
 from bookkeeper import peers
 from bookkeeper.bookie.bookie import Bookie
 from bookkeeper.bookie.node import stalls, substitutes
+from bookkeeper.bookie.offline import relocation
 from bookkeeper.bookie.repair import handover
 from bookkeeper.bookie.storage.engines import DB, SORTED
 from bookkeeper.bookie.storage.entry_log.reader import LogScan
@@ -181,3 +183,36 @@ async def test_a_hanging_disk_fails_only_its_own_reads_and_hands_them_over(host,
             responds.set()
         await until(lambda: not bookie.state.read_only)
         assert await host.read(stuck) == ENTRIES
+
+
+@pytest.mark.parametrize("engine", [DB])
+async def test_no_command_changes_the_files_while_a_disk_is_moved(host, monkeypatch):
+    disk = host.disks[0]
+    await host.shell("remove-disk", disk)
+    copying, proceed, copy_file = threading.Event(), threading.Event(), relocation.copy_file
+
+    def paused(*arguments):
+        if not copying.is_set():
+            copying.set()
+            proceed.wait()
+        copy_file(*arguments)
+
+    monkeypatch.setattr(relocation, "copy_file", paused)
+    first = asyncio.create_task(host.shell("restore-disk", disk))
+    try:
+        await until(copying.is_set)
+        for words in (
+            ("restore-disk", disk),
+            ("remove-disk", disk),
+            ("expand-storage",),
+            ("bookieformat", "-n", "-f"),
+            ("updatecookie", "-delete", "force"),
+            ("rebuild-db-ledger-locations-index",),
+            ("rebuild-db-ledgers-index", "-f"),
+            ("regenerate-interleaved-storage-index-file", "-l", "0"),
+        ):
+            assert "another command" in (await command("shell", *words, "--conf", host.conf, code=1)).output
+    finally:
+        proceed.set()
+        await first
+    await host.check()

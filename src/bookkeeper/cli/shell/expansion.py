@@ -9,9 +9,9 @@ import typer
 from ...bookie.expansion import procedure
 from ...runtime import Runtime
 from ..options import JsonOption
-from ..output import execute, print_json
+from ..output import print_json
 from ..settings import ConfOption
-from .offline.place import announce_files, place_of, telling
+from .offline.place import announce_files, execute_exclusively, place_of, telling
 from .places import configured
 
 SkipOption = Annotated[
@@ -35,7 +35,7 @@ def expand_storage(conf: ConfOption = None, skip_damaged: SkipOption = False, as
                 runtime, config, place.driver, place.identity.bookie_id, progress, skip_damaged=skip_damaged
             )
 
-    moved = execute(work)
+    moved = execute_exclusively(config, work)
     if as_json:
         print_json({"expanded": moved is not None, "moved_bytes": moved or 0})
     elif moved is None:

@@ -15,7 +15,7 @@ from ...output import execute, fail, print_json
 from ...settings import ConfOption
 from ..common import sure
 from ..places import configured, configured_for_removal
-from .place import announce_files, place_of
+from .place import announce_files, execute_exclusively, place_of
 
 
 def initbookie(conf: ConfOption = None, as_json: JsonOption = False) -> None:
@@ -103,7 +103,7 @@ def bookieformat(
                     raise MetadataError(f"the directories are empty; the store had no cookie of {name}") from None
             return name
 
-    name = execute(format_)
+    name = execute_exclusively(config, format_)
     if as_json:
         print_json({"bookie": name, "emptied": full, "cookie_deleted": delete_cookie})
     else:

@@ -20,11 +20,11 @@ from ....config import ServerConfiguration
 from ....protocol.digest import master_key
 from ....runtime import Runtime
 from ...options import JsonOption
-from ...output import counted, entries_text, execute, fail, print_json
+from ...output import counted, entries_text, fail, print_json
 from ...settings import ConfOption
 from ..common import agreed
 from ..places import configured
-from .place import announce_files, place_of, telling
+from .place import announce_files, execute_exclusively, place_of, telling
 
 T = TypeVar("T")
 
@@ -59,7 +59,7 @@ def rebuild_db_ledger_locations_index(conf: ConfOption = None, as_json: JsonOpti
         check_mounts(runtime, config)
         return await _on_a_worker(runtime, rebuild)
 
-    for_each = execute(work)
+    for_each = execute_exclusively(config, work)
     if as_json:
         print_json(for_each)
         return
@@ -103,7 +103,7 @@ def rebuild_db_ledgers_index(
         }
         return await _on_a_worker(runtime, lambda runtime, tell: _rebuild(runtime, config, named, tell))
 
-    found = execute(work)
+    found = execute_exclusively(config, work)
     if as_json:
         print_json({path: len(ids) for path, ids in found.items()})
         return

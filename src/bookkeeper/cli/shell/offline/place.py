@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import fcntl
 import os
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from ....bookie.file_names import LEDGERS, LOCATIONS, VERSION_FILE, current
 from ....bookie.node.directories import Directories
@@ -24,7 +25,7 @@ from ....metadata.ledger_metadata import LedgerMetadata
 from ....metadata.walking import records
 from ....runtime import Runtime
 from ....types import BookieId, LedgerState
-from ...output import progress_bar, remark
+from ...output import execute, progress_bar, remark
 from ...session import driver_of
 from ...target import require_cluster
 
@@ -111,17 +112,32 @@ class Place:
 
 @contextmanager
 def exclusive(config: ServerConfiguration) -> Iterator[None]:
-    """Keep a second command away from the bookie's files."""
-    path = current(config.ledgerDirectories[0])
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise BookieError(f"another command is changing {path}: wait until it has finished") from None
+    """Keep a second command away from the bookie's files.
+
+    The lock is on the first journal directory, which no command moves or deletes, unlike its `current` or a ledger
+    directory. If its disk is missing, the next directory serves.
+    """
+    with ExitStack() as stack:
+        if path := next(filter(os.path.isdir, Directories.of(config).all), None):
+            descriptor = os.open(path, os.O_RDONLY)
+            stack.callback(os.close, descriptor)
+            try:
+                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise BookieError(
+                    f"another command is changing the bookie of {path}: wait until it has finished"
+                ) from None
         yield
-    finally:
-        os.close(descriptor)
+
+
+def execute_exclusively(config: ServerConfiguration, work: Callable[[Runtime], Awaitable[Any]]) -> Any:
+    """`execute` for a command that changes the bookie's files."""
+
+    async def locked(runtime: Runtime) -> Any:
+        with exclusive(config):
+            return await work(runtime)
+
+    return execute(locked)
 
 
 def _check_unlocked(database: Path) -> None:

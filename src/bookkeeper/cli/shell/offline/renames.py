@@ -19,7 +19,7 @@ from ...output import EXIT_USAGE, execute, fail, print_json
 from ...settings import ConfOption
 from ..common import sure
 from ..places import configured, configured_for_removal
-from .place import Place, announce_files, place_of
+from .place import Place, announce_files, execute_exclusively, place_of
 
 HOSTNAME = "hostname"
 IP = "ip"
@@ -84,7 +84,7 @@ def updatecookie(
                 return {"bookie": place.identity.bookie_id, "was": old}
             return await (_delete(runtime, place) if delete else _expand(runtime, place))
 
-    _print(execute(change), as_json)
+    _print(execute(change) if list_ else execute_exclusively(config, change), as_json)
 
 
 def _check_naming(named: str, config: ServerConfiguration) -> None:
