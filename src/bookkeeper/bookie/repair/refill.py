@@ -71,7 +71,7 @@ async def run_refill(
         try:
             if await storage.needs_integrity_check():
                 async with open_peers(runtime, config, bookie_id) as peers:
-                    refill = Refill(config, driver.ledgers, storage, bookie_id, peers)
+                    refill = Refill(config, driver.ledgers, storage, bookie_id, peers, may_write)
                     pause = ROUND_SECONDS
                     while not (may_write() and await refill.round()):
                         report(refill.unrestored)
@@ -99,11 +99,13 @@ class Refill:
         storage: LedgerStorage,
         bookie_id: BookieId,
         peers: Peers,
+        may_write: Callable[[], bool],
     ) -> None:
         self._store = store
         self._storage = storage
         self._bookie_id = bookie_id
         self._peers = peers
+        self._may_write = may_write
         self._accepted_losses = frozenset(config.dataIntegrityAcceptLossOfLedgers)
         self._restorer = Restorer(storage)
         self._left: dict[int, None] | None = None  # unfinished ledgers; None before the listing
@@ -191,6 +193,7 @@ class Refill:
             await asyncio.sleep(0)
             missing = assignment.missing(metadata, self._bookie_id, held, first, first + WINDOW)
             for entry_ids in _groups(await self._copy_batches(metadata, missing), COPIES):
+                await self._until_writable()
                 copies = await asyncio.gather(
                     *(self._restorer.restore(self._peers, metadata, each) for each in entry_ids), return_exceptions=True
                 )
@@ -206,12 +209,20 @@ class Refill:
 
     async def _copy_batches(self, metadata: LedgerMetadata, missing: Sequence[int]) -> Sequence[int]:
         """Copy `missing` entries from other bookies in batches, until a read is empty. Returns the ids left over."""
-        while missing and (batch := await self._peers.fetch_batch(metadata, missing[0], missing[-1])):
+        while missing:
+            await self._until_writable()
+            if not (batch := await self._peers.fetch_batch(metadata, missing[0], missing[-1])):
+                break
             count = bisect_right(missing, max(batch))
             for entry_id in missing[:count]:
                 await self._restorer.restore(self._peers, metadata, entry_id, batch[entry_id])
             missing = missing[count:]
         return missing
+
+    async def _until_writable(self) -> None:
+        """No cause of read-only mode may depend on the refill to end it, or this would wait forever."""
+        while not self._may_write():  # noqa: ASYNC110
+            await asyncio.sleep(ROUND_SECONDS)
 
     def _end_limbo(self, ledger_id: int) -> None:
         if ledger_id not in self._deleted and self._storage.is_limbo(ledger_id):

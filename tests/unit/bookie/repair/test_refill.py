@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bookkeeper.bookie.repair import assignment
+from bookkeeper.bookie.repair import assignment, refill
 from bookkeeper.bookie.repair.protection import protect
 from bookkeeper.bookie.repair.refill import Refill
 from bookkeeper.bookie.storage.db_storage import DbLedgerStorage
@@ -23,6 +24,7 @@ from bookkeeper.protocol.digest import master_key
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.types import BookieId, LedgerState
 from tests.support.bookie import DIGEST, KEY, METADATA_URI, PASSWORD, bookie_config, init_cluster
+from tests.support.waiting import until
 
 B = [BookieId(f"b{number}:3181") for number in range(6)]
 ME = B[0]
@@ -110,7 +112,7 @@ class Home:
         self.storage = storage
         self.driver = driver
         self.peers = OtherBookies(driver)
-        self._check = lambda: Refill(config, driver.ledgers, storage, ME, self.peers)
+        self._check = lambda: Refill(config, driver.ledgers, storage, ME, self.peers, lambda: True)
         self.check = self._check()
 
     async def ledger(self, ledger_id: int, *, last: int | None, members: tuple[BookieId, ...] = (ME, B[1])) -> None:
@@ -248,3 +250,41 @@ async def test_copies_respect_the_rate_limit(tmp_path: Path, monkeypatch: pytest
         await protect(h.driver, h.storage, ME)
         assert await h.check.round()
     assert taken == [len(entry(1, 0))] * 6
+
+
+@pytest.mark.parametrize("batches", [True, False])
+async def test_a_refill_pauses_within_a_ledger(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, batches: bool) -> None:
+    monkeypatch.setattr(refill, "ROUND_SECONDS", 0.01)
+    async with home(tmp_path) as h:
+        await h.ledger(1, last=99)
+        await protect(h.driver, h.storage, ME)
+        full, freed, refusals, add_entry = False, False, 0, h.storage.add_entry
+
+        def fill(*arguments: Any) -> None:
+            nonlocal full
+            full = not freed
+            add_entry(*arguments)
+
+        def may_write() -> bool:
+            nonlocal refusals
+            refusals += full
+            return not full
+
+        async def no_batch(*_: Any) -> dict[int, bytes]:
+            return {}
+
+        monkeypatch.setattr(h.storage, "add_entry", fill)
+        if not batches:
+            monkeypatch.setattr(h.peers, "fetch_batch", no_batch)
+        config, peers = bookie_config(tmp_path), nullcontext(h.peers)
+        task = asyncio.create_task(
+            refill.run_refill(
+                RealRuntime(), config, h.driver, h.storage, ME, lambda *_: peers, may_write, lambda _: None
+            )
+        )
+        await until(lambda: refusals > 2 or task.done())
+        held, limbo = len(await h.storage.held_entries(1)), h.storage.is_limbo(1)
+        full, freed = False, True
+        await task
+        assert (held, limbo) == (3 if batches else 16, True)
+        assert list(await h.storage.list_entries(1)) == list(range(100))
