@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import errno
 import shutil
 import threading
 
@@ -17,7 +18,7 @@ from bookkeeper.bookie.storage.engines import DB, SORTED
 from bookkeeper.bookie.storage.entry_log.reader import LogScan
 from bookkeeper.cli.settings import Sources
 from bookkeeper.errors import BookKeeperError, InvalidCookieError
-from bookkeeper.runtime.disk.files import RealFile
+from bookkeeper.runtime.disk.files import RealFile, RealFiles
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime
 from tests.support.cli import command, findings
@@ -28,13 +29,14 @@ ENGINES = pytest.mark.parametrize("engine", [DB, SORTED])
 
 
 class Host:
-    def __init__(self, root):
+    def __init__(self, root, names="ab"):
         self.uri, self.conf = f"sqlite://{root}/meta.db", root / "bk.conf"
-        self.disks = [root / name for name in ("a", "b")]
+        self.disks = [root / name for name in names]
         self.ledgers = []
         self.conf.write_text(
             f"metadataServiceUri={self.uri}\nbookiePort={free_port()}\nallowLoopback=true\nadvertisedAddress=127.0.0.1\n"
-            f"journalDirectories={root}/journal\nledgerDirectories={root}/a,{root}/b\ndiskCheckInterval=50\n"
+            f"journalDirectories={root}/journal\nledgerDirectories={','.join(map(str, self.disks))}\n"
+            "diskCheckInterval=50\n"
             "journalPreAllocSizeMB=1\ndbStorage_reservedSpaceMb=1\nlogSizeLimit=5000\n"
         )
 
@@ -75,8 +77,13 @@ class Host:
 
 
 @pytest.fixture
-async def host(tmp_path, engine):
-    made = Host(tmp_path)
+def names():
+    return "ab"
+
+
+@pytest.fixture
+async def host(tmp_path, engine, names):
+    made = Host(tmp_path, names)
     made.set(f"ledgerStorageClass={engine}")
     await command("shell", "initnewcluster", "--conf", made.conf)
     await made.check()
@@ -216,3 +223,31 @@ async def test_no_command_changes_the_files_while_a_disk_is_moved(host, monkeypa
         proceed.set()
         await first
     await host.check()
+
+
+async def remove_first_disk(host):
+    """Move the first disk's data to a substitute and empty the disk. Returns the disk that holds the substitute."""
+    await host.shell("remove-disk", host.disks[0])
+    shutil.rmtree(host.disks[0] / "current")
+    return next(disk for disk in host.disks if any(disk.glob("substitute-*")))
+
+
+@pytest.mark.parametrize(("engine", "names"), [(DB, "abc")])
+async def test_a_dead_disk_is_removed_with_the_substitute_on_it(host, monkeypatch):
+    dead = await remove_first_disk(host)
+
+    def failing(original):
+        def call(files, path, *arguments):
+            if path.startswith((f"{dead}/", f"{host.disks[0]}/")):
+                raise OSError(errno.EIO, "Input/output error", path)
+            return original(files, path, *arguments)
+
+        return call
+
+    for name in ("open", "read_bytes", "listdir", "exists"):
+        monkeypatch.setattr(RealFiles, name, failing(getattr(RealFiles, name)))
+    assert "from other bookies" in (await host.shell("remove-disk", dead)).output
+    async with host.bookie() as bookie:
+        assert len(bookie.substitutes) == 2
+        lost = [host.disks[each % 3] in (host.disks[0], dead) for each in host.ledgers]
+        assert [bookie.storage.is_limbo(each) for each in host.ledgers] == lost

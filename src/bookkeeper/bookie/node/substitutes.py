@@ -98,18 +98,19 @@ async def resolve(
         cookies = [_local_cookie(files, root) for root in directories.data if root not in failed] if failed else []
         if failed and all(each is None or _same_bookie(each, stored.value) for each in cookies):
             reasons = {root: failed[path] for root in configured if (path := substitutes.get(root, root)) in failed}
-            return await _substitute(files, config, driver, stored, reasons)
+            return await substitute(files, config, driver, stored, reasons)
     finish_switch(files, directories, stored.value)
     return substitutes
 
 
-async def _substitute(
+async def substitute(
     files: Files,
     config: ServerConfiguration,
     driver: MetadataDriver,
     stored: Versioned[Cookie],
     reasons: Mapping[str, str],
 ) -> Substitutes:
+    """Replace the failed directories in `reasons` by empty ones, in one switch. Returns all replacements in use."""
     substitutes = named_in(stored.value, config)
     unusable = {*reasons, *substitutes}
     added = {root: new_path(files, config, root, unusable, f"has failed ({reasons[root]})") for root in reasons}

@@ -64,29 +64,34 @@ async def remove_disk(
     """Take the ledger or index directory `root` out of use, copying its data to a new directory on another disk.
 
     Returns the new path and the bytes copied, which is None if `root` has failed and the new directory starts empty.
+    The substitutes on a failed `root` are replaced with it.
     """
     files = runtime.files
     stored, in_use = await _state(files, config, driver, bookie_id, root)
     if root in in_use:
         return in_use[root], 0
-    directories = Directories.of(substitutes.applied(config, in_use))
-    if guests := [path for path in directories.data if path.startswith(f"{root.rstrip('/')}/{SUBSTITUTE_PREFIX}")]:
-        raise ConfigurationError(f"{root} holds {', '.join(guests)}: restore or remove that directory first")
+    guests = [each for each in Directories.of(config).data if is_hosted(in_use.get(each, each), root)]
+    if failed := await find_failed(runtime, [root], config.diskFailureTimeoutSec, were_mounted=True):
+        reasons = dict.fromkeys([root, *guests], failed[root])
+        return (await substitutes.substitute(files, config, driver, stored, reasons))[root], None
+    if guests:
+        held = ", ".join(in_use.get(each, each) for each in guests)
+        raise ConfigurationError(f"{root} holds {held}: restore or remove that directory first")
+    _check_owner(files, root, stored.value)
     path = substitutes.new_path(files, config, root, {root, *in_use}, "is to be removed")
-    after = substitutes.applied(config, in_use | {root: path})
-    copied = None
     substitutes.create(files, path)
     try:
-        if await find_failed(runtime, [root], config.diskFailureTimeoutSec, were_mounted=True):
-            substitutes.record_loss(files, after, [path])
-        else:
-            _check_owner(files, root, stored.value)
-            copied = _copy_directory(files, root, path, show)
+        copied = _copy_directory(files, root, path, show)
     except BaseException:
         files.remove_tree(path)
         raise
-    await substitutes.switch(files, driver, stored, after, [path])
+    await substitutes.switch(files, driver, stored, substitutes.applied(config, in_use | {root: path}), [path])
     return path, copied
+
+
+def is_hosted(path: str, root: str) -> bool:
+    """Whether `path` is a substitute inside the directory `root`."""
+    return path.startswith(f"{root.rstrip('/')}/{SUBSTITUTE_PREFIX}")
 
 
 def set_aside(files: Files, root: str) -> list[str]:

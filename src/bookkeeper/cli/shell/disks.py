@@ -18,7 +18,7 @@ from ...runtime import Runtime
 from ..options import JsonOption
 from ..output import execute, print_json, remark
 from ..settings import ConfOption, Sources
-from .offline.place import Place, exclusive, place_of, telling
+from .offline.place import Place, check_cluster, exclusive, place_of, telling
 from .places import required
 
 DirectoryArgument = Annotated[
@@ -102,11 +102,20 @@ def _as_configured(config: ServerConfiguration, directory: str) -> str:
 
 @asynccontextmanager
 async def _stopped(runtime: Runtime, config: ServerConfiguration, root: str) -> AsyncIterator[Place]:
-    """Lock the bookie, and check it through the directories that it uses besides `root`, which may be unreadable."""
+    """Lock the bookie, and check it through the directories that it uses outside `root`, which may be unreadable."""
     remark(f"target: {root}")
     with exclusive(config):
-        in_use = Directories.of(substitutes.applied(config, substitutes.on_disk(runtime.files, config)))
-        ledger, index = (tuple(each for each in roots if each != root) for roots in (in_use.ledger, in_use.index))
-        async with place_of(runtime, replace(in_use, ledger=ledger, index=index).applied_to(config)) as place:
+        async with place_of(runtime, config, any_cluster=True) as opened:
+            # Ask the store: the cookies on disk cannot confirm a substitute whose own disk has failed.
+            stored = await substitutes.stored_cookie(opened.driver, opened.identity.bookie_id)
+            in_use = Directories.of(
+                substitutes.applied(config, substitutes.named_in(stored.value, config) if stored else {})
+            )
+            ledger, index = (
+                tuple(each for each in roots if each != root and not relocation.is_hosted(each, root))
+                for roots in (in_use.ledger, in_use.index)
+            )
+            place = replace(opened, config=replace(in_use, ledger=ledger, index=index).applied_to(config))
+            await check_cluster(runtime, place.config, place.driver)
             await place.check_stopped()
             yield place
