@@ -251,3 +251,15 @@ async def test_a_dead_disk_is_removed_with_the_substitute_on_it(host, monkeypatc
         assert len(bookie.substitutes) == 2
         lost = [host.disks[each % 3] in (host.disks[0], dead) for each in host.ledgers]
         assert [bookie.storage.is_limbo(each) for each in host.ledgers] == lost
+
+
+@pytest.mark.parametrize(("engine", "names"), [(DB, "abc")])
+async def test_a_disk_that_returns_gives_back_the_entries_of_the_substitute_on_it(host, tmp_path):
+    disk = await remove_first_disk(host)
+    disk.rename(tmp_path / "away")
+    await host.shell("remove-disk", disk)
+    async with host.bookie():
+        pass
+    (tmp_path / "away").rename(disk)
+    assert f"recovered {2 * len(ENTRIES)} entries" in (await host.shell("restore-disk", disk)).output
+    await host.check(substituted=1)

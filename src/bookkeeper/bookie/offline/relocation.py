@@ -7,6 +7,7 @@ be interrupted and repeated. Old data found on a restored disk is set aside, nev
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import count
 
 from ...config import ServerConfiguration
@@ -94,9 +95,20 @@ def is_hosted(path: str, root: str) -> bool:
     return path.startswith(f"{root.rstrip('/')}/{SUBSTITUTE_PREFIX}")
 
 
-def set_aside(files: Files, root: str) -> list[str]:
-    """List the subdirectories in which `restore_disk` saved the outdated data that it found in `root`."""
-    return [f"{root.rstrip('/')}/{name}" for name in files.listdir(root) if name.startswith(SET_ASIDE)]
+def set_aside(files: Files, root: str, unused: list[str]) -> list[str]:
+    """List the outdated data in `root`: what `restore_disk` saved, and that of the `unused` substitutes on it."""
+    saved = [f"{root.rstrip('/')}/{name}" for name in files.listdir(root) if name.startswith(SET_ASIDE)]
+    return saved + [current(path) for path in unused if is_hosted(path, root) and files.is_dir(current(path))]
+
+
+def unused_substitutes(files: Files, cookie: Cookie) -> list[str]:
+    """List the substitutes that lie in the directories of `cookie`, but that it does not name."""
+    named = {path.rstrip("/") for path in (*cookie.ledger_dir_names(), *cookie.index_dir_names())}
+    found = []
+    for host in sorted(named):
+        with suppress(OSError):  # another disk may have failed too
+            found += [f"{host}/{name}" for name in files.listdir(host) if name.startswith(SUBSTITUTE_PREFIX)]
+    return [path for path in found if path not in named]
 
 
 async def _state(

@@ -40,7 +40,7 @@ def restore_disk(directory: DirectoryArgument, conf: ConfOption = None, as_json:
         async with _stopped(runtime, config, root) as place, telling("reading") as show:
             copied = await relocation.restore_disk(runtime, config, place.driver, place.identity.bookie_id, root, show)
             old, current = (
-                relocation.set_aside(files, root),
+                relocation.set_aside(files, root, await _unused(runtime, place)),
                 substitutes.applied(config, substitutes.on_disk(files, config)),
             )
             if old and dirty.FILES in dirty.may_be_lost(files, current.ledgerDirectories):
@@ -98,6 +98,11 @@ def remove_disk(directory: DirectoryArgument, conf: ConfOption = None, as_json: 
 
 def _as_configured(config: ServerConfiguration, directory: str) -> str:
     return next((root for root in Directories.of(config).data if root.rstrip("/") == directory.rstrip("/")), directory)
+
+
+async def _unused(runtime: Runtime, place: Place) -> list[str]:
+    stored = await substitutes.stored_cookie(place.driver, place.identity.bookie_id)
+    return relocation.unused_substitutes(runtime.files, stored.value) if stored else []
 
 
 @asynccontextmanager
