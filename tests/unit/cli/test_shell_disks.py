@@ -263,3 +263,45 @@ async def test_a_disk_that_returns_gives_back_the_entries_of_the_substitute_on_i
     (tmp_path / "away").rename(disk)
     assert f"recovered {2 * len(ENTRIES)} entries" in (await host.shell("restore-disk", disk)).output
     await host.check(substituted=1)
+
+
+@pytest.mark.parametrize("engine", [DB])
+@pytest.mark.parametrize("fate", ["works", "fails", "is replaced", "is being refilled"])
+async def test_an_unfinished_copy_is_deleted_only_if_no_entry_is_lost(host, monkeypatch, fate):
+    def interrupted(*_):
+        raise OSError("interrupted")
+
+    disk, other = host.disks
+    with monkeypatch.context() as patch:
+        patch.setattr(substitutes, "switch", interrupted)
+        await host.shell("remove-disk", disk, 1)
+    [unfinished] = other.glob("substitute-*")
+    if fate != "works":
+        shutil.rmtree(disk / "current")
+    if fate.startswith("is"):
+        await host.shell("remove-disk", disk)
+        await host.shell("restore-disk", disk)
+    if fate == "is being refilled":
+        async with host.bookie():
+            pass
+    output = (await host.shell("remove-disk", disk)).output
+    assert len(list(other.glob("substitute-*"))) == (1 if fate == "works" else 2)
+    assert (f"{unfinished} is not in use" in output) == (fate != "works")
+    assert any(unfinished.glob("current/*.log"))
+
+
+@pytest.mark.parametrize("engine", [DB])
+async def test_the_source_of_an_interrupted_restore_is_named_and_kept(host, monkeypatch):
+    switch = substitutes.switch
+
+    async def interrupted(*arguments):
+        await switch(*arguments)
+        raise OSError("interrupted")
+
+    [source] = (await remove_first_disk(host)).glob("substitute-*")
+    with monkeypatch.context() as patch:
+        patch.setattr(substitutes, "switch", interrupted)
+        await host.shell("restore-disk", host.disks[0], 1)
+    for verb in ("restore-disk", "remove-disk"):
+        assert f"{source} is not in use" in (await host.shell(verb, host.disks[0])).output
+    assert (source / "current/VERSION").exists()

@@ -44,7 +44,7 @@ def named_in(cookie: Cookie, config: ServerConfiguration) -> Substitutes:
         root: path
         for root in Directories.of(config).data
         for path in named
-        if root not in named and basename(path).startswith(_stem(root))
+        if root not in named and basename(path).startswith(stem(root))
     }
 
 
@@ -133,7 +133,7 @@ def new_path(files: Files, config: ServerConfiguration, root: str, unusable: Col
     if not hosts:
         raise DirectoryError([root], f"{root} {why}, and no other directory can take its place: replace its disk")
     host = max(hosts, key=lambda each: files.disk_usage(current(each)).usable).rstrip("/")
-    return next(path for number in count(1) if not files.exists(path := f"{host}/{_stem(root)}{number}"))
+    return next(path for number in count(1) if not files.exists(path := f"{host}/{stem(root)}{number}"))
 
 
 def create(files: Files, path: str) -> None:
@@ -187,7 +187,7 @@ def finish_switch(files: Files, directories: Directories, cookie: Cookie) -> Non
         files.fsync_dir(current(root))
 
 
-def _stem(root: str) -> str:
+def stem(root: str) -> str:
     return f"{SUBSTITUTE_PREFIX}{zlib.crc32(root.encode()):08x}-"
 
 

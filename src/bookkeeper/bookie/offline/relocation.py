@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
+from posixpath import basename
 
 from ...config import ServerConfiguration
 from ...errors import ConfigurationError, CorruptStorageError, InvalidCookieError
@@ -17,9 +18,10 @@ from ...metadata.formats.cookie import Cookie, parse_cookie
 from ...runtime import Files, Runtime
 from ...types import BookieId
 from ..file_names import NEXT_VERSION_FILE, SUBSTITUTE_PREFIX, VERSION_FILE, current
-from ..node import substitutes
+from ..node import dirty, substitutes
 from ..node.directories import Directories
 from ..node.failures import find_failed
+from ..repair.status import refilling_bookies
 from .contents import files_below
 
 CHUNK = 4 << 20
@@ -79,6 +81,9 @@ async def remove_disk(
         held = ", ".join(in_use.get(each, each) for each in guests)
         raise ConfigurationError(f"{root} holds {held}: restore or remove that directory first")
     _check_owner(files, root, stored.value)
+    # While entries are lost, an unfinished copy of an earlier disk may be the only one that has them.
+    if bookie_id not in await refilling_bookies(driver):
+        _delete_unfinished(files, stored.value, root)
     path = substitutes.new_path(files, config, root, {root, *in_use}, "is to be removed")
     substitutes.create(files, path)
     try:
@@ -109,6 +114,16 @@ def unused_substitutes(files: Files, cookie: Cookie) -> list[str]:
         with suppress(OSError):  # another disk may have failed too
             found += [f"{host}/{name}" for name in files.listdir(host) if name.startswith(SUBSTITUTE_PREFIX)]
     return [path for path in found if path not in named]
+
+
+def _delete_unfinished(files: Files, cookie: Cookie, root: str) -> None:
+    """Delete the copies of the working directory `root` that never came into use, unless a loss is recorded."""
+    if dirty.FILES not in dirty.may_be_lost(files, cookie.ledger_dir_names()):
+        for path in unused_substitutes(files, cookie):
+            if basename(path).startswith(substitutes.stem(root)) and not files.exists(
+                f"{current(path)}/{VERSION_FILE}"
+            ):
+                files.remove_tree(path)
 
 
 async def _state(

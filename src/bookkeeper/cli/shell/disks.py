@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from ...bookie.file_names import current
 from ...bookie.node import dirty, substitutes
 from ...bookie.node.directories import Directories
 from ...bookie.offline import relocation
@@ -35,22 +36,24 @@ def restore_disk(directory: DirectoryArgument, conf: ConfOption = None, as_json:
     config = required(Sources(conf)).load()
     root = _as_configured(config, directory)
 
-    async def work(runtime: Runtime) -> tuple[int | None, list[str], int | None]:
+    async def work(runtime: Runtime) -> tuple[int | None, list[str], int | None, list[str]]:
         files = runtime.files
         async with _stopped(runtime, config, root) as place, telling("reading") as show:
             copied = await relocation.restore_disk(runtime, config, place.driver, place.identity.bookie_id, root, show)
-            old, current = (
-                relocation.set_aside(files, root, await _unused(runtime, place)),
-                substitutes.applied(config, substitutes.on_disk(files, config)),
-            )
-            if old and dirty.FILES in dirty.may_be_lost(files, current.ledgerDirectories):
-                return copied, old, None
-            return copied, old, await salvage(runtime, current, place.driver.ledgers, old, show) if old else 0
+            unused = await _unused(runtime, place)
+            old = relocation.set_aside(files, root, unused)
+            left = [path for path in unused if current(path) not in old]
+            in_use = substitutes.applied(config, substitutes.on_disk(files, config))
+            if old and dirty.FILES in dirty.may_be_lost(files, in_use.ledgerDirectories):
+                return copied, old, None, left
+            return copied, old, await salvage(runtime, in_use, place.driver.ledgers, old, show) if old else 0, left
 
-    copied, old, salvaged = execute(work)
+    copied, old, salvaged, left = execute(work)
     if as_json:
-        print_json({"restored": copied is not None, "copied_bytes": copied or 0, "set_aside": old, "entries": salvaged})
+        result = {"restored": copied is not None, "copied_bytes": copied or 0, "set_aside": old, "entries": salvaged}
+        print_json(result | {"leftovers": left})
         return
+    _print_leftovers(left)
     print(
         f"{root} is in use already"
         if copied is None
@@ -75,25 +78,33 @@ def remove_disk(directory: DirectoryArgument, conf: ConfOption = None, as_json: 
     config = required(Sources(conf)).load()
     root = _as_configured(config, directory)
 
-    async def work(runtime: Runtime) -> tuple[str, int | None]:
+    async def work(runtime: Runtime) -> tuple[str, int | None, list[str]]:
         async with _stopped(runtime, config, root) as place, telling("copying") as show:
-            return await relocation.remove_disk(runtime, config, place.driver, place.identity.bookie_id, root, show)
+            moved = await relocation.remove_disk(runtime, config, place.driver, place.identity.bookie_id, root, show)
+            return *moved, await _unused(runtime, place)
 
-    path, copied = execute(work)
+    path, copied, left = execute(work)
     after = substitutes.applied(config, {root: path}).model_dump()
     keys = [key for key in ("ledgerDirectories", "indexDirectories") if path in (after[key] or ())]
     settings = {key: ",".join(after[key]) for key in keys}
     if not config.allowMultipleDirsUnderSameDiskPartition:
         settings["allowMultipleDirsUnderSameDiskPartition"] = "true"
     if as_json:
-        print_json({"substitute": path, "copied_bytes": copied or 0, "refill": copied is None, "settings": settings})
+        result = {"substitute": path, "copied_bytes": copied or 0, "refill": copied is None, "settings": settings}
+        print_json(result | {"leftovers": left})
         return
+    _print_leftovers(left)
     if copied is None:
         print(f"{root} cannot be used: the bookie will copy its entries from other bookies")
     elif copied:
         print(f"copied {copied / (1 << 20):,.1f} MB")
     print(f"{path} replaces {root}. The bookie can start now. To remove the disk for good, set:")
     print("\n".join(f"{key}={value}" for key, value in settings.items()))
+
+
+def _print_leftovers(paths: list[str]) -> None:
+    for path in paths:
+        print(f"{path} is not in use: delete it once `bookkeeper doctor` exits with 0")
 
 
 def _as_configured(config: ServerConfiguration, directory: str) -> str:
