@@ -39,7 +39,7 @@ from .ingestion.columns import Types
 from .ingestion.direct import DirectWrite
 from .ingestion.evolving import SchemaChange
 from .ingestion.frames import FileFrames, native_reasons, survey_files
-from .ingestion.identity import REMOVED, STORED, Delivery, Inventory, Policy, Sorted
+from .ingestion.identity import REMOVED, STORED, Delivery, Inventory, Known, Policy, Sorted
 from .ingestion.listing import Listing, SourceFile, natural_key
 from .ingestion.matching import FileColumns, Matcher
 from .ingestion.reader_options import ReaderOptions
@@ -333,8 +333,7 @@ class Run:
                 self._call(lambda namespace: namespace.create(self._plan.stream, exist_ok=True))
             checkpoint.commit(batch)
             self.count(len(files), *counts, change)
-            removed = set(self._listing.clean([each.file for each in files if each.known.state == STORED]))
-            checkpoint.note({each.id: each.known._replace(state=REMOVED) for each in files if each.file in removed})
+            self._clean(checkpoint, {each.id: each.file for each in files})
             done += sum(each.size for each in files)
             if on_progress is not None:
                 total = sum(each.size for each in self._found.deliveries)
@@ -342,6 +341,18 @@ class Run:
             if stop is not None and stop.is_set():
                 return
         self._note(checkpoint)
+
+    def _clean(self, checkpoint: Checkpoint, files: Mapping[str, SourceFile]) -> None:
+        """Apply `cleanSource` to those of the files, by record id, that are stored in full and settled."""
+        removed: dict[str, Known] = {}
+        try:
+            for key, file in files.items():
+                known = checkpoint.state.files[key]
+                finished = known.state == STORED and not self._is_unsettled(file, grown=bool(known.earlier))
+                if finished and self._listing.clean([file]):
+                    removed[key] = known._replace(state=REMOVED)
+        finally:
+            checkpoint.note(removed)
 
     def _note(self, checkpoint: Checkpoint) -> None:
         checkpoint.note(self._found.notes)

@@ -1,0 +1,108 @@
+"""Whole ingest runs with real files and checkpoints. Spark and the sink are stubs."""
+
+import os
+import time
+from types import SimpleNamespace
+
+import pytest
+
+pytest.importorskip("pyspark")
+
+import pyarrow as pa
+
+from bookkeeper.spark.errors import JobError
+from bookkeeper.spark.jobs.ingest import IngestPlan, Run
+from bookkeeper.spark.jobs.ingestion.checkpoint import Checkpoint, Decisions
+from bookkeeper.spark.jobs.ingestion.scanning import TEXT
+from bookkeeper.streams.publishing.marker import Marker
+
+SPARK = SimpleNamespace(conf={}, sparkContext=SimpleNamespace(defaultParallelism=1))
+
+
+def rows(start, stop):
+    return [f"row {number}" for number in range(start, stop)]
+
+
+def text(start, stop):
+    return "".join(f"{row}\n" for row in rows(start, stop))
+
+
+class ListRun(Run):
+    """Stores all new lines as one batch in the list of a `Folder`."""
+
+    def __init__(self, folder, plan, settle, fail):
+        self._folder, self._fail = folder, fail
+        super().__init__(SPARK, plan, settle)
+
+    def batches(self, checkpoint):
+        scanner, schema = self._sort_out(checkpoint), pa.schema([])
+        self._frames = SimpleNamespace(schema=schema, warnings=[], direct=lambda _: None)
+        if files := self._found.deliveries:
+            parts = [part for each in files for part in each.survey.parts(each.start, each.end)]
+            lines = [line for batch in scanner.scan(parts, schema, print) for line in batch[TEXT].to_pylist()]
+            yield files, [line.decode() for line in lines], Decisions()
+
+    def schema_change(self, rows):
+        return SimpleNamespace(descriptions=[])
+
+    def _write(self, rows, change, identity, direct=None):
+        if self._fail:
+            raise JobError("the batch failed")
+        self._folder.rows += rows
+        self._folder.marker = Marker(int(identity["epoch"]), "run", fingerprint=identity["fingerprint"])
+        return len(rows), 0
+
+    def _marker(self, sink):
+        return self._folder.marker
+
+    def _call(self, action):
+        return None
+
+
+class Folder:
+    def __init__(self, root):
+        self.source, self.state, self.rows, self.marker = root / "in", str(root / "state"), [], None
+        self.source.mkdir()
+
+    @property
+    def names(self):
+        return sorted(path.name for path in self.source.iterdir())
+
+    def write(self, files, age=0):
+        for name, content in files.items():
+            (self.source / name).write_bytes(content if isinstance(content, bytes) else content.encode())
+            os.utime(self.source / name, (time.time() - age,) * 2)
+
+    def run(self, files=(), *, settle=0, fail=False, **reading):
+        """Return the notices, with file names relative to the source."""
+        self.write(dict(files))
+        plan = IngestPlan("distributedlog://localhost/x", "s", str(self.source), checkpoint=self.state, reading=reading)
+        run, checkpoint = ListRun(self, plan, settle, fail), Checkpoint(self.state, lambda _: self.marker)
+        with checkpoint.locked():
+            checkpoint.load("s", None, bool)
+            checkpoint.save()
+            run.store_files(checkpoint, None)
+        return "\n".join(run.report.notices).replace(f"{self.source}/", "")
+
+
+@pytest.fixture
+def folder(tmp_path):
+    return Folder(tmp_path)
+
+
+@pytest.mark.parametrize("mode", ["delete", "archive"])
+@pytest.mark.parametrize("settling", [{"settleTime": "3600s"}, {"settle": 3600}])
+def test_a_file_that_is_being_written_is_not_cleaned(folder, tmp_path, mode, settling):
+    options = {"cleanSource": mode, "sourceArchiveDir": str(tmp_path / "done"), **settling}
+    with (folder.source / "log").open("w") as writer:
+        print(text(0, 10), end="", file=writer, flush=True)
+        folder.run(**options)
+        writer.write(text(10, 20))
+    folder.run(**options)
+    assert (folder.rows, folder.names) == (rows(0, 20), ["log"])
+
+
+def test_by_default_a_new_file_is_cleaned_at_once_and_a_grown_one_is_not(folder):
+    folder.run({"grown": text(0, 1)})
+    folder.run({"grown": text(0, 2), "new": text(2, 3)}, cleanSource="delete")
+    assert (folder.rows, folder.names) == (rows(0, 3), ["grown"])
