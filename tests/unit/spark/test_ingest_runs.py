@@ -13,6 +13,7 @@ import pyarrow as pa
 from bookkeeper.spark.errors import JobError
 from bookkeeper.spark.jobs.ingest import IngestPlan, Run
 from bookkeeper.spark.jobs.ingestion.checkpoint import Checkpoint, Decisions
+from bookkeeper.spark.jobs.ingestion.listing import Listing
 from bookkeeper.spark.jobs.ingestion.scanning import TEXT
 from bookkeeper.streams.publishing.marker import Marker
 
@@ -106,3 +107,38 @@ def test_by_default_a_new_file_is_cleaned_at_once_and_a_grown_one_is_not(folder)
     folder.run({"grown": text(0, 1)})
     folder.run({"grown": text(0, 2), "new": text(2, 3)}, cleanSource="delete")
     assert (folder.rows, folder.names) == (rows(0, 3), ["grown"])
+
+
+def test_a_file_is_cleaned_once_it_has_settled(folder):
+    folder.write({"log": text(0, 2)}, age=100)
+    folder.run(cleanSource="delete", settleTime="3600s")
+    folder.run(cleanSource="delete", settleTime="3600s")
+    assert folder.names == ["log"]
+    folder.run(cleanSource="delete", settleTime="50s")
+    assert (folder.rows, folder.names) == (rows(0, 2), [])
+
+
+def test_the_next_run_cleans_what_a_failure_left(folder, monkeypatch):
+    options, clean = {"cleanSource": "delete", "wholetext": "true"}, Listing.clean
+
+    def refuse_b(listing, files):
+        if any(file.path == "b" for file in files):
+            raise PermissionError("b")
+        return clean(listing, files)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Listing, "clean", refuse_b)
+        with pytest.raises(PermissionError):
+            folder.run({"a": "1", "b": "2"}, **options)
+    folder.run(**options)
+    assert folder.names == []
+    assert folder.run({"a": "3", "b": "4"}, **options) == ""
+    assert folder.rows == list("1234")
+
+
+def test_turning_cleaning_on_removes_only_what_is_stored(folder):
+    folder.run({"kept": text(0, 5), "edited": text(5, 10), "old": text(10, 15), "excluded.x": text(15, 20)})
+    (folder.source / "old").rename(folder.source / "renamed")
+    files = {"copy": text(0, 5), "edited": "first\n" + text(5, 10)}
+    folder.run(files, cleanSource="delete", pathGlobFilter="*[!x]")
+    assert (sorted(folder.rows), folder.names) == (sorted(rows(0, 20)), ["copy", "edited", "excluded.x"])

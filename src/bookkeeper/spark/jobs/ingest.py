@@ -341,6 +341,12 @@ class Run:
             if stop is not None and stop.is_set():
                 return
         self._note(checkpoint)
+        if self._listing.cleans:  # also what was unsettled, or stored by a run that failed before it cleaned
+            listed: dict[object, SourceFile] = {
+                (each.name, each.size, each.modified): each for each in self._listing.files
+            }
+            records = checkpoint.state.files.items()
+            self._clean(checkpoint, {key: file for key, each in records if (file := listed.get(each[:3]))})
 
     def _clean(self, checkpoint: Checkpoint, files: Mapping[str, SourceFile]) -> None:
         """Apply `cleanSource` to those of the files, by record id, that are stored in full and settled."""

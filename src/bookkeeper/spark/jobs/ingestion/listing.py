@@ -91,6 +91,7 @@ class Listing:
         """Reasons by name."""
         self._options, self._location = options, locate(source)
         self._own = {locate(each).name.rstrip("/") for each in (checkpoint, options.get("sourceArchiveDir")) if each}
+        self._cleaning = (options.get("cleanSource") or "off").strip().lower()
         self._base = open_files(base)[1] if (base := options.get("basePath")) else None
         self._system, path = reach(source)
         if (archive := options.get("sourceArchiveDir")) and not open_files(archive)[0].equals(self._system):
@@ -108,14 +109,18 @@ class Listing:
         self._order()
         self._normalize_numbers(texts)
 
+    @property
+    def cleans(self) -> bool:
+        return self._cleaning != "off"
+
     def clean(self, stored: Sequence[SourceFile]) -> list[SourceFile]:
         """Apply `cleanSource` to stored files that have not changed since they were listed, and return those."""
-        mode, removed = (self._options.get("cleanSource") or "off").strip().lower(), []
-        for file in stored if mode != "off" else ():
+        removed = []
+        for file in stored if self.cleans else ():
             info = self._system.get_file_info(open_files(file.address)[1])
             if info.size != file.size or modified_ms(info) not in (file.modified, file.modified // 1000 * 1000):
                 continue
-            if mode == "delete":
+            if self._cleaning == "delete":
                 self._system.delete_file(info.path)
             else:
                 first = open_files(self._options.given["sourcearchivedir"])[1] + locate(file.address).plain_path
