@@ -142,3 +142,25 @@ def test_turning_cleaning_on_removes_only_what_is_stored(folder):
     files = {"copy": text(0, 5), "edited": "first\n" + text(5, 10)}
     folder.run(files, cleanSource="delete", pathGlobFilter="*[!x]")
     assert (sorted(folder.rows), folder.names) == (sorted(rows(0, 20)), ["copy", "edited", "excluded.x"])
+
+
+def test_a_copy_replaces_an_original_that_is_truncated_after_a_failed_batch(folder):
+    folder.run({"log": text(0, 100)})
+    with pytest.raises(JobError, match="batch failed"):
+        folder.run({"log": text(0, 200), "log.1": text(0, 200)}, fail=True)
+    folder.run({"log": text(200, 210)})
+    assert folder.rows == rows(0, 210)
+
+
+def test_a_copy_replaces_an_original_whose_last_line_was_held_back(folder):
+    folder.run({"log": text(0, 10)})
+    assert "skipped log.1: " in folder.run(dict.fromkeys(["log", "log.1"], text(0, 20) + "row 20"))
+    folder.run({"log": text(21, 30)}, settleTime="0")
+    assert folder.rows == rows(0, 30)
+
+
+def test_a_copy_of_a_grown_file_is_never_stored(folder):
+    folder.run({"log": text(0, 10)})
+    for files in {"log": text(0, 20), "log.1": text(0, 20)}, {"log": text(0, 30)}, {}:
+        assert "skipped log.1: " in folder.run(files)
+    assert folder.rows == rows(0, 30)

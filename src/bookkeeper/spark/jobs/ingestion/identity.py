@@ -24,6 +24,7 @@ from .survey import Mark, Prefix, Probes, Resume, Survey
 
 PROBES_PER_LINE = 100
 EARLIER_VERSIONS = 8
+STORE_COPIES = "set skipCopies=false to store it again"
 
 STORED, PARTIAL, REMOVED, COPY, CHANGED = "stored", "partial", "removed", "copy", "changed"
 
@@ -102,6 +103,8 @@ class Inventory:
         self._legacy: dict[int, list[str]] = defaultdict(list)
         self._contents: dict[str, str] = {}
         """The name of a file with each digest."""
+        self._pending: set[str] = set()
+        """Those of these digests whose rows are not all stored yet."""
         for key, each in known.items() if self.unrecognised else ():
             if self._is_free(key) or policy.name_only:
                 self._by_path[self._path(each.path or each.name)].append(key)
@@ -212,6 +215,8 @@ class Inventory:
         key = max(keys, key=lambda key: (self._known[key].length, self._known[key].name == survey.file.name))
         old, file = self._known[key], survey.file
         self._claim(key, file)
+        if old.digest != survey.whole.digest and survey.whole.digest not in self._contents:
+            self._pending.add(survey.whole.digest)
         self._contents[survey.whole.digest] = file.name
         if old.digest == survey.whole.digest:
             self._found.notes[key] = _record(survey, survey.whole)._replace(
@@ -266,6 +271,9 @@ class Inventory:
         original = self._contents.get(survey.whole.digest)
         if original is None or not self._policy.skip_copies:
             return False
+        if survey.whole.digest in self._pending:  # no note: the original may be truncated before its rows are stored
+            self._found.skipped[survey.file.name] = f"it is a copy of {original}; {STORE_COPIES}"
+            return True
         self._skip_copy(survey.file, original)
         if not survey.active:
             self._found.notes[_new_id()] = _record(survey, survey.whole)._replace(state=COPY, original=original)
@@ -273,7 +281,7 @@ class Inventory:
 
     def _skip_copy(self, file: SourceFile, original: str) -> None:
         source = "under this name" if original == file.name else f"from {original}"
-        self._found.skipped[file.name] = f"the same content was stored {source}; set skipCopies=false to store it again"
+        self._found.skipped[file.name] = f"the same content was stored {source}; {STORE_COPIES}"
 
     def _is_edit(self, survey: Survey) -> bool:
         file = survey.file
