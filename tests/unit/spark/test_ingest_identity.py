@@ -40,7 +40,9 @@ class Job:
         with checkpoint.locked():
             checkpoint.load("s", "job", bool)
             checkpoint.save()
-            policy = Policy(lambda *_: unsettled, scanner.count_lines, options.flag("skipCopies", True))
+            policy = Policy(
+                lambda *_: unsettled, scanner.count_lines, scanner.starts_with, options.flag("skipCopies", True)
+            )
             listed = [file for file in Listing(str(self.root / "in"), options, "/state").files if file.size]
             inventory = Inventory(checkpoint.state.files, listed, policy)
             self.surveyed = inventory.unrecognised

@@ -1,5 +1,6 @@
 """Whole ingest runs with real files and checkpoints. Spark and the sink are stubs."""
 
+import gzip
 import os
 import time
 from types import SimpleNamespace
@@ -12,6 +13,7 @@ import pyarrow as pa
 
 from bookkeeper.spark.errors import JobError
 from bookkeeper.spark.jobs.ingest import IngestPlan, Run
+from bookkeeper.spark.jobs.ingestion import scanning
 from bookkeeper.spark.jobs.ingestion.checkpoint import Checkpoint, Decisions
 from bookkeeper.spark.jobs.ingestion.listing import Listing
 from bookkeeper.spark.jobs.ingestion.scanning import TEXT
@@ -164,3 +166,51 @@ def test_a_copy_of_a_grown_file_is_never_stored(folder):
     for files in {"log": text(0, 20), "log.1": text(0, 20)}, {"log": text(0, 30)}, {}:
         assert "skipped log.1: " in folder.run(files)
     assert folder.rows == rows(0, 30)
+
+
+@pytest.mark.parametrize("pack", [bytes, gzip.compress])
+@pytest.mark.parametrize("length", [2, 40, 110])
+def test_a_backup_of_a_growing_file_is_skipped(folder, monkeypatch, pack, length):
+    monkeypatch.setattr(scanning, "CHUNK_BYTES", 100)
+    folder.run({"log": text(0, 100)})
+    assert "skipped log.bak: " in folder.run({"log": text(0, 120), "log.bak": pack(text(0, length).encode())})
+    (folder.source / "log").unlink()
+    assert "skipped log.bak: " in folder.run()
+    assert folder.rows == rows(0, 120)
+
+
+@pytest.mark.parametrize("settle", [0, 3600])
+def test_a_copy_in_progress_is_skipped(folder, settle):
+    folder.run({"log": text(0, 100)}, settle=settle)
+    for part in text(0, 40) + "ro", text(0, 40) + "ro", text(0, 70):
+        assert "skipped log.1: " in folder.run({"log.1": part}, settle=settle)
+    folder.run({"log.1": text(0, 100), "log": text(100, 110)}, settle=settle)
+    assert folder.rows == rows(0, 110)
+
+
+def test_a_backup_replaces_an_original_that_is_truncated_after_a_failed_batch(folder):
+    folder.run({"log": text(0, 100)})
+    with pytest.raises(JobError, match="batch failed"):
+        folder.run({"log": text(0, 120), "log.bak": text(0, 110)}, fail=True)
+    folder.run({"log": text(120, 130)})
+    assert folder.rows == rows(0, 110) + rows(120, 130)
+
+
+def test_a_file_that_only_began_like_another_is_stored_in_full(folder):
+    folder.run({"a": text(0, 10)})
+    assert "skipped b: " in folder.run({"b": text(0, 3)})
+    assert "b begins like a" in folder.run({"b": text(0, 3) + text(10, 20)}, settle=3600)
+    assert folder.rows == rows(0, 10) + rows(0, 3) + rows(10, 20)
+
+
+def test_a_partial_copy_is_stored_on_request(folder):
+    folder.run({"a": text(0, 10)})
+    folder.run({"b": text(0, 5)})
+    assert folder.run(skipCopies="false") == ""
+    assert folder.rows == rows(0, 10) + rows(0, 5)
+
+
+def test_a_partial_copy_that_cannot_be_compared_is_reported(folder):
+    assert "b begins like a" in folder.run({"a": text(0, 10), "b": text(0, 8)}, cleanSource="delete")
+    assert "c begins like b" in folder.run({"c": text(0, 6)})
+    assert len(folder.rows) == 24

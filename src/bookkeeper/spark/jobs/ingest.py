@@ -325,7 +325,8 @@ class Run:
             self._note(checkpoint)
             change, marker = self.schema_change(rows), self._marker(checkpoint.state.sink)
             columns = base64.b64encode(self._frames.schema.serialize()).decode()
-            batch = checkpoint.begin({each.id: each.known for each in files}, columns, decisions)
+            copies = {key: copy for each in files for key, copy in self._found.copies.get(each.id, {}).items()}
+            batch = checkpoint.begin({each.id: each.known for each in files} | copies, columns, decisions)
             identity = {"sinkid": batch.sink, "epoch": str(batch.epoch), "fingerprint": str(batch.token)}
             takeover = marker is not None and marker.query is not None
             counts = self._write(rows, change, identity | {"sinkidreset": str(takeover)}, self._frames.direct(files))
@@ -389,7 +390,11 @@ class Run:
         listing, options, known = self._listing, self._options, checkpoint.state.files
         files, scanner = [file for file in listing.files if file.size], self._scanner(checkpoint.state.decisions)
         policy = Policy(
-            self._is_unsettled, scanner.count_lines, options.flag("skipCopies", True), options.flag("fileNameOnly")
+            self._is_unsettled,
+            scanner.count_lines,
+            scanner.starts_with,
+            options.flag("skipCopies", True),
+            options.flag("fileNameOnly"),
         )
         inventory = Inventory(known, files, policy)
         surveys = survey_files(self._spark, scanner, inventory)

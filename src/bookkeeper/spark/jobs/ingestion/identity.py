@@ -5,7 +5,7 @@ this order:
 
 1. It is or extends the stored file of its relative path: it was moved with its folder, delivered again, or has grown.
 2. It is or extends a stored file that is no longer there: it was renamed or rotated.
-3. It equals another stored file: it is a copy.
+3. It equals another stored file, or is the beginning of one that is still there: it is a copy.
 4. It has the name of a stored file and shares its lines: it was edited, and its new rows cannot be told from the old.
 5. Otherwise all its rows are new.
 """
@@ -16,6 +16,7 @@ import uuid
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 from posixpath import basename, dirname
 from typing import NamedTuple
 
@@ -24,6 +25,7 @@ from .survey import Mark, Prefix, Probes, Resume, Survey
 
 PROBES_PER_LINE = 100
 EARLIER_VERSIONS = 8
+COMPARED_ORIGINALS = 10
 STORE_COPIES = "set skipCopies=false to store it again"
 
 STORED, PARTIAL, REMOVED, COPY, CHANGED = "stored", "partial", "removed", "copy", "changed"
@@ -41,6 +43,7 @@ class Known(NamedTuple):
     digest: str = ""
     length: int = 0
     samples: Sequence[int] | None = None
+    """Empty for a partial copy, so that no file is taken to continue it."""
     earlier: Sequence[str] = ()
     """The digests that it had before it grew."""
     original: str = ""
@@ -72,6 +75,8 @@ class Policy:
     """Whether a file may still be written to, given whether it has grown before."""
     count_lines: Callable[[SourceFile, Collection[int]], int]
     """How many of these line checksums a file has."""
+    starts_with: Callable[[SourceFile, SourceFile], bool]
+    """Whether the text of the first file starts with all that of the second."""
     skip_copies: bool = True
     name_only: bool = False
 
@@ -81,6 +86,8 @@ class Sorted:
     deliveries: list[Delivery] = field(default_factory=list)
     notes: dict[str, Known | None] = field(default_factory=dict)
     """Records that change without any rows being stored. None deletes one."""
+    copies: dict[str, dict[str, Known]] = field(default_factory=dict)
+    """By the id of a delivery, the records of partial copies that must be committed with it."""
     skipped: dict[str, str] = field(default_factory=dict)
     changed: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
@@ -91,7 +98,7 @@ class Inventory:
 
     def __init__(self, known: Mapping[str, Known], files: Sequence[SourceFile], policy: Policy) -> None:
         self._known, self._policy, self._found = known, policy, Sorted()
-        self._claimed: set[str] = set()
+        self._claimed: dict[str, SourceFile] = {}
         self._renamed: list[tuple[str, str]] = []
         self._moved, self._tails = False, True
         versions = {
@@ -133,13 +140,18 @@ class Inventory:
         for step in self._adopt_in_place, self._same_path, self._adopt_moved, self._renamed_grown, self._renamed_whole:
             left = [survey for survey in left if not step(survey)]
         new: dict[str, str] = {}
+        originals = self._originals() if left else {}
         for survey in left:
-            if not (self._is_copy(survey) or self._is_edit(survey)) and self._deliver_new(survey):
+            if self._is_copy(survey) or self._is_partial_copy(survey, originals) or self._is_edit(survey):
+                continue
+            if self._deliver_new(survey):
                 twin = new.setdefault(survey.whole.digest, survey.file.name)
                 if twin != survey.file.name and survey.whole.samples != []:
                     self._found.warnings.append(
                         f"{survey.file.name} arrived with the equal file {twin}; both are stored"
                     )
+        if new and self._policy.skip_copies:
+            self._warn_of_overlaps()
         if self._renamed:
             (old, name), more = self._renamed[0], len(self._renamed) - 1
             others = f", and {more:,} more files under new names" if more else ""
@@ -157,7 +169,7 @@ class Inventory:
             self._skip_copy(file, known.original)
         elif known.state == CHANGED:
             self._found.changed.append(file.name)
-        self._claimed.add(key)
+        self._claimed[key] = file
         return True
 
     def _path(self, path: str) -> str:
@@ -220,7 +232,10 @@ class Inventory:
         self._contents[survey.whole.digest] = file.name
         if old.digest == survey.whole.digest:
             self._found.notes[key] = _record(survey, survey.whole)._replace(
-                state=COPY if old.state == COPY else STORED, earlier=old.earlier, original=old.original
+                state=COPY if old.state == COPY else STORED,
+                samples=[] if old.samples == [] else survey.whole.samples,
+                earlier=old.earlier,
+                original=old.original,
             )
             if old.state == COPY:
                 self._skip_copy(file, old.original)
@@ -232,7 +247,7 @@ class Inventory:
 
     def _claim(self, key: str, file: SourceFile) -> None:
         old = self._known[key]
-        self._claimed.add(key)
+        self._claimed[key] = file
         if old.name != file.name:
             self._renamed.append((old.name, file.name))
             self._moved |= old.path == file.path
@@ -278,6 +293,68 @@ class Inventory:
         if not survey.active:
             self._found.notes[_new_id()] = _record(survey, survey.whole)._replace(state=COPY, original=original)
         return True
+
+    def _originals(self) -> dict[int, list[tuple[str, Known]]]:
+        """The records of the listed stored files after this run, by their first sample, the newest file first."""
+        current = self._found.notes | {each.id: each.known for each in self._found.deliveries}
+        found: dict[int, list[tuple[str, Known]]] = defaultdict(list)
+        for key in sorted(self._claimed, key=lambda key: -self._claimed[key].modified):
+            known = current.get(key) or self._known[key]
+            if known.samples and known.state in (STORED, PARTIAL):
+                found[known.samples[0]].append((key, known))
+        return found
+
+    def _is_partial_copy(self, survey: Survey, originals: Mapping[int, Sequence[tuple[str, Known]]]) -> bool:
+        """Whether the file is the beginning of a listed one: a backup of a growing file, or a copy in progress."""
+        file, samples = survey.file, survey.whole.samples
+        if not samples or not self._policy.skip_copies:
+            return False
+        sure = 3 if len(samples) == 5 else 1  # of fewer samples, only the first has a known position
+        alike = (
+            (key, known)
+            for key, known in originals.get(samples[0], ())
+            if (known.samples or ())[:sure] == samples[:sure] and self._claimed[key].partition == file.partition
+        )
+        for key, known in islice(alike, COMPARED_ORIGINALS):
+            if self._policy.starts_with(original := self._claimed[key], file):
+                self._found.skipped[file.name] = f"it is a copy of the beginning of {original.name}; {STORE_COPIES}"
+                if not (survey.active or self._policy.is_unsettled(file, False)):
+                    self._note_partial_copy(survey, key, known)
+                return True
+        return False
+
+    def _note_partial_copy(self, survey: Survey, key: str, original: Known) -> None:
+        """Record it no earlier than its rows are stored."""
+        copy = _record(survey, survey.whole)._replace(state=COPY, samples=[], original=original.name)
+        if copy.length > original.length:
+            return
+        if any(each.id == key for each in self._found.deliveries):
+            self._found.copies.setdefault(key, {})[_new_id()] = copy
+        else:
+            self._found.notes[_new_id()] = copy
+
+    def _warn_of_overlaps(self) -> None:
+        """Report new files with the first three lines of another file, of which they were not found to be copies."""
+
+        def start(known: Known) -> tuple[object, ...]:
+            return *(part for part in dirname(known.path).split("/") if "=" in part), *(known.samples or ())[:3]
+
+        seen = {
+            start(each): each for each in self._known.values() if each.samples and each.state not in (COPY, CHANGED)
+        }
+        overlaps = [
+            (each.known.name, other.name)
+            for each in self._found.deliveries
+            if each.id not in self._known
+            and each.known.samples
+            and (other := seen.setdefault(start(each.known), each.known)).digest != each.known.digest
+        ]
+        if overlaps:
+            (name, other_name), more = overlaps[0], len(overlaps) - 1
+            others = f" (likewise {more:,} more files)" if more else ""
+            self._found.warnings.append(
+                f"{name} begins like {other_name} and is stored in full, so their common rows are repeated{others}"
+            )
 
     def _skip_copy(self, file: SourceFile, original: str) -> None:
         source = "under this name" if original == file.name else f"from {original}"

@@ -7,8 +7,8 @@ raises `JobError`.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import UTC, tzinfo
 from itertools import tee
@@ -136,6 +136,22 @@ class Scanner:
             for block in blocks(decoded(chunks_of(stream, 0, file.size), self.options.encoding), self._separator):
                 missing.difference_update(line_checksums(block, self._separator))
         return len(checksums) - len(missing)
+
+    def starts_with(self, file: SourceFile, other: SourceFile) -> bool:
+        """Whether the text of a file starts with all that of another. Reads no further than their first difference."""
+        with closing(self._decoded(file)) as text, closing(self._decoded(other)) as beginning:
+            ahead = b""
+            for chunk in beginning:
+                while len(ahead) < len(chunk) and (more := next(text, None)) is not None:
+                    ahead += more
+                if not ahead.startswith(chunk):
+                    return False
+                ahead = ahead[len(chunk) :]
+        return True
+
+    def _decoded(self, file: SourceFile) -> Generator[bytes, None, None]:
+        with opened(file) as stream:
+            yield from decoded(chunks_of(stream, 0, file.size), self.options.encoding)
 
     def must_read(self, part: Part) -> bool:
         """Whether `inspect` needs more than the part's layout."""
