@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from ..errors import BookKeeperError, ConfigurationError
+from ..errors import BookKeeperError, ConfigurationError, ServiceUnavailable, SessionLost, ZKError
 from ..streams.archive.errors import ArchiveError as ArchiveError
 
 
@@ -74,6 +74,26 @@ class ExportError(BookKeeperError):
 class JobError(BookKeeperError):
     """A Spark job failed."""
 
+    _outage = False
+    """Spark reported one of `_OUTAGES`, of which only the text reaches the driver."""
+
+
+_OUTAGES = (ServiceUnavailable, SessionLost, ZKError)
+
+
+def is_outage(error: BaseException | None) -> bool:
+    """Whether an error, or one that caused it, says that the metadata store was unreachable."""
+    while error is not None:
+        if isinstance(error, _OUTAGES) or (isinstance(error, JobError) and error._outage):
+            return True
+        error = error.__cause__
+    return False
+
+
+def _names(kinds: Sequence[type]) -> set[str]:
+    """Those of the classes and all their subclasses."""
+    return {name for kind in kinds for name in (kind.__name__, *_names(kind.__subclasses__()))}
+
 
 @contextmanager
 def plain_errors() -> Iterator[None]:
@@ -100,7 +120,9 @@ def from_spark(error: BaseException) -> BookKeeperError:
     text = str(error)
     ours = _OURS.search(text)
     if ours is not None:
-        return JobError(ours[2].strip().removesuffix(" SQLSTATE: P0001"))  # SQL's raise_error appends this
+        found = JobError(ours[2].strip().removesuffix(" SQLSTATE: P0001"))  # SQL's raise_error appends this
+        found._outage = ours[1] in _names(_OUTAGES)
+        return found
     lines = text.strip().splitlines() or [type(error).__name__]
     raised = [line for line in lines if _RAISED.match(line)]  # a worker's traceback ends with such a line
     if raised:

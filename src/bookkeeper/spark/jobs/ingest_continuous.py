@@ -11,8 +11,8 @@ from typing import Self
 
 from pyspark.sql import SparkSession
 
-from ...errors import BookKeeperError, ServiceUnavailable
-from ..errors import JobError, OptionError
+from ...errors import BookKeeperError
+from ..errors import JobError, OptionError, is_outage
 from .ingest import IngestPlan, IngestReport, Run, checkpoint_of, job_errors
 from .ingestion.checkpoint import Checkpoint
 from .ingestion.listing import NOT_FOUND
@@ -81,9 +81,7 @@ class ContinuousIngest:
                     opened = False  # the marker decides what the failed batch has stored
                     if NOT_FOUND not in str(error):  # else the first file is still to come
                         failures += 1
-                        if failures > MAX_FAILURES or not (
-                            CHANGED in str(error) or isinstance(error, ServiceUnavailable)
-                        ):
+                        if failures > MAX_FAILURES or not (CHANGED in str(error) or is_outage(error)):
                             raise
                         log.warning("retrying: %s", error)
                 self._stop.wait(self._interval)
