@@ -26,11 +26,13 @@ from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.streams.formats.binding import Binding, decode_binding, encode_binding
 from bookkeeper.streams.ledgers import Replication
 from bookkeeper.streams.names.paths import LogPaths
+from bookkeeper.types import LedgerState
 from tests.support.bookie import running_bookie
 from tests.support.metadata_stores import ledger
 from tests.support.waiting import until
 
 ONE = {"ensemble_size": 1, "write_quorum": 1, "ack_quorum": 1}
+REOPENED = {"state": LedgerState.OPEN, "last_entry_id": -1, "length": 0}
 STREAM = LogPaths("/ns", "a/b")
 
 
@@ -151,6 +153,35 @@ async def test_a_ledger_whose_ensemble_changed_after_the_backup_is_not_recovered
     async with running_bookie(tmp_path, metadataServiceUri=uri):
         with pytest.raises(BookKeeperError, match="could drop acknowledged entries"):
             await read(uri, ledger_id)
+
+
+async def back_up_and_move(tmp_path, uri):
+    """Restore a backup of `uri` to a new store, and return its address."""
+    new = f"sqlite://{tmp_path}/new.db"
+    await command("metadata", "backup", tmp_path / "backup", "-u", uri)
+    await command("metadata", "restore", tmp_path / "backup", "-u", new)
+    return new
+
+
+async def rewrite(driver, ledger_id, **changes):
+    record = await driver.ledgers.read(ledger_id)
+    await driver.ledgers.write(ledger_id, replace(record.value, **changes), record.version)
+
+
+async def test_a_ledger_whose_writer_returned_to_an_earlier_bookie_is_not_recovered(tmp_path, uri):
+    async with running_bookie(tmp_path, metadataServiceUri=uri) as bookie:
+        returned, left = await write(uri, b"0", b"1", b"2"), await write(uri, b"0", b"1")
+        for ledger_id in (returned, left):
+            ensembles = {0: (bookie.bookie_id,), 2: ("other",)}
+            await rewrite(bookie.metadata, ledger_id, **REOPENED, ensembles=ensembles)
+        uri = await back_up_and_move(tmp_path, uri)
+    async with running_bookie(tmp_path, metadataServiceUri=uri) as bookie:
+        with pytest.raises(BookKeeperError, match="could drop acknowledged entries"):
+            await read(uri, returned)
+        await rewrite(bookie.metadata, left, state=LedgerState.IN_RECOVERY)
+        assert f"does not list it: ids {returned} " in await command("metadata", "resume-gc", "-u", uri, code=1)
+        await command("metadata", "resume-gc", "-u", uri, "--force")
+        await rewrite(bookie.metadata, returned, state=LedgerState.IN_RECOVERY)
 
 
 @pytest.mark.zookeeper

@@ -255,8 +255,8 @@ class PartitionReader:
             raise NoEntryError(f"ledger {ledger_id} has no entries on this bookie")
         return await self.read_entry(ledger_id, last)
 
-    async def has_entries(self, ledger_id: int) -> bool:
-        return max(await self._last_indexed(ledger_id), self._caches.last(ledger_id)) >= 0
+    async def has_entries(self, ledger_id: int, first: int = 0) -> bool:
+        return max(await self._last_indexed(ledger_id), self._caches.last(ledger_id)) >= first
 
     async def list_entries(self, ledger_id: int) -> Sequence[int]:
         if self._index.get(ledger_id).data.limbo:

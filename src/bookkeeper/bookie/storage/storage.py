@@ -243,10 +243,10 @@ class LedgerStorage:
         else:
             self.delete_ledger(ledger_id)
 
-    async def has_entries(self, ledger_id: int) -> bool:
-        """Whether any entry of the ledger is stored here."""
+    async def has_entries(self, ledger_id: int, first: int = 0) -> bool:
+        """Whether any entry of the ledger with an id of at least `first` is stored here."""
         try:
-            return await self._of(ledger_id).reads.has_entries(ledger_id)
+            return await self._of(ledger_id).reads.has_entries(ledger_id, first)
         except NoLedgerError:
             return False
         except IndexDamagedError:

@@ -48,7 +48,7 @@ lists are of ledgers without metadata, and of ledgers whose ensembles omit this 
 
 
 MAX_DIVERGED = 20_000
-"""The most diverged ledgers (open, stored here, but not listing this bookie in any ensemble) that a bookie records in
+"""The most diverged ledgers (open, with entries here that the metadata places elsewhere) that a bookie records in
 the metadata store after a rollback. Keeps the record well below ZooKeeper's size limit."""
 
 
@@ -75,7 +75,7 @@ class StoreGuard:
         directories: Sequence[str],
         local: Callable[[], LedgerSet],
         fence: Callable[[int], None],
-        has_entries: Callable[[int], Awaitable[bool]] | None = None,
+        has_entries: Callable[[int, int], Awaitable[bool]] | None = None,
     ) -> None:
         """Create the guard. It saves the sequence number and ledger id counter that it last saw in `directories`.
 
@@ -223,10 +223,10 @@ class StoreGuard:
             diverged=diverged[-MAX_DIVERGED:],
         )
 
-    async def _holds_entries(self, ledger_id: int) -> bool:
-        """Whether this bookie has entries of the ledger, and not just a fence."""
+    async def _holds_entries(self, ledger_id: int, first: int = 0) -> bool:
+        """Whether this bookie has entries of the ledger from id `first` on, and not just a fence."""
         try:
-            return self._has_entries is None or await self._has_entries(ledger_id)
+            return self._has_entries is None or await self._has_entries(ledger_id, first)
         except (BookieError, OSError):
             return True
 
@@ -237,6 +237,9 @@ class StoreGuard:
             return _Status.ORPHAN
         except CorruptMetadata:
             return _Status.LISTED  # garbage collection keeps it in any case
+        first, last_ensemble = metadata.last_ensemble
+        if not metadata.closed and self._bookie_id not in last_ensemble and await self._holds_entries(ledger_id, first):
+            return _Status.UNLISTED_OPEN  # even if an earlier ensemble lists it: the writer may have returned
         if any(self._bookie_id in ensemble for ensemble in metadata.ensembles.values()):
             return _Status.LISTED
         return _Status.UNLISTED_CLOSED if metadata.closed else _Status.UNLISTED_OPEN
