@@ -6,6 +6,7 @@ import itertools
 import sqlite3
 from contextlib import closing, suppress
 from dataclasses import replace
+from functools import partial
 
 import pytest
 from typer.testing import CliRunner
@@ -182,6 +183,25 @@ async def test_a_ledger_whose_writer_returned_to_an_earlier_bookie_is_not_recove
         assert f"does not list it: ids {returned} " in await command("metadata", "resume-gc", "-u", uri, code=1)
         await command("metadata", "resume-gc", "-u", uri, "--force")
         await rewrite(bookie.metadata, returned, state=LedgerState.IN_RECOVERY)
+
+
+@pytest.mark.parametrize("way_out", ["start", "force"])
+async def test_no_ledger_is_recovered_until_every_bookie_has_reported(tmp_path, uri, way_out):
+    other = partial(running_bookie, tmp_path / "other", bookieId="other")
+    async with running_bookie(tmp_path, metadataServiceUri=uri) as bookie:
+        ledger_id = await write(uri, b"entry")
+        await rewrite(bookie.metadata, ledger_id, **REOPENED)
+    async with other(metadataServiceUri=uri):
+        uri = await back_up_and_move(tmp_path, uri)
+    async with running_bookie(tmp_path, metadataServiceUri=uri):
+        with pytest.raises(BookKeeperError, match=r"not reported \(other\).*resume-gc --force"):
+            await read(uri, ledger_id)
+        if way_out == "start":
+            async with other(metadataServiceUri=uri):
+                pass
+        else:
+            await command("metadata", "resume-gc", "-u", uri, "--force")
+        assert await read(uri, ledger_id) == [b"entry"]
 
 
 @pytest.mark.zookeeper

@@ -14,6 +14,7 @@ from bookkeeper.autorecovery.copying.copy import Copier
 from bookkeeper.client.reads.replicas import Replicas
 from bookkeeper.errors import LedgerFencedError
 from bookkeeper.metadata.api import UnderreplicationStore
+from bookkeeper.metadata.restores import Hold, RestoreRecords
 from bookkeeper.protocol.availability import decode_availability, encode_availability
 from bookkeeper.simulation.checkers.history import Violation
 from bookkeeper.types import LedgerState
@@ -72,6 +73,29 @@ def test_an_idle_open_ledger_is_fenced_after_the_grace_period() -> None:
         assert not await bad_copies(s, bk, writer.id)
         with pytest.raises(LedgerFencedError):
             await s.append(writer, 1)
+
+    play(scenario, bookies=4)
+
+
+def test_an_open_ledger_is_not_recovered_during_the_hold_after_a_restore() -> None:
+    """MF-9. Every bookie has reported, so only the worker's own check keeps the ledger open."""
+
+    async def scenario(s: Scenario) -> None:
+        writer = await s.create(await s.connect("w"))
+        await s.append(writer, 5)
+        driver = s.cluster.driver("w")
+        records = RestoreRecords(driver, await s.on("w", driver.admin.instance_id()))
+        await s.on("w", records.suspend_gc(Hold("restored", 1)))
+        while (status := await s.on("w", records.status())).unreported:
+            await asyncio.sleep(1)
+        await healers(s, "h")
+        lost = sorted(names_in(s, writer))[0]
+        await power_off(s, lost)
+        await asyncio.sleep(60)
+        assert await s.on("w", driver.underreplication.info(writer.id))
+        assert s.stored(writer).state is LedgerState.OPEN
+        await s.on("w", records.resume_gc(status.hold.version))
+        await until(lambda: s.stored(writer).closed and lost not in names_in(s, writer))
 
     play(scenario, bookies=4)
 

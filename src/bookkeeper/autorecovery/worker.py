@@ -13,7 +13,8 @@ it was locked.
 - *Open ledgers.* Gaps are filled in place, but a fragment that is being written is not moved: its writer replaces a
   lost bookie with the next entry. The lock is kept for `openLedgerRereplicationGracePeriod`. If the same bookie is bad
   before and after that, and a spare exists both times, the ledger is recovered, which fences the writer. Without a
-  spare, fencing would gain no copy. The mark stays, and whoever takes it next finds a closed ledger.
+  spare, fencing would gain no copy. The mark stays, and whoever takes it next finds a closed ledger. No ledger is
+  recovered between a metadata restore and `resume-gc`, because its ensemble may be outdated.
 - *Ledgers that cannot be repaired now.* The lock is kept for a time that doubles with every failure, up to
   `lockReleaseOfFailedLedgerGracePeriod`, or until a bookie becomes writable. The worker continues with the next ledger
   at once. It pauses only when the metadata store or the worker itself fails.
@@ -37,6 +38,7 @@ from ..config import ServerConfiguration
 from ..errors import BKError, BookKeeperError, CorruptMetadata, MetadataError, NoSuchLedger, NoSuchLedgerOnMetadataError
 from ..metadata.api import LedgerLock, MetadataDriver, Mode, Versioned
 from ..metadata.ledger_metadata import LedgerMetadata
+from ..metadata.restores import RestoreRecords
 from ..runtime import Runtime, TaskScope
 from ..runtime.tasks import guarded
 from ..types import BookieId, LedgerState
@@ -305,6 +307,9 @@ class ReplicationWorker:
                 break
         async with self._deferred_slots:
             if not await self._driver.underreplication.is_enabled():
+                return
+            if await RestoreRecords(self._driver, await self._driver.admin.instance_id()).hold() is not None:
+                log.info("ledger %d stays open after the restore until `bookkeeper metadata resume-gc`", ledger_id)
                 return
             self._repair.standing.invalidate()
             metadata, last_confirmed, damages = await self._examine(ledger_id)

@@ -124,14 +124,24 @@ class RestoreRecords:
         return status
 
     async def check_recoverable(self, ledger_id: int) -> None:
-        """Refuse to recover a ledger on an outdated ensemble, which could close it before acknowledged entries."""
+        """Refuse to recover a ledger on an outdated ensemble, which could close it before acknowledged entries.
+
+        Any bookie that has not reported may hold such entries."""
         status = await self.status()
-        for bookie, report in status.reports.items() if status else ():
+        if status is None:
+            return
+        for bookie, report in status.reports.items():
             if ledger_id in report.diverged:
                 raise MetadataError(
                     f"cannot recover ledger {ledger_id}: bookie {bookie} holds entries that the restored metadata does "
                     "not list, so recovery could drop acknowledged entries; run `bookkeeper doctor`"
                 )
+        if status.unreported:
+            raise MetadataError(
+                f"cannot recover ledger {ledger_id} yet: the metadata store was restored, and bookies that may hold "
+                f"newer entries have not reported ({', '.join(status.unreported)}); start them and retry. If they are "
+                "lost or are Java bookies, which never report, run `bookkeeper metadata resume-gc --force`"
+            )
 
     async def _read(self, name: str, kind: type[R]) -> Versioned[R] | None:
         path = f"{self._directory}/{name}"
