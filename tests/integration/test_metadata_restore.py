@@ -204,6 +204,27 @@ async def test_no_ledger_is_recovered_until_every_bookie_has_reported(tmp_path, 
         assert await read(uri, ledger_id) == [b"entry"]
 
 
+async def test_the_only_copy_of_a_ledger_that_moved_after_the_backup_is_kept(tmp_path, uri):
+    old = partial(running_bookie, tmp_path / "old", bookieId="old")
+    async with running_bookie(tmp_path, metadataServiceUri=uri) as bookie:
+        moved, surplus = await write(uri, b"moved"), await write(uri, b"surplus")
+        await command("shell", "ledgermetadata", "-l", moved, "-dumptofile", tmp_path / "dump", "-u", uri)
+        for ledger_id in (moved, surplus):
+            await rewrite(bookie.metadata, ledger_id, ensembles={0: ("old",)})
+        uri = await back_up_and_move(tmp_path, uri)
+    async with running_bookie(tmp_path, metadataServiceUri=uri) as bookie, old(metadataServiceUri=uri):
+        marks = bookie.metadata.underreplication
+        assert {each.ledger_id: each.replicas async for each in marks.list()} == {moved: ("old",), surplus: ("old",)}
+        await (await marks.acquire(surplus, with_mark=True)).mark_replicated()
+        await command("metadata", "resume-gc", "-u", uri, "--force")
+        await bookie.storage._ledger_collector._collect_overreplicated()
+        assert [await bookie.storage.has_entries(each) for each in (moved, surplus)] == [True, False]
+        await command(
+            "shell", "ledgermetadata", "-l", moved, "-restorefromfile", tmp_path / "dump", "-update", "-u", uri
+        )
+        assert await read(uri, moved) == [b"moved"]
+
+
 @pytest.mark.zookeeper
 async def test_a_cluster_moves_to_zookeeper_and_back_with_its_streams(tmp_path, uri, zookeeper_server):
     root = zookeeper_server.new_root()

@@ -7,7 +7,8 @@ A mistake here loses data permanently, so each of the two reasons to delete a le
   lagging server alone can delete it. Any error or timeout keeps it.
 - *Over-replicated.* The ledger is closed and no ensemble includes this bookie. That is read again under the ledger's
   replication lock, so no replication to this bookie is in progress. All its bookies must be registered, because an
-  unregistered one may be lost, or may be this bookie under an earlier id.
+  unregistered one may be lost, or may be this bookie under an earlier id. It must not be marked as
+  under-replicated: after a metadata restore, this copy may be the only one.
 
 Finally, `store_guard` must confirm that the store was not rolled back. Each deletion is logged with its reason.
 """
@@ -166,6 +167,7 @@ class LedgerCollector:
             try:
                 if (
                     await self._is_overreplicated(ledger_id, fresh=True)
+                    and await self._underreplication.info(ledger_id) is None
                     and await self._may_delete()
                     and not lock.lost.is_set()
                 ):

@@ -194,7 +194,8 @@ class StoreGuard:
 
     async def _survey(self, hold: Hold, local: Sequence[int]) -> Witness:
         """After a metadata store rollback, find the ledgers that garbage collection would delete, and return a report
-        of them. Those without metadata are fenced, so that nothing more can be added to them."""
+        of them. Those without metadata are fenced, so that nothing more can be added to them, and closed ones that
+        do not list this bookie are marked as under-replicated."""
         log.error(
             "garbage collection is suspended because the metadata store was restored (%s); run `bookkeeper doctor`",
             hold.reason,
@@ -204,6 +205,7 @@ class StoreGuard:
         orphans, unlisted, diverged = [], [], []
         for start in range(0, len(local), AT_ONCE):
             ids = local[start : start + AT_ONCE]
+            moved = []
             for ledger_id, status in zip(ids, await concurrently(map(self._status, ids)), strict=True):
                 if status is _Status.ORPHAN:
                     log.warning("ledger %d is kept and fenced: it has no metadata", ledger_id)
@@ -214,6 +216,9 @@ class StoreGuard:
                     unlisted.append(ledger_id)
                     if status is _Status.UNLISTED_OPEN:
                         diverged.append(ledger_id)
+                    else:
+                        moved.append(ledger_id)
+            await concurrently(map(self._mark_underreplicated, moved))
         return Witness(
             hold_ms=hold.time_ms,
             orphan_count=len(orphans),
@@ -222,6 +227,12 @@ class StoreGuard:
             unlisted=unlisted[-REPORTED_IDS:],
             diverged=diverged[-MAX_DIVERGED:],
         )
+
+    async def _mark_underreplicated(self, ledger_id: int) -> None:
+        """The listed bookies may have dropped their copies. The mark keeps this one until they have them again."""
+        with suppress(NoSuchLedger):
+            ensembles = (await self._driver.ledgers.read(ledger_id)).value.ensembles.values()
+            await self._driver.underreplication.mark(ledger_id, sorted(set().union(*ensembles)))
 
     async def _holds_entries(self, ledger_id: int, first: int = 0) -> bool:
         """Whether this bookie has entries of the ledger from id `first` on, and not just a fence."""

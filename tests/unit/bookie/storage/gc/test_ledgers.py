@@ -61,6 +61,9 @@ class FakeStore:
 
     # --- under-replication ---
 
+    async def info(self, ledger_id: int) -> None:
+        return None
+
     async def is_locked(self, ledger_id: int) -> bool:
         return False
 
