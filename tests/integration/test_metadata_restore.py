@@ -337,6 +337,18 @@ async def test_a_restore_interrupted_at_any_request_is_invisible_and_can_be_comp
     assert requests > 20
 
 
+async def test_a_kept_namespace_is_reported_with_the_way_to_replace_it(tmp_path, uri, source):
+    async with driver_of(uri, RealRuntime()) as driver:  # as `nukeexistingcluster` leaves it on ZooKeeper
+        await driver.tree.create("/ns", encode_binding(Binding.to(uri)))
+    output = await command("metadata", "restore", tmp_path / "backup", "-u", uri)
+    assert "may lack streams" in output
+    assert "deleteall /ns`" in output
+    await command("shell", "nukeexistingcluster", "--force", "-u", uri)
+    assert "kept namespace" not in await command("metadata", "restore", tmp_path / "backup", "-u", uri)
+    async with driver_of(uri, RealRuntime()) as driver:
+        assert await driver.tree.get(STREAM.root) is not None
+
+
 async def test_a_segment_completed_during_the_backup_is_in_it(source, monkeypatch):
     tree, old, new = source.tree, STREAM.segment("inprogress_1"), STREAM.segment("logrecs_1")
     await tree.create(old)

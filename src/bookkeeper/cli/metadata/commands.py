@@ -77,7 +77,13 @@ def restore_command(file: FileArgument, cluster: ClusterOptions) -> None:
                 return kept
 
         for path in execute(main):
-            remark(f"kept namespace {path} as the store has it; it may refer to ledgers created after the backup")
+            remark(
+                f"kept namespace {path} as the store has it, instead of loading it from the backup. Unless an "
+                "interrupted run of this restore wrote it, it may lack streams and segments of the backup, or refer "
+                "to ledgers that the backup lacks. To replace it, stop the bookies, run `bookkeeper shell "
+                f"nukeexistingcluster --force`, on ZooKeeper also `zkCli.sh -server HOST:PORT deleteall {path}`, and "
+                "restore again"
+            )
     _print(f"restored to {uri}: {_describe(contents)}")
     _print(
         "Garbage collection is suspended. Start the bookies and run `bookkeeper doctor` before you start clients; "

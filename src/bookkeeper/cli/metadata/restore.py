@@ -42,7 +42,8 @@ async def check_target(driver: MetadataDriver, uri: str, contents: Contents) -> 
             which = "this cluster" if found == contents.header.instance_id else f"another cluster ({found})"
             raise BackupError(
                 f"{uri} already holds ledgers or bookies of {which}, and a restore never overwrites metadata; restore "
-                "to a new address, or back that cluster up and remove it with `bookkeeper shell nukeexistingcluster`"
+                "to a new address, or back that cluster up and remove it with `bookkeeper shell nukeexistingcluster` "
+                "(on ZooKeeper, also remove its stream namespaces with `zkCli.sh deleteall PATH`)"
             )
     for path in contents.namespaces:
         node, listing = await driver.tree.get(path, fresh=True), await driver.tree.children(path)
