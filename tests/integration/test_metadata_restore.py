@@ -18,8 +18,9 @@ from bookkeeper.cli.metadata.backup import back_up, verify
 from bookkeeper.cli.metadata.namespaces import read_namespace
 from bookkeeper.cli.metadata.restore import restore
 from bookkeeper.cli.session import driver_of
-from bookkeeper.errors import BookKeeperError, LedgerFencedError
+from bookkeeper.errors import BookKeeperError, InvalidCookieError, LedgerFencedError
 from bookkeeper.metadata.formats.backup import BackupError
+from bookkeeper.metadata.formats.cookie import encode_cookie, encode_directories, parse_cookie
 from bookkeeper.metadata.identity import ClusterMismatch
 from bookkeeper.metadata.memory import StoreFaults
 from bookkeeper.metadata.tree import Create, Delete
@@ -223,6 +224,31 @@ async def test_the_only_copy_of_a_ledger_that_moved_after_the_backup_is_kept(tmp
             "shell", "ledgermetadata", "-l", moved, "-restorefromfile", tmp_path / "dump", "-update", "-u", uri
         )
         assert await read(uri, moved) == [b"moved"]
+
+
+@pytest.mark.parametrize("before", [["a"], ["a", "b", "c"]], ids=["expanded", "removed"])
+async def test_a_cookie_older_than_the_directories_is_refused_with_a_command_that_works(tmp_path, uri, before):
+    def start(names):
+        return running_bookie(tmp_path, metadataServiceUri=uri, ledgerDirectories=[str(tmp_path / n) for n in names])
+
+    async with start("ab") as bookie:
+        ledger_id = await write(uri, b"entry")
+        cookies = bookie.metadata.cookies
+        stored = await cookies.read(bookie.bookie_id)
+        directories = encode_directories([str(tmp_path / name) for name in before])
+        old = replace(parse_cookie(stored.value), ledger_dirs=directories)
+        await cookies.write(bookie.bookie_id, encode_cookie(old), stored.version)
+    uri = await back_up_and_move(tmp_path, uri)
+    with pytest.raises(InvalidCookieError) as misconfigured:
+        async with start("ba"):
+            pass
+    assert "cookie_update" not in str(misconfigured.value)
+    with pytest.raises(InvalidCookieError, match="cookie_update") as refusal:
+        async with start("ab"):
+            pass
+    await command(*str(refusal.value).split("`")[1].split()[1:], "-u", uri)
+    async with start("ab"):
+        assert await read(uri, ledger_id) == [b"entry"]
 
 
 @pytest.mark.zookeeper

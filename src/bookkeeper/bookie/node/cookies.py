@@ -24,6 +24,7 @@ from ...metadata.formats.cookie import (
     decide_data_integrity_start,
     decide_start,
     encode_cookie,
+    explaining_outdated_store,
     parse_cookie,
 )
 from ...runtime import Files
@@ -87,21 +88,22 @@ async def check_cookies(
     )
     stored = [found for bookie_id in identity.candidates if (found := await _stored(driver, bookie_id)) is not None]
     facts = [_facts(files, root) for root in directories.all]
-    _refuse_added_directories(files, config, stored)
-    if config.dataIntegrityChecking:
-        decision = decide_data_integrity_start(
-            master, stored, facts, stamp_missing=config.dataIntegrityStampMissingCookies
+    with explaining_outdated_store(master, stored, facts):
+        _refuse_added_directories(files, config, stored)
+        if config.dataIntegrityChecking:
+            decision = decide_data_integrity_start(
+                master, stored, facts, stamp_missing=config.dataIntegrityStampMissingCookies
+            )
+            if decision.action is StartAction.NOTHING:
+                return None
+            return Stamp(files, driver, identity.bookie_id, directories, decision)
+        decision = decide_start(
+            master,
+            stored,
+            facts,
+            allow_expansion=config.allowStorageExpansion,
+            fixed_places=choose_engine(files, config).chosen == DB,
         )
-        if decision.action is StartAction.NOTHING:
-            return None
-        return Stamp(files, driver, identity.bookie_id, directories, decision)
-    decision = decide_start(
-        master,
-        stored,
-        facts,
-        allow_expansion=config.allowStorageExpansion,
-        fixed_places=choose_engine(files, config).chosen == DB,
-    )
     await _write_cookies(files, driver, identity.bookie_id, directories, decision)
     if decision.action is StartAction.EXPAND:
         known = stored[-1].value.ledger_dir_names()

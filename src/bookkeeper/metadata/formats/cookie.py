@@ -21,8 +21,9 @@ into what to do.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
 from enum import Enum
 from typing import Self
 
@@ -340,6 +341,35 @@ def decide_data_integrity_start(
             "with dataIntegrityStampMissingCookies the bookie would check its data and start"
         )
     return StartDecision(StartAction.CHECK_AND_STAMP, master, stored.version, store_first=True)
+
+
+@contextmanager
+def explaining_outdated_store(
+    master: Cookie, stored: Sequence[Versioned[Cookie]], directories: Sequence[DirectoryFacts]
+) -> Iterator[None]:
+    """Give a refusal its remedy if all directories match the configuration, and the store's cookie lists others."""
+    try:
+        yield
+    except InvalidCookieError:
+        local = [each.cookie and replace(each.cookie, layout_version=master.layout_version) for each in directories]
+        if len(stored) != 1 or any(cookie != master for cookie in local):
+            raise
+        old = stored[0].value
+        if (old.bookie_id, old.instance_id) != (master.bookie_id, master.instance_id):
+            raise
+        if _directory_list(old) == _directory_list(master):
+            raise
+        raise InvalidCookieError(
+            f"the cookie in the metadata store lists {_directory_list(old)}, but the configuration and all local "
+            f"cookies list {_directory_list(master)}. If the metadata was restored from a backup taken before this "
+            f"bookie's directories changed, run `bookkeeper shell cookie_update {master.bookie_id} -cf "
+            f"{master.ledger_dir_names()[0]}/current/VERSION`. Otherwise check whether another bookie uses this id"
+        ) from None
+
+
+def _directory_list(cookie: Cookie) -> str:
+    index = f", index directories {_readable(cookie.index_dirs)}" if cookie.index_dirs else ""
+    return f"journal directories {cookie.journal_dir}, ledger directories {_readable(cookie.ledger_dirs)}{index}"
 
 
 def _all_cookies(stored: Sequence[Versioned[Cookie]], directories: Sequence[DirectoryFacts]) -> list[Cookie]:
