@@ -141,6 +141,8 @@ class FakeBookie:
 class FakeChannel:
     """The connection of one `AddChannel`."""
 
+    ended = False  # like a pooled connection, it outlasts the channel
+
     def __init__(self, bookie: FakeBookie, sink: AddSink, version: int, send_scheduler: SendScheduler) -> None:
         self.bookie = bookie.name
         self._send_scheduler = send_scheduler

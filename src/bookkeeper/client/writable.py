@@ -28,6 +28,7 @@ from ..errors import (
     BackpressureError,
     BKError,
     ClientClosedError,
+    ExplainedCode,
     IllegalOpError,
     IncorrectParameterError,
     LedgerClosedError,
@@ -35,6 +36,7 @@ from ..errors import (
     MetadataError,
     MetaStoreError,
     UnexpectedError,
+    WriteError,
     ZKError,
     from_code,
 )
@@ -50,6 +52,7 @@ from .adds.degraded import DegradedWrites, withdraw_mark
 from .adds.metadata_changes import EnsembleChange, close_metadata, is_full
 from .adds.pipeline import AddPipeline, new_keeper
 from .adds.states import WRITER_TRANSITIONS, WriterEvent, WriterState
+from .adds.unforced import UnforcedAdds
 from .arguments import Payload, payload_bytes
 from .context import ClientContext
 from .readable import ReadableLedger
@@ -87,6 +90,7 @@ class WritableLedger(ReadableLedger):
         self._state = WriterState.OPEN
         self._unable: IllegalOpError | None = None  # raised by the first append, as in Java
         self._write_flags = write_flags
+        self._unforced = UnforcedAdds() if write_flags & WriteFlag.DEFERRED_SYNC else None
         self._version = self._add_version(write_flags)
         ensemble = metadata.value.last_ensemble[1]
         self._keeper = new_keeper(context.config, self._distribution, ensemble, write_flags=write_flags)
@@ -127,6 +131,8 @@ class WritableLedger(ReadableLedger):
             version=self._version,
             write_flags=self._write_flags,
         )
+        if self._unforced is not None:
+            active.sender.watch_routes(self._unforced.track)  # its ensemble never changes
         self._context.idle_writers.discard(self)
         self._unchecked_limit = self._fast_path_limit()
         if self._ended_with is not None:
@@ -282,7 +288,7 @@ class WritableLedger(ReadableLedger):
         """Make the acknowledged entries of a `DEFERRED_SYNC` writer durable, and advance the LAC.
 
         Waits for every bookie of the ensemble. Raises `LedgerClosedError`, or a bookie's error, after which it can be
-        retried.
+        retried. If a bookie's connection ended after an unforced entry, the writer stops with `WriteError`.
         """
         self._context.owner_loop.check()
         if self._state.ended:
@@ -290,14 +296,30 @@ class WritableLedger(ReadableLedger):
         head = self._window.head
         if head < 0:
             return
-        for error in await asyncio.gather(*(self._force_one(bookie) for bookie in self._keeper.ensemble)):
+        self._check_unforced()
+        routes = self._unforced.routes.values() if self._unforced is not None and head == self._window.lap else ()
+        covered = {route: route.sent for route in routes}  # none while some of the adds sent lie beyond `head`
+        errors = await asyncio.gather(*(self._force_one(bookie) for bookie in self._keeper.ensemble))
+        self._check_unforced()
+        for error in errors:
             if error is not None:
                 raise error
         if self._state.ended:
             raise self._adds.refusal()
         explicit_lac = self._activated.explicit_lac  # activate it first, so that it starts from the old LAC
         self._window.synced(head)
+        for route, sent in covered.items():
+            route.forced = max(route.forced, sent)
         explicit_lac.progress()
+
+    def _check_unforced(self) -> None:
+        """Stop the writer and raise `WriteError` if a bookie may have lost unforced entries."""
+        bookie = self._unforced.in_doubt() if self._unforced is not None else None
+        if bookie is not None and not (self._state.ended or self._context.closed):
+            why = f"the connection to {bookie} ended, so unforced entries may be lost; write them to a new ledger"
+            code = ExplainedCode(WriteError.code, why)
+            self.give_up(code, withdraw=False)
+            raise from_code(code, ledger_id=self._ledger_id, bookie=bookie)
 
     async def _force_one(self, bookie: BookieId) -> BKError | None:
         request = ForceLedgerRequest(self._ledger_id, version=V3)

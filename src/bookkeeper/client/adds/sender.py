@@ -19,7 +19,7 @@ from ...quorum.ensemble import EnsembleKeeper
 from ...quorum.window import Waiter, mask_of
 from ...runtime.awake import SharedClock
 from ...types import BookieId
-from ..wire.add_channel import AddChannel
+from ..wire.add_channel import AddChannel, AddRoute
 from .waiters import Flushes
 
 
@@ -147,6 +147,11 @@ class AddSender:
         ]
         for channel in unused.values():
             channel.close()
+
+    def watch_routes(self, on_route: Callable[[AddRoute], None]) -> None:
+        """Report each new route to a bookie of the current ensemble."""
+        for channel in self._channels:
+            channel.on_route = on_route
 
     def resend(self, indexes: Sequence[int]) -> None:
         """Resend unacknowledged entries to the bookies at these ensemble indexes. Then complete the appends that

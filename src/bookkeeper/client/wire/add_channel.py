@@ -44,6 +44,7 @@ class RoutedConnection(Protocol):
 
     bookie: BookieId
     writable: bool
+    ended: bool
     queue: SendQueue
 
     def count_failures(self, code: int, count: int = 1) -> None:
@@ -66,13 +67,16 @@ class AddRoute:
 
     __slots__ = (
         "_answered_before", "_bookie", "_channel", "_later", "_marked", "_moved", "_timeout_start", "answered",
-        "connection", "in_use", "ledger_id", "queue", "sent", "sink", "waits_since",
+        "connection", "forced", "in_use", "ledger_id", "queue", "sent", "sink", "waits_since", "witness",
     )  # fmt: skip
 
     def __init__(self, connection: RoutedConnection, channel: AddChannel, ledger_id: int) -> None:
         self.queue = connection.queue
         self.sent = 0
         self.answered = 0
+        self.forced = 0  # of the adds sent, those that a force is known to cover
+        self.witness: RoutedConnection | None = connection
+        """The connection that a force will use, if it is no younger than the adds. A restart of the bookie ends it."""
         self.in_use = False
         """Whether this route is registered with its connection for timeout checks."""
         self.sink: AddSink | None = channel.sink
@@ -167,7 +171,7 @@ class AddRoute:
 class AddChannel:
     """Sends one writer's adds to one bookie. Created by `BookieClient.open_add_channel`."""
 
-    __slots__ = ("_bind", "_closed", "_on_closed", "_route", "bookie", "ledger_id", "sink", "version")
+    __slots__ = ("_bind", "_closed", "_on_closed", "_route", "bookie", "ledger_id", "on_route", "sink", "version")
 
     def __init__(
         self,
@@ -185,6 +189,7 @@ class AddChannel:
         self.ledger_id = ledger_id
         self.sink = sink
         self.version = version
+        self.on_route: Callable[[AddRoute], None] | None = None  # called with each new route
         self._bind = bind
         self._on_closed = on_closed
         self._closed = False
@@ -196,6 +201,8 @@ class AddChannel:
             route = self._route = self._bind(self)
             if route is None:
                 return
+            if self.on_route is not None:
+                self.on_route(route)
         if not route.in_use:
             route.in_use = True
             route.connection.uses_route(route)

@@ -78,6 +78,7 @@ class Connection(asyncio.Protocol):
         self.dialled: Dialled | None = None
         """The bookie's endpoint; None until the connection is established."""
         self.state = ConnectionState.CONNECTING
+        self.ended = False
         self.queue = SendQueue(dialer.send_scheduler, self._write)
         self.writable = True
         self._flushed = 0  # bytes that have left the queue
@@ -164,6 +165,7 @@ class Connection(asyncio.Protocol):
         self.state = CONNECTION_TRANSITIONS.after(before, event)
         if before is ConnectionState.CLOSED:
             return
+        self.ended = True
         if not isinstance(error, ClientClosedError):
             log.info("connection to a bookie ended: %s", error)
         if self._transport is not None:

@@ -139,12 +139,13 @@ class ConnectionPool:
         if self._closed:
             asyncio.get_running_loop().call_soon(channel.lose, ClientClosedError(ledger_id=channel.ledger_id))
             return None
-        connection = self._connection(channel.bookie, channel.version, channel.ledger_id)
+        connection = pooled = self._connection(channel.bookie, channel.version, channel.ledger_id)
         if channel.ledger_id in connection.routes:
             connection = self._new_connection(channel.bookie, channel.version)
             self._separate.append(connection)
             connection.close_when_idle = True
         route = AddRoute(connection, channel, channel.ledger_id)
+        route.witness = pooled if connection is pooled or pooled.dialled else None  # a force uses the pooled one
         connection.add_route(route)
         return route
 

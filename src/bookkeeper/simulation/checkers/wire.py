@@ -107,7 +107,10 @@ class _Add:
 class _Connection:
     """The requests in flight on one connection to a bookie."""
 
-    def __init__(self) -> None:
+    def __init__(self, deferred: dict[int, list[int]]) -> None:
+        self.deferred = deferred
+        """For each ledger, the DEFERRED_SYNC entries that the bookie has acknowledged since it started, on any
+        connection. A force cannot sync older ones."""
         self.requests = FrameSplitter(MAX_FRAME)
         self.responses = FrameSplitter(MAX_FRAME)
         self.adds: dict[tuple[int, int], list[_Add]] = {}
@@ -145,6 +148,7 @@ class WireTap:
         """Called with the name of each event that can trigger a planned fault, such as an acknowledged fence."""
         self._sometimes = sometimes
         self._connections: dict[SimulatedTransport, _Connection] = {}
+        self._deferred: dict[int, dict[int, list[int]]] = {}  # by `id` of the process, which `_connections` keeps
 
     def kept_by(self, ledger_id: int, entry_id: int) -> int:
         """Count the bookies that have acknowledged an entry as durable."""
@@ -157,7 +161,7 @@ class WireTap:
             return None
         connection = self._connections.get(transport)
         if connection is None:
-            connection = self._connections[transport] = _Connection()
+            connection = self._connections[transport] = _Connection(self._deferred.setdefault(id(transport.owner), {}))
         return connection
 
     # --- requests ---
@@ -187,7 +191,7 @@ class WireTap:
                 if request.previous_lac is not None:
                     connection.polls.add(request.txn_id)
             case ForceLedgerRequest():
-                connection.forces[request.txn_id] = list(promises.acked.get(request.ledger_id, ()))
+                connection.forces[request.txn_id] = list(connection.deferred.get(request.ledger_id, ()))
             case WriteLacRequest():
                 connection.lacs[request.txn_id] = request.lac
             case _:
@@ -264,6 +268,8 @@ class WireTap:
             promises.unforced.get(ledger_id, {}).pop(entry_id, None)
         elif entry_id not in acked:
             promises.unforced.setdefault(ledger_id, {})[entry_id] = None
+        if add.deferred:
+            connection.deferred.setdefault(ledger_id, []).append(entry_id)
         acked[entry_id] = None
         promises.lost.get(ledger_id, {}).pop(entry_id, None)
 
