@@ -303,6 +303,7 @@ class EnsembleKeeper:
         if self.rounds > self._policy.max_changes:
             return GiveUp(WriteError.code)
         failed, self.delayed = self.delayed, {}
+        self.held.update(dict.fromkeys(failed))  # a late failure during the previous round is not held yet
         decision = AskForChange(failed, tuple(self._failed_before))
         self._failed_before.update(dict.fromkeys(failed.values()))
         return decision

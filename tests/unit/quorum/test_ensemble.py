@@ -284,3 +284,23 @@ def test_bookies_that_failed_before_are_taken_only_when_there_is_no_other() -> N
 def test_no_replacement_at_all_is_an_error() -> None:
     with pytest.raises(NotEnoughBookiesError):
         replace_failed((B1, B2, B3), {0: B1}, spares())
+
+
+def test_a_late_failure_during_a_change_is_not_forgotten_if_there_is_no_spare() -> None:
+    w = Writer()
+    w.push()
+    w.ack(B2, 0)
+    w.push()
+    assert w.keeper.on_channel_lost(B2, UNAVAILABLE) == AskForChange({1: B2})
+    w.ack(B3, 0, 1)
+    w.ack(B1, 1)
+    assert w.keeper.on_failures(B1, [(0, WRITE)]) is None  # the entry has its ack quorum, counting B2
+    assert w.keeper.on_changed((B1, B4, B3)) == AskForChange({0: B1}, (B2,))
+    assert w.keeper.on_no_spare((B1, B4, B3)) == Resend((1,))
+    assert w.keeper.skipped == {0: B1}
+    assert w.window.resend(1) == [0, 1]
+    assert isinstance(w.keeper.on_channel_lost(B4, UNAVAILABLE), AskForChange)
+    assert w.keeper.on_no_spare((B1, B4, B3)) == Resend((0, 1))
+    assert w.window.resend(0) == [0]
+    assert w.ack(B1, 0) == [0, 1]
+    w.keeper.check()
