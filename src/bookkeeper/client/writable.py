@@ -277,6 +277,11 @@ class WritableLedger(ReadableLedger):
         failed append, even if it failed before this call.
         """
         self._context.owner_loop.check()
+        if self._active is not None and self._active.gate.waiting and not self._state.ended:
+            with contextlib.suppress(BKError):  # the writer has stopped
+                await self._active.gate.wait_behind()
+            if self._ended_with is not None and not self._adds.end.failed_entries:
+                raise self._adds.refusal()
         if self._active is None and not self._state.ended:
             return self._window.lap  # idle
         adds = self._adds

@@ -10,6 +10,7 @@ entries could otherwise use up all capacity and block it forever.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sized
 from typing import NamedTuple, Protocol
 
@@ -146,6 +147,13 @@ class AppendGate:
         finally:
             self._watched.waiting -= 1
 
+    async def wait_behind(self) -> None:
+        """Wait until the appends that are blocked now have been sent. Raises like `enter`."""
+        last = max((ticket.entry_id or 0 for ticket in self._line.waiting.values()), default=0)
+        await self._line.wait(_Ticket(0, -1), last)  # the id -1 is exempt from all limits
+        self.progress()  # pass on the unused capacity
+        await asyncio.sleep(0)  # let the admitted appends run
+
     def progress(self) -> None:
         """Let waiting appends proceed, as far as the limits on adds in flight and on the add rate allow."""
         if not self._line.waiting:
@@ -158,7 +166,7 @@ class AppendGate:
             full = in_flight >= limit or len(window.open) + len(line.admitted) >= self._max_entries
             if full and not self._awaited(ticket.entry_id):
                 return
-            if self._bucket is not None and not self._bucket.take(self._runtime.now()):
+            if self._bucket is not None and ticket.entry_id != -1 and not self._bucket.take(self._runtime.now()):
                 if self._timer is None:
                     self._timer = self._runtime.call_later(self._bucket.delay(), self._permit)
                 return

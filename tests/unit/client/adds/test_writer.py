@@ -13,6 +13,7 @@ from bookkeeper.errors import (
     ClientClosedError,
     IncorrectParameterError,
     LedgerClosedError,
+    LedgerFencedError,
 )
 from bookkeeper.types import LedgerState
 from tests.support.fake_ensemble import World, settle
@@ -75,6 +76,46 @@ async def test_append_many_and_flush(protocol: str) -> None:
         assert await writer.flush() == 101
         assert world["b1"].ids() == [e for e in range(102) if e % 5 in (0, 3, 4)]
         await writer.close()
+
+
+@pytest.mark.parametrize("capacity", [1, 2])
+async def test_flush_waits_for_appends_that_wait_for_capacity(capacity: int) -> None:
+    async with World(3, maxPendingAddEntries=capacity) as world, asyncio.timeout(20):
+        writer = await world.writer()
+        earlier = [asyncio.ensure_future(writer.append(b"x")) for _ in range(10)]
+        flushing = asyncio.ensure_future(writer.flush())
+        later = asyncio.ensure_future(writer.append(b"y"))
+        assert await flushing >= 9
+        assert all(task.done() for task in earlier)
+        assert await later == 10
+        await writer.close()
+
+
+async def test_flush_waits_for_chosen_ids_that_wait_for_capacity() -> None:
+    async with World(3, maxPendingAddEntries=1) as world, asyncio.timeout(20):
+        writer = await world.adv_writer()
+        writes = [asyncio.ensure_future(writer.write(entry_id, b"x")) for entry_id in (0, 4, 2, 3, 1)]
+        assert await asyncio.ensure_future(writer.flush()) == 4
+        assert all(task.done() for task in writes)
+        await writer.close()
+
+
+async def test_flush_behind_waiting_appends_raises_the_first_failure() -> None:
+    async with World(3, maxPendingAddEntries=1) as world:
+        writer = await world.writer()
+        for bookie in world.bookies.values():
+            bookie.fenced.add(writer.id)
+        results = await asyncio.gather(writer.append(b"x"), writer.append(b"y"), writer.flush(), return_exceptions=True)
+        assert [type(result) for result in results] == [LedgerFencedError, LedgerClosedError, LedgerFencedError]
+        await writer.close()
+
+
+async def test_flush_fails_if_a_waiting_append_is_refused() -> None:
+    async with World(3, throttle=1) as world:
+        writer = await world.writer()
+        await writer.append(b"x")
+        results = await asyncio.gather(writer.append(b"y"), writer.flush(), writer.close(), return_exceptions=True)
+        assert [type(result) for result in results[:2]] == [LedgerClosedError, LedgerClosedError]
 
 
 async def test_an_empty_writer_flushes_at_once() -> None:
