@@ -350,10 +350,12 @@ class ReadableLedger(LedgerHandle):
         self._check_open()
         if self.metadata.closed and entry_id > self.last_add_confirmed:
             return LastConfirmedAndEntry(self.last_add_confirmed, None)
-        if entry_id <= self.last_add_confirmed:
-            entry = await self.read_entry(entry_id)
-            return LastConfirmedAndEntry(self.last_add_confirmed, entry)
-        return await self._poll(entry_id, poll_timeout, parallel=parallel)
+        if entry_id > self.last_add_confirmed:
+            polled = await self._poll(entry_id, poll_timeout, parallel=parallel)
+            if polled.entry is not None or entry_id > self.last_add_confirmed:
+                return polled
+        entry = await self.read_entry(entry_id)
+        return LastConfirmedAndEntry(self.last_add_confirmed, entry)
 
     async def _poll(self, entry_id: int, timeout: float, *, parallel: bool) -> LastConfirmedAndEntry:
         poll = LongPollRead(self._reads, entry_id, self.last_add_confirmed, timeout, parallel=parallel)

@@ -220,13 +220,16 @@ async def test_long_poll_without_progress_ends_empty(cluster: FakeCluster, paral
 
 
 async def test_higher_lac_ends_a_long_poll_without_the_entry(cluster: FakeCluster) -> None:
+    """The entry is then read from another replica."""
     reader, ledger_id = await open_at_8(cluster)
     for bookie in cluster.bookies:
         bookie.put(package(ledger_id, 10))
-        del bookie.ledger(ledger_id).entries[9]
         bookie.requests.clear()
-    assert await reader.read_last_add_confirmed_and_entry(9, poll_timeout=60) == (9, None)
-    assert sum(len(bookie.requests) for bookie in cluster.bookies) == 1
+    first = next(b for b in cluster.bookies if b.id == reader.metadata.ensemble_at(9)[9 % 3])
+    del first.ledger(ledger_id).entries[9]
+    lac, entry = await reader.read_last_add_confirmed_and_entry(9, poll_timeout=60)
+    assert (lac, entry and entry.data) == (9, payload(9))
+    assert sum(is_long_poll(r) for bookie in cluster.bookies for r in bookie.requests) == 1
 
 
 async def test_earlier_progress_ends_a_long_poll_and_the_lac_never_falls(cluster: FakeCluster) -> None:
@@ -280,14 +283,16 @@ async def test_a_silent_bookie_is_passed_over_by_speculation(cluster: FakeCluste
     assert (await reader.read_entry(9)).data == payload(9)
 
 
-async def test_a_long_poll_ends_when_the_ledger_is_closed(cluster: FakeCluster) -> None:
+@pytest.mark.parametrize("last", [8, 9])
+async def test_a_long_poll_ends_when_the_ledger_is_closed(cluster: FakeCluster, last: int) -> None:
     """RI-8."""
     reader, ledger_id = await open_at_8(cluster)
     polling = asyncio.create_task(reader.read_last_add_confirmed_and_entry(9, poll_timeout=60))
     await eventually(lambda: any(is_long_poll(r) for bookie in cluster.bookies for r in bookie.requests))
     stored = await cluster.driver.ledgers.read(ledger_id)
-    await cluster.driver.ledgers.write(ledger_id, stored.value.close(9, 77), stored.version)
-    assert await polling == (9, None)
+    await cluster.driver.ledgers.write(ledger_id, stored.value.close(last, 77), stored.version)
+    lac, entry = await polling
+    assert (lac, entry and entry.data) == (last, payload(9) if last == 9 else None)
 
 
 async def test_a_long_poll_may_take_longer_than_a_read(cluster: FakeCluster) -> None:
