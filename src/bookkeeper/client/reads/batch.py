@@ -168,8 +168,9 @@ def split_batch(first: int, count: int, replicas: int) -> list[range]:
 
 
 def _limits(reads: LedgerReads, first: int, max_count: int, max_size: int) -> tuple[int, int]:
-    """Return a batch read's limits: `max_count` capped at the end of the ledger fragment that holds entry `first`, and
-    `max_size` capped at the maximum frame size."""
+    """Return a batch read's limits: `max_count` capped at the end of the ledger fragment that holds entry `first` and
+    at the request's int32, and `max_size` capped at the maximum frame size."""
+    max_count = min(max_count, 2**31 - 1)
     boundary = reads.current_metadata().next_ensemble_change(first)
     limit = reads.context.config.nettyMaxFrameSizeBytes
     return max_count if boundary < 0 else min(max_count, boundary - first), max_size if 0 < max_size < limit else limit

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 
 import numpy as np
 import pytest
@@ -34,6 +35,14 @@ async def test_a_batch_is_cut_where_it_must_be(cluster: FakeCluster, protocol: s
     assert [entry.id for entry in await reader.batch_read_unconfirmed(7, max_count=100)] == [7, 8, 9]
     batches = sum(bookie.count(BatchReadRequest) for bookie in cluster.bookies)
     assert batches == (0 if protocol == "v3" else 3)
+
+
+@pytest.mark.parametrize("limit", [2**31, sys.maxsize, 2**64])
+async def test_huge_limits_are_capped(cluster: FakeCluster, limit: int) -> None:
+    ledger = await make_ledger(cluster, 10, closed=False)
+    reader = await ledger.open(await cluster.connect(nettyMaxFrameSizeBytes=4096))
+    assert len(await reader.batch_read_unconfirmed(0, max_count=limit, max_size=limit)) == 10
+    assert [(request.max_count, request.max_size) for request in batches(cluster)] == [(2**31 - 1, 4096)]
 
 
 async def test_a_batch_is_at_least_one_entry_whatever_its_size(cluster: FakeCluster) -> None:
