@@ -226,6 +226,9 @@ def test_a_log_that_was_cut_short_is_printed_up_to_there(bookie: Path, tmp_path:
     unsealed.write_bytes(whole[:8] + bytes(1016) + whole[1024 : 1024 + size + 4 + 30])
     code, out, err = shell("readlog", unsealed)
     assert (code, out.count("Lid=7"), "was not sealed" in err) == (1, 1, True)
+    sealed.write_bytes(whole[:1024] + bytes(size + 4) + whole[1024 + size + 4 :])
+    code, _, err = shell("readlog", sealed)
+    assert (code, "cannot be found" in err) == (1, True)
     nonsense = tmp_path / "2.log"
     nonsense.write_bytes(b"hello" * 1000)
     code, _, err = shell("readlog", nonsense)

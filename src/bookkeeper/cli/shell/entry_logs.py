@@ -82,6 +82,8 @@ def readlog(
                     print_record(about | of_data(body), body, message, as_json)
         if scan.torn and scan.sealed:
             fail(f"{path} is damaged: it was sealed, but the data after {after} cannot be read as records")
+        if scan.damaged:
+            fail(f"{path} is damaged: some of the records that its header counts cannot be found")
         if scan.torn:
             fail(f"{path} was not sealed and has an incomplete record after {after}: a crash may have truncated it")
 
