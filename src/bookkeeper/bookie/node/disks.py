@@ -32,7 +32,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from ...config import ServerConfiguration
-from ...errors import NoWritableLedgerDirError
 from ...runtime import DiskUsage, Files, Runtime
 from ..file_names import VERSION_FILE, current
 from .directories import Directories
@@ -287,7 +286,6 @@ class DiskMonitor:
         """A callback that says whether flushing is blocked. While it is, the ledger directories count as full."""
         self._roots = directories.all
         self._devices: dict[str, int] = {}  # the device of each directory when it was first measured
-        self._entry_log_bytes = entry_log_bytes(config)
         self._thread = runtime.workers("disk-monitor")
         self._listeners: list[DiskListener] = []
         self._wanted = asyncio.Event()
@@ -360,23 +358,6 @@ class DiskMonitor:
         """The directories that count as full because their file system has too few free inodes."""
         usages = {root: watch.usage.get(root) for watch in self.watches for root in watch.filled}
         return [root for root, usage in usages.items() if usage is not None and lacks_inodes(usage, 2)]
-
-    @property
-    def writable_ledger_dirs(self) -> list[str]:
-        """The configured paths of the ledger directories that are not full."""
-        return self.ledgers.writable
-
-    def ledger_dirs_for_new_log(self) -> list[str]:
-        """The directories for a new entry log: the writable ones, or else any with enough space for one log.
-
-        Raises `NoWritableLedgerDirError`.
-        """
-        found = self.ledgers.writable or [
-            root for root, usage in self.ledgers.usage.items() if usage.usable > self._entry_log_bytes
-        ]
-        if not found:
-            raise NoWritableLedgerDirError("all ledger directories are full")
-        return found
 
     async def total_and_usable(self) -> tuple[int, int]:
         """The total and usable bytes of the ledger directories' file systems, measured now. Raises `OSError`."""
