@@ -18,7 +18,6 @@ STANDALONE = {
     "bookie_add": "--batch 100 --batches 5",
     "client": "",
     "compare.ceiling": "--seconds 0.3",
-    "compare.history": "",
     "hostile": "--seconds 0.5 --connections 3",
     "instances": "--seconds 1 --instances 2 --clients 1",
     "journal": "--seconds 0.1",
@@ -69,6 +68,13 @@ def test_standalone_benchmark(name, tmp_path):
 @pytest.mark.parametrize("name", WITH_JAVA)
 def test_benchmark_with_java(name, tmp_path):
     benchmark(name, shlex.split(WITH_JAVA[name]), tmp_path)
+
+
+@pytest.mark.long
+def test_history_of_comparisons(tmp_path):
+    last = (ROOT / "bench" / "history.jsonl").read_text().splitlines(keepends=True)[-1]
+    (tmp_path / "twice.jsonl").write_text(2 * last)  # the recorded runs may have no two that are comparable
+    benchmark("compare.history", ["--history", "twice.jsonl"], tmp_path)
 
 
 @pytest.mark.long
