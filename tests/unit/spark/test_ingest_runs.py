@@ -131,11 +131,13 @@ def test_the_next_run_cleans_what_a_failure_left(folder, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(Listing, "clean", refuse_b)
         with pytest.raises(PermissionError):
-            folder.run({"a": "1", "b": "2"}, **options)
+            folder.run({"a": "1", "b": "2", "c": "0"}, **options)
+        assert folder.run(**options) == "b is stored, but cleanSource cannot remove it: b"
+        assert folder.names == ["b"]
     folder.run(**options)
     assert folder.names == []
     assert folder.run({"a": "3", "b": "4"}, **options) == ""
-    assert folder.rows == list("1234")
+    assert folder.rows == list("12034")
 
 
 def test_turning_cleaning_on_removes_only_what_is_stored(folder):

@@ -347,17 +347,30 @@ class Run:
                 (each.name, each.size, each.modified): each for each in self._listing.files
             }
             records = checkpoint.state.files.items()
-            self._clean(checkpoint, {key: file for key, each in records if (file := listed.get(each[:3]))})
+            stored = {key: file for key, each in records if (file := listed.get(each[:3]))}
+            failures: list[str] = []
+            self._clean(checkpoint, stored, failures.append)
+            self.report = replace(self.report, warnings=[*self.report.warnings, *failures])
 
-    def _clean(self, checkpoint: Checkpoint, files: Mapping[str, SourceFile]) -> None:
-        """Apply `cleanSource` to those of the files, by record id, that are stored in full and settled."""
+    def _clean(
+        self, checkpoint: Checkpoint, files: Mapping[str, SourceFile], on_error: Callable[[str], None] | None = None
+    ) -> None:
+        """Apply `cleanSource` to those of the files, by record id, that are stored in full and settled.
+
+        With `on_error`, a file that cannot be cleaned is reported to it, so that it does not fail every later run.
+        """
         removed: dict[str, Known] = {}
         try:
             for key, file in files.items():
                 known = checkpoint.state.files[key]
                 finished = known.state == STORED and not self._is_unsettled(file, grown=bool(known.earlier))
-                if finished and self._listing.clean([file]):
-                    removed[key] = known._replace(state=REMOVED)
+                try:
+                    if finished and self._listing.clean([file]):
+                        removed[key] = known._replace(state=REMOVED)
+                except OSError as error:
+                    if on_error is None:
+                        raise
+                    on_error(f"{file.name} is stored, but cleanSource cannot remove it: {error}")
         finally:
             checkpoint.note(removed)
 
