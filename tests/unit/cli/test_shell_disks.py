@@ -246,7 +246,9 @@ async def test_a_dead_disk_is_removed_with_the_substitute_on_it(host, monkeypatc
 
     for name in ("open", "read_bytes", "listdir", "exists"):
         monkeypatch.setattr(RealFiles, name, failing(getattr(RealFiles, name)))
-    assert "from other bookies" in (await host.shell("remove-disk", dead)).output
+    output = (await host.shell("remove-disk", dead)).output
+    assert "from other bookies" in output
+    assert f"{host.disks[0]} starts empty too" in output
     async with host.bookie() as bookie:
         assert len(bookie.substitutes) == 2
         lost = [host.disks[each % 3] in (host.disks[0], dead) for each in host.ledgers]

@@ -78,12 +78,15 @@ def remove_disk(directory: DirectoryArgument, conf: ConfOption = None, as_json: 
     config = required(Sources(conf)).load()
     root = _as_configured(config, directory)
 
-    async def work(runtime: Runtime) -> tuple[str, int | None, list[str]]:
+    async def work(runtime: Runtime) -> tuple[str, int | None, list[str], dict[str, str]]:
         async with _stopped(runtime, config, root) as place, telling("copying") as show:
+            stored = await substitutes.stored_cookie(place.driver, place.identity.bookie_id)
+            before = substitutes.named_in(stored.value, config) if stored else {}
             moved = await relocation.remove_disk(runtime, config, place.driver, place.identity.bookie_id, root, show)
-            return *moved, await _unused(runtime, place)
+            lost = {owner: path for owner, path in before.items() if relocation.is_hosted(path, root)}
+            return *moved, await _unused(runtime, place), lost
 
-    path, copied, left = execute(work)
+    path, copied, left, lost = execute(work)
     after = substitutes.applied(config, {root: path}).model_dump()
     keys = [key for key in ("ledgerDirectories", "indexDirectories") if path in (after[key] or ())]
     settings = {key: ",".join(after[key]) for key in keys}
@@ -91,9 +94,11 @@ def remove_disk(directory: DirectoryArgument, conf: ConfOption = None, as_json: 
         settings["allowMultipleDirsUnderSameDiskPartition"] = "true"
     if as_json:
         result = {"substitute": path, "copied_bytes": copied or 0, "refill": copied is None, "settings": settings}
-        print_json(result | {"leftovers": left})
+        print_json(result | {"leftovers": left, "lost_substitutes": lost})
         return
     _print_leftovers(left)
+    for owner, old in lost.items():
+        print(f"{owner} starts empty too, because its data was in {old}: keep that disk until `doctor` exits with 0")
     if copied is None:
         print(f"{root} cannot be used: the bookie will copy its entries from other bookies")
     elif copied:
