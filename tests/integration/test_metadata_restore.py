@@ -186,7 +186,7 @@ async def test_a_ledger_whose_writer_returned_to_an_earlier_bookie_is_not_recove
         await rewrite(bookie.metadata, returned, state=LedgerState.IN_RECOVERY)
 
 
-@pytest.mark.parametrize("way_out", ["start", "force"])
+@pytest.mark.parametrize("way_out", ["start", "forget", "force"])
 async def test_no_ledger_is_recovered_until_every_bookie_has_reported(tmp_path, uri, way_out):
     other = partial(running_bookie, tmp_path / "other", bookieId="other")
     async with running_bookie(tmp_path, metadataServiceUri=uri) as bookie:
@@ -197,9 +197,12 @@ async def test_no_ledger_is_recovered_until_every_bookie_has_reported(tmp_path, 
     async with running_bookie(tmp_path, metadataServiceUri=uri):
         with pytest.raises(BookKeeperError, match=r"not reported \(other\).*resume-gc --force"):
             await read(uri, ledger_id)
+        assert "no ledger can be recovered" in await command("doctor", "-u", uri, code=1)
         if way_out == "start":
             async with other(metadataServiceUri=uri):
                 pass
+        elif way_out == "forget":
+            await command("shell", "cookie_delete", "other", "-u", uri)
         else:
             await command("metadata", "resume-gc", "-u", uri, "--force")
         assert await read(uri, ledger_id) == [b"entry"]

@@ -11,6 +11,7 @@ from enum import IntEnum
 
 from ..bookie.node.disk_report import OTHER, DiskReport
 from ..client.placement.usage import capacities
+from ..metadata.restores import UNREPORTED_REMEDY
 from ..types import is_loopback
 from .picture import EXAMPLES, Kind, Picture
 
@@ -69,6 +70,8 @@ def restored(picture: Picture) -> Finding | None:
     if status is None:
         return None
     what = f"garbage collection is suspended because the metadata store was restored ({status.hold.value.reason})"
+    if status.unreported:
+        what += "; no ledger can be recovered until all bookies have reported"
     at_risk = any(report.orphan_count or report.unlisted_count for report in status.reports.values())
     if at_risk:
         advice = (
@@ -76,12 +79,12 @@ def restored(picture: Picture) -> Finding | None:
             "`bookkeeper metadata resume-gc --force`, which lets the bookies delete these copies"
         )
     elif status.unreported:
-        advice = "start all bookies, then run `bookkeeper doctor` again"
+        advice = UNREPORTED_REMEDY
     else:
         advice = "every ledger on the bookies has metadata; run `bookkeeper metadata resume-gc`"
     if status.id_warning:
         advice += f". Note that {status.id_warning}"
-    severity = Severity.DANGER if at_risk else Severity.WARNING
+    severity = Severity.DANGER if at_risk or status.unreported else Severity.WARNING
     return Finding("metadata-restored", severity, "; ".join([what, *status.risks()]), advice)
 
 

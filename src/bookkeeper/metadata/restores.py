@@ -22,6 +22,11 @@ from .api import MetadataDriver, Version, Versioned
 
 FORMAT = 1
 
+UNREPORTED_REMEDY = (
+    "start them, or run `bookkeeper shell cookie_delete BOOKIE` for one that is gone for good. Java bookies never "
+    "report: save what `bookkeeper doctor` lists, then run `bookkeeper metadata resume-gc --force`, which deletes it"
+)
+
 
 @dataclass(frozen=True, slots=True)
 class Hold:
@@ -139,8 +144,7 @@ class RestoreRecords:
         if status.unreported:
             raise MetadataError(
                 f"cannot recover ledger {ledger_id} yet: the metadata store was restored, and bookies that may hold "
-                f"newer entries have not reported ({', '.join(status.unreported)}); start them and retry. If they are "
-                "lost or are Java bookies, which never report, run `bookkeeper metadata resume-gc --force`"
+                f"newer entries have not reported ({', '.join(status.unreported)}); {UNREPORTED_REMEDY}"
             )
 
     async def _read(self, name: str, kind: type[R]) -> Versioned[R] | None:
