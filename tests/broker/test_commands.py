@@ -7,6 +7,7 @@ import sys
 import urllib.request
 from pathlib import Path
 
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from bookkeeper.broker import BrokerConfiguration
@@ -22,6 +23,7 @@ def command(cluster, *arguments):
     return [sys.executable, "-m", "bookkeeper", "broker", "--uri", cluster.uri, "-N", "/own", *map(str, arguments)]
 
 
+@pytest.mark.long
 def test_the_page(tmp_path):
     printed = run(script(PAGE.replace("/tmp/", f"{tmp_path}/")), tmp_path)
     assert "0 b'order-1' b'placed'\n1 b'order-1' b'paid'\n" in printed

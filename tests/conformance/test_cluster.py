@@ -157,6 +157,7 @@ async def test_open_waits_for_a_store_that_comes_up(store: StoreUnderTest) -> No
     assert await p.is_available()
 
 
+@pytest.mark.long
 async def test_a_slow_listener_does_not_cost_the_session(store: StoreUnderTest) -> None:
     timeout_ms = 4 * SHORT_MS  # a busy machine may stop this process for a second or two
     p, q = await store.open(session_timeout_ms=timeout_ms), await store.open()

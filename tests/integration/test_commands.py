@@ -220,6 +220,7 @@ async def test_tail_follows_until_the_ledger_is_closed(uri: str) -> None:
     assert (await tailing).out.split() == [str(number) for number in range(500)]
 
 
+@pytest.mark.long
 async def test_bench_writes_reads_and_tails(uri: str) -> None:
     written = json.loads((await run("bench", "write", "--seconds", 0.5, "--warm", 0, "--json", uri=uri)).out)
     assert written["entries"] > 0
@@ -351,6 +352,7 @@ async def test_an_empty_cluster_says_that_it_is_empty(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("what", ["write", "tail"])
+@pytest.mark.long
 async def test_a_bench_that_is_stopped_tells_what_it_measured(uri: str, what: str) -> None:
     ids = (await run("ledger", "list", uri=uri)).out.split()
     running = await start("bench", what, "--seconds", 100, "--json", *(["--warm", 0] * (what == "write")), uri=uri)
@@ -518,6 +520,7 @@ async def bookies_end(ports: list[int]) -> None:
                 await asyncio.sleep(0.05)
 
 
+@pytest.mark.long
 async def test_a_local_cluster_grows_and_keeps_its_ledgers(tmp_path: Path) -> None:
     one = Local(tmp_path, 1)
     ledger_id = (await run("ledger", "create", "-e", 1, uri=one.uri)).out.strip()
@@ -535,6 +538,7 @@ async def test_a_local_cluster_grows_and_keeps_its_ledgers(tmp_path: Path) -> No
 
 @pytest.mark.usefixtures("default_sighup")
 @pytest.mark.parametrize("how", [signal.SIGHUP, signal.SIGKILL, signal.SIGINT])
+@pytest.mark.long
 async def test_the_bookies_of_a_local_cluster_end_with_it(tmp_path: Path, how: signal.Signals) -> None:
     local = Local(tmp_path, 2)
     assert "is running in" in (await run("localbookie", 2, "--dir", tmp_path)).error

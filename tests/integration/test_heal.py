@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+import pytest
+
 from tests.support.commands import run_command
 
 
@@ -13,6 +15,7 @@ async def bookkeeper_command(*words: str) -> tuple[int, str, str]:
     return code, out.decode(), err.decode()
 
 
+@pytest.mark.long
 async def test_the_demo_of_healing_loses_nothing(tmp_path: Path) -> None:
     source = tmp_path / "input.txt"
     source.write_text("".join(f"line {number}\n" for number in range(4800)))

@@ -5,6 +5,8 @@ import os
 import sys
 from contextlib import asynccontextmanager
 
+import pytest
+
 from tests.support.commands import run_command
 from tests.support.programs import require
 
@@ -21,6 +23,7 @@ async def localbookie(directory):
     assert process.returncode == 0
 
 
+@pytest.mark.long
 async def test_a_restarted_cluster_has_its_address_and_identity(tmp_path):
     require("etcd")
     runs = []

@@ -88,6 +88,7 @@ async def publish_and_die(uri: str, part: int, moment: str) -> None:
         (4, "after", "whoever cleans up"),
     ],
 )
+@pytest.mark.long
 async def test_a_publish_in_five_parts_is_finished_by_another_process(
     tmp_path: Path, part: int, moment: str, successor: str
 ) -> None:

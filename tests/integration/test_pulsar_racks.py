@@ -15,6 +15,7 @@ RESOLVER = "org.apache.pulsar.zookeeper.ZkBookieRackAffinityMapping"
 
 
 @pytest.mark.zookeeper
+@pytest.mark.long
 async def test_a_lost_bookie_is_repaired_across_racks(zookeeper_server, tmp_path, monkeypatch, caplog):
     monkeypatch.setenv("PULSAR_PREFIX_reppDnsResolverClass", RESOLVER)
     monkeypatch.setenv("PULSAR_PREFIX_autoRecoveryDaemonEnabled", "true")

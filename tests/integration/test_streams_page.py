@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.support.pages import BLOCK, run, save
 
 PAGE = Path(__file__).parents[2] / "docs" / "streams.md"
@@ -27,6 +29,7 @@ def script(text: str) -> str:
     return "".join(parts)
 
 
+@pytest.mark.long
 def test_the_page(tmp_path: Path) -> None:
     printed = run(script(PAGE.read_text().replace("/tmp/", f"{tmp_path}/")), tmp_path)
     assert '"data": "998"' in printed

@@ -12,6 +12,7 @@ from tests.integration.test_streams_page import PAGE, script
 from tests.support.pages import run
 
 
+@pytest.mark.long
 def test_the_page(tmp_path):
     printed = run(script(PAGE.with_name("testing-applications.md").read_text()), tmp_path)
     assert "3 passed" in printed

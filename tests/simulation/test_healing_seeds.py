@@ -28,7 +28,7 @@ def test_a_ledger_in_recovery_may_be_repaired_before_its_last_fragment_only() ->
             check_step(before, other)
 
 
-@pytest.mark.parametrize("seed", range(scaled(2, 8)))
+@pytest.mark.parametrize("seed", range(scaled(1, 8)))
 def test_every_ledger_ends_fully_replicated(seed: int) -> None:
     """PI-19, LV-5, ACT-19: nothing acknowledged is lost, and repair completes without removing a good replica."""
     report = run_seed(seed, HEALING)

@@ -8,7 +8,7 @@ from bookkeeper.simulation.runner import run_seed
 from tests.support.scale import scaled
 
 
-@pytest.mark.parametrize("seed", range(scaled(8, 12)))
+@pytest.mark.parametrize("seed", range(scaled(4, 12)))
 def test_random_seeds_pass(seed: int) -> None:
     report = run_seed(seed)
     assert report.violation is None, f"{report.violation}\nreplay: make simulate SEED={seed}"

@@ -57,6 +57,7 @@ def folder(spark, cluster, tmp_path):
     return Folder(spark, cluster, tmp_path)
 
 
+@pytest.mark.long
 def test_a_refused_file_stores_nothing_of_its_batch(folder):
     files = {"9.csv": 'debit,credit.eur\n100,"a ""b""\r\nc"\n', "10.csv": "Credit.EUR;debit\n7,5;0\n1;2;3\n"}
     with pytest.raises(JobError, match=r"^/.*/10\.csv, line 3: expected 2 fields .*skipRows$"):

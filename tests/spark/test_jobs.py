@@ -249,6 +249,7 @@ def test_a_scrub_tells_what_it_could_not_ask_from_what_is_not_there(spark: Spark
 # --- usage ---------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_usage_adds_up(spark: SparkSession, cluster: LiveCluster) -> None:
     whole = cluster.write([bytes(100)] * 1000)
     striped = cluster.write([bytes(100)] * 1000, ensemble_size=4, write_quorum=2)

@@ -58,6 +58,7 @@ def strings(frame: DataFrame) -> list[tuple[str | None, str | None]]:
     return sorted(((row.key, row.value) for row in rows), key=str)
 
 
+@pytest.mark.long
 def test_batch_jobs(spark: SparkSession, places: Places) -> None:
     messages = [(None if n % 5 == 0 else f"k{n}", f"v{n}") for n in range(40)]
     df = spark.createDataFrame(messages, "key string, value string")

@@ -437,6 +437,7 @@ def leftovers(streams: Streams) -> list[str]:
     return streams.do(find)
 
 
+@pytest.mark.long
 def test_a_batch_write_is_visible_at_once_and_not_repeated(spark: SparkSession, streams: Streams) -> None:
     rows = [(("w1", "w2")[n % 2], payload) for n, payload in enumerate(numbers(0, 600))]
     counted = {"uri": streams.where, "commitTimeout": "60", "sinkId": "nightly", "epoch": "4", "compression": "lz4"}

@@ -62,6 +62,7 @@ async def test_w02_a_cluster_is_formatted_and_removed(operating: Operating) -> N
 
 
 @both_stores
+@pytest.mark.long
 async def test_w03_a_bookie_is_added(operating: Operating) -> None:
     async with operating() as op:
         for _ in range(3):

@@ -116,6 +116,7 @@ async def test_w12_cookies(operating: Operating, tmp_path: Path) -> None:
         await op.is_sound()
 
 
+@pytest.mark.long
 async def test_w13_a_bookie_gets_another_address(operating: Operating) -> None:
     async with operating() as op:
         for _ in range(3):
@@ -201,6 +202,7 @@ async def collect(op: Operator, bookie: BookieProcess) -> None:
     await until(over, "the collection is over", pause=PAUSE_SECONDS)
 
 
+@pytest.mark.long
 async def test_w20_what_is_counted_is_published(operating: Operating) -> None:
     async with operating(autoRecoveryDaemonEnabled="true") as op:
         for bookie in op.cluster.bookies:

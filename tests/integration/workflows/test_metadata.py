@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from .conftest import Operating, both_stores
 
 
 @both_stores
+@pytest.mark.long
 async def test_w16_lost_metadata_is_put_back(operating: Operating, tmp_path: Path) -> None:
     async with operating() as op:
         ledger, file, bookie = await op.write(), tmp_path / "saved", op.cluster.bookies[0]

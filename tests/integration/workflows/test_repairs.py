@@ -13,6 +13,7 @@ from .operator import PAUSE_SECONDS
 
 
 @both_stores
+@pytest.mark.long
 async def test_w04_a_bookie_dies(operating: Operating) -> None:
     async with operating(4, autoRecoveryDaemonEnabled="true") as op:
         for _ in range(4):
@@ -55,6 +56,7 @@ async def test_w05_a_bookie_dies_while_ledgers_are_written(operating: Operating)
         await op.is_sound("lost-bookies")
 
 
+@pytest.mark.long
 async def test_w07_no_repair_for_a_while(operating: Operating) -> None:
     async with operating(4, autoRecoveryDaemonEnabled="true") as op:
         for _ in range(4):

@@ -145,6 +145,7 @@ class Prometheus:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_the_dashboard_has_data_and_incidents_reach_alerts_and_console(monitored):
     token = "t" * 16
     secured = {"httpServerReadOnlyTokenPath": monitored.token_file(token)}

@@ -77,6 +77,7 @@ async def writable(bookie):
 
 @pytest.mark.parametrize("engine", ENGINES)
 @pytest.mark.parametrize("mount", ["ledgers", ""], ids=["ledger-disk", "shared-disk"])
+@pytest.mark.long
 async def test_a_disk_with_one_mostly_live_log_is_compacted(tmp_path, engine, mount):
     runtime = runtime_with_disks({tmp_path / mount: 48 * MB})
     settings = {**DEFAULTS, "ledgerStorageClass": engine}

@@ -20,6 +20,7 @@ LAYOUTS = {
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 @pytest.mark.parametrize("count", [200, 2000])
+@pytest.mark.long
 async def test_etcd_visits_each_key_a_few_times_per_listing(store, layout, count):  # noqa: F811
     """etcd visits every key of a requested range, whatever the limit."""
     driver = await store.open()

@@ -49,6 +49,7 @@ def test_a_million_ledgers_of_zookeeper_are_spread_over_directories() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.long
 async def test_a_million_ledgers_of_a_file_are_listed_in_pages(tmp_path: Path) -> None:
     """MF-11: each page is small, and together they are all ledgers, in order."""
     uri = parse_service_uri(f"sqlite://{tmp_path / 'meta.db'}?root=ledgers")

@@ -242,6 +242,7 @@ class CountingFiles(RealFiles):
         return file
 
 
+@pytest.mark.long
 async def test_scattered_reads_waste_little_read_ahead(tmp_path: Path) -> None:
     runtime = RealRuntime()
     runtime.files = files = CountingFiles()

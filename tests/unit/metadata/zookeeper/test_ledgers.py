@@ -108,6 +108,7 @@ async def test_the_legacy_layout_keeps_directories(cluster: Cluster) -> None:
     assert "99/9999" in await tree(legacy)
 
 
+@pytest.mark.long
 async def test_removing_the_last_ledger_of_a_directory_while_others_are_created_there(cluster: Cluster) -> None:
     one, two = await cluster.init(), await cluster.open()
     rounds = 150

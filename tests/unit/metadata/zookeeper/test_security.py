@@ -157,6 +157,7 @@ def test_incomplete_security_settings_are_refused(settings):
         zookeeper_driver("zk://127.0.0.1:1/ledgers", **settings)
 
 
+@pytest.mark.long
 async def test_kerberos_principals_of_one_service_share_their_nodes(kdc, tmp_path):  # noqa: F811
     with closing(SecureZooKeeper(tmp_path, Pki(tmp_path), kdc, sessionRequireClientSASLAuth="true")) as server:
         cluster = Cluster(server)

@@ -398,6 +398,7 @@ def test_a_crash_at_any_step_of_a_compaction_loses_nothing() -> None:
     ("settings", "throttled"),
     [({"compactionRate": 1000}, True), ({"isThrottleByBytes": True}, True), ({"compactionRate": 0}, False)],
 )
+@pytest.mark.long
 def test_throttled_compaction_writes_in_small_batches(monkeypatch, settings, throttled):
     """A write of megabytes would delay the journal's syncs, however low the average rate is."""
     batches = []
