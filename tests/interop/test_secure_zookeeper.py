@@ -17,7 +17,8 @@ from tests.support.secure_zookeeper import SecureZooKeeper
 @pytest.fixture
 def server(tmp_path, monkeypatch):
     """Both sides are configured by the same system properties."""
-    with closing(SecureZooKeeper(tmp_path / "zookeeper", Pki(tmp_path))) as running:
+    hosts = ("127.0.0.1", "localhost")  # the ZooKeeper client of 4.18 verifies the name that the address resolves to
+    with closing(SecureZooKeeper(tmp_path / "zookeeper", Pki(tmp_path), hosts=hosts)) as running:
         settings = running.client_settings()
         options = (
             "-Dzookeeper.client.secure=true -Dzookeeper.clientCnxnSocket=org.apache.zookeeper.ClientCnxnSocketNetty "

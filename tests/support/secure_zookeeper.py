@@ -13,7 +13,7 @@ class SecureZooKeeper(ServerThread):
     SASL is Kerberos with a `kdc`, else DIGEST-MD5 for the users `bookkeeper` and `other`. `settings` go into zoo.cfg.
     """
 
-    def __init__(self, directory, pki, kdc=None, **settings):
+    def __init__(self, directory, pki, kdc=None, hosts=("127.0.0.1",), **settings):
         directory.mkdir(parents=True, exist_ok=True)
         self.directory, self.pki, self.kdc, self.tls_port = directory, pki, kdc, free_port()
         jaas = directory / "server.jaas"
@@ -24,7 +24,7 @@ class SecureZooKeeper(ServerThread):
         else:
             jaas.write_text(kdc.jaas_section("Server", f"zookeeper/{kdc.host}"))
             properties["java.security.krb5.conf"] = kdc.conf
-        identity = pki.issue("zookeeper", hosts=["127.0.0.1"])
+        identity = pki.issue("zookeeper", hosts=hosts)
         defaults = {
             "serverCnxnFactory": "org.apache.zookeeper.server.NettyServerCnxnFactory",
             "secureClientPort": self.tls_port,
