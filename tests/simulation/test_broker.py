@@ -1,12 +1,15 @@
 """The `broker` workload. `python -m bookkeeper.simulation --workload broker` runs many more seeds."""
 
+import asyncio
 from collections import Counter
 
 import pytest
 
 from bookkeeper.broker import appender, coordinator, partition, producers
 from bookkeeper.simulation.runner import check_seed
+from bookkeeper.simulation.workloads.broker.workload import BrokerWorkload
 from bookkeeper.simulation.workloads.options import Options
+from bookkeeper.streams.segment_writer import SegmentWriter
 from tests.support.scale import scaled
 
 OPTIONS = Options("broker")
@@ -46,7 +49,6 @@ def in_memory_only(self, records, queue=coordinator.Coordinator._queue):
 
 MUTATIONS = {
     "producer state is not loaded": (partition, "load_producers", no_state),
-    "a torn batch counts as stored": (producers.ProducerTable, "add", all_stored),
     "batches are acknowledged when queued": (appender.Appender, "append", at_once),
     "offsets beyond the end are out of range": (partition.Partition, "is_out_of_range", beyond_the_end),
     "commits are not stored": (coordinator.Coordinator, "_queue", in_memory_only),
@@ -59,3 +61,33 @@ def test_the_workload_detects(mutation, monkeypatch):
     monkeypatch.setattr(*MUTATIONS[mutation])
     with pytest.raises(AssertionError):
         [check_seed(seed, OPTIONS) for seed in range(400)]
+
+
+async def tear_batches(self, send=SegmentWriter.send):
+    """All brokers lose power before the last entry of a batch is sent. Random faults almost never hit that moment."""
+    torn = []
+
+    async def send_a_part(writer, entries):
+        if writer not in torn:
+            if len(entries) > 2:
+                torn.append(writer)
+                entries = entries[:-1]
+            await send(writer, entries)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(appender, "ENTRY_BYTES", 1)
+        patch.setattr(SegmentWriter, "send", send_a_part)
+        await asyncio.sleep(2)
+        for name in self.brokers.names:
+            self.brokers.kill(name, power_off=True)
+    self.counts["torn batches"] += len(torn)
+    await self.brokers.start()
+
+
+@pytest.mark.long
+def test_torn_batches_are_completed_and_the_workload_detects_if_not(monkeypatch):
+    monkeypatch.setattr(BrokerWorkload, "inject_fault", tear_batches)
+    assert sum(check_seed(seed, OPTIONS).counts["torn batches"] for seed in range(5))
+    monkeypatch.setattr(producers.ProducerTable, "add", all_stored)
+    with pytest.raises(AssertionError, match=r"is not there|in place of"):
+        [check_seed(seed, OPTIONS) for seed in range(5)]
