@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from bookkeeper.bookie import bookie as bookie_module
 from bookkeeper.bookie import ledgers as bookie_ledgers
 from bookkeeper.bookie.journal import retention
 from bookkeeper.bookie.journal.capacity import Capacity
@@ -214,8 +215,9 @@ def no_space_is_fatal(monkeypatch: pytest.MonkeyPatch) -> None:
     **HARSH,
 )
 def directories_may_change_places(monkeypatch: pytest.MonkeyPatch) -> None:
-    """BI-20."""
+    """BI-20. Both the cookies and the directories' labels record the order."""
     monkeypatch.setattr(cookie, "verify_places", lambda master, other: None)
+    monkeypatch.setattr(bookie_module, "check_mounts", lambda *_: [])
 
 
 @mutation(
