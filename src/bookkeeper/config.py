@@ -838,7 +838,8 @@ class ClientConfiguration(StoreSettings):
     readEntryTimeoutSec: float | None = None
     """Timeout of a read on one bookie. Default: `readTimeout`."""
     addEntryQuorumTimeoutSec: float = -1
-    """Time for an append to reach its ack quorum before the writer or recovery fails; -1 is unlimited."""
+    """Time for an append to reach its ack quorum before the writer or recovery fails. With -1, a writer fails only
+    after it has found no working bookies for 10 seconds."""
     timeoutMonitorIntervalSec: float | None = None
     """Interval between checks for timed-out requests. Default: derived from the timeouts."""
     getBookieInfoTimeoutSecs: float = 5

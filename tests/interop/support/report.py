@@ -133,7 +133,7 @@ def write_page() -> None:
 def render(reports: list[Report]) -> str:
     """The page's text up to `HEADING`, then one table per area with a column per version."""
     versions = [report.version for report in reports]
-    tested = [f"{report.version} (at commit `{report.commit}`)" for report in reports]
+    tested = [f"{report.version} (with our commit `{report.commit}`)" for report in reports]
     parts = [PAGE.read_text().partition(HEADING)[0], HEADING, INTRODUCTION.format(versions=" and ".join(tested))]
     known = dict.fromkeys(name for report in reports for name in report.areas)
     for name in dict.fromkeys([*(name for name in ORDER if name in known), *sorted(known)]):
