@@ -13,8 +13,9 @@ from .path_coverage import PACKAGE, READ_PATHS, functions_in, traced_run
 SEEDS = 100
 """Each search stops as soon as it has reached everything."""
 
-BOOKIE_ADD_PATH = {"adds.py": 1, "journal/journal.py": 6, "journal/writer.py": 0, "write_cache.py": 1}
-"""For each file of the bookie's add path, how many of its functions default seeds may leave unreached."""
+BOOKIE_ADD_PATH = {"adds.py": 2, "journal/journal.py": 6, "journal/writer.py": 0, "write_cache.py": 1}
+"""For each file of the bookie's add path, how many of its functions default seeds may leave unreached. Those of
+`adds.py` need a malformed add (`handle_call`) or `journalWriteData=false` (`_ignore`), which only other options give."""
 
 
 def is_contended(seed, **options):
