@@ -15,7 +15,7 @@ SEEDS = 100
 
 BOOKIE_ADD_PATH = {"adds.py": 2, "journal/journal.py": 6, "journal/writer.py": 0, "write_cache.py": 1}
 """For each file of the bookie's add path, how many of its functions default seeds may leave unreached. Those of
-`adds.py` need a malformed add (`handle_call`) or `journalWriteData=false` (`_ignore`), which only other options give."""
+`adds.py` need a malformed add (`handle_call`) or `journalWriteData=false` (`_ignore`), and so other options."""
 
 
 def is_contended(seed, **options):
