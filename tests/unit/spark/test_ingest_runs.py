@@ -140,6 +140,19 @@ def test_the_next_run_cleans_what_a_failure_left(folder, monkeypatch):
     assert folder.rows == list("12034")
 
 
+def test_other_content_with_the_stored_size_and_time_is_not_cleaned(folder):
+    folder.run({"a": "1\n", "b": "2\n"})
+    path = folder.source / "a"
+    before = path.stat()
+    path.write_text("3\n")
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+    assert "a is kept" in folder.run(cleanSource="delete")
+    assert folder.names == ["a"]
+    os.utime(path, (before.st_mtime - 1,) * 2)
+    folder.run(cleanSource="delete")
+    assert (folder.rows, folder.names) == (list("123"), [])
+
+
 def test_turning_cleaning_on_removes_only_what_is_stored(folder):
     folder.run({"kept": text(0, 5), "edited": text(5, 10), "old": text(10, 15), "excluded.x": text(15, 20)})
     (folder.source / "old").rename(folder.source / "renamed")

@@ -334,7 +334,9 @@ class Run:
                 self._call(lambda namespace: namespace.create(self._plan.stream, exist_ok=True))
             checkpoint.commit(batch)
             self.count(len(files), *counts, change)
-            self._clean(checkpoint, {each.id: each.file for each in files})
+            self._clean(
+                checkpoint, {each.id: each.file for each in files}, lambda file, _: bool(self._listing.clean([file]))
+            )
             done += sum(each.size for each in files)
             if on_progress is not None:
                 total = sum(each.size for each in self._found.deliveries)
@@ -342,35 +344,42 @@ class Run:
             if stop is not None and stop.is_set():
                 return
         self._note(checkpoint)
-        if self._listing.cleans:  # also what was unsettled, or stored by a run that failed before it cleaned
-            listed: dict[object, SourceFile] = {
-                (each.name, each.size, each.modified): each for each in self._listing.files
-            }
-            records = checkpoint.state.files.items()
-            stored = {key: file for key, each in records if (file := listed.get(each[:3]))}
-            failures: list[str] = []
-            self._clean(checkpoint, stored, failures.append)
-            self.report = replace(self.report, warnings=[*self.report.warnings, *failures])
+        if self._listing.cleans:
+            self._clean_leftovers(checkpoint)
+
+    def _clean_leftovers(self, checkpoint: Checkpoint) -> None:
+        """Clean the files that were unsettled when stored, or whose run failed before it cleaned.
+
+        Name, size and time do not prove that a file is still the stored one, so each is read again. One that differs
+        or cannot be cleaned only causes a warning, so that it does not fail every later run.
+        """
+        listed: dict[object, SourceFile] = {(each.name, each.size, each.modified): each for each in self._listing.files}
+        scanner, warnings = self._scanner(checkpoint.state.decisions), list(self.report.warnings)
+
+        def clean(file: SourceFile, known: Known) -> bool:
+            try:
+                if scanner.survey(file).whole.digest == known.digest:
+                    return bool(self._listing.clean([file]))
+                warnings.append(f"{file.name} is kept: its content is not what was stored; touch it to have it read")
+            except (OSError, JobError) as error:
+                warnings.append(f"{file.name} is stored, but cleanSource cannot remove it: {error}")
+            return False
+
+        records = checkpoint.state.files.items()
+        self._clean(checkpoint, {key: file for key, each in records if (file := listed.get(each[:3]))}, clean)
+        self.report = replace(self.report, warnings=warnings)
 
     def _clean(
-        self, checkpoint: Checkpoint, files: Mapping[str, SourceFile], on_error: Callable[[str], None] | None = None
+        self, checkpoint: Checkpoint, files: Mapping[str, SourceFile], clean: Callable[[SourceFile, Known], bool]
     ) -> None:
-        """Apply `cleanSource` to those of the files, by record id, that are stored in full and settled.
-
-        With `on_error`, a file that cannot be cleaned is reported to it, so that it does not fail every later run.
-        """
+        """Call `clean` for those of the files, by record id, that are stored in full and settled."""
         removed: dict[str, Known] = {}
         try:
             for key, file in files.items():
                 known = checkpoint.state.files[key]
                 finished = known.state == STORED and not self._is_unsettled(file, grown=bool(known.earlier))
-                try:
-                    if finished and self._listing.clean([file]):
-                        removed[key] = known._replace(state=REMOVED)
-                except OSError as error:
-                    if on_error is None:
-                        raise
-                    on_error(f"{file.name} is stored, but cleanSource cannot remove it: {error}")
+                if finished and clean(file, known):
+                    removed[key] = known._replace(state=REMOVED)
         finally:
             checkpoint.note(removed)
 
