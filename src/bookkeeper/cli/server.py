@@ -24,6 +24,7 @@ from ..metadata.uri import configured_service_uri, parse_service_uri
 from ..runtime import Runtime
 from ..types import BookieId
 from ..version import missing_for_bookies
+from . import directory_lock
 from .configuration.readings import check_data_is_not_elsewhere, differences_from_java, likely_mistakes
 from .configuration.startup import check_clients
 from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, VerboseOption, log_to_stderr
@@ -254,7 +255,7 @@ async def _run(
     """Start, serve until something ends it, stop. A request to stop is heard at any time. Raises what `start` does."""
     asyncio.get_running_loop().set_exception_handler(server.on_loop_error)
     asked = runtime.spawn(stop.wait(), name="asked to stop")
-    starting = runtime.spawn(server.start(), name="start")
+    starting = runtime.spawn(_start(server, config), name="start")
     await asyncio.wait([asked, starting], return_when=asyncio.FIRST_COMPLETED)
     if not starting.done():
         log.info("stop requested during startup")
@@ -281,6 +282,11 @@ async def _run(
         with _invalid_settings():
             healing.result()  # autorecovery ends by itself only if its settings are invalid
     return await ended
+
+
+async def _start(server: Bookie, config: ServerConfiguration) -> None:
+    with directory_lock.starting(config):
+        await server.start()
 
 
 def _heal(runtime: Runtime, server: Bookie, config: ServerConfiguration, told: Told) -> asyncio.Task[None] | None:

@@ -4,6 +4,8 @@ import asyncio
 import contextlib
 import errno
 import shutil
+import subprocess
+import sys
 import threading
 
 import pytest
@@ -16,6 +18,7 @@ from bookkeeper.bookie.offline import relocation
 from bookkeeper.bookie.repair import handover
 from bookkeeper.bookie.storage.engines import DB, SORTED
 from bookkeeper.bookie.storage.entry_log.reader import LogScan
+from bookkeeper.cli import directory_lock
 from bookkeeper.cli.settings import Sources
 from bookkeeper.errors import BookKeeperError, InvalidCookieError
 from bookkeeper.runtime.disk.files import RealFile, RealFiles
@@ -193,7 +196,7 @@ async def test_a_hanging_disk_fails_only_its_own_reads_and_hands_them_over(host,
 
 
 @pytest.mark.parametrize("engine", [DB])
-async def test_no_command_changes_the_files_while_a_disk_is_moved(host, monkeypatch):
+async def test_no_command_or_bookie_changes_the_files_while_a_disk_is_moved(host, monkeypatch):
     disk = host.disks[0]
     await host.shell("remove-disk", disk)
     copying, proceed, copy_file = threading.Event(), threading.Event(), relocation.copy_file
@@ -217,8 +220,13 @@ async def test_no_command_changes_the_files_while_a_disk_is_moved(host, monkeypa
             ("rebuild-db-ledger-locations-index",),
             ("rebuild-db-ledgers-index", "-f"),
             ("regenerate-interleaved-storage-index-file", "-l", "0"),
+            ("convert-to-interleaved-storage",),
         ):
             assert "another command" in (await command("shell", *words, "--conf", host.conf, code=1)).output
+        start = [sys.executable, "-m", "bookkeeper", "bookie", "--conf", host.conf]
+        bookie = await asyncio.to_thread(subprocess.run, start, capture_output=True, text=True, timeout=100)
+        assert bookie.returncode == 2
+        assert "another command" in bookie.stderr
     finally:
         proceed.set()
         await first
@@ -307,3 +315,11 @@ async def test_the_source_of_an_interrupted_restore_is_named_and_kept(host, monk
     for verb in ("restore-disk", "remove-disk"):
         assert f"{source} is not in use" in (await host.shell(verb, host.disks[0])).output
     assert (source / "current/VERSION").exists()
+
+
+@pytest.mark.parametrize("engine", [DB])
+async def test_no_command_changes_the_files_of_a_starting_bookie(host):
+    with directory_lock.starting(Sources(host.conf).load()):
+        refused = await command("shell", "bookieformat", "-n", "-f", "--conf", host.conf, code=1)
+    assert "is running: stop it first" in " ".join(refused.output.split())
+    await host.check()

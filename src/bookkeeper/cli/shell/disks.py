@@ -16,10 +16,11 @@ from ...bookie.offline import relocation
 from ...bookie.offline.salvage import salvage
 from ...config import ServerConfiguration
 from ...runtime import Runtime
+from ..directory_lock import exclusive
 from ..options import JsonOption
 from ..output import execute, print_json, remark
 from ..settings import ConfOption, Sources
-from .offline.place import Place, check_cluster, exclusive, place_of, telling
+from .offline.place import Place, check_cluster, place_of, telling
 from .places import required
 
 DirectoryArgument = Annotated[

@@ -19,10 +19,10 @@ from ....errors import BookieError, NoSuchLedger
 from ....protocol.digest import master_key
 from ....runtime import Runtime
 from ...options import JsonOption
-from ...output import EXIT_USAGE, counted, entries_text, execute, fail, print_json, remark
+from ...output import EXIT_USAGE, counted, entries_text, fail, print_json, remark
 from ...settings import ConfOption
 from ..places import configured, configured_for_removal
-from .place import Place, announce_files, exclusive, place_of
+from .place import Place, announce_files, execute_exclusively, place_of
 
 T = TypeVar("T")
 
@@ -55,12 +55,11 @@ def _convert(conf: Path | None, target: str, as_json: bool) -> None:
         async with place_of(runtime, config) as place:
             await place.check_stopped()
             place.check_directories(runtime)
-            with exclusive(config):
-                if target == DB:
-                    await check_java_files(runtime, config, place.driver.ledgers, place.identity.bookie_id, remark)
-                return await _with_progress(runtime, lambda progress: convert(runtime, config, target, progress))
+            if target == DB:
+                await check_java_files(runtime, config, place.driver.ledgers, place.identity.bookie_id, remark)
+            return await _with_progress(runtime, lambda progress: convert(runtime, config, target, progress))
 
-    converted = execute(work)
+    converted = execute_exclusively(config, work)
     ledgers, entries = converted or (0, 0)
     if as_json:
         print_json({"ledgerStorageClass": java_class(target), "ledgers": ledgers, "entries": entries})
@@ -132,12 +131,11 @@ def regenerate_interleaved_storage_index_file(
             place.check_directories(runtime)
             keys = {ledger_id: await _master_key(place, ledger_id, given) for ledger_id in ids}
         tool = count_records if dry_run else regenerate
-        with exclusive(config):
-            return await _with_progress(
-                runtime, lambda progress: tool(runtime, config, keys, lambda path: progress(f"reading {path}"))
-            )
+        return await _with_progress(
+            runtime, lambda progress: tool(runtime, config, keys, lambda path: progress(f"reading {path}"))
+        )
 
-    counts = execute(work)
+    counts = execute_exclusively(config, work)
     if as_json:
         print_json({"dry_run": dry_run, "entries": {str(ledger_id): count for ledger_id, count in counts.items()}})
         return

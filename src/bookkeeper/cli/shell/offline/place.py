@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import fcntl
-import os
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -25,6 +24,7 @@ from ....metadata.ledger_metadata import LedgerMetadata
 from ....metadata.walking import records
 from ....runtime import Runtime
 from ....types import BookieId, LedgerState
+from ...directory_lock import exclusive
 from ...output import execute, progress_bar, remark
 from ...session import driver_of
 from ...target import require_cluster
@@ -108,26 +108,6 @@ class Place:
             if has_bookie(record, self.identity.bookie_id) or (with_fenced and record.state is not LedgerState.OPEN):
                 found[ledger_id] = record
         return found
-
-
-@contextmanager
-def exclusive(config: ServerConfiguration) -> Iterator[None]:
-    """Keep a second command away from the bookie's files.
-
-    The lock is on the first journal directory, which no command moves or deletes, unlike its `current` or a ledger
-    directory. If its disk is missing, the next directory serves.
-    """
-    with ExitStack() as stack:
-        if path := next(filter(os.path.isdir, Directories.of(config).all), None):
-            descriptor = os.open(path, os.O_RDONLY)
-            stack.callback(os.close, descriptor)
-            try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except BlockingIOError:
-                raise BookieError(
-                    f"another command is changing the bookie of {path}: wait until it has finished"
-                ) from None
-        yield
 
 
 def execute_exclusively(config: ServerConfiguration, work: Callable[[Runtime], Awaitable[Any]]) -> Any:
