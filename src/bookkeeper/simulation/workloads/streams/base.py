@@ -20,7 +20,7 @@ from ..simulation import Died, Simulation
 PATH = "/namespace"
 
 MAX_CRASHES = 6
-"""The most times that one client crashes. After that it stays up, so that the run ends."""
+"""The most times that one client crashes by default. After that it stays up, so that the run ends."""
 
 SMALL_TRANSACTIONS = TransactionLimits(operations=8)
 """A metadata transaction size limit that fits one new stream segment, but not three. It forces larger batches to be
@@ -75,6 +75,8 @@ class CrashingClients:
         self.cluster_faults = not self.calm and sim.options.fault_count != 0
         self.rng = sim.world.rng_for("stream clients")
         self.limits = SMALL_TRANSACTIONS
+        self.max_crashes = MAX_CRASHES
+        """Per client. After the first `MAX_CRASHES`, it crashes only at commits or acknowledgements, not on a timer."""
         self.loss_chance = 0.01
         """Probability that a request to the metadata store, or its response, is lost."""
         self.machines: list[str] = []
@@ -96,9 +98,9 @@ class CrashingClients:
         """Run `work` until it finishes, restarting it after each crash on a new machine (`name.0`, `name.1`, ...)."""
         crashes = 0
         while True:
-            machine, crashable = f"{name}.{crashes}", not self.calm and crashes < MAX_CRASHES
+            machine, crashable = f"{name}.{crashes}", not self.calm and crashes < self.max_crashes
             task = self.sim.begin(machine, work(await self.namespace(machine, crashable=crashable)))
-            if crashable:
+            if crashable and crashes < MAX_CRASHES:
                 self.sim.world.loop.call_later(self.rng.uniform(0.02, 2.0), self.crash, machine)
             try:
                 return await self.sim.wait(task)

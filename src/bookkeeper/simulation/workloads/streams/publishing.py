@@ -23,7 +23,7 @@ from ....streams.publishing.marker import PublishKey
 from ....streams.reading.reader import EARLIEST, Record
 from ....streams.writer import StreamWriter
 from ..simulation import Simulation
-from .base import PATH, CrashingClients, machine_of
+from .base import MAX_CRASHES, PATH, CrashingClients, machine_of
 
 POLICY = WritePolicy(buffer_bytes=200, roll_records=15)
 EPOCHS = 6
@@ -35,6 +35,7 @@ class PublishingWorkload(CrashingClients):
 
     def __init__(self, sim: Simulation) -> None:
         super().__init__(sim)
+        self.max_crashes = 2 * MAX_CRASHES  # timed crashes mostly hit clients that still wait for the stream's lock
         self.batches = 0
         self.acknowledged: list[bytes] = []
         self.published: list[bytes] = []
