@@ -4,13 +4,13 @@ import contextlib
 import json
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
 
 import bookkeeper
 import bookkeeper.sync
+from tests.support.golden import extract
 
 from . import cluster
 from .cluster import ENTRIES, RECORDS
@@ -22,11 +22,6 @@ CLUSTERS = [stored for release in RELEASES for stored in sorted(release.glob("cl
 
 def engine_of(stored):
     return stored.name.removesuffix(".tar.xz").partition("-")[2] or None
-
-
-def extract(stored, target):
-    with tarfile.open(stored) as archive:
-        archive.extractall(target, filter="data")
 
 
 @pytest.mark.parametrize("stored", CLUSTERS, ids=lambda stored: f"{stored.parent.name}-{engine_of(stored)}")

@@ -54,8 +54,13 @@ def payload(entry_id: int, size: int) -> bytes:
     return bytes((entry_id * 31 + i * 7) % 256 for i in range(size))
 
 
+def extract(path: Path, directory: Path) -> None:
+    with tarfile.open(path) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python 3.11.2 has no filters
+        archive.extractall(directory)
+
+
 def unpack(directory: Path, engine: str = "db") -> Path:
     """Unpack the three bookies' directories; returns the directory that holds b1, b2 and b3."""
-    with tarfile.open(DATA / f"golden-{engine}" / "bookies.tar.xz") as archive:
-        archive.extractall(directory, filter="data")
+    extract(DATA / f"golden-{engine}" / "bookies.tar.xz", directory)
     return directory
