@@ -134,6 +134,25 @@ def test_doctor_reports_missed_records_and_offline_and_missing_partitions():
 
 
 @pytest.mark.long
+def test_doctor_reports_a_lost_segment_and_then_the_groups_past_the_end():
+    with EmbeddedCluster(3, brokers=1) as cluster:
+        uri = cluster.uri
+        fall_behind(cluster, "t").close()
+        assert not {"segment-ledger-missing", "consumer-past-end"} & findings(uri).keys()
+        with bookkeeper.sync.connect(uri) as bk, bookkeeper.sync.open_namespace("/streams", client=bk) as ns:
+            bk.delete_ledger(ns.info("t/0").segments[-1].ledger_id)
+        severity, what = findings(uri)["segment-ledger-missing"]
+        assert (severity, what[-3:]) == ("danger", "t/0")
+        command(uri, "stream", "recover", "--drop-missing", "t/0", "--force")
+        found = findings(uri)
+        assert "segment-ledger-missing" not in found
+        assert "in t:0 (at 2, end 0)" in found["consumer-past-end"][1]
+        with closing(confluent_consumer(cluster.bootstrap_servers, GROUP)) as consumer:
+            consumer.commit(offsets=[ck.TopicPartition("t", 0, 0)], asynchronous=False)
+        wait_until(lambda: "consumer-past-end" not in findings(uri), "the reset is stored")
+
+
+@pytest.mark.long
 def test_topics_and_groups_return_with_a_backup_of_a_running_cluster(tmp_path):
     with EmbeddedCluster(3, brokers=1) as cluster:
         uri, backup = cluster.uri, tmp_path / "backup"

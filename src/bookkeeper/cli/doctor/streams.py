@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import shlex
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 
 from ...client.client import BookKeeper
 from ...doctor.findings import Finding, Severity
 from ...doctor.picture import EXAMPLES
-from ...errors import BookKeeperError, ConfigurationError
+from ...errors import BookKeeperError, ConfigurationError, NoSuchLedgerOnMetadataError
+from ...streams.names.windows import NEWEST
 from ...streams.namespace import Namespace
 from ...streams.opening import open_namespace
 from ...streams.retention.maintenance import RECOVERED_AT_ONCE
@@ -22,7 +24,7 @@ TIMEOUT_SECONDS = 60.0
 
 
 async def stream_findings(client: BookKeeper, max_lag: int = MAX_LAG, *, open_ledgers: bool = True) -> list[Finding]:
-    """Check the namespaces in the cluster's own store: their topics, and records that dead writers left hidden."""
+    """Check the namespaces in the cluster's own store: their topics, and records that are hidden or lost."""
     found: list[Finding] = []
     try:
         async with asyncio.timeout(TIMEOUT_SECONDS):
@@ -36,27 +38,61 @@ async def stream_findings(client: BookKeeper, max_lag: int = MAX_LAG, *, open_le
                     found += await orphan_findings(namespace)
                     if open_ledgers and (stuck := await _stuck(namespace)):
                         found.append(_hidden_records(path, stuck))
+                    if lacking := await _streams_where(namespace, partial(_lacks_ledger, namespace)):
+                        found.append(_missing_ledgers(path, lacking))
     except (BookKeeperError, TimeoutError) as error:
         found.append(Finding("streams-unchecked", Severity.NOTE, f"not all streams were checked: {text_of(error)}"))
     return found
 
 
-async def _stuck(namespace: Namespace) -> list[str]:
+async def _streams_where(namespace: Namespace, holds: Callable[[str], Awaitable[object]]) -> list[str]:
     names = [] if namespace._federation is not None else [name async for name in namespace.list(recursive=True)]
-    stuck = []
+    found = []
     for start in range(0, len(names), RECOVERED_AT_ONCE):
         some = names[start : start + RECOVERED_AT_ONCE]
-        results = await asyncio.gather(*(namespace._abandoned(name).stuck() for name in some), return_exceptions=True)
+        results = await asyncio.gather(*map(holds, some), return_exceptions=True)
         for name, result in zip(some, results, strict=True):
-            if isinstance(result, BaseException) and not isinstance(result, BookKeeperError):
+            if isinstance(result, BookKeeperError):
+                continue  # other findings report the outage behind an error
+            if isinstance(result, BaseException):
                 raise result
-            if isinstance(result, tuple):  # other findings report the outage behind an error
-                stuck.append(name)
-    return stuck
+            if result:
+                found.append(name)
+    return found
+
+
+async def _stuck(namespace: Namespace) -> list[str]:
+    return await _streams_where(namespace, lambda name: namespace._abandoned(name).stuck())
+
+
+async def _lacks_ledger(namespace: Namespace, name: str) -> bool:
+    """Whether the ledger of an open segment does not exist."""
+    for segment in await namespace._segments(name).listed(NEWEST):
+        if not segment.completed:
+            try:
+                await namespace._ledgers.fresh_metadata(segment.ledger_id)
+            except NoSuchLedgerOnMetadataError:
+                # An empty segment is removed before its ledger, and may have been since the listing.
+                return segment in await namespace._segments(name).listed(NEWEST)
+    return False
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(names[:EXAMPLES]) + (", ..." if len(names) > EXAMPLES else "")
+
+
+def _missing_ledgers(path: str, names: Sequence[str]) -> Finding:
+    return Finding(
+        "segment-ledger-missing",
+        Severity.DANGER,
+        f"the newest ledger of {counted(len(names), 'stream')} in {path} does not exist: {_listed(names)}",
+        "restore its metadata from a backup, or give its records up with "
+        f"`bookkeeper stream recover --drop-missing STREAM --namespace {shlex.quote(path)}`",
+    )
 
 
 def _hidden_records(path: str, names: Sequence[str]) -> Finding:
-    listed = ", ".join(names[:EXAMPLES]) + (", ..." if len(names) > EXAMPLES else "")
+    listed = _listed(names)
     return Finding(
         "stream-records-hidden",
         Severity.WARNING,

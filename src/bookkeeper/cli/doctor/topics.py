@@ -21,6 +21,9 @@ LAG_TIMEOUT_SECONDS = 20.0
 ASSIGNMENT_SECONDS = 2.0
 """Partitions are reported as offline only if the controller has not assigned them within this time."""
 
+VISIBILITY_SECONDS = 1.0
+"""Consumers see a record before its stream's readers do, so a commit may be past the end for less than this time."""
+
 
 async def topic_findings(namespace: Namespace, max_lag: int) -> list[Finding]:
     """Raises the errors of the metadata store."""
@@ -36,7 +39,9 @@ async def topic_findings(namespace: Namespace, max_lag: int) -> list[Finding]:
     try:
         async with asyncio.timeout(LAG_TIMEOUT_SECONDS):
             groups = await read_groups(namespace)
-            found += _lagging(path, groups, await groups_lag(namespace, groups), max_lag)
+            lags = await groups_lag(namespace, groups)
+            found += _lagging(path, groups, lags, max_lag)
+            found += await _ahead(namespace, groups, lags)
     except (BookKeeperError, TimeoutError) as error:
         what = f"the lag of the consumer groups in {path} is unknown: {text_of(error)}"
         found.append(Finding("streams-unchecked", Severity.NOTE, what))
@@ -138,3 +143,21 @@ def _lagging(
             f"records in {path} were deleted before these groups consumed them: {_listed(losers)}",
             "their consumers continue as auto.offset.reset says. Lengthen the retention, or delete unused groups",
         )
+
+
+async def _ahead(
+    namespace: Namespace, groups: Mapping[str, StoredGroup], lags: Mapping[str, Mapping[TopicPartition, Lag]]
+) -> list[Finding]:
+    suspects = {name: groups[name] for name in groups if any(lag.committed > lag.end for lag in lags[name].values())}
+    if not suspects:
+        return []
+    await asyncio.sleep(VISIBILITY_SECONDS)
+    ahead = [
+        f"{name} in {topic}:{partition} (at {lag.committed}, end {lag.end})"
+        for name, partitions in (await groups_lag(namespace, suspects)).items()
+        for (topic, partition), lag in partitions.items()
+        if lag.committed > lag.end
+    ]
+    what = f"groups in {namespace.path} have committed past a partition's end, and may skip new records: "
+    advice = "if records were lost, reset each group to the end with `kafka-consumer-groups.sh --reset-offsets`"
+    return [Finding("consumer-past-end", Severity.WARNING, what + _listed(ahead), advice)] if ahead else []
