@@ -136,11 +136,12 @@ class JavaSession:
                 answer = self._process.stdout.readline()
                 if not answer:
                     raise RuntimeError(f"the Java client ended at {line!r}: see {self._log.name}")
-                if answer.startswith(b"{"):
-                    break
-                self._log.write(answer)  # the client's own log lines
+                logged, start, rest = answer.partition(b'{"ok":')  # another thread may be in the middle of a log line
+                self._log.write(logged)
                 self._log.flush()
-        found: dict[str, Any] = json.loads(answer)
+                if start:
+                    break
+        found: dict[str, Any] = json.loads(start + rest)
         if not found.pop("ok"):
             raise Refused(int(found.get("code", -999)), f"{found['error']} {found['message']}")
         return found
