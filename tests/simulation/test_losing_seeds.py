@@ -15,12 +15,16 @@ from tests.support.scale import scaled
 
 def test_a_bookie_restores_lost_entries_from_the_others() -> None:
     """BI-24, G12, A4."""
-    reports = [run_seed(seed, Options(losing=True)) for seed in range(scaled(2, 5))]
-    assert not {report.seed: report.violation for report in reports if report.violation}, "replay: --losing --seed N"
-    with_losses = [report for report in reports if any(kind in report.injected for kind in (LOSE_DISK, LOSE_UNSYNCED))]
-    assert len(with_losses) >= scaled(2, 4)
-    for report in with_losses:
-        assert any("restored all missing entries" in what for what in report.seen), f"seed {report.seed}"
+    with_losses = 0
+    for seed in range(20):
+        report = run_seed(seed, Options(losing=True))
+        assert not report.violation, f"replay: --losing --seed {seed}"
+        unsynced = any(f"'{key}': False" in report.description for key in ("journalSyncData", "journalWriteData"))
+        if LOSE_DISK in report.injected or (LOSE_UNSYNCED in report.injected and unsynced):
+            assert any("restored all missing entries" in what for what in report.seen), f"seed {seed}"
+            if (with_losses := with_losses + 1) == scaled(2, 4):
+                return
+    pytest.fail(f"only {with_losses} seeds injected a loss")
 
 
 @pytest.mark.long
