@@ -131,7 +131,7 @@ try-out: java compile $(VENV)/.spark ## run local bookies and a Spark cluster un
 # --- Tests ---
 
 .PHONY: test
-test: java setup lint $(VENV)/.quick ## lint, types and tests of every layer (about 15 minutes; JDK)
+test: java setup lint $(VENV)/.quick ## lint, types and tests of every layer (15 to 20 minutes; JDK)
 	$(PARALLEL) -m '$(TESTS)' --durations 20 -rfEs $(addprefix --ignore ,$(KILL_TESTS))
 	$(COMPILED) $(PARALLEL) -m '$(TESTS)' -rfEs $(KILL_TESTS) $(BOTH_BUILDS) || [ $$? = 5 ] # 5: none selected
 
