@@ -9,7 +9,6 @@ from functools import partial
 
 from ...client.client import BookKeeper
 from ...doctor.findings import Finding, Severity
-from ...doctor.picture import EXAMPLES
 from ...errors import BookKeeperError, ConfigurationError, NoSuchLedgerOnMetadataError
 from ...streams.names.windows import NEWEST
 from ...streams.namespace import Namespace
@@ -18,7 +17,7 @@ from ...streams.retention.maintenance import RECOVERED_AT_ONCE
 from ..metadata.namespaces import find_namespaces
 from ..output import counted, text_of
 from .orphans import orphan_findings
-from .topics import MAX_LAG, topic_findings
+from .topics import MAX_LAG, examples, topic_findings
 
 TIMEOUT_SECONDS = 60.0
 
@@ -77,22 +76,18 @@ async def _lacks_ledger(namespace: Namespace, name: str) -> bool:
     return False
 
 
-def _listed(names: Sequence[str]) -> str:
-    return ", ".join(names[:EXAMPLES]) + (", ..." if len(names) > EXAMPLES else "")
-
-
 def _missing_ledgers(path: str, names: Sequence[str]) -> Finding:
     return Finding(
         "segment-ledger-missing",
         Severity.DANGER,
-        f"the newest ledger of {counted(len(names), 'stream')} in {path} does not exist: {_listed(names)}",
+        f"the newest ledger of {counted(len(names), 'stream')} in {path} does not exist: {examples(names)}",
         "restore its metadata from a backup, or give its records up with "
         f"`bookkeeper stream recover --drop-missing STREAM --namespace {shlex.quote(path)}`",
     )
 
 
 def _hidden_records(path: str, names: Sequence[str]) -> Finding:
-    listed = _listed(names)
+    listed = examples(names)
     return Finding(
         "stream-records-hidden",
         Severity.WARNING,

@@ -48,7 +48,7 @@ async def topic_findings(namespace: Namespace, max_lag: int) -> list[Finding]:
     return found
 
 
-def _listed(names: Iterable[str]) -> str:
+def examples(names: Iterable[str]) -> str:
     names = list(names)
     return ", ".join(names[:EXAMPLES]) + (", ..." if len(names) > EXAMPLES else "")
 
@@ -60,7 +60,7 @@ def _command(words: str, path: str) -> str:
 def _offline(path: str, topics: Collection[Topic], brokers: Collection[int]) -> Iterator[Finding]:
     if brokers:
         if offline := [topic.stream(index) for topic in topics for index in topic.offline(brokers)]:
-            what = f"{counted(len(offline), 'partition')} in {path} without a running leader: {_listed(offline)}"
+            what = f"{counted(len(offline), 'partition')} in {path} without a running leader: {examples(offline)}"
             advice = "see the log of the oldest broker, which assigns partitions, and restart it"
             yield Finding("partitions-offline", Severity.DANGER, what, advice)
         return
@@ -72,7 +72,7 @@ def _offline(path: str, topics: Collection[Topic], brokers: Collection[int]) -> 
             "partitions-offline",
             Severity.WARNING if served else Severity.NOTE,
             f"no broker serves {path}, so Kafka clients cannot use {counted(count, 'partition')} of "
-            f"{_listed(topic.name for topic in created)}",
+            f"{examples(topic.name for topic in created)}",
             f"start one with {_command('broker', path)}",
         )
 
@@ -82,7 +82,7 @@ def _states(path: str, topics: Collection[Topic]) -> Iterator[Finding]:
         yield Finding(
             "topics-compacted",
             Severity.NOTE,
-            f"compaction is not implemented, so topics with cleanup.policy=compact never shrink: {_listed(compacted)}",
+            f"compaction is not implemented, so topics with cleanup.policy=compact never shrink: {examples(compacted)}",
             "allow for their growth, or set cleanup.policy=compact,delete and a retention with "
             + _command("topic alter NAME", path),
         )
@@ -90,7 +90,7 @@ def _states(path: str, topics: Collection[Topic]) -> Iterator[Finding]:
         yield Finding(
             "topics-pending",
             Severity.NOTE,
-            f"changes of topics in {path} are not finished: {_listed(pending)}",
+            f"changes of topics in {path} are not finished: {examples(pending)}",
             "a running broker finishes them, or repeat the command. A deletion waits for the streams' native writers "
             "and subscribers",
         )
@@ -111,7 +111,7 @@ async def _missing(namespace: Namespace, catalog: Topics, topics: Collection[Top
         Finding(
             "partitions-missing",
             Severity.DANGER,
-            f"the streams of {counted(len(gone), 'partition')} in {namespace.path} were deleted: {_listed(gone)}",
+            f"the streams of {counted(len(gone), 'partition')} in {namespace.path} were deleted: {examples(gone)}",
             f"delete the topic, or create an empty partition with {_command('stream create STREAM', namespace.path)} "
             f"and {_command('stream policy STREAM --codec kv1', namespace.path)}",
         )
@@ -132,7 +132,7 @@ def _lagging(
         yield Finding(
             "consumer-lag",
             Severity.WARNING if far else Severity.NOTE,
-            f"consumer groups in {path} are behind: {_listed(described)}",
+            f"consumer groups in {path} are behind: {examples(described)}",
             f"start or add consumers; {_command('group info NAME', path)} shows each partition" if far else "",
         )
     missed = {name: sum(each.missed for each in lags[name].values()) for name in groups}
@@ -140,7 +140,7 @@ def _lagging(
         yield Finding(
             "consumer-records-missed",
             Severity.WARNING,
-            f"records in {path} were deleted before these groups consumed them: {_listed(losers)}",
+            f"records in {path} were deleted before these groups consumed them: {examples(losers)}",
             "their consumers continue as auto.offset.reset says. Lengthen the retention, or delete unused groups",
         )
 
@@ -160,4 +160,4 @@ async def _ahead(
     ]
     what = f"groups in {namespace.path} have committed past a partition's end, and may skip new records: "
     advice = "if records were lost, reset each group to the end with `kafka-consumer-groups.sh --reset-offsets`"
-    return [Finding("consumer-past-end", Severity.WARNING, what + _listed(ahead), advice)] if ahead else []
+    return [Finding("consumer-past-end", Severity.WARNING, what + examples(ahead), advice)] if ahead else []
