@@ -25,6 +25,7 @@ from ...types import LAST_ADD_CONFIRMED
 from ..ledgers import BookieLedger
 from ..node.disks import DiskMonitor
 from ..stats import OpStats
+from ..storage.packing import skip_records
 from .call import Call
 from .connection import READS_BLOCKED, UNWRITABLE, Connection, Server
 from .error_status import READ, status_of
@@ -357,8 +358,4 @@ def truncate_batch(body: bytes, max_bytes: int) -> bytes:
     The number of entries that fit is estimated from the size of the first entry, which is always kept.
     """
     count = max(1, max_bytes // (_unpack_size(body)[0] + _SIZE_BYTES))
-    end = 0
-    while end < len(body) and count > 0:
-        end += _SIZE_BYTES + _unpack_size(body, end)[0]
-        count -= 1
-    return body if end == len(body) else body[:end]
+    return body[: skip_records(body, count)]

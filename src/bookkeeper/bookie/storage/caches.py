@@ -4,7 +4,7 @@ Adds go to the active write cache. A flush swaps in an empty cache, and frees th
 logs and the index. The read cache holds entries read from the logs.
 
 An entry can be in all three. The active cache has the newest version, followed by the flushing cache. A range read from
-the read cache or the logs therefore stops before the first entry that a write cache holds.
+a cache or the logs therefore stops before the first entry that a newer cache holds.
 
 `Caches.epoch` increases when a flush completes, a ledger is deleted or a log is removed. A read that sees it change
 knows that its result may be stale.
@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from ...protocol.stripe import EVERY_ENTRY, Stripe
 from ...runtime import Runtime
 from ..stats import OpStats
 from .entry_log.page_cache import PageCacheChoice
@@ -127,38 +128,41 @@ class Caches:
         """The ledger's highest entry id in the write caches; -1 if they have no entry of the ledger."""
         return max((buffer.last() for buffer in self.written(ledger_id)), default=-1)
 
-    def run(self, ledger_id: int, first: int, max_count: int, max_bytes: int) -> tuple[bytes, int]:
-        """Read consecutive entries, starting at id `first`, from the cache that has the newest copy of that entry.
+    def run(
+        self, ledger_id: int, first: int, max_count: int, max_bytes: int, stripe: Stripe = EVERY_ENTRY
+    ) -> tuple[bytes, int]:
+        """Read a stripe's entries, starting at id `first`, from the cache that has the newest copy of that entry.
         Returns (size-prefixed entries, count).
 
         The first entry is returned even if it exceeds `max_bytes`. Returns b"" and 0 if that entry is not cached.
         """
-        for cache in self.write_caches():
-            buffer = cache.ledgers.get(ledger_id)
-            if buffer is not None:
-                records, count = _records(buffer, first, max_count, max_bytes)
-                if count:
-                    return records, count
-        return self.read_cache.slice(ledger_id, first, self.uncached(ledger_id, first, max_count), max_bytes)
+        for buffer in self.written(ledger_id):
+            records, count = _records(buffer, first, max_count, max_bytes, stripe)
+            if count:
+                return records, count
+            max_count = _count_before(buffer, first, max_count, stripe)
+        return self.read_cache.slice(ledger_id, first, max_count, max_bytes, stripe)
 
-    def uncached(self, ledger_id: int, first: int, count: int) -> int:
-        """How many of the `count` entries from id `first` can be read before reaching one that a write cache holds.
+    def uncached(self, ledger_id: int, first: int, count: int, stripe: Stripe = EVERY_ENTRY) -> int:
+        """How many of a stripe's `count` entries from id `first` on precede the next entry that a write cache holds.
         Entry `first` itself is not checked, so the result is at least 1."""
-        end = first + count
-        for cache in self.write_caches():
-            buffer = cache.ledgers.get(ledger_id)
-            if buffer is not None:
-                end = buffer.first_in(first + 1, end)
-        return end - first
+        for buffer in self.written(ledger_id):
+            count = _count_before(buffer, first, count, stripe)
+        return count
 
 
-def _records(buffer: LedgerBuffer, first: int, max_count: int, max_bytes: int) -> tuple[bytes, int]:
+def _count_before(buffer: LedgerBuffer, first: int, count: int, stripe: Stripe) -> int:
+    return stripe.count(first, buffer.first_in(first + 1, stripe.skip(first, count)))
+
+
+def _records(buffer: LedgerBuffer, first: int, max_count: int, max_bytes: int, stripe: Stripe) -> tuple[bytes, int]:
     """Return (size-prefixed entries from id `first` on, their count). Only the first entry may exceed `max_bytes`."""
     pieces: list[bytes] = []
     count = size = 0
-    while count < max_count and (entries := buffer.slice(first + count, min(READ_CHUNK, max_count - count))):
+    while count < max_count and (entries := buffer.slice(first, min(READ_CHUNK, max_count - count), stripe.steps)):
         fitting, used = fit(entries, max_bytes - size, SIZE_PREFIX, at_least=0 if count else 1)
         pieces += encode_records(entries[:fitting])
+        first = stripe.skip(first, fitting)
         count += fitting
         size += used
         if fitting < len(entries):

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from typing import NamedTuple
 
 from ...errors import CorruptStorageError
 from ...runtime import File, Files
 from .entry_log import format as fmt
-from .entry_log.reader import Records, read_records
+from .entry_log.reader import ONE_RECORD, ReadLimits, Records, read_records
 from .entry_log.writer import EntryLogWriter
 from .index.api import StorageIndex
+from .packing import irregular_rows
 
 MAX_OPEN_LOGS = 512
 """The most entry logs that are kept open for reading."""
@@ -67,8 +68,7 @@ class LogReader:
         opened: Opened,
         ledger_id: int,
         entry_id: int,
-        max_count: int = 1,
-        max_bytes: int = 1,
+        limits: ReadLimits = ONE_RECORD,
         window: int = 1,
         rewritten: tuple[int, int] | None = None,
     ) -> Records | None:
@@ -89,33 +89,33 @@ class LogReader:
             settled = self._writer.settled(log_id)
             if settled is None:
                 settled = fmt.MAX_OFFSET if log.sealed else 0
-            records = read_records(log.file, location, ledger_id, entry_id, max_count, max_bytes, window)
-            return self._indexed_prefix(location, ledger_id, entry_id, records, settled, rewritten)
+            records = read_records(log.file, location, ledger_id, entry_id, limits, window)
+            return self._indexed_prefix(location, ledger_id, records, settled, rewritten)
         return None
 
     def _indexed_prefix(
         self,
         location: int,
         ledger_id: int,
-        first: int,
         records: Records,
         settled: int,
         rewritten: tuple[int, int] | None,
     ) -> Records:
         """Truncate `records` before the first stale copy of an entry, that is, a record the index does not point at.
 
-        A record needs an index lookup only if it ends beyond offset `settled`, or its id is in the `rewritten` range.
+        A record needs an index lookup only if it ends beyond offset `settled`, if its id is in the `rewritten` range,
+        or if its id may be damaged, which would let it pass for another entry.
         """
-        last = first + records.entries - 1
-        unsure = range(0)
+        ids = records.ids
         start = fmt.offset_of(location) - fmt.SIZE_WORD
-        if start + records.offsets[-1] > settled:
-            unsure = range(first + max(1, bisect_right(records.offsets, settled - start) - 1), last + 1)
-        again = range(0) if rewritten is None else range(max(first + 1, rewritten[0]), min(last, rewritten[1]) + 1)
-        asked = sorted({*unsure, *again})
-        places = self.locations.get_many([(ledger_id, entry_id) for entry_id in asked]) if asked else []
-        for entry_id, found in zip(asked, places, strict=True):
-            place = entry_id - first
-            if found != location + records.offsets[place]:
-                return records.first(place)
+        unsure = set(range(bisect_right(records.offsets, settled - start, 1) - 1, len(ids)))
+        if rewritten is not None:
+            unsure.update(range(bisect_left(ids, rewritten[0]), bisect_right(ids, rewritten[1])))
+        if not isinstance(ids, range):
+            unsure.update(irregular_rows(ids))
+        rows = sorted(unsure - {0})
+        places = self.locations.get_many([(ledger_id, ids[row]) for row in rows]) if rows else []
+        for row, found in zip(rows, places, strict=True):
+            if found != location + records.offsets[row]:
+                return records.first(row)
         return records

@@ -71,6 +71,49 @@ def fit(entries: list[bytes], limit: int, overhead: int, at_least: int) -> tuple
     return count, used
 
 
+def skip_records(records: bytes, count: int) -> int:
+    """Return the offset after the first `count` size-prefixed entries, or the end if there are fewer."""
+    end = 0
+    while end < len(records) and count > 0:
+        end += SIZE_PREFIX + int(read_i32_be(records, end))
+        count -= 1
+    return end
+
+
+def stripe_rows(ids: Sequence[int], start: int, steps: list[int], max_count: int) -> list[int]:
+    """Return the positions in the ascending `ids` of a stripe's entries, from position `start` up to the first entry
+    that is missing. `steps` is `Stripe.steps`."""
+    rows: list[int] = []
+    wanted = ids[start]
+    for row in range(start, len(ids)):
+        entry_id = ids[row]
+        if entry_id > wanted or len(rows) == max_count:
+            break
+        if entry_id == wanted:
+            rows.append(row)
+            wanted += steps[wanted % len(steps)]
+    return rows
+
+
+def records_at(raw: bytes, offsets: Sequence[int], rows: list[int]) -> list[bytes]:
+    return [raw[offsets[row] : offsets[row + 1]] for row in rows]
+
+
+def irregular_rows(ids: Sequence[int]) -> list[int]:
+    """Return the positions of the ids that follow a gap, unless that gap equals the previous one and more ids follow.
+
+    Striping leaves equal gaps, whereas a damaged id causes a different gap or ends the ascending sequence.
+    """
+    rows: list[int] = []
+    previous, usual, last = ids[0], 1, len(ids) - 1
+    for row, entry_id in enumerate(ids):
+        step, previous = entry_id - previous, entry_id
+        if step > 1 and (step != usual or row == last):
+            rows.append(row)
+            usual = step
+    return rows
+
+
 def locate(ledger_ids: list[int], entries: list[bytes], start: int, ledger_sizes: dict[int, int]) -> list[int]:
     """Return the location that each entry will have when appended to an entry log at location `start`. Also adds the
     bytes used to each ledger's total in `ledger_sizes`."""

@@ -1,8 +1,8 @@
 """The read cache: records read from the entry logs.
 
-The result of one log read is kept unchanged as a *block* of consecutive records, at a cost of 4 extra bytes per entry.
-Single reads copy their entry from the block, and batch reads take a slice. Entries read without their neighbours are
-kept individually. Eviction is FIFO, so hits need no accounting.
+The result of one log read is kept unchanged as a *block* of records, at a cost of 4 extra bytes per entry, or 12 if the
+ids have gaps. Single reads copy their entry from the block, and batch reads take slices. Entries read without their
+neighbours are kept individually. Eviction is FIFO, so hits need no accounting.
 
 `forget` invalidates a ledger immediately when it is flushed or deleted. Its memory is freed gradually, because freeing
 hundreds of thousands of entries at once would stall the event loop.
@@ -11,14 +11,15 @@ hundreds of thousands of entries at once would stall the event loop.
 from __future__ import annotations
 
 from array import array
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Mapping
 
+from ...protocol.stripe import EVERY_ENTRY, Stripe
 from .entry_log import format as fmt
 from .entry_log.reader import Records
 
-BLOCK_OVERHEAD = 400
+BLOCK_OVERHEAD = 550
 """The bookkeeping memory, in bytes, charged for each cached block of records on top of its data and offsets."""
 
 SINGLE_OVERHEAD = 250
@@ -27,24 +28,27 @@ SINGLE_OVERHEAD = 250
 EMPTIED_AT_ONCE = 256
 """How many invalidated blocks or entries one cache operation may free, to keep it short (about 0.1 ms)."""
 
+OVERLAPPING_BLOCKS = 3
+"""How many blocks a lookup searches. Blocks overlap if a repair has filled the gaps between earlier entries."""
+
 
 class _Block:
-    __slots__ = ("first", "ledger_id", "offsets", "raw")
+    __slots__ = ("first", "last", "ledger_id", "records")
 
-    def __init__(self, ledger_id: int, first: int, records: Records) -> None:
+    def __init__(self, ledger_id: int, records: Records) -> None:
         self.ledger_id = ledger_id
-        self.first = first
-        self.raw, self.offsets = records
+        self.first, self.last = records.ids[0], records.ids[-1]
+        self.records = records
 
     def __len__(self) -> int:
-        return len(self.offsets) - 1
+        return self.records.entries
 
     def memory(self) -> int:
-        return len(self.raw) + 4 * len(self.offsets) + BLOCK_OVERHEAD
+        raw, offsets, ids = self.records
+        return len(raw) + (4 if isinstance(ids, range) else 12) * len(offsets) + BLOCK_OVERHEAD
 
     def empty(self) -> None:
-        self.raw = b""
-        self.offsets = _NO_OFFSETS
+        self.records = _NO_RECORDS
 
 
 class _Single:
@@ -62,7 +66,7 @@ class _Single:
         self.entry = b""
 
 
-_NO_OFFSETS = array("I")
+_NO_RECORDS = Records(b"", array("I", [0]), range(0))
 
 
 class _LedgerBlocks:
@@ -74,6 +78,20 @@ class _LedgerBlocks:
         self.entries = 0
         self.firsts: list[int] = []
         self.blocks: list[_Block] = []
+
+    def find(self, entry_id: int) -> tuple[Records, int] | None:
+        """Return the records that include an entry, and its position among them."""
+        index = after = bisect_right(self.firsts, entry_id)
+        while index and after - index < OVERLAPPING_BLOCKS:
+            index -= 1
+            block = self.blocks[index]
+            if entry_id <= block.last:
+                ids = block.records.ids
+                if type(ids) is range:
+                    return block.records, entry_id - block.first
+                if ids[row := bisect_left(ids, entry_id)] == entry_id:
+                    return block.records, row
+        return None
 
 
 class ReadCache:
@@ -89,11 +107,11 @@ class ReadCache:
         self._queue: deque[_Block | _Single] = deque()  # FIFO, including invalidated items; `used` is their size
         self._forgotten: deque[dict[int, _Single] | list[_Block]] = deque()  # invalidated, not yet freed
 
-    def put(self, ledger_id: int, first: int, records: Records) -> None:
-        """Cache consecutive records starting at entry id `first`, unless they exceed a quarter of the cache's size."""
+    def put(self, ledger_id: int, records: Records) -> None:
+        """Cache the records of one log read, unless they exceed a quarter of the cache's size."""
         if len(records.raw) > self.limit // 4:
             return
-        block = _Block(ledger_id, first, records)
+        block, first = _Block(ledger_id, records), records.ids[0]
         held = self._ledgers.setdefault(ledger_id, _LedgerBlocks())
         index = bisect_right(held.firsts, first)
         self._count(held, len(block))
@@ -133,35 +151,27 @@ class ReadCache:
 
     def get(self, ledger_id: int, entry_id: int) -> bytes | None:
         held = self._ledgers.get(ledger_id)
-        if held is not None and (index := bisect_right(held.firsts, entry_id)):
-            block = held.blocks[index - 1]
-            place = entry_id - block.first
-            if place + 1 < len(block.offsets):
-                return block.raw[block.offsets[place] + fmt.SIZE_WORD : block.offsets[place + 1]]
+        if held is not None and (found := held.find(entry_id)) is not None:
+            records, row = found
+            return records.raw[records.offsets[row] + fmt.SIZE_WORD : records.offsets[row + 1]]
         singles = self._singles.get(ledger_id)
         if singles is None or (single := singles.get(entry_id)) is None:
             return None
         return single.entry
 
-    def slice(self, ledger_id: int, first: int, max_count: int, max_bytes: int) -> tuple[bytes, int]:
-        """Return consecutive cached records from entry id `first` on, and their count. The result stays within
+    def slice(
+        self, ledger_id: int, first: int, max_count: int, max_bytes: int, stripe: Stripe = EVERY_ENTRY
+    ) -> tuple[bytes, int]:
+        """Return a stripe's cached records from entry id `first` on, and their count. The result stays within
         `max_count` and `max_bytes`, except that one record is returned even if it is too large.
 
         All come from one cached block. Returns b"" and 0 if no block holds entry `first`.
         """
         held = self._ledgers.get(ledger_id)
-        index = bisect_right(held.firsts, first) - 1 if held else -1
-        if held is None or index < 0:
+        if held is None or (found := held.find(first)) is None:
             return b"", 0
-        block = held.blocks[index]
-        offsets = block.offsets
-        place = first - block.first
-        end = min(place + max_count, len(offsets) - 1)
-        if place >= end:
-            return b"", 0
-        start = offsets[place]
-        end = max(place + 1, bisect_right(offsets, start + max_bytes, place, end + 1) - 1)
-        return block.raw[start : offsets[end]], end - place
+        records, row = found
+        return records.select(row, stripe, max_count, max_bytes)
 
     def forget(self, ledger_id: int) -> None:
         """Invalidate everything cached for a ledger."""

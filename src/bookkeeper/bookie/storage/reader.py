@@ -21,11 +21,12 @@ from itertools import pairwise, takewhile
 
 from ...errors import BookieError, CorruptStorageError, LimboError, NoEntryError
 from ...histogram import Histogram
+from ...protocol.stripe import EVERY_ENTRY, Stripe
 from ...runtime import Runtime, Workers
 from ..stats import OpStats
 from .caches import Caches
 from .entry_log import format as fmt
-from .entry_log.reader import FIRST_READ, Records
+from .entry_log.reader import FIRST_READ, MAX_ENTRY_ID, ReadLimits, Records
 from .entry_log.writer import EntryLogWriter
 from .flusher import DirectoryOptions
 from .index.api import StorageIndex
@@ -42,7 +43,14 @@ NEAR = 16
 
 RANDOM_READ_THRESHOLD = 3
 """After this many non-sequential reads in a row, a ledger gets no read-ahead until a read starts exactly where another
-ended. Otherwise random reads of a short ledger would often fall within `NEAR` and look sequential."""
+ended, or as many reads ascend in small steps. Otherwise random reads of a short ledger would often look sequential."""
+
+READ_AMPLIFICATION = 4
+"""A batch read passes over the records that are not in its stripe. It stops once it has read this many times its size
+limit from the entry logs."""
+
+PIECES_AT_ONCE = 256
+"""The number of separate ranges that a batch read takes from the caches before it yields to the event loop."""
 
 READ_ENDS = 8
 """The number of recent read positions remembered per ledger, to recognise several concurrent readers."""
@@ -51,7 +59,6 @@ LIST_CHUNK = 8192
 """The number of entry ids that `list_entries` merges between two releases of the GIL, in under a millisecond."""
 
 LAST_ENTRY = -1
-MAX_ENTRY_ID = 2**63 - 1
 
 
 @dataclass(slots=True)
@@ -158,7 +165,8 @@ class PartitionReader:
         count, limit = wanted, SEQUENTIAL_READ if wanted > 1 else _window(ledger, entry_id)
         if wanted == 1 or _is_sequential(ledger, entry_id):
             count = max(wanted, 1 + options.read_ahead_entries)
-        records = await self._load(ledger_id, entry_id, count, min(limit, options.read_ahead_bytes))
+        limits = ReadLimits(count, min(limit, options.read_ahead_bytes), max_step=NEAR + 1)
+        records = await self._load(ledger_id, entry_id, limits)
         if records is None:
             raise self._absent(ledger_id, entry_id)
         self.read_ahead_sizes.record(records.entries - 1)
@@ -224,25 +232,31 @@ class PartitionReader:
         ledger.jumps = 0 if _is_sequential(ledger, first) else min(ledger.jumps + 1, RANDOM_READ_THRESHOLD)
         ledger.read_ends = (end, *ledger.read_ends[: READ_ENDS - 1])
 
-    async def read_run(self, ledger_id: int, first: int, max_count: int, max_bytes: int, max_reads: int) -> bytes:
+    async def read_run(
+        self, ledger_id: int, first: int, max_count: int, max_bytes: int, max_reads: int, stripe: Stripe = EVERY_ENTRY
+    ) -> bytes:
+        assert first in stripe
         self._index.get(ledger_id)
         pieces: list[bytes] = []
-        done = size = reads = 0
+        done = size = reads = loaded_bytes = 0
         while done < max_count and (not done or max_bytes - size >= size // done):
-            piece, count = self._caches.run(ledger_id, first + done, max_count - done, max_bytes - size)
+            at, wanted, space = stripe.skip(first, done), max_count - done, max_bytes - size
+            piece, count = self._caches.run(ledger_id, at, wanted, space, stripe)
             if not count:
-                if reads == max_reads:
+                if reads == max_reads or loaded_bytes > READ_AMPLIFICATION * max(max_bytes, SEQUENTIAL_READ):
                     break
                 reads += 1
-                loaded = await self._load(ledger_id, first + done, max_count - done, max_bytes - size)
+                loaded = await self._load(ledger_id, at, _stripe_limits(stripe, at, wanted, space))
                 if loaded is not None:  # a write cache may now hold newer versions
-                    loaded = loaded.first(self._caches.uncached(ledger_id, first + done, loaded.entries))
-                    piece, count = loaded.raw, loaded.entries
+                    piece, count = loaded.select(0, stripe, self._caches.uncached(ledger_id, at, wanted, stripe), space)
+                    loaded_bytes += len(loaded.raw)
             if not count or (pieces and size + len(piece) > max_bytes):
                 break
             pieces.append(piece)
             done += count
             size += len(piece)
+            if len(pieces) % PIECES_AT_ONCE == 0:
+                await asyncio.sleep(0)
         if not pieces:
             raise self._absent(ledger_id, first)
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
@@ -325,14 +339,14 @@ class PartitionReader:
             if epoch == self._caches.epoch and ledger.last_indexed is None:  # otherwise a flush has overtaken it
                 ledger.last_indexed = -1 if found is None else found[0]
 
-    async def _load(self, ledger_id: int, first: int, max_count: int, max_bytes: int) -> Records | None:
-        """Read consecutive entries from id `first` on into the read cache. None if entry `first` is not indexed."""
+    async def _load(self, ledger_id: int, first: int, limits: ReadLimits) -> Records | None:
+        """Read adjacent records from id `first` on into the read cache. None if entry `first` is not indexed."""
         ledger = self._index.ledgers.get(ledger_id)
         if ledger is None or ledger_id in self._deleted or _is_beyond_end(ledger, first):
             return None
         self.of_logs += 1
         epoch = self._caches.epoch
-        loading = _Loading(first, first + max_count, asyncio.get_running_loop().create_future())
+        loading = _Loading(first, first + limits.max_count, asyncio.get_running_loop().create_future())
         self._loading[ledger_id] = loading
         opened: Opened = {}
         try:
@@ -342,9 +356,8 @@ class PartitionReader:
                     opened,
                     ledger_id,
                     first,
-                    max_count,
-                    max_bytes,
-                    _initial_read_size(ledger, first, max_count),
+                    limits,
+                    _initial_read_size(ledger, first, limits.max_count),
                     ledger.data.rewritten,
                 )
             if records is None:
@@ -353,10 +366,10 @@ class PartitionReader:
             if epoch != self._caches.epoch:
                 return records.first(1)  # the records read ahead may have been superseded meanwhile
             self._logs.keep_open(opened)
-            self._caches.read_cache.put(ledger_id, first, records)
-            self._note_read(ledger, first, first + records.entries)
+            self._caches.read_cache.put(ledger_id, records)
+            self._note_read(ledger, first, records.ids[-1] + 1)
             ledger.entry_bytes = len(records.raw) // records.entries
-            ledger.read_together = 2 * len(records.raw) > min(FIRST_READ, max_bytes)
+            ledger.read_together = 2 * len(records.raw) > min(FIRST_READ, limits.max_bytes)
             return records
         except CorruptStorageError:
             self.on_damage(ledger_id, first)
@@ -367,11 +380,20 @@ class PartitionReader:
                 del self._loading[ledger_id]
 
 
+def _stripe_limits(stripe: Stripe, first: int, count: int, max_bytes: int) -> ReadLimits:
+    """The limits of a log read for `count` entries of a stripe, between which other entries may be stored."""
+    last = stripe.skip(first, count - 1)
+    size = min(max_bytes * stripe.period // len(stripe.remainders), max_bytes * READ_AMPLIFICATION)
+    return ReadLimits(last + 1 - first, size, last, max(stripe.steps))
+
+
 def _is_sequential(ledger: Ledger, entry_id: int) -> bool:
     """Whether a read of this entry continues a recent read."""
     ends = ledger.read_ends
     if ledger.jumps >= RANDOM_READ_THRESHOLD:
-        return entry_id in ends
+        return entry_id in ends or (
+            0 < entry_id - ends[0] <= NEAR and _are_adjacent(ends[RANDOM_READ_THRESHOLD - 1 :: -1])
+        )
     place = bisect_right(ordered := sorted(ends), entry_id)
     return place > 0 and entry_id - ordered[place - 1] <= NEAR
 
@@ -383,7 +405,8 @@ def _are_adjacent(entry_ids: Sequence[int]) -> bool:
 
 def _window(ledger: Ledger, entry_id: int) -> int:
     """The read-ahead size in bytes. It is larger for sequential reads of entries that lie together on disk."""
-    return SEQUENTIAL_READ if entry_id in ledger.read_ends and ledger.read_together else FIRST_READ
+    steady = entry_id in ledger.read_ends or (not ledger.jumps and _is_sequential(ledger, entry_id))
+    return SEQUENTIAL_READ if steady and ledger.read_together else FIRST_READ
 
 
 def _initial_read_size(ledger: Ledger, entry_id: int, count: int) -> int:

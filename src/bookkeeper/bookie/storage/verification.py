@@ -21,7 +21,7 @@ from ...errors import CorruptStorageError
 from ...runtime import File, Files
 from .entry_log import format as fmt
 from .entry_log.directories import LogDirectories
-from .entry_log.reader import read_records
+from .entry_log.reader import ReadLimits, read_records
 from .index.api import StorageIndex
 
 READ_BYTES = 256 << 10
@@ -109,13 +109,15 @@ class _BatchReader:
         entry_id, location = places[at]
         file = self._log(fmt.log_of(location))
         following = len(places) - at
-        records = read_records(file, location, self._ledger_id, entry_id, following, READ_BYTES)
+        records = read_records(
+            file, location, self._ledger_id, entry_id, ReadLimits(following, READ_BYTES, places[-1][0])
+        )
         self.size += len(records.raw)
         found: list[tuple[Place, str | None]] = []
         for number in range(records.entries):
             place = places[at + number]
             begin, end = records.offsets[number], records.offsets[number + 1]
-            if place != (entry_id + number, location + begin):
+            if place != (records.ids[number], location + begin):
                 break
             found.append((place, self._verify(place[0], records.raw[begin + fmt.SIZE_WORD : end])))
         return found

@@ -1,8 +1,8 @@
 """The write cache: entries that have not been flushed to the entry logs yet.
 
 The event loop fills a `WriteCache` and then hands it to a flush, after which nothing is added. Each ledger has a *run*:
-a list of entries with consecutive ids, which needs one list slot per entry and no id objects. Entries that do not
-continue the run (*strays*, from striping or late arrival) go into a dict.
+a list of the entries that arrived in ascending id order. Their ids are implied up to the first gap, as from striping.
+The later ids are kept in an array. Entries that arrive late (*strays*) go into a dict.
 
 `used` counts real memory, including the overhead of CPython and its allocator as measured with 100-byte and 1 KB
 entries. So `dbStorage_writeCacheMaxSizeMb` bounds the growth of the process.
@@ -17,10 +17,13 @@ from typing import Final
 
 from ...protocol.batches import AddBatch
 from ...runtime import Runtime
-from .packing import CHUNK
+from .packing import CHUNK, stripe_rows
 
 RUN_OVERHEAD: Final = 56
 """The memory overhead in bytes of an entry that arrives in id order: object header, alignment and list slot."""
+
+ID_BYTES: Final = 9
+"""The memory in bytes of an id in an array, including the array's spare capacity."""
 
 STRAY_OVERHEAD: Final = 176
 """The memory overhead in bytes of an entry that arrives out of order, including its id and slot in a dict."""
@@ -52,90 +55,119 @@ class Aging:
 
 
 class LedgerBuffer:
-    """One ledger's entries in a write cache: those with consecutive ids in a list, and the others in a dict."""
+    """One ledger's entries in a write cache: those that arrived in ascending order in a list, the others in a dict."""
 
-    __slots__ = ("expected", "first", "greatest_stray", "least_stray", "run", "strays")
+    __slots__ = ("first", "greatest", "greatest_stray", "later_ids", "least_stray", "run", "strays")
 
     def __init__(self, first: int, entry: bytes) -> None:
         self.first = first
-        """Id of the run's first entry."""
+        """The id of the run's first entry."""
+        self.greatest = first
+        """The id of the run's last entry, which is the highest in the buffer."""
         self.run = [entry]
-        """The ledger's buffered entries that have consecutive ids, starting at entry id `first`."""
-        self.expected = first + 1
-        """The entry id that can take the fast path for adds, or -1 to disable that path while `strays` is not empty."""
+        self.later_ids: array[int] | None = None
+        """The ids of the run's entries after its first gap; None while it has no gap."""
         self.strays: dict[int, bytes] = {}
-        """The ledger's cached entries that are not in its list of consecutive entries (`run`), by id. The id that would
-        extend that list is never among them."""
+        """The entries that are not in the run, by id."""
         self.greatest_stray = -1
-        """The highest id ever put in `strays`, or -1. It saves `last` a scan of that dict."""
-        self.least_stray = first
-        """The lowest id ever put in `strays`, capped at `first`. It saves `least` a scan of that dict."""
+        self.least_stray = -1
+        """The bounds of the ids in `strays`, unless it is empty."""
+
+    def _implied(self) -> int:
+        """The number of entries in the run before its first gap."""
+        return len(self.run) if self.later_ids is None else len(self.run) - len(self.later_ids)
+
+    def _id_at(self, row: int) -> int:
+        later = row - self._implied()
+        return self.first + row if self.later_ids is None or later < 0 else self.later_ids[later]
+
+    def _rank(self, entry_id: int) -> int:
+        """Count the run's entries with a lower id."""
+        implied = self._implied()
+        if self.later_ids is None or entry_id < self.first + implied:
+            return max(0, min(entry_id - self.first, implied))
+        return implied + bisect_left(self.later_ids, entry_id)
+
+    def _row_of(self, entry_id: int) -> int:
+        """Return an entry's position in the run, or -1."""
+        if not self.first <= entry_id <= self.greatest:
+            return -1
+        if self.later_ids is None:
+            return entry_id - self.first
+        row = self._rank(entry_id)
+        return row if self._id_at(row) == entry_id else -1
+
+    def _run_ids(self, start: int, end: int) -> list[int]:
+        """List the ids of `run[start:end]`."""
+        implied = self._implied()
+        ids = list(range(self.first + start, self.first + min(end, implied)))
+        if self.later_ids is not None and end > implied:
+            ids.extend(self.later_ids[max(0, start - implied) : end - implied])
+        return ids
 
     def get(self, entry_id: int) -> bytes | None:
-        index = entry_id - self.first
-        if 0 <= index < len(self.run):
-            return self.run[index]
+        row = self._row_of(entry_id)
+        if row >= 0:
+            return self.run[row]
         return self.strays.get(entry_id) if self.strays else None
 
     def put(self, entry_id: int, entry: bytes) -> int:
-        """Add or replace an entry, in or out of id order, and return the memory growth in bytes. This is the slow path:
-        `WriteCache.add` appends in-order entries directly."""
-        index = entry_id - self.first
-        run = self.run
-        if 0 <= index < len(run):
-            grown = len(entry) - len(run[index])
-            run[index] = entry
+        """Add a late entry or replace one, and return the memory growth in bytes. This is the slow path:
+        `WriteCache.add` appends to the run directly."""
+        assert entry_id <= self.greatest
+        row = self._row_of(entry_id)
+        if row >= 0:
+            grown = len(entry) - len(self.run[row])
+            self.run[row] = entry
             return grown
-        if index != len(run):
-            old = self.strays.get(entry_id)
-            self.strays[entry_id] = entry
-            self.expected = -1
-            if entry_id > self.greatest_stray:
-                self.greatest_stray = entry_id
-            if entry_id < self.least_stray:
-                self.least_stray = entry_id
-            return len(entry) - len(old) if old is not None else len(entry) + STRAY_OVERHEAD
-        run.append(entry)
-        following = entry_id + 1
-        while (stray := self.strays.pop(following, None)) is not None:
-            run.append(stray)
-            following += 1
-        self.expected = -1 if self.strays else following
-        return len(entry) + RUN_OVERHEAD
+        old = self.strays.get(entry_id)
+        self.least_stray = min(self.least_stray, entry_id) if self.strays else entry_id
+        self.greatest_stray = max(self.greatest_stray, entry_id)
+        self.strays[entry_id] = entry
+        return len(entry) - len(old) if old is not None else len(entry) + STRAY_OVERHEAD
 
-    def slice(self, first: int, max_count: int) -> list[bytes]:
-        """Return up to `max_count` cached entries with consecutive ids from `first`. May stop early, because it reads
-        from either `run` or `strays`, never both."""
-        index = first - self.first
-        if 0 <= index < len(self.run):
-            return self.run[index : index + max_count]
+    def slice(self, first: int, max_count: int, steps: list[int]) -> list[bytes]:
+        """Return up to `max_count` entries of a stripe (see `Stripe.steps`) from id `first` on, without skipping any.
+        May stop early."""
+        start = self._row_of(first)
+        if start >= 0 and self.later_ids is None and len(steps) == 1:
+            return self.run[start : start + max_count]
+        if start >= 0 and (not self.strays or first > self.greatest_stray):
+            rows = stripe_rows(self._run_ids(start, start + max_count), 0, steps, max_count)
+            return [self.run[start + row] for row in rows]
         found: list[bytes] = []
-        while len(found) < max_count and (entry := self.strays.get(first + len(found))) is not None:
+        while len(found) < max_count and (entry := self.get(first)) is not None:
             found.append(entry)
+            first += steps[first % len(steps)]
         return found
 
     def first_in(self, start: int, end: int) -> int:
         """The lowest id in `range(start, end)` of an entry in this buffer, or `end` if there is none."""
-        found = max(start, self.first) if start < self.first + len(self.run) else end
-        if self.strays:
-            for entry_id in range(start, min(found, end)):
-                if entry_id in self.strays:
-                    return entry_id
-        return min(found, end)
+        if start <= self.greatest:
+            end = min(end, self._id_at(self._rank(start)))
+        low, high = max(start, self.least_stray), min(end, self.greatest_stray + 1)
+        probed = min(high, low + len(self.strays))  # beyond that, a scan of the dict is cheaper
+        for entry_id in range(low, probed):
+            if entry_id in self.strays:
+                return entry_id
+        return min([each for each in self.strays if low <= each < high], default=end) if probed < high else end
 
     def last(self) -> int:
-        return max(self.first + len(self.run) - 1, self.greatest_stray)
+        return self.greatest
 
     def least(self) -> int:
-        return min(self.first, self.least_stray)
+        return min(self.first, self.least_stray) if self.strays else self.first
 
     def ids(self) -> list[int]:
         """All ids, ascending."""
-        return sorted([*range(self.first, self.first + len(self.run)), *self.strays])
+        return sorted([*self._run_ids(0, len(self.run)), *self.strays])
 
     def rows(self) -> tuple[range, array[int]]:
-        """A cheap snapshot of the cached entry ids: those of `run` as a range, and the rest as an unsorted array."""
-        return range(self.first, self.first + len(self.run)), array("q", self.strays)
+        """A cheap snapshot of the cached entry ids: a range, and the rest as an unsorted array."""
+        rest = array("q", self.strays)
+        return range(
+            self.first, self.first + self._implied()
+        ), rest if self.later_ids is None else rest + self.later_ids
 
     def __len__(self) -> int:
         return len(self.run) + len(self.strays)
@@ -143,18 +175,29 @@ class LedgerBuffer:
     def in_order(self) -> Iterator[tuple[Sequence[int], list[bytes]]]:
         """Yield all entries in ascending id order, in chunks of (entry ids, entries).
 
-        Out-of-order entries come `CHUNK` at a time, because compiled code holds the GIL for a whole loop.
+        Chunks that must be assembled are short, because compiled code holds the GIL for a whole loop.
         """
+        if self.later_ids is None and not self.strays:
+            yield range(self.first, self.greatest + 1), self.run
+            return
         strays = sorted(self.strays)
-        below = bisect_left(strays, self.first)
-        for start in range(0, below, CHUNK):
-            yield self._piece(strays[start : min(start + CHUNK, below)])
-        yield range(self.first, self.first + len(self.run)), self.run
-        for start in range(below, len(strays), CHUNK):
-            yield self._piece(strays[start : start + CHUNK])
+        row = taken = 0
+        while row < len(self.run):
+            last = self._id_at(min(row + CHUNK, len(self.run)) - 1)
+            if taken + CHUNK < len(strays):
+                last = min(last, strays[taken + CHUNK - 1])
+            end, late = self._rank(last + 1), strays[taken : bisect_left(strays, last + 1)]
+            yield self._merged(row, end, late)
+            row, taken = end, taken + len(late)
 
-    def _piece(self, stray_ids: list[int]) -> tuple[Sequence[int], list[bytes]]:
-        return stray_ids, [self.strays[entry_id] for entry_id in stray_ids]
+    def _merged(self, start: int, end: int, stray_ids: list[int]) -> tuple[Sequence[int], list[bytes]]:
+        """Return the ids and entries of `run[start:end]` and of some strays, in id order."""
+        ids, entries = self._run_ids(start, end), self.run[start:end]
+        if not stray_ids:
+            return ids, entries
+        in_run = dict(zip(ids, entries, strict=True))
+        ids = sorted(ids + stray_ids)
+        return ids, [in_run[each] if each in in_run else self.strays[each] for each in ids]
 
 
 class WriteCache:
@@ -178,9 +221,15 @@ class WriteCache:
             self.ledgers[ledger_id] = LedgerBuffer(entry_id, entry)
             self._ledger_begins()
             self.used += len(entry) + LEDGER_OVERHEAD
-        elif entry_id == buffer.expected:
+        elif entry_id > buffer.greatest:
+            if buffer.later_ids is not None:
+                buffer.later_ids.append(entry_id)
+                self.used += ID_BYTES
+            elif entry_id != buffer.greatest + 1:
+                buffer.later_ids = array("q", [entry_id])
+                self.used += STRAY_OVERHEAD  # covers the array's header
             buffer.run.append(entry)
-            buffer.expected = entry_id + 1
+            buffer.greatest = entry_id
             self.used += len(entry) + RUN_OVERHEAD
         else:
             self.entries -= buffer.get(entry_id) is not None

@@ -8,7 +8,7 @@ from array import array
 from pathlib import Path
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from bookkeeper.bookie.storage.caches import LONGEST_REST_SECONDS, Caches, FlushPace
@@ -62,12 +62,10 @@ class Case:
 
     def read_ahead(self, first: int) -> None:
         """As a read does it that found the entries one after the other in a log."""
-        raw, offsets = b"", array("I", [0])
-        while (entry := self.logs.get(first + len(offsets) - 1)) is not None:
-            raw += record(entry)
-            offsets.append(len(raw))
-        if len(offsets) > 1:
-            self.caches.read_cache.put(LEDGER, first, Records(raw, offsets))
+        if ids := sorted(entry_id for entry_id in self.logs if entry_id >= first):
+            records = [record(self.logs[entry_id]) for entry_id in ids]
+            offsets = array("I", itertools.accumulate(map(len, records), initial=0))
+            self.caches.read_cache.put(LEDGER, Records(b"".join(records), offsets, array("q", ids)))
 
     def run(self, steps: list[tuple[str, int]]) -> None:
         for what, number in steps:
@@ -89,6 +87,7 @@ def test_a_lookup_returns_the_newest_version(steps: list[tuple[str, int]]) -> No
 
 
 @given(Steps, st.integers(0, 12), st.integers(1, 15), st.integers(1, 60))
+@example([("add", 0), ("add", 1), ("swap", 0), ("add", 1)], 0, 2, 60)
 def test_a_run_has_the_newest_version_of_each_entry(
     steps: list[tuple[str, int]], first: int, max_count: int, max_bytes: int
 ) -> None:

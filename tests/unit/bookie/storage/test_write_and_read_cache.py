@@ -14,10 +14,10 @@ from bookkeeper.bookie.file_names import log_name
 from bookkeeper.bookie.storage import flusher
 from bookkeeper.bookie.storage.db_storage import db_layout
 from bookkeeper.bookie.storage.entry_log import format as fmt
-from bookkeeper.bookie.storage.entry_log.reader import Records, read_records
+from bookkeeper.bookie.storage.entry_log.reader import ONE_RECORD, Records, read_records
 from bookkeeper.bookie.storage.flusher import DirectoryOptions
 from bookkeeper.bookie.storage.packing import CHUNK, INDEX_CHUNK
-from bookkeeper.bookie.storage.read_cache import EMPTIED_AT_ONCE, ReadCache
+from bookkeeper.bookie.storage.read_cache import BLOCK_OVERHEAD, EMPTIED_AT_ONCE, ReadCache
 from bookkeeper.bookie.storage.write_cache import AGED_SECONDS, Aging, LedgerBuffer, WriteCache
 from bookkeeper.runtime.real import RealRuntime
 from tests.support.storage import batch_of, entry, nobody, record
@@ -72,7 +72,7 @@ def test_write_cache_is_a_map_of_the_last_versions(adds: list[tuple[int, int, in
             assert cache.get(ledger, entry_id) == held.get(entry_id)
         if held:
             buffer = cache.ledgers[ledger]
-            assert buffer.ids() == sorted(held)
+            assert buffer.ids() == sorted(held) == sorted(i for rows in buffer.rows() for i in rows)
             assert buffer.last() == max(held)
             assert buffer.least() == min(held)
             for start in range(13):
@@ -82,7 +82,7 @@ def test_write_cache_is_a_map_of_the_last_versions(adds: list[tuple[int, int, in
             ordered = [pair for ids, entries in buffer.in_order() for pair in zip(ids, entries, strict=True)]
             assert ordered == sorted(held.items())
             for first in range(13):
-                part = buffer.slice(first, 100)
+                part = buffer.slice(first, 100, [1])
                 assert part == [held[first + i] for i in range(len(part))]
                 assert bool(part) == (first in held)
     assert list(cache.ledgers) == list(model)
@@ -105,11 +105,7 @@ def assert_alike(one: WriteCache, other: WriteCache) -> None:
     assert one.ledgers.keys() == other.ledgers.keys()
     for buffer, expected in zip(one.ledgers.values(), other.ledgers.values(), strict=True):
         assert list(buffer.in_order()) == list(expected.in_order())
-        assert (buffer.least(), buffer.last(), buffer.expected) == (
-            expected.least(),
-            expected.last(),
-            expected.expected,
-        )
+        assert (buffer.least(), buffer.last()) == (expected.least(), expected.last())
 
 
 def test_many_strays_on_both_sides_of_the_run_are_flushed_in_order():
@@ -119,6 +115,31 @@ def test_many_strays_on_both_sides_of_the_run_are_flushed_in_order():
         cache.add(1, entry_id, b"%d" % entry_id)
     flushed = [row for piece in cache.ledgers[1].in_order() for row in zip(*piece, strict=True)]
     assert flushed == [(entry_id, b"%d" % entry_id) for entry_id in ids]
+
+
+def test_strays_in_the_gaps_of_a_long_run_are_flushed_in_order():
+    ids = range(9 * CHUNK)
+    cache = WriteCache(1 << 20, nobody)
+    for entry_id in (*ids[: CHUNK + 5], *ids[::3], *ids):
+        cache.add(1, entry_id, b"%d" % entry_id)
+    flushed = [row for piece in cache.ledgers[1].in_order() for row in zip(*piece, strict=True)]
+    assert flushed == [(entry_id, b"%d" % entry_id) for entry_id in ids]
+
+
+def test_a_search_of_a_huge_range_does_not_visit_every_id():
+    cache = WriteCache(1 << 20, nobody)
+    for entry_id in (1 << 61, 0, 1 << 60):
+        cache.add(1, entry_id, b"x")
+    assert cache.ledgers[1].first_in(1, 1 << 62) == 1 << 60
+    assert cache.ledgers[1].first_in((1 << 61) + 1, 1 << 62) == 1 << 62
+
+
+def test_a_striped_ledger_takes_little_more_memory():
+    plain, gapped = WriteCache(1 << 20, nobody), WriteCache(1 << 20, nobody)
+    for number, entry_id in enumerate(striped(1000)):
+        plain.add(1, number, bytes(136))
+        gapped.add(1, entry_id, bytes(136))
+    assert gapped.used < 1.1 * plain.used
 
 
 def test_an_empty_cache_accepts_any_size() -> None:
@@ -159,7 +180,7 @@ def records(ledger: int, first: int, count: int, size: int = 20) -> Records:
     offsets = array("I", [0])
     for piece in pieces:
         offsets.append(offsets[-1] + len(piece))
-    return Records(b"".join(pieces), offsets)
+    return Records(b"".join(pieces), offsets, range(first, first + count))
 
 
 puts = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 40), st.integers(1, 10)), max_size=40)
@@ -169,7 +190,7 @@ puts = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 40), st.integers(1, 
 def test_read_cache_gives_the_right_bytes_or_nothing(blocks: list[tuple[int, int, int]], limit: int) -> None:
     cache = ReadCache(limit)
     for ledger, first, count in blocks:
-        cache.put(ledger, first, records(ledger, first, count))
+        cache.put(ledger, records(ledger, first, count))
         assert cache.used <= limit
         for entry_id in range(52):
             found = cache.get(ledger, entry_id)
@@ -178,34 +199,34 @@ def test_read_cache_gives_the_right_bytes_or_nothing(blocks: list[tuple[int, int
             assert (number > 0) == (found is not None)
             assert number <= 3  # 200 bytes
             assert run == b"".join(record(entry(ledger, entry_id + i)) for i in range(number))
-        if 400 + len(records(ledger, first, count).raw) + 44 <= limit // 4:
+        if BLOCK_OVERHEAD + len(records(ledger, first, count).raw) + 44 <= limit // 4:
             assert cache.get(ledger, first) == entry(ledger, first)
 
 
 def test_a_slice_gives_at_least_one_entry() -> None:
     cache = ReadCache(1 << 20)
-    cache.put(1, 0, records(1, 0, 3, 1000))
+    cache.put(1, records(1, 0, 3, 1000))
     assert cache.slice(1, 1, 10, 5) == (record(entry(1, 1, 1000)), 1)
 
 
 def test_a_forgotten_ledger_is_gone_and_its_memory_free() -> None:
     cache = ReadCache(100_000)
-    cache.put(1, 0, records(1, 0, 10, 1000))
-    cache.put(2, 0, records(2, 0, 10, 1000))
+    cache.put(1, records(1, 0, 10, 1000))
+    cache.put(2, records(2, 0, 10, 1000))
     used = cache.used
     cache.forget(1)
     assert cache.get(1, 0) is None
     assert cache.get(2, 0) is not None
     assert cache.used < used - 10_000
     cache.forget(1)
-    cache.put(1, 5, records(1, 5, 1))
+    cache.put(1, records(1, 5, 1))
     assert cache.get(1, 5) == entry(1, 5)
 
 
 def test_oldest_blocks_leave_first() -> None:
     cache = ReadCache(10_000)
     for first in range(0, 100, 10):
-        cache.put(1, first, records(1, first, 10, 100))
+        cache.put(1, records(1, first, 10, 100))
     held = [first for first in range(0, 100, 10) if cache.get(1, first) is not None]
     assert held == list(range(100 - 10 * len(held), 100, 10))
     assert held
@@ -219,7 +240,7 @@ def test_the_read_cache_counts_its_real_memory() -> None:
         before = tracemalloc.get_traced_memory()[0]
         for ledger in range(15):
             for first in range(0, 1000, 100):
-                cache.put(ledger, first, records(ledger, first, 100, 100))
+                cache.put(ledger, records(ledger, first, 100, 100))
         taken = tracemalloc.get_traced_memory()[0] - before
     finally:
         tracemalloc.stop()
@@ -258,14 +279,14 @@ def test_single_entries_are_returned_correctly_or_not_at_all(steps: list[tuple[s
 
 def _all_entries(cache: ReadCache) -> int:
     """One by one, as the count must be."""
-    in_blocks = [len(block.offsets) - 1 for held in cache._ledgers.values() for block in held.blocks]
+    in_blocks = [len(block) for held in cache._ledgers.values() for block in held.blocks]
     return sum(in_blocks) + sum(map(len, cache._singles.values()))
 
 
 def _put_block(cache: ReadCache, ledger: int, first: int, count: int) -> None:
     records = [record(entry(ledger, first + i)) for i in range(count)]
     offsets = array("I", [sum(map(len, records[:i])) for i in range(count + 1)])
-    cache.put(ledger, first, Records(b"".join(records), offsets))
+    cache.put(ledger, Records(b"".join(records), offsets, range(first, first + count)))
 
 
 def test_single_entries_are_evicted_in_fifo_order() -> None:
@@ -285,8 +306,8 @@ def test_the_memory_of_a_forgotten_ledger_is_freed_in_steps(kind: str) -> None:
         if kind == "one":
             cache.put_one(1, entry_id, entry(1, entry_id, 1000))
         else:
-            cache.put(1, entry_id, records(1, entry_id, 1, 1000))
-    cache.put(2, 0, records(2, 0, 1))
+            cache.put(1, records(1, entry_id, 1, 1000))
+    cache.put(2, records(2, 0, 1))
     assert cache.entries == 3 * EMPTIED_AT_ONCE + 1
     left = [cache.used]
     cache.forget(1)
@@ -324,7 +345,7 @@ def test_forget_all_invalidates_the_cached_ledgers() -> None:
     cache = ReadCache(1 << 20)
     for ledger in (1, 2, 3):
         raw = record(entry(ledger, 0, 10, 0))
-        cache.put(ledger, 0, Records(raw, array("I", [0, len(raw)])))
+        cache.put(ledger, Records(raw, array("I", [0, len(raw)]), range(1)))
     for ledger in (4, 5):
         cache.put_one(ledger, 0, entry(ledger, 0))
     cache.forget_all({2: None, 3: None, 4: None, 6: None})
@@ -406,10 +427,10 @@ def test_a_flush_of_many_ledgers_yields_as_rarely_as_one_of_a_single_ledger(tmp_
         runtime, options, db_layout(runtime, options, str(tmp_path / "logs"), str(tmp_path / "index"))
     )
     ledgers = range(5, 3005)
-    buffers = [(ledger_id, LedgerBuffer(0, entry(ledger_id, 0))) for ledger_id in ledgers]
+    buffers = [(ledger_id, LedgerBuffer(9, entry(ledger_id, 9))) for ledger_id in ledgers]
     for ledger_id, buffer in buffers:
+        buffer.put(0, entry(ledger_id, 0))
         buffer.put(1, entry(ledger_id, 1))
-        buffer.put(9, entry(ledger_id, 9))
     offers: list[None] = []
     opened.flush(buffers, [], {}, None, lambda: offers.append(None))
     assert len(offers) == -(-9000 // CHUNK) + -(-9000 // INDEX_CHUNK)
@@ -417,7 +438,9 @@ def test_a_flush_of_many_ledgers_yields_as_rarely_as_one_of_a_single_ledger(tmp_
         for entry_id in (0, 1, 9):
             location = opened.locations.get(ledger_id, entry_id)
             file = runtime.files.open(str(tmp_path / "logs" / log_name(fmt.log_of(location))))
-            assert read_records(file, location, ledger_id, entry_id, 1, 1000).raw == record(entry(ledger_id, entry_id))
+            assert read_records(file, location, ledger_id, entry_id, ONE_RECORD).raw == record(
+                entry(ledger_id, entry_id)
+            )
             file.close()
     assert opened.writer.active_log == 3  # in several logs, each of which knows what it has
     counted = [sum(sizes.values()) for sizes in opened.writer.take_sealed().values()]

@@ -1,9 +1,9 @@
 """Reads entry logs, by location or by scanning.
 
 A read by location raises `CorruptStorageError` unless it finds the entry that the index expects (spec safety BI-10,
-BI-16). It also reads ahead, but stops at the first record that is not the ledger's next entry, so little is wasted on a
-scattered ledger. The caller must check those extra records against the index, unless they are known to be durably
-indexed (`EntryLogWriter.settled`).
+BI-16). It also reads ahead while the log holds the same ledger's entries in ascending order, so little is wasted on a
+scattered ledger. Gaps in the ids are normal, because of striping. The caller must check those extra records against the
+index, unless they are known to be durably indexed (`EntryLogWriter.settled`).
 
 A scan should end at the offset in a sealed log's header, or else at the end of the file. If it stops earlier it sets
 `LogScan.torn`, because an unreadable remainder must not pass for an empty one when a log is to be deleted (safety
@@ -13,12 +13,14 @@ JH-5). A crash may legitimately tear a log, but only beyond the length in its he
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterator
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from ....errors import CorruptStorageError
+from ....protocol.stripe import Stripe
 from ....runtime import File
-from ..packing import RecordColumns
+from ..packing import RecordColumns, fit, records_at, stripe_rows
 from . import format as fmt
 
 FIRST_READ = 16 << 10
@@ -28,8 +30,9 @@ SINGLE_READ = 4 << 10
 """The size of a read for a single record. A larger record takes a second read."""
 
 GROWTH = 4
-"""The factor by which `read_records` enlarges its buffer each time that it needs another disk read."""
+"""The largest factor by which `read_records` enlarges its buffer each time that it needs another disk read."""
 
+MAX_ENTRY_ID = 2**63 - 1
 SCAN_READ = 1 << 20
 PART_BYTES = 512 << 10
 
@@ -37,13 +40,28 @@ _unpack = fmt.RECORD.unpack_from
 _HEAD = fmt.RECORD.size
 
 
+class ReadLimits(NamedTuple):
+    """Where a read of several records stops. The first record is exempt."""
+
+    max_count: int
+    max_bytes: int
+    last_id: int = MAX_ENTRY_ID
+    max_step: int = MAX_ENTRY_ID
+    """The largest difference between the ids of two adjacent records."""
+
+
+ONE_RECORD = ReadLimits(1, 1)
+
+
 class Records(NamedTuple):
-    """Records of consecutive entries of a ledger, exactly as stored in a log."""
+    """Adjacent records of one ledger, exactly as stored in a log."""
 
     raw: bytes
     """Concatenated entry log records, each an entry preceded by its size."""
     offsets: array[int]
     """The offset in `raw` at which each record starts, followed by the offset at which the last record ends."""
+    ids: Sequence[int]
+    """The entry ids, ascending: a range if they are consecutive, otherwise an array."""
 
     @property
     def entries(self) -> int:
@@ -53,19 +71,34 @@ class Records(NamedTuple):
         """The first `count` records."""
         if count >= self.entries:
             return self
-        return Records(self.raw[: self.offsets[count]], self.offsets[: count + 1])
+        return Records(self.raw[: self.offsets[count]], self.offsets[: count + 1], self.ids[:count])
+
+    def select(self, row: int, stripe: Stripe, max_count: int, max_bytes: int) -> tuple[bytes, int]:
+        """Return a stripe's records from position `row` up to the first missing entry, and their count. Only the first
+        record may exceed `max_bytes`."""
+        raw, offsets, ids = self
+        end = min(row + max_count, len(ids))
+        if stripe.period > 1 or type(ids) is not range:
+            rows = stripe_rows(ids, row, stripe.steps, min(max_count, 1 + max_bytes // _HEAD))
+            end = rows[-1] + 1
+            if len(rows) < end - row:
+                records = records_at(raw, offsets, rows)
+                count, _ = fit(records, max_bytes, 0, at_least=1)
+                return b"".join(records[:count]), count
+        end = max(row + 1, bisect_right(offsets, offsets[row] + max_bytes, row, end + 1) - 1)
+        return raw[offsets[row] : offsets[end]], end - row
 
 
 def read_records(
-    file: File, location: int, ledger_id: int, entry_id: int, max_count: int, max_bytes: int, window: int = FIRST_READ
+    file: File, location: int, ledger_id: int, entry_id: int, limits: ReadLimits, window: int = FIRST_READ
 ) -> Records:
-    """Read the record at a location, and those of the following entries that are stored right after it.
+    """Read the record at a location, and those of later entries that are stored right after it.
 
-    Returns 1 to `max_count` records, within `max_bytes` unless the first alone is larger. `window` is the size of the
-    first disk read. Raises `OSError`, or `CorruptStorageError` if the location does not hold the requested entry.
+    `window` is the size of the first disk read. Raises `OSError`, or `CorruptStorageError` if the location does not
+    hold the requested entry.
     """
     offset = fmt.offset_of(location) - fmt.SIZE_WORD
-    window = max(min(window, max_bytes), FIRST_READ)
+    window = max(min(window, limits.max_bytes), FIRST_READ)
     raw = file.pread(window, offset)
     ended = len(raw) < window
     size = _check_first(file, raw, offset, ledger_id, entry_id)
@@ -74,14 +107,15 @@ def read_records(
         raw += file.pread(end - len(raw), offset + len(raw))
         if end > len(raw):
             raise CorruptStorageError(f"{file.path}: record at {offset} is truncated")
-    offsets = array("I", (0, end))
-    while _walk(raw, ledger_id, entry_id, offsets, max_count, max_bytes) and not ended and len(raw) < max_bytes:
-        wanted = min(GROWTH * len(raw), max_bytes) - len(raw)
+    offsets, ids = [0, end], [entry_id]
+    while _walk(raw, ledger_id, offsets, ids, limits) and not ended and len(raw) < limits.max_bytes:
+        expected = offsets[-1] * (limits.last_id + 1 - entry_id) // (ids[-1] + 1 - entry_id) + SINGLE_READ
+        wanted = min(max(expected, len(raw) * 5 // 4), GROWTH * len(raw), limits.max_bytes) - len(raw)
         more = file.pread(wanted, offset + len(raw))
         ended = len(more) < wanted
         raw += more
-    end = offsets[-1]
-    return Records(raw if end == len(raw) else raw[:end], offsets)
+    packed_ids = range(entry_id, ids[-1] + 1) if ids[-1] - entry_id == len(ids) - 1 else array("q", ids)
+    return Records(raw[: offsets[-1]], array("I", offsets), packed_ids)
 
 
 def read_record(file: File, location: int, ledger_id: int, entry_id: int) -> bytes:
@@ -120,28 +154,28 @@ def _check_first(file: File, raw: bytes, offset: int, ledger_id: int, entry_id: 
     return int(size)
 
 
-def _walk(raw: bytes, ledger_id: int, first: int, offsets: array[int], max_count: int, max_bytes: int) -> bool:
-    """Extend `offsets` over the next records in `raw`, for as long as they are consecutive entries of the ledger.
-    `first` is the id of the first entry in `raw`.
+def _walk(raw: bytes, ledger_id: int, offsets: list[int], ids: list[int], limits: ReadLimits) -> bool:
+    """Extend `offsets` and `ids` over the next records in `raw`, while they are the ledger's and their ids ascend.
 
-    Returns whether the data ran out, so that more consecutive entries may follow in the log.
+    Returns whether the data ran out, so that more such records may follow in the log.
     """
+    max_count, max_bytes, last_id, max_step = limits
     last_head = len(raw) - _HEAD
     limit = min(max_bytes, len(raw))
-    end = offsets[-1]
-    entry_id = first + len(offsets) - 2
-    last_entry = first + max_count - 1
-    while entry_id < last_entry:
+    end, previous = offsets[-1], ids[-1]
+    for _ in range(max_count - len(ids)):
         if end > last_head:
-            return True
-        size, found_ledger, found_entry = _unpack(raw, end)
-        entry_id += 1
+            return previous < last_id
+        size, found_ledger, entry_id = _unpack(raw, end)
         end += size + fmt.SIZE_WORD
-        if found_entry != entry_id or found_ledger != ledger_id or size < fmt.MIN_ENTRY_SIZE:
+        if found_ledger != ledger_id or size < fmt.MIN_ENTRY_SIZE:
+            return False
+        if entry_id > last_id or not 0 < entry_id - previous <= max_step:
             return False
         if end > limit:
             return True
         offsets.append(end)
+        ids.append(previous := entry_id)
     return False
 
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from bookkeeper.bookie.file_names import log_name
 from bookkeeper.bookie.storage.entry_log import format as fmt
-from bookkeeper.bookie.storage.entry_log.reader import LogRecord, LogScan, read_records
+from bookkeeper.bookie.storage.entry_log.reader import LogRecord, LogScan, ReadLimits, read_records
 from bookkeeper.bookie.storage.entry_log.writer import (
     REMEMBERED_LOGS,
     WRITE_BYTES,
@@ -171,7 +171,7 @@ def test_an_entry_larger_than_a_log_gets_one_of_its_own(tmp_path: Path) -> None:
     writer.close()
     assert [fmt.log_of(location) for location in locations] == [0, 1, 2]
     with FILES.open(str(tmp_path / "1.log")) as file:
-        assert read_records(file, locations[1], 1, 1, 1, 100).raw == record(entry(1, 1, 5000))
+        assert read_records(file, locations[1], 1, 1, ReadLimits(1, 100)).raw == record(entry(1, 1, 5000))
 
 
 @settings(max_examples=30)
@@ -306,26 +306,29 @@ def test_strange_log_names_are_refused(tmp_path: Path) -> None:
 def test_a_read_brings_the_entries_that_follow(tmp_path: Path) -> None:
     path = write_log(tmp_path / "0.log", b"".join(record(entry(4, i)) for i in range(10)) + record(entry(5, 10)))
     with FILES.open(str(path)) as file:
-        found = read_records(file, 0x404, 4, 0, 100, 1 << 20)
+        found = read_records(file, 0x404, 4, 0, ReadLimits(100, 1 << 20))
         assert found.raw == b"".join(record(entry(4, i)) for i in range(10))
         assert found.entries == 10
-        assert read_records(file, 0x404, 4, 0, 3, 1 << 20).entries == 3
+        assert read_records(file, 0x404, 4, 0, ReadLimits(3, 1 << 20)).entries == 3
         one = len(record(entry(4, 0)))
-        assert read_records(file, 0x404, 4, 0, 100, 2 * one + 5).entries == 2
-        assert read_records(file, 0x404, 4, 0, 100, 5).entries == 1  # at least the first
+        assert read_records(file, 0x404, 4, 0, ReadLimits(100, 2 * one + 5)).entries == 2
+        assert read_records(file, 0x404, 4, 0, ReadLimits(100, 5)).entries == 1  # at least the first
 
 
-def test_a_gap_in_the_ids_ends_the_run(tmp_path: Path) -> None:
-    path = write_log(tmp_path / "0.log", b"".join(record(entry(4, i)) for i in (0, 1, 3, 4)))
+def test_a_read_passes_gaps_while_the_ids_ascend(tmp_path: Path) -> None:
+    path = write_log(tmp_path / "0.log", b"".join(record(entry(4, i)) for i in (0, 1, 3, 4, 9, 9, 10)))
+    limits = ReadLimits(100, 1 << 20)
     with FILES.open(str(path)) as file:
-        assert read_records(file, 0x404, 4, 0, 100, 1 << 20).entries == 2
+        assert list(read_records(file, 0x404, 4, 0, limits).ids) == [0, 1, 3, 4, 9]
+        assert list(read_records(file, 0x404, 4, 0, limits._replace(max_step=2)).ids) == [0, 1, 3, 4]
+        assert list(read_records(file, 0x404, 4, 0, limits._replace(last_id=2)).ids) == [0, 1]
 
 
 def test_a_torn_record_ends_the_run(tmp_path: Path) -> None:
     data = record(entry(4, 0)) + record(entry(4, 1))[:-1]
     path = write_log(tmp_path / "0.log", data)
     with FILES.open(str(path)) as file:
-        assert read_records(file, 0x404, 4, 0, 100, 1 << 20).entries == 1
+        assert read_records(file, 0x404, 4, 0, ReadLimits(100, 1 << 20)).entries == 1
 
 
 @pytest.mark.parametrize(
@@ -345,14 +348,14 @@ def test_a_location_that_does_not_hold_the_entry_is_corrupt(
     """BI-10."""
     path = write_log(tmp_path / "0.log", record(entry(4, 0)) + record(entry(4, 1))[:-1])
     with FILES.open(str(path)) as file, pytest.raises(CorruptStorageError):
-        read_records(file, location, ledger_id, entry_id, 10, 1 << 20)
+        read_records(file, location, ledger_id, entry_id, ReadLimits(10, 1 << 20))
 
 
 def test_an_impossible_size_is_corrupt_and_allocates_nothing(tmp_path: Path) -> None:
     """SEC-38, FX-40."""
     path = write_log(tmp_path / "0.log", b"\x7f\xff\xff\xff" + entry(4, 0))
     with FILES.open(str(path)) as file, pytest.raises(CorruptStorageError, match="impossible size"):
-        read_records(file, 0x404, 4, 0, 10, 1 << 20)
+        read_records(file, 0x404, 4, 0, ReadLimits(10, 1 << 20))
 
 
 @settings(max_examples=60)
@@ -370,7 +373,7 @@ def test_a_flipped_byte_gives_the_stored_bytes_or_corrupt(
     for i, good in enumerate(entries):
         with FILES.open(str(path)) as file:
             try:
-                found = read_records(file, 0x404 + offset, 4, i, 1, 1 << 20).raw
+                found = read_records(file, 0x404 + offset, 4, i, ReadLimits(1, 1 << 20)).raw
             except CorruptStorageError:
                 assert offset <= place < offset + 20
             else:
