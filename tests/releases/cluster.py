@@ -65,16 +65,16 @@ def settings(name, engine=None):
 
 
 @contextlib.contextmanager
-def running(client, engine=None, *, crash=False):
+def running(client, engine=None, *, crash=False, names=BOOKIES, **changed):
     """Run the bookies, then stop or kill them."""
     processes = []
     try:
-        for name in BOOKIES:
-            lines = (f"{key}={value}\n" for key, value in settings(name, engine).items())
+        for name in names:
+            lines = (f"{key}={value}\n" for key, value in (settings(name, engine) | changed).items())
             Path(f"{name}.conf").write_text("".join(lines))
             processes.append(subprocess.Popen([sys.executable, "-m", "bookkeeper", "bookie", "--conf", f"{name}.conf"]))
         deadline = time.monotonic() + 120
-        while len(client.bookie_info()) < len(BOOKIES):
+        while len(client.bookie_info()) < len(names):
             assert all(process.poll() is None for process in processes), "a bookie refused to start"
             assert time.monotonic() < deadline
             time.sleep(0.1)
@@ -158,11 +158,17 @@ def run_spark_jobs():
         assert consume(spark) == RECORDS
         if "typed" in inspect.signature(jobs.ingest).parameters:
             Path("rows.jsonl").write_text("".join(f"{json.dumps(row)}\n" for row in ROWS))
-            source, checkpoint = f"file://{ROOT}/rows.jsonl", f"file://{ROOT}/ingested"
             with open_namespace() as namespace:
                 namespace.create("typed")
                 namespace.set_policy(bookkeeper.StreamPolicy(replication=bookkeeper.Replication(2, 2, 2)), "typed")
-            jobs.ingest(spark, NAMESPACE, "typed", source, format="json", typed=True, checkpoint=checkpoint)
+            ingest(spark)
+
+
+def ingest(spark):
+    from bookkeeper import spark as jobs
+
+    source, checkpoint = f"file://{ROOT}/rows.jsonl", f"file://{ROOT}/ingested"
+    jobs.ingest(spark, NAMESPACE, "typed", source, format="json", typed=True, checkpoint=checkpoint)
 
 
 def main(engine=None):

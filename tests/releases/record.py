@@ -1,8 +1,9 @@
 """Records a release for the compatibility tests: `python -m tests.releases.record COMMIT [PART...]`.
 
-Runs `surface.py` and `cluster.py` against the source of that commit and stores the results in `tests/data/releases`.
-The parts are `surface`, `cluster`, and `engines` for one more cluster on each storage engine; the default is all.
-Needs git, Java and the `spark` extra. Never edit the results.
+Runs `surface.py`, `cluster.py` and `operated.py` against the source of that commit and stores the results in
+`tests/data/releases`. The parts are `surface`, `cluster`, and with a cluster for each storage engine, `engines` and
+`operated`; the default is all. Needs git, Java and the `test` extra.
+Never edit the results.
 """
 
 import os
@@ -34,11 +35,11 @@ def record(commit, parts):
 
         def run(work, *arguments):
             work.mkdir(exist_ok=True)
-            environment = {**os.environ, "PYTHONPATH": f"{scratch}/src"}
+            environment = {**os.environ, "PYTHONPATH": f"{scratch}/src:{HERE.parents[1]}"}
             return subprocess.check_output([sys.executable, *arguments], cwd=work, env=environment, text=True)
 
-        def store_cluster(name, *arguments):
-            run(Path(scratch, name), HERE / "cluster.py", *arguments)
+        def store_cluster(name, module, *arguments):
+            run(Path(scratch, name), "-m", f"{__package__}.{module}", *arguments)
             with tarfile.open(target / f"{name}.tar.xz", "w:xz") as archive:
                 archive.add(Path(scratch, name), ".", filter=portable)
 
@@ -46,10 +47,12 @@ def record(commit, parts):
         if "surface" in parts:
             (target / "surface.txt").write_text(run(Path(scratch), HERE / "surface.py"))
         if "cluster" in parts:
-            store_cluster("cluster")
+            store_cluster("cluster", "cluster")
         for engine in ENGINES if "engines" in parts else ():
-            store_cluster(f"cluster-{engine}", engine)
+            store_cluster(f"cluster-{engine}", "cluster", engine)
+        for engine in ENGINES if "operated" in parts else ():
+            store_cluster(f"operated-{engine}", "operated", engine)
 
 
 if __name__ == "__main__":
-    record(sys.argv[1], sys.argv[2:] or ["surface", "cluster", "engines"])
+    record(sys.argv[1], sys.argv[2:] or ["surface", "cluster", "engines", "operated"])

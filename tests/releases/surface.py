@@ -16,12 +16,24 @@ import typer.main
 
 import bookkeeper.config
 
-MODULES = ("bookkeeper", "bookkeeper.sync", "bookkeeper.errors", "bookkeeper.spark", "pyspark_bookkeeper")
+MODULES = (
+    "bookkeeper",
+    "bookkeeper.sync",
+    "bookkeeper.errors",
+    "bookkeeper.spark",
+    "bookkeeper.broker",
+    "bookkeeper.streams.topics",
+    "bookkeeper.testing",
+    "pyspark_bookkeeper",
+)
 
 EXTENSION_POINTS = {
     "bookkeeper.client.placement.policy": "EnsemblePlacementPolicy",
     "bookkeeper.client.placement.resolver": "DNSToSwitchMapping",
 }
+
+CONSTRUCTED = {"Broker", "EmbeddedCluster", "Topics"}
+"""Applications call these classes; other handles come from factory functions."""
 
 PROTOCOLS = {"__aenter__", "__aiter__", "__await__", "__enter__", "__getitem__", "__iter__", "__len__"}
 
@@ -61,7 +73,7 @@ def members(name, cls):
     if issubclass(cls, enum.Enum):
         yield from (f"{name}.{key} is {member.value}" for key, member in cls.__members__.items())
         return
-    if dataclasses.is_dataclass(cls) or issubclass(cls, tuple):  # values; handles come from factory functions
+    if dataclasses.is_dataclass(cls) or issubclass(cls, tuple) or cls.__name__ in CONSTRUCTED:
         yield from parameters(name, cls)
     for key in {key for base in cls.__mro__ if is_ours(base) for key in vars(base)}:
         inherited = issubclass(cls, pydantic.BaseModel) and key.startswith("model_")
@@ -88,6 +100,10 @@ def api():
                 yield from members(name, value)
             elif inspect.isfunction(value):
                 yield from parameters(name, value)
+    if exists(fixtures := "bookkeeper.testing.fixtures"):
+        yield from (
+            f"{fixtures}.{key}" for key in dir(importlib.import_module(fixtures)) if key.startswith("bookkeeper_")
+        )
 
 
 def command_facts(name, command):
@@ -119,6 +135,9 @@ def settings():
         yield from (f"{cls.__name__} {key}" for key in cls.model_fields)
         yield from (f"accepted {key}" for key in cls.known_keys())
     yield from (f"accepted {key}" for key in bookkeeper.config.IGNORED_KEYS)
+    if exists("bookkeeper.broker"):
+        fields = importlib.import_module("bookkeeper.broker").BrokerConfiguration.model_fields
+        yield from (f"broker {field.alias}" for field in fields.values())
 
 
 def routes():

@@ -10,6 +10,7 @@ import pytest
 
 import bookkeeper
 import bookkeeper.sync
+from tests.long.process import ROOT, run
 from tests.support.golden import extract
 
 from . import cluster
@@ -36,8 +37,33 @@ def test_stored_cluster_opens(stored, tmp_path):
                 if engine is None:
                     check_spark_output(namespace)
                 if Path("rows.jsonl").exists():
-                    with namespace.open_reader("typed", tail=False) as reader:
-                        assert [record.row for record in reader] == cluster.ROWS
+                    assert rows(namespace) == cluster.ROWS
+                    check_ingest_checkpoint(namespace)
+
+
+RESUME_INGEST = """
+from bookkeeper.spark.launch import spark_session
+from tests.releases.cluster import ingest
+
+with spark_session("resume", "local[1]") as spark:
+    ingest(spark)
+    with open("rows.jsonl", "a") as source:
+        print('{"id": 3, "name": "new"}', file=source)
+    ingest(spark)
+"""
+
+
+@pytest.mark.long
+@pytest.mark.spark
+@pytest.mark.parametrize(
+    "release", [each for each in RELEASES if any(each.glob("operated-*"))], ids=lambda each: each.name
+)
+def test_ingest_resumes_from_the_stored_checkpoint(release, tmp_path):
+    extract(release / "cluster.tar.xz", tmp_path)
+    with contextlib.chdir(tmp_path), bookkeeper.sync.connect(cluster.URI) as client, cluster.running(client):
+        run(sys.executable, "-c", RESUME_INGEST, cwd=tmp_path, PYTHONPATH=str(ROOT))
+        with cluster.open_namespace() as namespace:
+            assert rows(namespace) == [*cluster.ROWS, {"id": 3, "name": "new"}]
 
 
 @pytest.mark.parametrize(
@@ -57,7 +83,10 @@ def test_stored_backup_is_restored_and_swapped_disks_are_refused(stored, tmp_pat
             Path("b1", source).rename(Path("b1", target))
         refusal = command("bookie", "--conf", "b1.conf")
     assert refusal.returncode != 0
-    assert "b1/disk1 holds the ledgers of ledger directory b1/disk2" in refusal.stderr
+    if (tmp_path / "b2/disk1/current/LABEL").exists():
+        assert "its LABEL says ledger directory 2" in refusal.stderr
+    else:
+        assert "b1/disk1 holds the ledgers of ledger directory b1/disk2" in refusal.stderr
 
 
 def check_ledgers(client):
@@ -81,6 +110,19 @@ def check_ledgers(client):
 def payloads(namespace, name, **options):
     with namespace.open_reader(name, tail=False, **options) as reader:
         return [record.payload for record in reader]
+
+
+def rows(namespace):
+    with namespace.open_reader("typed", tail=False) as reader:
+        return [record.row for record in reader]
+
+
+def check_ingest_checkpoint(namespace):
+    from bookkeeper.spark.jobs.ingestion.checkpoint import Checkpoint
+
+    checkpoint = Checkpoint(f"file://{cluster.ROOT}/ingested", namespace.last_published)
+    checkpoint.load("typed", None, namespace.exists)
+    assert [known.size for known in checkpoint.state.files.values()] == [Path("rows.jsonl").stat().st_size]
 
 
 def check_streams(namespace):
