@@ -413,7 +413,12 @@ class Namespace:
 
         Raises `StreamNotFoundError`, `StalePositionError`; `SegmentFormatError` for an invalid position.
         """
-        truncation, before = self._truncation(name), checked_position(before)
+        return await self._truncate(name, checked_position(before), delete=delete)
+
+    async def _truncate(self, name: str, before: DLSN, *, delete: bool = False, life: int | None = None) -> Retained:
+        """With `life`, truncate only the stream that `_life` identified."""
+        truncation = self._truncation(name, life)
+        await truncation.pin()
         if before.tag is not None:
             check_position(await self._listed(name), before)
         begins = await truncation.truncate(before.tagged(None))
@@ -428,20 +433,38 @@ class Namespace:
         whose writer's clock was not confirmed ages from the first call that sees it. Raises `StreamNotFoundError`,
         `StreamMetadataError`.
         """
-        if policy is None:
-            policy = (await self._effective(name)).retention or RetentionPolicy()
+        truncation = self._truncation(name)
+        await truncation.pin()  # first, so that the policy is this stream's
+        if policy is not None:
+            return await self._retain(name, truncation, policy)
+        stored = await self._retention(name)
+
+        async def in_force() -> bool:
+            return await self._retention(name) == stored
+
+        return await self._retain(name, truncation, stored, in_force)
+
+    async def _retention(self, name: str) -> RetentionPolicy:
+        return (await self._effective(name)).retention or RetentionPolicy()
+
+    async def _retain(
+        self,
+        name: str,
+        truncation: Truncation,
+        policy: RetentionPolicy,
+        in_force: Callable[[], Awaitable[bool]] | None = None,
+    ) -> Retained:
+        """Apply a policy to the stream that `truncation` pinned before the policy was read."""
         if policy.age_limit is not None:
             await self._complete_expired(name, policy.age_limit)
-        truncation = self._truncation(name)
+        apply = partial(truncation.apply, policy, in_force=in_force)
         if policy.max_age is None or policy.mode is RetentionMode.NONE:
-            return await truncation.apply(policy, 0)
+            return await apply(0)
         now, started = await self._ledgers.clock.read(fresh=True), self._runtime.now()
         if now is None:
             log.warning("stream %s: no bookie confirms the time, so no segment expires by age now", name)
-            return await truncation.apply(policy, NEVER_MS)
-        return await truncation.apply(
-            policy, now.earliest, lambda: now.latest + int((self._runtime.now() - started) * 1000)
-        )
+            return await apply(NEVER_MS)
+        return await apply(now.earliest, lambda: now.latest + int((self._runtime.now() - started) * 1000))
 
     async def _complete_expired(self, name: str, max_age: float) -> None:
         """Complete a dead writer's open segment, which would otherwise never expire."""
@@ -493,8 +516,12 @@ class Namespace:
         except StreamNotFoundError:
             return False
 
-    def _truncation(self, name: str) -> Truncation:
-        return Truncation(self._tree, self._changeable().paths(name), self._ledgers)
+    def _truncation(self, name: str, life: int | None = None) -> Truncation:
+        return Truncation(self._tree, self._changeable().paths(name), self._ledgers, life)
+
+    async def _life(self, name: str) -> int:
+        """Identify the stream that has this name now. Raises `StreamNotFoundError`."""
+        return (await self._changeable().load(name)).life
 
     # --- segments that were written elsewhere ---
 

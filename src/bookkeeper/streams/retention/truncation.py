@@ -19,7 +19,7 @@ The writer of the stream is not disturbed: it appends at the other end. It may p
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain, takewhile
 from typing import Protocol
@@ -74,12 +74,13 @@ class Retained:
 class Truncation:
     """Truncates one stream. Raises `StreamNotFoundError` everywhere."""
 
-    def __init__(self, tree: RecordTree, paths: LogPaths, ledgers: Ledgers) -> None:
+    def __init__(self, tree: RecordTree, paths: LogPaths, ledgers: Ledgers, life: int | None = None) -> None:
+        """`life` identifies the stream (`LogRecords.life`). Default: the one that has the name at the first call."""
         self._tree = tree
         self._paths = paths
         self._ledgers = ledgers
         self._list = SegmentList(tree, paths, CODEC)
-        self._mark_path: str | None = None
+        self._mark_path = None if life is None else paths.truncation(life)
 
     async def _mark(self) -> Mark:
         """Load the mark. A plan made for one stream is never applied to a later stream of the same name."""
@@ -220,6 +221,20 @@ class Truncation:
                 return gone
         raise self._too_busy()
 
+    async def delete_truncated_ledgers(self) -> list[SegmentMetadata]:
+        """Run `delete_truncated`, and also delete the newest completed segment's ledger if that is truncated."""
+        deleted = await self.delete_truncated()
+        if segments := await self._list.refresh():
+            await self._delete_ledger_of(segments[0])
+        return deleted
+
+    async def _delete_ledger_of(self, newest: SegmentMetadata) -> None:
+        """Delete a truncated segment's ledger, but keep its record, which numbers the next segment."""
+        for segment in await self._list.refresh():
+            if segment.ledger_id == newest.ledger_id and segment.truncation is TRUNCATED:
+                await self._mark()
+                await self._ledgers.delete(segment.ledger_id)
+
     async def _delete_oldest(
         self, mark: Mark, named: Mapping[str, list[SegmentMetadata]], count: int, gone: list[SegmentMetadata]
     ) -> None:
@@ -253,11 +268,18 @@ class Truncation:
             return with_safe_times(segments, seen, seen_ms)
         raise self._too_busy()
 
-    async def apply(self, policy: RetentionPolicy, now_ms: int, latest_ms: Callable[[], int] | None = None) -> Retained:
+    async def apply(
+        self,
+        policy: RetentionPolicy,
+        now_ms: int,
+        latest_ms: Callable[[], int] | None = None,
+        in_force: Callable[[], Awaitable[bool]] | None = None,
+    ) -> Retained:
         """Do what the policy says; with `RetentionMode.NONE` nothing at all.
 
         - `now_ms`: the earliest that the present time can be, in milliseconds since 1970.
         - `latest_ms`: returns the latest that it can be. None accepts the recorded completion times unchecked.
+        - `in_force`: asked once the segments are chosen. False means that the policy has changed, and keeps them.
         """
         mark = await self._mark()
         if policy.mode is RetentionMode.NONE:
@@ -267,13 +289,13 @@ class Truncation:
         if policy.max_age is not None and latest_ms is not None:
             segments = await self._dated(segments, policy.max_age, latest_ms())
         gone = expired(segments, policy, now_ms, unread, await self._sizes(segments, policy))
+        if gone and in_force is not None and not await in_force():
+            gone = []
         before = cut(policy, gone)
         begins = await (self.finish() if before is None else self.truncate(before, discard=False))
         deleted = await self.delete_truncated(gone)
         if before is not None and gone[-1].number not in {segment.number for segment in deleted}:
-            for segment in await self._list.refresh():  # the newest one: its record numbers the next segment
-                if segment.ledger_id == gone[-1].ledger_id and segment.truncation is TRUNCATED:
-                    await self._ledgers.delete(segment.ledger_id)
+            await self._delete_ledger_of(gone[-1])
         if deleted:
             log.info("stream %s: deleted segments %d to %d", self._paths.name, deleted[0].number, deleted[-1].number)
         return Retained(begins, deleted)
