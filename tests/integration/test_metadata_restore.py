@@ -218,7 +218,8 @@ async def test_the_only_copy_of_a_ledger_that_moved_after_the_backup_is_kept(tmp
         uri = await back_up_and_move(tmp_path, uri)
     async with running_bookie(tmp_path, metadataServiceUri=uri) as bookie, old(metadataServiceUri=uri):
         marks = bookie.metadata.underreplication
-        assert {each.ledger_id: each.replicas async for each in marks.list()} == {moved: ("old",), surplus: ("old",)}
+        both = {"old", bookie.bookie_id}
+        assert {each.ledger_id: {*each.replicas} async for each in marks.list()} == {moved: both, surplus: both}
         await (await marks.acquire(surplus, with_mark=True)).mark_replicated()
         await command("metadata", "resume-gc", "-u", uri, "--force")
         await bookie.storage._ledger_collector._collect_overreplicated()

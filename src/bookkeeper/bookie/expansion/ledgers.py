@@ -176,6 +176,7 @@ async def _copy(storage: LedgerStorage, move: _Move, skip_damaged: bool) -> None
     assert target is not move.source
     data = move.source.index.get(ledger_id).data
     target.index.set_master_key(ledger_id, data.master_key)
+    target.index.set_closed_at(ledger_id, data.closed_at)
     if data.fenced:
         target.index.set_fenced(ledger_id)
     if data.limbo:

@@ -11,6 +11,8 @@ Which of the two a ledger needs depends on its metadata:
     CLOSED       any ensemble             yes    yes
     CLOSED       no ensemble              yes    no     the old writer still sends to the ensemble that it knew
 
+A closed ledger's end is noted too, because a metadata restore can reopen it with an earlier ensemble.
+
 The records must be at least as new as the start of this process: whatever the predecessor acknowledged was in the
 metadata store by then. A listing is up to date, and later reads of the same session are no older.
 """
@@ -89,7 +91,10 @@ async def protect(
             for member in record.last_ensemble[1]:
                 if await aliases.includes(member):
                     protection = FULL
-        return _apply(storage, ledger_id, record.password, protection)
+        limbo = _apply(storage, ledger_id, record.password, protection)
+        if record.closed:
+            storage.set_closed_at(ledger_id, record.last_entry_id)
+        return limbo
 
     was_flagged = await storage.needs_integrity_check()
     await storage.set_needs_integrity_check(True)

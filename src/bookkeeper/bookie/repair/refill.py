@@ -182,6 +182,8 @@ class Refill:
         metadata = found.value
         if not metadata.closed and self._storage.is_limbo(ledger_id) and self._storage.is_fenced(ledger_id):
             metadata = await self._peers.recover(found)
+        if metadata.closed and self._storage.is_limbo(ledger_id):
+            self._storage.set_closed_at(ledger_id, metadata.last_entry_id)
         if not assignment.has_bookie(metadata, self._bookie_id):
             return
         try:

@@ -3,16 +3,22 @@
 The fence takes effect in the storage immediately. Its journal record follows those of all adds accepted before it. A
 fencing read gets no response until that record is durable, not even "no such entry", which clients also take as proof
 of the fence (spec bookie-server G1, safety BI-2). Concurrent fences of one ledger share the record.
+
+Recovery ends a ledger at the first entry that enough bookies deny. A metadata restore can reopen a closed ledger, and
+name a bookie that has dropped its copy since. That bookie still knows the ledger's end, and denies no entry up to it.
 """
 
 from __future__ import annotations
 
 import errno
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import Any
 
+from ...errors import LimboError, NoEntryError
 from ..journal.format import fence_record
 from ..ledgers import BookieLedger
+from .call import Call
 from .context import Context
 
 
@@ -45,6 +51,16 @@ class Fences:
             self._journals.append(handle, fence_record(ledger_id), partial(self._durable, handle))
             if handle.polls:
                 self._ledgers.on_polls_due(handle, None)
+
+    async def read(self, read: Callable[[Call[Any]], Awaitable[bytes]], call: Call[Any]) -> bytes:
+        """Execute a fencing read. Raises `LimboError` for a missing entry that is known to exist."""
+        ledger_id, entry_id = call.request.ledger_id, call.request.entry_id
+        try:
+            return await read(call)
+        except NoEntryError:
+            if 0 <= entry_id <= self._storage.closed_at(ledger_id):
+                raise LimboError(f"entry {entry_id} of ledger {ledger_id} is no longer on this bookie") from None
+            raise
 
     def _durable(self, handle: BookieLedger) -> None:
         assert handle.fence_waiters is not None

@@ -180,7 +180,7 @@ class ReadPath:
 
         def durable() -> None:
             connection.count_journal_request(-1)
-            self._submit(connection, call, read, op)
+            self._submit(connection, call, partial(self._fences.read, read), op)
 
         connection.count_journal_request(1)
         try:

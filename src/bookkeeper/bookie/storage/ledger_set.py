@@ -26,3 +26,8 @@ class LedgerSet:
 
     def all(self) -> list[int]:
         return self.between(0, 1 << 63)
+
+    def closed_at(self, ledger_id: int) -> int:
+        """The ledger's present `LedgerData.closed_at`; -1 if it is unknown."""
+        ledger = self._indexes[ledger_id % len(self._indexes)].ledgers.get(ledger_id)
+        return -1 if ledger is None else ledger.data.closed_at

@@ -174,7 +174,7 @@ class Partition:
         self.deletions += 1
 
     def drop_entries(self, ledger_id: int) -> None:
-        """Delete a ledger's entries, but keep its master key and its fenced and limbo flags."""
+        """Delete a ledger's entries, but keep its master key, its end, and its fenced and limbo flags."""
         data = self._index.get(ledger_id).data
         self.delete_ledger(ledger_id)
         self._index.restore(ledger_id, replace(data, explicit_lac=None, rewritten=ALL_ENTRIES))
@@ -377,7 +377,10 @@ class Partition:
             if number % LEDGERS_AT_ONCE == 0:
                 await asyncio.sleep(0)
             ledger = self._index.ledgers.get(ledger_id)
-            if ledger is not None and ledger.last_indexed is not None and cache.ledgers.get(ledger_id) is buffer:
+            if ledger is None or cache.ledgers.get(ledger_id) is not buffer:
+                continue
+            ledger.flushed_in = self.completed_flushes + 1
+            if ledger.last_indexed is not None:
                 ledger.last_indexed = max(ledger.last_indexed, buffer.last())
 
     async def change_index(self, change: Callable[[], T]) -> T:

@@ -32,7 +32,7 @@ from ...runtime.waiting.rate_limit import RateLimit
 from ...types import BookieId
 from .flusher import DirectoryOptions, Layout
 from .gc.collector import GarbageCollector
-from .gc.ledgers import LedgerCollector
+from .gc.ledgers import LedgerCollector, Revision
 from .index.api import IndexDamagedError
 from .index.ledger_data import NEEDS_INTEGRITY_CHECK
 from .ledger_set import LedgerSet
@@ -114,11 +114,8 @@ class LedgerStorage:
             metadata.ledgers,
             metadata.underreplication,
             bookie_id,
-            self._ledger_ids,
-            self.delete_ledger,
+            self,
             may_delete,
-            drop_entries=self.drop_entries,
-            has_entries=self.has_entries,
             is_registered=metadata.registration.is_registered,
         )
 
@@ -180,9 +177,10 @@ class LedgerStorage:
 
     def ledgers(self) -> list[int]:
         """All ledger ids held, ascending."""
-        return sorted(self._ledger_ids())
+        return sorted(self.ledger_ids())
 
-    def _ledger_ids(self) -> list[int]:
+    def ledger_ids(self) -> list[int]:
+        """All ledger ids held, in no order."""
         return list(chain.from_iterable(directory.index.ledgers for directory in self._directories))
 
     def ledger_count(self) -> int:
@@ -237,11 +235,27 @@ class LedgerStorage:
         self._of(ledger_id).delete_ledger(ledger_id)
 
     def drop_entries(self, ledger_id: int) -> None:
-        """Delete this bookie's surplus copy of a ledger. A fenced ledger stays fenced, as its writer may be alive."""
-        if self.is_fenced(ledger_id):
-            self._of(ledger_id).drop_entries(ledger_id)
-        else:
-            self.delete_ledger(ledger_id)
+        """Delete this bookie's surplus copy of a ledger. The fence stays, as its writer may be alive, and so does
+        `closed_at`."""
+        self._of(ledger_id).drop_entries(ledger_id)
+
+    def closed_at(self, ledger_id: int) -> int:
+        """The id up to which entries exist that this bookie may have acknowledged and no longer holds, or -1."""
+        ledger = self._of(ledger_id).index.ledgers.get(ledger_id)
+        return -1 if ledger is None else ledger.data.closed_at
+
+    def set_closed_at(self, ledger_id: int, last_entry_id: int) -> None:
+        """Note where a ledger was closed, in case a metadata restore reopens it. Ignores an unknown ledger."""
+        if self.ledger_exists(ledger_id):
+            self._of(ledger_id).index.set_closed_at(ledger_id, last_entry_id)
+
+    def revision(self, ledger_id: int) -> Revision | None:
+        """Identify the present state of a ledger's entries; None for an unknown ledger."""
+        partition = self._of(ledger_id)
+        if (ledger := partition.index.ledgers.get(ledger_id)) is None:
+            return None
+        cached = tuple((len(buffer), buffer.run[0]) for buffer in partition.caches.written(ledger_id))
+        return Revision(ledger.created_in, ledger.flushed_in, cached)
 
     async def has_entries(self, ledger_id: int, first: int = 0) -> bool:
         """Whether any entry of the ledger with an id of at least `first` is stored here."""

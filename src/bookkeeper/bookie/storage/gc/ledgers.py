@@ -8,9 +8,13 @@ A mistake here loses data permanently, so each of the two reasons to delete a le
 - *Over-replicated.* The ledger is closed and no ensemble includes this bookie. That is read again under the ledger's
   replication lock, so no replication to this bookie is in progress. All its bookies must be registered, because an
   unregistered one may be lost, or may be this bookie under an earlier id. It must not be marked as
-  under-replicated: after a metadata restore, this copy may be the only one.
+  under-replicated: during a move or after a metadata restore, this copy may be the only one. The ledger's end is made
+  durable first (`server.fencing`).
 
 Finally, `store_guard` must confirm that the store was not rolled back. Each deletion is logged with its reason.
+
+The store's responses may be old when they arrive, and the lock may have expired unnoticed. So a ledger that has
+received entries since the requests were sent is kept: it may be a move's new copy, or a new ledger with the same id.
 """
 
 from __future__ import annotations
@@ -18,15 +22,16 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
 from itertools import compress
-from typing import Any
+from typing import Any, NamedTuple, Protocol
 
 from ....config import ServerConfiguration
 from ....errors import BookieError, LockHeld, MetadataError, NoSuchLedger
 from ....metadata.api import LedgerStore, UnderreplicationStore
 from ....metadata.ledger_metadata import LedgerMetadata
 from ....metadata.walking import AT_ONCE, concurrently
-from ....runtime import Runtime
+from ....runtime import NO_SPACE, Runtime
 from ....runtime.waiting.rate_limit import RateLimit
 from ....types import BookieId
 from .steps import in_steps
@@ -44,6 +49,27 @@ DELETE_AT_ONCE = 200
 FREE_AFTER = 50 * DELETE_AT_ONCE
 
 
+class Revision(NamedTuple):
+    """A state of a local ledger. Any add changes it, except one that replaces an entry in the write cache."""
+
+    created_in: int
+    flushed_in: int
+    cached: tuple[tuple[int, bytes], ...]
+    """For each write cache that holds entries: their number, and the first one."""
+
+
+class LocalLedgers(Protocol):
+    """The methods of `LedgerStorage` that the collector uses."""
+
+    def ledger_ids(self) -> list[int]: ...
+    def revision(self, ledger_id: int) -> Revision | None: ...
+    def delete_ledger(self, ledger_id: int) -> None: ...
+    def drop_entries(self, ledger_id: int) -> None: ...
+    def set_closed_at(self, ledger_id: int, last_entry_id: int) -> None: ...
+    async def has_entries(self, ledger_id: int) -> bool: ...
+    async def flush(self) -> None: ...
+
+
 class LedgerCollector:
     """Deletes the local ledgers that this bookie need not hold any more."""
 
@@ -54,30 +80,21 @@ class LedgerCollector:
         ledgers: LedgerStore,
         underreplication: UnderreplicationStore | None,
         bookie_id: BookieId,
-        local: Callable[[], Sequence[int]],
-        delete: Callable[[int], None],
+        storage: LocalLedgers,
         allowed: Callable[[], Awaitable[bool]] | None = None,
         *,
-        drop_entries: Callable[[int], None] | None = None,
-        has_entries: Callable[[int], Awaitable[bool]] | None = None,
         is_registered: Callable[[BookieId], Awaitable[bool]] | None = None,
     ) -> None:
-        """Create the collector. `local` lists the bookie's ledgers, and `delete` removes one. `allowed` returns False
-        while deleting is unsafe because the metadata store was rolled back.
-
-        For an over-replicated ledger, `drop_entries` frees its entries but keeps its fence, `has_entries` says whether
-        there is anything to free, and `is_registered` says whether another bookie is up.
-        """
-        self._drop_entries = drop_entries or delete
-        self._has_entries = has_entries
+        """Create the collector. `allowed` returns False while deleting is unsafe because the metadata store was rolled
+        back, and `is_registered` says whether another bookie is up."""
         self._is_registered = is_registered
         self._allowed = allowed
         self._runtime = runtime
         self._store = ledgers
         self._underreplication = underreplication
         self._bookie_id = bookie_id
-        self._local = local
-        self._delete = delete
+        self._storage = storage
+        self._local = storage.ledger_ids
         self._age_guard = SESSION_TIMEOUTS * configuration.zkTimeout / 1000
         self._listing_timeout = 2 * configuration.zkTimeout / 1000
         self._rate = RateLimit(runtime, configuration.gcMetadataOpRateLimit)
@@ -109,13 +126,27 @@ class LedgerCollector:
         for start in range(0, len(candidates), DELETE_AT_ONCE):
             if self.free_logs is not None and start and start % FREE_AFTER == 0:
                 await self.free_logs()
-            gone = await self._select(candidates[start : start + DELETE_AT_ONCE], self._is_deleted)
-            if not await self._may_delete():
+            changed = await self._delete_unchanged(candidates[start : start + DELETE_AT_ONCE])
+            if changed is None:
                 return
-            for ledger_id in gone:
-                log.info("deleting ledger %d: it no longer exists in the metadata store", ledger_id)
-                self._delete(ledger_id)
-                self.deleted += 1
+            if changed:  # usually only by a flush
+                await self._delete_unchanged(changed)
+
+    async def _delete_unchanged(self, ledger_ids: Sequence[int]) -> list[int] | None:
+        """Delete those without metadata. Returns the ones that changed meanwhile, or None if deletion is suspended."""
+        revisions = {ledger_id: self._storage.revision(ledger_id) for ledger_id in ledger_ids}
+        gone = await self._select(ledger_ids, self._is_deleted)
+        if not await self._may_delete():
+            return None
+        changed = []
+        for ledger_id in gone:
+            if self._storage.revision(ledger_id) != revisions[ledger_id]:
+                changed.append(ledger_id)
+                continue
+            log.info("deleting ledger %d: it no longer exists in the metadata store", ledger_id)
+            self._storage.delete_ledger(ledger_id)
+            self.deleted += 1
+        return changed
 
     async def _select(self, ledger_ids: Sequence[int], test: Callable[[int], Coroutine[Any, Any, bool]]) -> list[int]:
         """Return the ledgers that pass `test`. Tests run concurrently, so that their metadata reads can be batched."""
@@ -156,33 +187,49 @@ class LedgerCollector:
     async def _collect_overreplicated(self) -> None:
         if self._underreplication is None:
             return
-        for ledger_id in await self._select(await self._with_entries(), self._is_overreplicated):
+        ends: dict[int, int] = {}
+
+        async def note_end(ledger_id: int) -> bool:
+            if (end := await self._end_if_surplus(ledger_id)) is not None:
+                ends[ledger_id] = end
+                self._storage.set_closed_at(ledger_id, end)
+            return end is not None
+
+        if not (surplus := await self._select(await self._with_entries(), note_end)):
+            return
+        try:
+            await self._storage.flush()
+        except OSError as error:  # a full disk needs the space, and gets the ends together with the deletions
+            if error.errno not in NO_SPACE:
+                raise
+        for ledger_id in surplus:
             await self._rate.take(1)
-            if await self._underreplication.is_locked(ledger_id):
-                continue
-            try:
-                lock = await self._underreplication.acquire(ledger_id)
-            except LockHeld:
-                continue
-            try:
-                if (
-                    await self._is_overreplicated(ledger_id, fresh=True)
-                    and await self._underreplication.info(ledger_id) is None
-                    and await self._may_delete()
-                    and not lock.lost.is_set()
-                ):
-                    log.info(
-                        "deleting the local copy of ledger %d: it is closed and stored on other bookies", ledger_id
-                    )
-                    self._drop_entries(ledger_id)
-            finally:
-                await lock.release()
+            with suppress(LockHeld):
+                await self._drop(self._underreplication, ledger_id, ends[ledger_id])
+
+    async def _drop(self, marks: UnderreplicationStore, ledger_id: int, end: int) -> None:
+        revision = self._storage.revision(ledger_id)
+        if revision is None or revision.cached or await marks.is_locked(ledger_id):
+            return
+        lock = await marks.acquire(ledger_id)
+        try:
+            if (
+                await self._end_if_surplus(ledger_id, fresh=True) == end
+                and await marks.info(ledger_id) is None
+                and await self._may_delete()
+                and not lock.lost.is_set()
+                and self._storage.revision(ledger_id) == revision
+            ):
+                log.info("deleting the local copy of ledger %d: it is closed and stored on other bookies", ledger_id)
+                self._storage.drop_entries(ledger_id)
+        finally:
+            await lock.release()
 
     async def _with_entries(self) -> list[int]:
         found = []
         for number, ledger_id in enumerate(self._local(), 1):
             try:
-                if self._has_entries is None or await self._has_entries(ledger_id):
+                if await self._storage.has_entries(ledger_id):
                     found.append(ledger_id)
             except (BookieError, OSError) as error:
                 log.warning("ledger %d is kept, because its index cannot be read: %s", ledger_id, error)
@@ -190,12 +237,15 @@ class LedgerCollector:
                 await asyncio.sleep(0)
         return found
 
-    async def _is_overreplicated(self, ledger_id: int, *, fresh: bool = False) -> bool:
+    async def _end_if_surplus(self, ledger_id: int, *, fresh: bool = False) -> int | None:
+        """Return the ledger's last entry id if this bookie's copy is not needed, else None."""
         try:
             metadata: LedgerMetadata = (await self._store.read(ledger_id, fresh=fresh)).value
         except MetadataError:
-            return False  # a deleted ledger is handled by the other check
+            return None  # a deleted ledger is handled by the other check
         members = sorted({bookie for ensemble in metadata.ensembles.values() for bookie in ensemble})
         if not metadata.closed or self._bookie_id in members:
-            return False
-        return self._is_registered is None or all([await self._is_registered(bookie) for bookie in members])
+            return None
+        if self._is_registered is not None and not all([await self._is_registered(bookie) for bookie in members]):
+            return None
+        return metadata.last_entry_id

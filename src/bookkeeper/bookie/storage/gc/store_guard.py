@@ -145,15 +145,19 @@ class StoreGuard:
         """Whether it is safe to delete ledgers. Call this after reading their metadata, so that a restore of the
         metadata store before those reads is noticed.
 
-        Checks for a rollback, and returns False while garbage collection is suspended. Raises `MetadataError`.
+        Checks for a rollback, and returns False while garbage collection is suspended. Otherwise raises the sequence
+        number, so that the restore of any backup from before the deletion is noticed. Raises `MetadataError`.
         """
-        return self._records is not None and await self._check() is None
+        if self._records is None or await self._check(advance=True) is not None:
+            return False
+        self._wake.set()  # to save the sequence number
+        return True
 
     def _on_session(self, _event: SessionEvent) -> None:
         self._connections += 1
         self._wake.set()
 
-    async def _check(self) -> Hold | None:
+    async def _check(self, *, advance: bool = False) -> Hold | None:
         """Check whether the metadata store was rolled back, and if so suspend garbage collection for the whole cluster.
         Returns the suspension in force, whichever bookie began it, or None."""
         records, restores = self._records, self._driver.restores
@@ -170,9 +174,9 @@ class StoreGuard:
                 next_id = await restores.next_id()
             hold = await records.hold()
             if hold is not None and (reason or hold.value.time_ms != self._report.hold_ms):
-                self._report = await self._survey(hold.value, local.all())
+                self._report = await self._survey(hold.value, local)
             state = (local.version, next_id, self._report)
-            if reason or state != self._witnessed:
+            if reason or (advance and hold is None) or state != self._witnessed:
                 sequence = max(sequence + 1, self._mark.sequence + 1, self._runtime.wall_ms())
                 witness = replace(self._report, sequence=sequence)
                 await records.write_witness(self._bookie_id, witness, None if stored is None else stored.version)
@@ -192,10 +196,10 @@ class StoreGuard:
                     return f"holds ledger {ledger_id}, whose id the metadata store has not issued"
         return None
 
-    async def _survey(self, hold: Hold, local: Sequence[int]) -> Witness:
+    async def _survey(self, hold: Hold, ledgers: LedgerSet) -> Witness:
         """After a metadata store rollback, find the ledgers that garbage collection would delete, and return a report
-        of them. Those without metadata are fenced, so that nothing more can be added to them, and closed ones that
-        do not list this bookie are marked as under-replicated."""
+        of them. Those without metadata are fenced, so that nothing more can be added to them. Those that may have
+        moved to or from this bookie are marked as under-replicated."""
         log.error(
             "garbage collection is suspended because the metadata store was restored (%s); run `bookkeeper doctor`",
             hold.reason,
@@ -203,6 +207,7 @@ class StoreGuard:
         if self._driver.restores.id_warning:
             log.warning("%s", self._driver.restores.id_warning)
         orphans, unlisted, diverged = [], [], []
+        local = ledgers.all()
         for start in range(0, len(local), AT_ONCE):
             ids = local[start : start + AT_ONCE]
             moved = []
@@ -216,8 +221,9 @@ class StoreGuard:
                     unlisted.append(ledger_id)
                     if status is _Status.UNLISTED_OPEN:
                         diverged.append(ledger_id)
-                    else:
-                        moved.append(ledger_id)
+                    moved.append(ledger_id)
+                elif status is _Status.LISTED and ledgers.closed_at(ledger_id) >= 0:
+                    moved.append(ledger_id)
             await concurrently(map(self._mark_underreplicated, moved))
         return Witness(
             hold_ms=hold.time_ms,
@@ -229,10 +235,10 @@ class StoreGuard:
         )
 
     async def _mark_underreplicated(self, ledger_id: int) -> None:
-        """The listed bookies may have dropped their copies. The mark keeps this one until they have them again."""
-        with suppress(NoSuchLedger):
+        """The listed bookies may have dropped their copies. The mark keeps this one, and names it as a source."""
+        with suppress(NoSuchLedger, CorruptMetadata):
             ensembles = (await self._driver.ledgers.read(ledger_id)).value.ensembles.values()
-            await self._driver.underreplication.mark(ledger_id, sorted(set().union(*ensembles)))
+            await self._driver.underreplication.mark(ledger_id, sorted({self._bookie_id}.union(*ensembles)))
 
     async def _holds_entries(self, ledger_id: int, first: int = 0) -> bool:
         """Whether this bookie has entries of the ledger from id `first` on, and not just a fence."""

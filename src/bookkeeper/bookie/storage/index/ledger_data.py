@@ -13,9 +13,10 @@ Value: protobuf message, proto2
     5      bool   limbo        optional; absent means false
     1000   bytes  rewritten    optional, ours; two int64: least and greatest id of entries that were added again after
                                they had been flushed: a log may also hold an older copy of these
+    1001   bytes  closedAt     optional, ours; int64: the last entry id of the closed ledger
 
-Encoded with `protocol.protobuf` to the same bytes as Java, which preserves field 1000. Decoding accepts any field order
-and skips unknown fields.
+Encoded with `protocol.protobuf` to the same bytes as Java, which preserves fields 1000 and 1001. Decoding accepts any
+field order and skips unknown fields.
 """
 
 from __future__ import annotations
@@ -50,6 +51,8 @@ class LedgerData:
     """Whether this bookie may have lost entries of the ledger. None (not stored) if the flag was never set."""
     rewritten: tuple[int, int] | None = None
     """The lowest and highest id of the entries written more than once, whose stale copies may remain in the logs."""
+    closed_at: int = -1
+    """The closed ledger's last entry id, noted before this bookie dropped its copy or after it lost data; else -1."""
 
 
 def ledger_key(ledger_id: int) -> bytes:
@@ -81,6 +84,8 @@ def encode(data: LedgerData) -> bytes:
         parts.append(b"\x28\x01" if data.limbo else b"\x28\x00")
     if data.rewritten is not None:
         parts += (b"\xc2\x3e", sized(_IDS.pack(*data.rewritten)))
+    if data.closed_at >= 0:
+        parts += (b"\xca\x3e", sized(_ID.pack(data.closed_at)))
     return b"".join(parts)
 
 
@@ -92,6 +97,7 @@ def decode(value: bytes) -> LedgerData:
         raise CorruptStorageError(f"not a ledger record: {value.hex()}: {error}") from None
     exists, fenced, key = fields.get(1), fields.get(2), fields.get(3)
     lac, limbo, rewritten = fields.get(4), fields.get(5), fields.get(1000)
+    closed_at = fields.get(1001)
     if not (
         isinstance(exists, int)
         and isinstance(fenced, int)
@@ -99,10 +105,12 @@ def decode(value: bytes) -> LedgerData:
         and isinstance(lac, bytes | None)
         and isinstance(limbo, int | None)
         and (rewritten is None or (isinstance(rewritten, bytes) and len(rewritten) == _IDS.size))
+        and (closed_at is None or (isinstance(closed_at, bytes) and len(closed_at) == _ID.size))
     ):
         raise CorruptStorageError(f"not a ledger record: {value.hex()}")
     span: tuple[int, int] | None = None if rewritten is None else _IDS.unpack(rewritten)
-    return LedgerData(bool(fenced), key, lac, None if limbo is None else bool(limbo), span)
+    last = -1 if closed_at is None else _ID.unpack(closed_at)[0]
+    return LedgerData(bool(fenced), key, lac, None if limbo is None else bool(limbo), span, last)
 
 
 def encode_flags(flags: int) -> bytes:

@@ -46,6 +46,8 @@ class Ledger:
     """The typical size in bytes of the entries last read from the logs; 0 if none has been read."""
     rewritten_in: int = 0
     """The number (since startup) of the last flush that overwrote or dropped entries of this ledger; 0 if none has."""
+    flushed_in: int = 0
+    """The number (since startup) of the last flush that wrote entries of this ledger; 0 if none has."""
     created_in: int = 0
     """The `LedgerIndex.version` at which this ledger was created, so that older snapshots of the ledger ids can exclude
     it. 0 for a ledger loaded at startup."""
@@ -117,6 +119,12 @@ class LedgerIndex:
         data = self.get(ledger_id).data
         if data.limbo is not limbo:
             data.limbo = limbo
+            self._changed[ledger_id] = None
+
+    def set_closed_at(self, ledger_id: int, last_entry_id: int) -> None:
+        data = self.get(ledger_id).data
+        if data.closed_at != last_entry_id:
+            data.closed_at = last_entry_id
             self._changed[ledger_id] = None
 
     def note_rewritten(self, ledger_id: int, least: int, greatest: int) -> None:

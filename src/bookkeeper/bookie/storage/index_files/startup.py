@@ -94,7 +94,7 @@ def _from_header(record: Record | None, header: LedgerData | None) -> LedgerData
     if header is None:
         return replace(known, fenced=True)  # the lost header may have held a fence
     fenced = header.fenced or (record is not None and record.fileless and known.fenced)  # Java never saw that fence
-    return replace(header, fenced=fenced, limbo=known.limbo, rewritten=known.rewritten)
+    return replace(header, fenced=fenced, limbo=known.limbo, rewritten=known.rewritten, closed_at=known.closed_at)
 
 
 def _find_files(files: Files, directories: Sequence[str]) -> dict[int, str]:

@@ -18,7 +18,7 @@ from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.runtime import Runtime
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.types import BookieId, LedgerState
-from tests.support.storage import KEY, configuration, opened
+from tests.support.storage import KEY, configuration, entry, opened
 
 ME, OTHER = BookieId("me:1"), BookieId("other:1")
 
@@ -95,8 +95,7 @@ def ledger_collector(runtime: Runtime, storage: DbLedgerStorage, store: FakeStor
         store,  # type: ignore[arg-type]
         store,  # type: ignore[arg-type]
         ME,
-        storage.ledgers,
-        storage.delete_ledger,
+        storage,
     )
 
 
@@ -156,10 +155,11 @@ async def collect_overreplicated(tmp_path: Path, store: FakeStore) -> list[int]:
     async with opened(tmp_path) as storage:
         for ledger_id in store.records:
             storage.set_master_key(ledger_id, KEY)
+            storage.add_entry(ledger_id, 0, entry(ledger_id, 0))
         collector = ledger_collector(runtime, storage, store, gcOverreplicatedLedgerWaitTime=1000)
         runtime.ahead = 2.0
         await collector.collect()
-        return [ledger_id for ledger_id in store.records if not storage.ledger_exists(ledger_id)]
+        return [ledger_id for ledger_id in store.records if not await storage.has_entries(ledger_id)]
 
 
 class ClockRuntime(RealRuntime):
@@ -193,7 +193,7 @@ async def test_a_failing_index_lookup_keeps_only_that_ledger(tmp_path: Path) -> 
         for ledger_id in (1, 2, 3):
             storage.set_master_key(ledger_id, KEY)
         collector = ledger_collector(runtime, storage, store, gcOverreplicatedLedgerWaitTime=1000)
-        collector._has_entries = has_entries
+        storage.has_entries, storage.drop_entries = has_entries, storage.delete_ledger
         runtime.ahead = 2.0
         await collector.collect()
         assert list(storage.ledgers()) == [1]
@@ -226,6 +226,7 @@ async def test_ledgers_without_metadata_are_deleted_even_if_lock_checks_fail(tmp
     async with opened(tmp_path) as storage:
         for ledger_id in (1, 2):
             storage.set_master_key(ledger_id, KEY)
+            storage.add_entry(ledger_id, 0, entry(ledger_id, 0))
         collector = ledger_collector(runtime, storage, store, gcOverreplicatedLedgerWaitTime=1000)
         runtime.ahead = 2.0
         await collector.collect()

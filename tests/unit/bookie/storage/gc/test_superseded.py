@@ -82,6 +82,7 @@ async def test_dropping_entries_keeps_the_fence_and_frees_logs_without_compactio
     async with opened(tmp_path, logSizeLimit=LOGS) as storage:
         await fill(storage, range(2), 300)
         storage.set_fenced(0)
+        storage.set_closed_at(1, 299)
         assert await storage.has_entries(0)
         for ledger_id in range(2):
             storage.drop_entries(ledger_id)
@@ -89,7 +90,7 @@ async def test_dropping_entries_keeps_the_fence_and_frees_logs_without_compactio
         await collect(storage, tmp_path, majorCompactionThreshold=0, minorCompactionThreshold=0)
         assert len(logs(tmp_path)) == 1
     async with opened(tmp_path, logSizeLimit=LOGS) as storage:
-        assert storage.ledgers() == [0]
+        assert [*map(storage.closed_at, storage.ledgers())] == [-1, 299]
         assert storage.is_fenced(0)
         assert storage.master_key(0) == KEY
         assert not await storage.has_entries(0)
