@@ -7,9 +7,17 @@ from contextlib import aclosing
 
 import pytest
 
-from bookkeeper.errors import AlreadyDisabled, AlreadyEnabled, LockHeld, NotInitialized
+from bookkeeper.errors import (
+    AlreadyDisabled,
+    AlreadyEnabled,
+    LockHeld,
+    NoSuchLedger,
+    NotInitialized,
+    SessionLost,
+    VersionConflict,
+)
 from bookkeeper.metadata.api import CheckKind
-from tests.support.metadata_stores import StoreUnderTest
+from tests.support.metadata_stores import StoreUnderTest, ledger
 from tests.support.waiting import until
 
 SHORT_MS = 1000
@@ -282,3 +290,41 @@ async def test_a_report_repeated_during_a_repair_is_kept(store):
     await marks.mark(5, ["a:1"])
     assert not await lock.mark_replicated()
     assert (await marks.info(5)).replicas == ("a:1",)
+
+
+# --- writes under a lock ---
+
+
+@pytest.mark.parametrize(
+    ("others", "with_mark", "removed"),
+    [("never", False, True), ("before", True, True), ("before", False, False), ("meanwhile", True, False)],
+)
+async def test_a_marked_write_does_not_take_over_the_mark_of_another(store, others, with_mark, removed):
+    p = await store.open()
+    await p.ledgers.create(5, ledger(5))
+    if others == "before":
+        await p.underreplication.mark(5, ["a:1"])
+    lock = await p.underreplication.acquire(5, with_mark=with_mark)
+    if others == "meanwhile":
+        await p.underreplication.mark(5, ["a:1"])
+    for last, name in enumerate(["a:1", "b:1"]):
+        await lock.write_marked(ledger(5).close(last, 0), (await p.ledgers.read(5)).version, [name])
+    assert (await p.ledgers.read(5)).value.last_entry_id == 1
+    assert (await p.underreplication.info(5)).replicas == ("a:1", "b:1")
+    assert await lock.mark_replicated() is removed
+    assert (await p.underreplication.info(5) is None) is removed
+
+
+async def test_a_marked_write_needs_the_ledger_its_version_and_the_lock(store):
+    p, q = await store.open(), await store.open()
+    lock, closed = await p.underreplication.acquire(5), ledger(5).close(0, 0)
+    with pytest.raises(NoSuchLedger):
+        await lock.write_marked(closed, 0, ["a:1"])
+    version = (await p.ledgers.create(5, ledger(5))).version
+    with pytest.raises(VersionConflict):
+        await lock.write_marked(closed, version + 1, ["a:1"])
+    await lock.release()
+    await q.underreplication.acquire(5)
+    with pytest.raises(SessionLost):
+        await lock.write_marked(closed, version, ["a:1"])
+    assert not (await q.ledgers.read(5, fresh=True)).value.closed

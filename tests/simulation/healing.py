@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from bookkeeper.autorecovery.daemon import AutoRecovery
+from bookkeeper.autorecovery.mover import Mover
 from bookkeeper.client.client import BookKeeper
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.runtime import TaskScope
@@ -87,3 +88,8 @@ async def closed_ledgers(s: Scenario, count: int, *, entries: int = 7, **shape: 
         await close(s, writer)
         found.append(writer)
     return found
+
+
+def skip_verification(monkeypatch) -> None:
+    """Let moves trust their copies, so that a mutation of the copying reaches the checkers."""
+    monkeypatch.setattr(Mover, "_verify", lambda *_: asyncio.sleep(0))

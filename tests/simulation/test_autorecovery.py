@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from bookkeeper.autorecovery import fragments, moves, repair
+from bookkeeper.autorecovery import fragments
 from bookkeeper.autorecovery.auditor import Auditor
 from bookkeeper.autorecovery.copying import copy as copy_room
 from bookkeeper.autorecovery.copying.copy import Copier
@@ -19,7 +19,7 @@ from bookkeeper.protocol.availability import decode_availability, encode_availab
 from bookkeeper.simulation.checkers.history import Violation
 from bookkeeper.types import LedgerState
 
-from .healing import bad_copies, close, closed_ledgers, healers, names_in, until
+from .healing import bad_copies, close, closed_ledgers, healers, names_in, skip_verification, until
 from .scenario import Scenario, play, power_off
 
 
@@ -185,12 +185,14 @@ def test_changing_the_metadata_before_copying_is_detected(monkeypatch: pytest.Mo
     async def nothing(*_: Any) -> None:
         """Copy nothing."""
 
+    skip_verification(monkeypatch)
     monkeypatch.setattr(Copier, "copy", nothing)
     with pytest.raises(Violation, match="has not acknowledged"):
         test_the_entries_of_a_lost_bookie_are_rereplicated((3, 3, 2))
 
 
 def test_copying_only_half_of_the_entries_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    skip_verification(monkeypatch)
     real = copy_room.copies
     monkeypatch.setattr(
         copy_room, "copies", lambda *arguments: {bookie: entries[::2] for bookie, entries in real(*arguments).items()}
@@ -255,9 +257,8 @@ def test_the_end_of_an_open_ledger_is_never_repaired_without_a_fence(monkeypatch
     # Two mutations: the open fragment counts as complete, and its ensemble is changed without a check.
     monkeypatch.setattr(fragments, "_settled", lambda *_: True)
     monkeypatch.setattr(
-        repair,
-        "moved",
-        lambda record, part, chosen: record.with_ensemble(part.first, moves._new_ensemble(part, chosen)),
+        "bookkeeper.autorecovery.mover.moved",
+        lambda record, part, chosen: record.with_ensemble(part.first, part.with_bookies(chosen).ensemble),
     )
     with pytest.raises(Violation, match="its ensemble was changed"):
         play(slow_third, bookies=5, **quiet)

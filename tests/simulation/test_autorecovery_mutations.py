@@ -19,7 +19,7 @@ from bookkeeper.runtime import TaskScope
 from bookkeeper.simulation.checkers.history import Violation
 from tests.support.scale import scaled
 
-from .healing import bad_copies, closed_ledgers, healers, names_in, until
+from .healing import bad_copies, closed_ledgers, healers, names_in, skip_verification, until
 from .scenario import Scenario, play, power_off
 
 SEEDS = 12
@@ -110,11 +110,13 @@ def record_changes_first(patch: pytest.MonkeyPatch) -> None:
         self._context.tasks.spawn(copy(self, fragment, chosen, *rest), name="late")
 
     copy = Copier.copy
+    skip_verification(patch)
     patch.setattr(Copier, "copy", copy_later)
 
 
 def last_entry_is_not_copied(patch: pytest.MonkeyPatch) -> None:
     """The last entry of each fragment is not copied."""
+    skip_verification(patch)
     copies = moves.copies
 
     def fewer(fragment: Fragment, chosen: Any, first: int, last: int) -> Any:
@@ -129,11 +131,11 @@ def open_ledgers_are_not_fenced(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(fragments, "_settled", lambda *_: True)
     patch.setattr(worker, "open_end", lambda *_: [])
     patch.setattr(worker, "open_end_at_risk", lambda *_: False)
-    patch.setattr("bookkeeper.autorecovery.repair.moved", unsettled_moved)
+    patch.setattr("bookkeeper.autorecovery.mover.moved", unsettled_moved)
 
 
 def unsettled_moved(record: Any, fragment: Fragment, chosen: Any) -> Any:
-    return record.with_ensemble(fragment.first, moves._new_ensemble(fragment, chosen))
+    return record.with_ensemble(fragment.first, fragment.with_bookies(chosen).ensemble)
 
 
 def lost_locks_are_not_noticed(patch: pytest.MonkeyPatch) -> None:

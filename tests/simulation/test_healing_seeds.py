@@ -13,6 +13,7 @@ from bookkeeper.simulation.workloads.options import Options
 from bookkeeper.types import BookieId, LedgerState
 from tests.support.scale import scaled
 
+from .healing import skip_verification
 from .test_autorecovery_mutations import record_changes_first
 
 HEALING = Options(healing=True)
@@ -46,5 +47,6 @@ def test_copying_nothing_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     async def nothing(*_: object) -> None:
         """Copy nothing."""
 
+    skip_verification(monkeypatch)
     monkeypatch.setattr(Copier, "copy", nothing)
     assert any("has not acknowledged" in (run_seed(seed, HEALING).violation or "") for seed in range(100))

@@ -13,7 +13,7 @@ from bookkeeper.autorecovery.fragments import Fragment
 from bookkeeper.client.placement.resolver import DNSToSwitchMapping
 from bookkeeper.simulation.checkers.history import Violation
 
-from .healing import Healer, bad_copies, closed_ledgers, until
+from .healing import Healer, bad_copies, closed_ledgers, skip_verification, until
 from .scenario import Scenario, play, power_off
 
 CHECKED = {"auditorPeriodicPlacementPolicyCheckInterval": 5}
@@ -192,10 +192,11 @@ def test_marks_that_are_too_old_are_counted() -> None:
 
 
 def test_changing_the_metadata_before_copying_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def copy_later(self: Copier, fragment: Fragment, chosen: Any, avoided: Any = ()) -> None:
-        self._context.tasks.spawn(copy(self, fragment, chosen, avoided), name="late")
+    async def copy_later(self: Copier, fragment: Fragment, chosen: Any, *rest: Any) -> None:
+        self._context.tasks.spawn(copy(self, fragment, chosen, *rest), name="late")
 
     copy = Copier.copy
+    skip_verification(monkeypatch)
     monkeypatch.setattr(Copier, "copy", copy_later)
     with pytest.raises(Violation, match="has not acknowledged"):
         play(everything_is_moved, bookies=8)

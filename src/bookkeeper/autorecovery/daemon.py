@@ -43,10 +43,11 @@ def repair_with(
     context = client.context
     return Repair(
         driver,
-        context,
+        client,
         LedgerChecker(runtime, context, in_flight=config.inFlightReadEntryNumInLedgerChecker),
         pace=pace or Pace(runtime, config.replicationRateByBytes, time_share),
         first_stretch=config.rereplicationEntryBatchSize,
+        flush_seconds=config.flushInterval / 1000,
     )
 
 

@@ -12,7 +12,7 @@ Theory of operation
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from ..metadata.ledger_metadata import LedgerMetadata
@@ -48,6 +48,10 @@ class Fragment:
     def part(self, first: int, last: int) -> Fragment:
         """The same fragment, limited to these entries."""
         return replace(self, first=max(first, self.first), last=min(last, self.last))
+
+    def with_bookies(self, chosen: Mapping[int, BookieId]) -> Fragment:
+        """The same fragment, with other bookies at these ensemble indexes."""
+        return replace(self, ensemble=tuple(chosen.get(index, bookie) for index, bookie in enumerate(self.ensemble)))
 
     def fewest_copies(self, available: Collection[BookieId]) -> int:
         """The number of available bookies in the worst write set, among those that hold or may hold entries."""

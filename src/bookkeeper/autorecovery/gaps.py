@@ -12,7 +12,8 @@ looks like the write-back of a concurrent recovery.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncGenerator, Collection
+from contextlib import aclosing
 from dataclasses import replace
 from itertools import islice
 
@@ -44,18 +45,25 @@ class GapFinder:
                 self._lists[bookie] = None
         return self._lists[bookie]
 
-    async def with_tail(self, fragment: Fragment, peers: Collection[BookieId]) -> Fragment:
-        """Extend an open ledger's last fragment over what the peers hold: it may have been acknowledged."""
+    async def with_tail(
+        self, fragment: Fragment, peers: Collection[BookieId], outsiders: Collection[BookieId]
+    ) -> Fragment:
+        """Extend an open ledger's last fragment over what the peers hold: it may have been acknowledged.
+
+        `outsiders` are bookies outside the ensemble that may hold entries too, as after a metadata restore.
+        """
+        outside = [found for bookie in outsiders if (found := await self._list(bookie)) is not None]
         lists = [await self._list(bookie) if bookie in peers else None for bookie in fragment.ensemble]
         held: list[Availability | tuple[()]] = [() if found is None else found for found in lists]
         following = fragment.last + 1
-        while any(following in held[index] for index in self._replicas.distribution.write_set(following)):
+        write_set = self._replicas.distribution.write_set
+        while any(following in each for each in (*outside, *(held[index] for index in write_set(following)))):
             following += 1
             if following % WINDOW == 0:
                 await asyncio.sleep(0)
         return replace(fragment, last=following - 1)
 
-    async def missing(self, fragment: Fragment, index: int, *, verify: bool) -> AsyncIterator[list[int]]:
+    async def missing(self, fragment: Fragment, index: int, *, verify: bool) -> AsyncGenerator[list[int], None]:
         """The entries that the bookie at an index lacks, ascending, in non-empty groups.
 
         With `verify` every copy is read, so that damaged ones count too. Raises `BKError` if the bookie is unreachable.
@@ -67,6 +75,17 @@ class GapFinder:
             if found := await self._unreadable(bookie, window) if listed is None else listed.missing(window):
                 yield found
             await asyncio.sleep(0)
+
+    async def first_missing(self, fragment: Fragment, index: int, *, verify: bool) -> int | None:
+        """Return an entry that the bookie at an index lacks, or None. As `missing`, but always reads both ends."""
+        if (ends := fragment.ends(index)) is None:
+            return None
+        if not verify and (found := await self._unreadable(fragment.ensemble[index], sorted({*ends}))):
+            return found[0]
+        async with aclosing(self.missing(fragment, index, verify=verify)) as groups:
+            async for group in groups:
+                return group[0]
+        return None
 
     async def _unreadable(self, bookie: BookieId, entry_ids: list[int]) -> list[int]:
         found = []

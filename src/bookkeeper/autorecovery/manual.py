@@ -3,8 +3,8 @@
 Theory of operation
 
 `recover` gives every fragment that names one of the source bookies others in their place, whether these run or not: a
-bookie that runs is drained, and its copies are as good a source as any. No marks are looked at and no locks taken.
-Beside autorecovery both may copy the same; the records are changed by compare-and-set, so nothing worse comes of it.
+bookie that runs is drained, and its copies are as good a source as any. Each ledger is moved under its lock
+(`mover`). While one waits for its lock or for a Java target, the next one is copied.
 A ledger that is being written and has a source in its current ensemble is recovered first, which fences its writer off.
 That happens only if there are bookies to replace the sources.
 
@@ -15,9 +15,11 @@ bookie any more. Then the bookie's cookie may go.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Collection
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterable, Callable, Collection
 from contextlib import aclosing
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import compress
 
 from ..client.client import BookKeeper
@@ -27,17 +29,22 @@ from ..errors import (
     CookieNotFound,
     CorruptMetadata,
     IllegalOpError,
+    LockHeld,
     MetadataError,
     NoSuchLedger,
     NoSuchLedgerOnMetadataError,
+    SessionLost,
 )
-from ..metadata.api import ANY, MetadataDriver, Versioned
+from ..metadata.api import MetadataDriver
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.walking import AT_ONCE, records
+from ..runtime import TaskScope
 from ..types import BookieId, LedgerState
 from .blockers import Blockers
 from .checker import Damage
 from .fragments import Fragment, bookies_of, fragments_of
+from .locks import LockLostError
+from .mover import CopyMissingError, Mover
 from .repair import Repair
 
 FIRST_WAIT_SECONDS = 1.0
@@ -51,6 +58,11 @@ STALLED_SECONDS = 5.0
 UNEXPLAINED_SECONDS = 30.0
 """Time without progress after which a ledger is reported even if no cause was found."""
 DIAGNOSED_AT_ONCE = 20
+
+LOCK_SECONDS = 60.0
+"""How long `Recovery` waits for a ledger's lock. By default, a worker keeps that of an open ledger for half as long."""
+MAX_WAITING = 1000
+"""Ledgers that `Recovery` has started and not yet reported."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +89,9 @@ class LedgerOutcome:
     """It had to be recovered first."""
     moves: list[Move] = field(default_factory=list)
     error: str = ""
+    locked: bool = False
+    """The error is that another process has the ledger's lock."""
+    seconds: float = 0.0
 
 
 async def ledgers_of(driver: MetadataDriver, sources: Collection[BookieId]) -> AsyncGenerator[LedgerMetadata, None]:
@@ -93,7 +108,14 @@ class Recovery:
     """Gives ledgers others in the place of the source bookies."""
 
     def __init__(
-        self, client: BookKeeper, repair: Repair, sources: Collection[BookieId], *, skip_open: bool, dry_run: bool
+        self,
+        client: BookKeeper,
+        repair: Repair,
+        sources: Collection[BookieId],
+        *,
+        skip_open: bool,
+        dry_run: bool,
+        lock_seconds: float = LOCK_SECONDS,
     ) -> None:
         """`skip_open`: leave ledgers alone that are open. `dry_run`: change nothing, and say what would be done."""
         self._client = client
@@ -101,41 +123,91 @@ class Recovery:
         self._sources = frozenset(sources)
         self._skip_open = skip_open
         self._dry_run = dry_run
+        self._lock_seconds = lock_seconds
+        self._runtime = client.context.runtime
 
-    async def recover(self, ledger_id: int) -> LedgerOutcome | None:
-        """One ledger; None if nothing of it is concerned. What goes wrong is in the outcome. Raises `MetadataError`."""
-        outcome = LedgerOutcome(ledger_id)
+    async def recover_all(self, ledger_ids: AsyncIterable[int]) -> AsyncGenerator[LedgerOutcome, None]:
+        """Recover these ledgers, and yield the outcomes of those concerned, in order. Raises `MetadataError`."""
+        tasks = TaskScope(self._runtime, "recovery", lambda *_: None)  # each task's error is awaited
+        started: deque[asyncio.Task[LedgerOutcome | None]] = deque()
         try:
-            if self._skip_open and (await self._client.get_ledger_metadata(ledger_id)).state is LedgerState.OPEN:
+            async for ledger_id in ledger_ids:
+                idle = asyncio.Event()
+                started.append(tasks.spawn(self.recover(ledger_id, idle.set), name=f"ledger {ledger_id}"))
+                await idle.wait()
+                while started and (started[0].done() or len(started) >= MAX_WAITING):
+                    if outcome := await started.popleft():
+                        yield outcome
+            for task in started:
+                if outcome := await task:
+                    yield outcome
+        finally:
+            await tasks.close()
+
+    async def recover(self, ledger_id: int, idle: Callable[[], None] = lambda: None) -> LedgerOutcome | None:
+        """One ledger; None if nothing of it is concerned. What goes wrong is in the outcome. Raises `MetadataError`.
+
+        `idle` is called when it starts to wait, and when it ends.
+        """
+        outcome, started = LedgerOutcome(ledger_id), self._runtime.now()
+        try:
+            if not await self._prepare(outcome):
                 return None
-            metadata, last_confirmed = await self._look(ledger_id)
-            record = metadata.value
-            if not bookies_of(record) & self._sources:
-                return None
-            if not record.closed and self._sources.intersection(record.last_ensemble[1]):
-                await self._repair.standing.writable()  # refreshes the placement policy's view
-                self._repair.targets(record, self._damage(fragments_of(record, last_confirmed)[-1]), self._sources)
-                outcome.fenced = True
-                if not self._dry_run:
-                    async with self._client.open_ledger_as_admin(ledger_id, recover=True):
-                        metadata, last_confirmed = await self._look(ledger_id)
-            await self._move_all(metadata, last_confirmed, outcome)
+            await (self._move_all(outcome, idle, None) if self._dry_run else self._move_locked(outcome, idle))
         except (NoSuchLedgerOnMetadataError, NoSuchLedger):
             return None
-        except BKError as error:
+        except (LockHeld, LockLostError, SessionLost):
+            outcome.locked = True
+            outcome.error = "another process is repairing the ledger, or its lock was lost; try again later"
+        except (BKError, CopyMissingError) as error:
             outcome.error = str(error)
+            outcome.moves = [replace(move, new=None) for move in outcome.moves]  # none is confirmed
+        finally:
+            idle()
+        outcome.seconds = self._runtime.now() - started
         return outcome
 
-    async def _look(self, ledger_id: int) -> tuple[Versioned[LedgerMetadata], int]:
-        async with self._client.open_ledger_as_admin(ledger_id) as reader:
-            return await self._client.get_versioned_metadata(ledger_id), reader.last_add_confirmed
+    async def _prepare(self, outcome: LedgerOutcome) -> bool:
+        """Return whether the ledger is concerned, and close it if it is being written to a source."""
+        ledger_id = outcome.ledger_id
+        record = await self._client.get_ledger_metadata(ledger_id, fresh=True)
+        if (self._skip_open and record.state is LedgerState.OPEN) or not bookies_of(record) & self._sources:
+            return False
+        if not record.closed and self._sources.intersection(record.last_ensemble[1]):
+            record, last_confirmed = await self._repair.read(ledger_id)
+            if (damage := self._damage(fragments_of(record, last_confirmed)[-1])).bad:
+                await self._repair.targets(record, damage, self._sources)
+                outcome.fenced = True
+        if outcome.fenced and not self._dry_run:
+            async with self._client.open_ledger_as_admin(ledger_id, recover=True):
+                pass
+        return True
+
+    async def _move_locked(self, outcome: LedgerOutcome, idle: Callable[[], None]) -> None:
+        deadline = self._runtime.now() + self._lock_seconds
+        while True:
+            try:
+                await self._repair.locked(outcome.ledger_id, partial(self._move_all, outcome, idle))
+                break
+            except LockHeld:
+                if self._runtime.now() >= deadline:
+                    raise
+            record, last_confirmed = await self._repair.read(outcome.ledger_id)
+            for fragment in fragments_of(record, last_confirmed):  # without a spare, waiting is pointless
+                await self._repair.targets(record, self._damage(fragment), self._sources)
+            idle()
+            await asyncio.sleep(FIRST_WAIT_SECONDS)
+        if not outcome.error:
+            await self._repair.settle(outcome.ledger_id)
 
     def _damage(self, fragment: Fragment) -> Damage:
         bad = (index for index, bookie in enumerate(fragment.ensemble) if bookie in self._sources)
         return Damage(fragment, frozenset(bad))
 
-    async def _move_all(self, metadata: Versioned[LedgerMetadata], last_confirmed: int, outcome: LedgerOutcome) -> None:
-        for fragment in fragments_of(metadata.value, last_confirmed):
+    async def _move_all(self, outcome: LedgerOutcome, idle: Callable[[], None], mover: Mover | None) -> None:
+        """Without a `mover`, only choose the targets."""
+        record, last_confirmed = await self._repair.read(outcome.ledger_id)
+        for fragment in fragments_of(record, last_confirmed):
             damage = self._damage(fragment)
             if not damage.bad:
                 continue
@@ -145,18 +217,19 @@ class Recovery:
             try:
                 if not (fragment.settled or (self._dry_run and outcome.fenced)):
                     outcome.error = f"the fragment at entry {fragment.first} is still being written"
-                elif self._dry_run:
-                    chosen = self._repair.targets(metadata.value, damage, self._sources)
-                    new = tuple(chosen.get(index, bookie) for index, bookie in enumerate(fragment.ensemble))
+                elif mover is None:
+                    new = fragment.with_bookies(await self._repair.targets(record, damage, self._sources)).ensemble
                 else:
-                    metadata = await self._repair.repair_fragment(metadata, damage, sorted(self._sources))
-                    new = metadata.value.ensembles[fragment.first]
+                    record = await self._repair.repair_fragment(mover, record, damage, sorted(self._sources))
+                    new = record.ensembles[fragment.first]
             except BookKeeperError as error:
                 if isinstance(error, MetadataError):
                     raise
                 outcome.error = outcome.error or str(error)
             copies, size = stats.NUM_ENTRIES_WRITTEN - copies, stats.NUM_BYTES_WRITTEN.total - size
             outcome.moves.append(Move(fragment.first, fragment.last, fragment.ensemble, new, copies, int(size)))
+        if mover is not None and mover.unstable_seconds:
+            idle()
 
 
 def stores_entries(metadata: LedgerMetadata, bookie: BookieId) -> bool:
@@ -254,13 +327,21 @@ async def remove_cookie(driver: MetadataDriver, bookie: BookieId) -> bool:
 
     Raises `IllegalOpError` while a ledger stores entries on the bookie: without its cookie it cannot restart with them.
     """
+    try:
+        cookie = await driver.cookies.read(bookie)
+    except CookieNotFound:
+        cookie = None
     if left := await dependent_ledgers(driver, bookie):
         raise IllegalOpError(
             f"the cookie of {bookie} was kept, because {len(left)} ledgers still store entries on it "
             f"(first: {left[0]}); recover them first"
         )
     try:
-        await driver.cookies.remove(bookie, ANY)
+        if cookie is None:
+            return False
+        if await driver.cookies.read(bookie) != cookie:
+            raise IllegalOpError(f"the cookie of {bookie} was kept, because it changed meanwhile; check that bookie")
+        await driver.cookies.remove(bookie, cookie.version)
     except CookieNotFound:
         return False
     return True

@@ -99,7 +99,7 @@ def copies(fragment: Fragment, chosen: Mapping[int, BookieId], first: int, last:
 
 def is_moved(record: LedgerMetadata, fragment: Fragment, chosen: Mapping[int, BookieId]) -> bool:
     """Whether the record names the new bookies."""
-    return record.ensembles.get(fragment.first) == _new_ensemble(fragment, chosen)
+    return record.ensembles.get(fragment.first) == fragment.with_bookies(chosen).ensemble
 
 
 def moved(record: LedgerMetadata, fragment: Fragment, chosen: Mapping[int, BookieId]) -> LedgerMetadata:
@@ -110,8 +110,4 @@ def moved(record: LedgerMetadata, fragment: Fragment, chosen: Mapping[int, Booki
         raise SupersededError(
             f"ledger {fragment.ledger_id}: the fragment at entry {fragment.first} was changed while it was copied"
         )
-    return record.with_ensemble(fragment.first, _new_ensemble(fragment, chosen))
-
-
-def _new_ensemble(fragment: Fragment, chosen: Mapping[int, BookieId]) -> tuple[BookieId, ...]:
-    return tuple(chosen.get(index, bookie) for index, bookie in enumerate(fragment.ensemble))
+    return record.with_ensemble(fragment.first, fragment.with_bookies(chosen).ensemble)

@@ -2,8 +2,7 @@
 
 Theory of operation
 
-- A fragment is repaired in three steps: choose a bookie for each index that is bad, copy what it must hold to it
-  (`copy`), and only when that is acknowledged write the new ensemble into the record (`moves.moved`).
+- A fragment is repaired by choosing a bookie for each bad index, and moving the replica there (`mover`).
 - Fragments to which something may still be added are not moved: see `worker`.
 - A running bookie that the ledger's mark names gets the entries that it lacks in place (`fill_gaps`).
 - After a copy failed on an unreadable entry, the next attempt reads that entry first. Otherwise every attempt would
@@ -11,83 +10,49 @@ Theory of operation
 - A fragment that cannot be repaired does not keep the others from it.
 - Where it is known which entries a bookie lacks or has damaged, and it runs, those are written to it again (`mend`).
 - A fragment that lacks nothing, but does not lie where the placement policy wants it, is moved in the same steps.
-- Nothing here takes a lock. Two who repair one ledger at once waste work and break nothing: the record is changed by
-  compare-and-set, and only while the fragment is what it was when its copies were planned.
+- An entry that its ensemble cannot supply is read from another bookie that the mark or the record names. After an
+  interrupted move or a metadata restore, such a bookie may have the only copy.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import OrderedDict
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Container, Mapping, Sequence
+from contextlib import suppress
 
-from ..client.context import ClientContext
+from ..client.client import BookKeeper
 from ..client.reads.replicas import Replicas
-from ..errors import BookKeeperError, IncorrectParameterError, MetadataError, NotEnoughBookiesError, ReadError
-from ..metadata.api import MetadataDriver, Mode, Versioned
+from ..errors import (
+    BKError,
+    BookKeeperError,
+    IncorrectParameterError,
+    LockHeld,
+    MetadataError,
+    NoSuchLedgerOnMetadataError,
+    NotEnoughBookiesError,
+    ReadError,
+)
+from ..metadata.api import LedgerLock, MetadataDriver, Mode
 from ..metadata.ledger_metadata import LedgerMetadata
-from ..metadata.update import update_ledger
 from ..protocol.digest import master_key
-from ..types import BookieId
+from ..types import BookieId, LedgerState
 from .checker import Damage, LedgerChecker, digest_of
 from .copying.copy import Copier
 from .copying.pace import Pace
-from .fragments import Fragment, fragments_of
+from .fragments import Fragment, bookies_of, fragments_of
 from .gaps import GapFinder
-from .moves import Choose, differences, is_moved, misplaced, moved, possible_targets, targets
+from .locks import LockLostError, use_lock
+from .mover import Mover
+from .moves import Choose, differences, misplaced, possible_targets, targets
+from .standing import Standing
 from .stats import WorkerStats
 
 log = logging.getLogger(__name__)
 
 
-MOMENT_SECONDS = 1.0
-"""How long `Standing` keeps its view."""
-
 MAX_UNREADABLE = 50_000
 """Fragments whose unreadable entry is remembered."""
-
-
-class Standing:
-    """Which bookies are there, for workers that ask for every ledger: what was seen a moment ago is good enough.
-
-    A bookie that has gone since does not answer, and one that has come back holds what it held. Who decides about lost
-    bookies, as the auditor does, asks the store.
-    """
-
-    def __init__(self, driver: MetadataDriver, context: ClientContext) -> None:
-        self._driver = driver
-        self._context = context
-        self._seen_at = float("-inf")
-        self._writable: frozenset[BookieId] = frozenset()
-        self._read_only: frozenset[BookieId] = frozenset()
-
-    async def writable(self) -> frozenset[BookieId]:
-        """Raises `MetadataError`."""
-        await self._look()
-        return self._writable
-
-    async def available(self) -> frozenset[BookieId]:
-        """For writes, or for reads only. Raises `MetadataError`."""
-        await self._look()
-        return self._writable | self._read_only
-
-    def invalidate(self) -> None:
-        """Ask the store at the next call."""
-        self._seen_at = float("-inf")
-
-    async def _look(self) -> None:
-        """The placement policy looks, too."""
-        now = self._context.runtime.now()
-        if now - self._seen_at < MOMENT_SECONDS:
-            return
-        await self._context.placement.refresh()
-        try:
-            await self._context.placement.load_groups()
-        except MetadataError as error:  # an ACL on that record must not stop the repair of other ledgers
-            log.debug("cannot read the bookie groups, so confined ledgers are not repaired: %s", error)
-        self._writable = (await self._driver.discovery.list(Mode.WRITABLE)).value
-        self._read_only = (await self._driver.discovery.list(Mode.READ_ONLY)).value
-        self._seen_at = now
 
 
 class Repair:
@@ -96,18 +61,21 @@ class Repair:
     def __init__(
         self,
         driver: MetadataDriver,
-        context: ClientContext,
+        client: BookKeeper,
         checker: LedgerChecker,
         *,
         pace: Pace,
         first_stretch: int,
+        flush_seconds: float,
     ) -> None:
         self._driver = driver
-        self._context = context
+        self._client = client
+        self._context = client.context
+        self._flush_seconds = flush_seconds
         self._checker = checker
         self._pace = pace
         self._first_stretch = first_stretch
-        self.standing = Standing(driver, context)
+        self.standing = Standing(driver, client.context)
         self.stats = WorkerStats()
         self._unreadable: OrderedDict[tuple[int, int], int] = OrderedDict()  # (ledger, fragment) -> entry
 
@@ -116,6 +84,54 @@ class Repair:
         writable = await self._driver.discovery.list(Mode.WRITABLE)
         read_only = await self._driver.discovery.list(Mode.READ_ONLY)
         return writable.value | read_only.value
+
+    async def read(self, ledger_id: int) -> tuple[LedgerMetadata, int]:
+        """Return a ledger's current record and its last add confirmed, without fencing. Raises `BKError`."""
+        record = await self._client.get_ledger_metadata(ledger_id, fresh=True)
+        if record.closed:
+            return record, record.last_entry_id
+        async with self._client.open_ledger_as_admin(ledger_id) as reader:
+            return await self._client.get_ledger_metadata(ledger_id), reader.last_add_confirmed
+
+    def mover(self, lock: LedgerLock) -> Mover:
+        """Create a mover for a caller that holds the lock, and removes the mark only after `fill_gaps`."""
+        return Mover(self._context, self.standing, lock, self.copy, self._flush_seconds)
+
+    async def locked(self, ledger_id: int, work: Callable[[Mover], Awaitable[None]]) -> None:
+        """Run `work` under the ledger's lock, confirm its moves, and remove the mark if only they made it.
+
+        Raises `LockHeld`, `LockLostError`, and as `Mover.confirm`.
+        """
+
+        async def confirmed() -> bool:
+            mover = self.mover(lock)
+            await work(mover)
+            return await mover.confirm()
+
+        lock = await self._driver.underreplication.acquire(ledger_id)
+        await use_lock(self._context.runtime, lock, confirmed)
+
+    async def settle(self, ledger_id: int) -> None:
+        """Fill a marked ledger's gaps, and remove the mark if nothing else is missing. Raises `MetadataError`."""
+
+        async def is_complete() -> bool:
+            try:
+                record, last_confirmed = await self.read(ledger_id)
+            except NoSuchLedgerOnMetadataError:
+                return True
+            if record.state is LedgerState.IN_RECOVERY or await self.fill_gaps(record, last_confirmed, 0):
+                return False
+            return not await self.may_be_skipping(record)
+
+        marks = self._driver.underreplication
+        if await marks.info(ledger_id) is not None:
+            with suppress(LockHeld, LockLostError, BKError):  # the mark stays for autorecovery
+                await use_lock(self._context.runtime, await marks.acquire(ledger_id, with_mark=True), is_complete)
+
+    async def may_be_skipping(self, record: LedgerMetadata) -> bool:
+        """Whether a writer may still be skipping a bookie that the ledger's mark names."""
+        mark = None if record.closed else await self._driver.underreplication.info(record.ledger_id)
+        return mark is not None and any(bookie in mark.replicas for bookie in record.last_ensemble[1])
 
     async def damages(self, metadata: LedgerMetadata, last_confirmed: int, percentage: int) -> list[Damage]:
         """The fragments of a ledger that are not whole. Raises `MetadataError`."""
@@ -168,18 +184,20 @@ class Repair:
         verify: bool,
     ) -> int:
         """Fill the gaps of one bookie in one fragment, and return the number of entries copied."""
-        bookie, copier, copied = fragment.ensemble[index], self._copier(record), 0
+        bookie, copied = fragment.ensemble[index], 0
         avoided = [bookie, *silent]
         if not record.closed and fragment.first == record.last_ensemble[0]:
-            fragment = await finder.with_tail(fragment, set(fragment.ensemble).difference(avoided))
-        async for missing in finder.missing(fragment, index, verify=verify):
+            others = [each for each in await self._holders(record) if each not in (*fragment.ensemble, *silent)]
+            listable = [each for each in others if not await self.standing.is_java(each)]
+            fragment = await finder.with_tail(fragment, set(fragment.ensemble).difference(avoided), listable)
+        async for missing in finder.missing(fragment, index, verify=verify or await self.standing.is_java(bookie)):
             if bookie not in await self.standing.writable():
                 raise BookKeeperError(f"{bookie} lacks entry {missing[0]} and is not writable")
-            await copier.copy(fragment.part(missing[0], missing[-1]), {index: bookie}, avoided, set(missing))
+            await self.copy(record, fragment.part(missing[0], missing[-1]), {index: bookie}, avoided, set(missing))
             copied += len(missing)
         return copied
 
-    async def repair(self, metadata: Versioned[LedgerMetadata], damages: Sequence[Damage]) -> int:
+    async def repair(self, mover: Mover, record: LedgerMetadata, damages: Sequence[Damage]) -> int:
         """Repair those of these fragments that are settled; returns how many were. Others are logged."""
         repaired = 0
         before = await self.standing.available()
@@ -190,8 +208,8 @@ class Repair:
                 continue  # its bookie returned while earlier fragments were copied, so it needs a new check
             writable = await self.standing.writable() - damage.silent
             try:
-                chosen = possible_targets(damage.fragment, damage.bad, self._choice(metadata.value), writable)
-                metadata = await self._move(metadata, damage.fragment, chosen, damage.bookies)
+                chosen = possible_targets(damage.fragment, damage.bad, self._choice(record), writable)
+                record = await mover.move(record, {damage.fragment: chosen}, damage.bookies)
                 repaired += 1
             except BookKeeperError as error:
                 self._failed(damage.fragment, error)
@@ -209,23 +227,21 @@ class Repair:
             *(fragment.first, error),
         )
 
-    async def adhere(self, metadata: Versioned[LedgerMetadata]) -> bool:
+    async def adhere(self, mover: Mover, record: LedgerMetadata) -> bool:
         """Move the fragments of a closed ledger that do not lie as the placement policy wants, where there are bookies
         for that; False if one that could be moved was not. Raises `MetadataError`."""
         placement = self._context.placement
         await self.standing.writable()
-        found = misplaced(metadata.value, placement.adherence)
+        found = misplaced(record, placement.adherence)
         failed = done = 0
         for fragment in found:
             try:
-                ensemble = placement.replace_to_adhere(
-                    fragment.quorums, fragment.ensemble, metadata.value.custom_metadata
-                )
+                ensemble = placement.replace_to_adhere(fragment.quorums, fragment.ensemble, record.custom_metadata)
             except (NotEnoughBookiesError, IncorrectParameterError) as error:
                 log.info("ledger %d has no better placement at present: %s", fragment.ledger_id, error)
                 continue
             try:
-                metadata = await self._move(metadata, fragment, differences(fragment, ensemble))
+                record = await mover.move(record, {fragment: differences(fragment, ensemble)})
                 done += 1
             except BookKeeperError as error:
                 self._failed(fragment, error)
@@ -233,10 +249,11 @@ class Repair:
         self.stats.NUM_NOT_ADHERING_PLACEMENT_LEDGERS_REPLICATED += bool(done)
         return not failed
 
-    def targets(
+    async def targets(
         self, record: LedgerMetadata, damage: Damage, excluded: Collection[BookieId] = ()
     ) -> dict[int, BookieId]:
         """A bookie for each bad index, none of `excluded`. Raises `NotEnoughBookiesError`."""
+        await self.standing.writable()  # refreshes the placement policy's bookies and groups
         return targets(damage.fragment, damage.bad, self._choice(record, excluded))
 
     def replaceable(self, record: LedgerMetadata, damage: Damage) -> list[BookieId]:
@@ -262,15 +279,13 @@ class Repair:
         return choose
 
     async def repair_fragment(
-        self, metadata: Versioned[LedgerMetadata], damage: Damage, excluded: Sequence[BookieId] = ()
-    ) -> Versioned[LedgerMetadata]:
+        self, mover: Mover, record: LedgerMetadata, damage: Damage, excluded: Sequence[BookieId] = ()
+    ) -> LedgerMetadata:
         """Give each bad index of a settled fragment another bookie, none of `excluded`; returns the new record.
 
-        Raises `NotEnoughBookiesError`, `ReadError` if an entry is nowhere, `SupersededError` if somebody else changed
-        the fragment meanwhile, the `BKError` of a bookie that fails, `MetadataError`.
+        Raises `NotEnoughBookiesError`, and as `Mover.move`.
         """
-        chosen = self.targets(metadata.value, damage, excluded)
-        return await self._move(metadata, damage.fragment, chosen, damage.bookies)
+        return await mover.move(record, {damage.fragment: await self.targets(record, damage, excluded)}, damage.bookies)
 
     async def mend(self, record: LedgerMetadata, fragment: Fragment, index: int, first: int, last: int) -> None:
         """Give the bookie at an index of a fragment its copies of entries `first` to `last` again, where it is. They
@@ -292,43 +307,41 @@ class Repair:
         fragment: Fragment,
         chosen: Mapping[int, BookieId],
         avoided: Sequence[BookieId] = (),
+        only: Container[int] | None = None,
     ) -> None:
-        """Copy the entries of these ensemble indexes to the chosen bookies. Raises as `mend`."""
+        """Copy the entries of these ensemble indexes, or `only` some, to the chosen bookies. Raises as `mend`."""
         copier, key = self._copier(record), (fragment.ledger_id, fragment.first)
-        failed_at = self._unreadable.pop(key, None)
-        try:
-            if failed_at is not None and any(fragment.needs(index, failed_at) for index in chosen):
-                await copier.probe(fragment, [failed_at], avoided)
-            await copier.copy(fragment, chosen, avoided)
-        except ReadError as error:
-            if error.entry_id is not None:
-                self._unreadable[key] = error.entry_id
-                if len(self._unreadable) > MAX_UNREADABLE:
-                    self._unreadable.popitem(last=False)
-            raise
+        failed_at = self._unreadable.pop(key, None) if only is None else None
+        tried: set[tuple[int, BookieId]] = set()
+        while True:
+            try:
+                if failed_at is not None and any(fragment.needs(index, failed_at) for index in chosen):
+                    await copier.probe(fragment, [failed_at], avoided)
+                return await copier.copy(fragment, chosen, avoided, only)
+            except ReadError as error:
+                if (failed_at := error.entry_id) is None:
+                    raise
+                indexes = [index for index in chosen if fragment.needs(index, failed_at)]
+                holder = await self._holder_of(record, failed_at)
+                if holder is None or not indexes or (indexes[0], holder) in tried:
+                    if only is None:
+                        self._unreadable[key] = failed_at
+                    if len(self._unreadable) > MAX_UNREADABLE:
+                        self._unreadable.popitem(last=False)
+                    raise
+                tried.add((indexes[0], holder))
+                fragment = fragment.with_bookies({indexes[0]: holder})
 
-    async def _move(
-        self,
-        metadata: Versioned[LedgerMetadata],
-        fragment: Fragment,
-        chosen: Mapping[int, BookieId],
-        avoided: Sequence[BookieId] = (),
-    ) -> Versioned[LedgerMetadata]:
-        """Copy what these indexes of a settled fragment must hold to the bookies chosen for them, then change the
-        record; returns that. `avoided` are read from last. Raises as `repair_fragment`."""
-        record = metadata.value
-        assert fragment.settled
-        await self.copy(record, fragment, chosen, avoided)
-        changed = await update_ledger(
-            self._driver.ledgers,
-            fragment.ledger_id,
-            metadata,
-            lambda now: not is_moved(now, fragment, chosen),
-            lambda now: moved(now, fragment, chosen),
-        )
-        log.info(
-            "ledger %d, entries %d to %d: now on %s instead of %s",
-            *(fragment.ledger_id, fragment.first, fragment.last),
-            *(", ".join(chosen.values()), ", ".join(fragment.ensemble[index] for index in chosen)),
-        )
-        return changed
+    async def _holders(self, record: LedgerMetadata) -> list[BookieId]:
+        """The running bookies that a marked ledger's mark or record names."""
+        mark = await self._driver.underreplication.info(record.ledger_id)
+        named = () if mark is None else (*mark.replicas, *bookies_of(record))
+        return sorted((await self.standing.available()).intersection(named))
+
+    async def _holder_of(self, record: LedgerMetadata, entry_id: int) -> BookieId | None:
+        """Find a bookie outside the entry's write set that has it."""
+        replicas = Replicas(self._context, record, digest_of(record))
+        for bookie in await self._holders(record):
+            if bookie not in replicas.bookies(entry_id) and (await replicas.one(bookie, entry_id)).ok:
+                return bookie
+        return None

@@ -18,6 +18,7 @@ it was locked.
 - *Ledgers that cannot be repaired now.* The lock is kept for a time that doubles with every failure, up to
   `lockReleaseOfFailedLedgerGracePeriod`, or until a bookie becomes writable. The worker continues with the next ledger
   at once. It pauses only when the metadata store or the worker itself fails.
+- *Moves* add their bookies to the mark, so the second examination confirms them (`mover`).
 - *A lost lock* ends the work on its ledger at once: another worker may have it.
 
 Locks that are kept hold up no other ledger; no ledger is taken while there are `MOST_KEPT` of them.
@@ -31,12 +32,12 @@ from collections import OrderedDict
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from ..client.client import BookKeeper
 from ..config import ServerConfiguration
 from ..errors import BKError, BookKeeperError, CorruptMetadata, MetadataError, NoSuchLedger, NoSuchLedgerOnMetadataError
-from ..metadata.api import LedgerLock, MetadataDriver, Mode, Versioned
+from ..metadata.api import LedgerLock, MetadataDriver, Mode
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..metadata.restores import RestoreRecords
 from ..runtime import Runtime, TaskScope
@@ -44,12 +45,12 @@ from ..runtime.tasks import guarded
 from ..types import BookieId, LedgerState
 from .checker import Damage
 from .fragments import open_end, open_end_at_risk
+from .locks import LockLostError, while_held
 from .priority import RepairQueue
 from .repair import Repair
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 
 PAUSE_LOG_SECONDS = 30.0
 
@@ -67,25 +68,6 @@ DEFERRED_AT_ONCE = 16
 
 SHORTEST_WAIT_SECONDS = 0.1
 """A grace period of 0 must not turn retries into a busy loop."""
-
-
-class LockLostError(BookKeeperError):
-    """The lock of a ledger was lost while it was being repaired."""
-
-
-async def while_held(tasks: TaskScope, lock: LedgerLock, work: Coroutine[Any, Any, T]) -> T:
-    """Work on a ledger until it is done or the lock is lost, which raises `LockLostError`."""
-    working = tasks.spawn(work, name=f"ledger {lock.ledger_id}")
-    lost = tasks.spawn(lock.lost.wait(), name="lock")
-    try:
-        await asyncio.wait([working, lost], return_when=asyncio.FIRST_COMPLETED)
-        if not working.done():
-            raise LockLostError(f"ledger {lock.ledger_id}: the repair lock was lost")
-        return working.result()
-    finally:
-        for task in (working, lost):
-            task.cancel()
-        await asyncio.wait([working, lost])
 
 
 class ReplicationWorker:
@@ -200,20 +182,23 @@ class ReplicationWorker:
 
     async def _rereplicate(self, lock: LedgerLock) -> bool:
         ledger_id, arrival = lock.ledger_id, self._arrival
-        skipping = False  # whether a writer may still be skipping a bookie that the mark names
+        mover = self._repair.mover(lock)
+        recheck_after = 0.0
         try:
-            metadata, last_confirmed, damages = await self._examine(ledger_id)
-            if damages and await self._repair.repair(metadata, damages):
-                metadata, last_confirmed, damages = await self._examine(ledger_id)
-            if suspects := await self._needing_recovery(metadata.value, last_confirmed, damages):
+            record, last_confirmed, damages = await self._examine(ledger_id)
+            if damages and await self._repair.repair(mover, record, damages):
+                recheck_after = mover.unstable_seconds
+                record, last_confirmed, damages = await self._examine(ledger_id)
+            if suspects := await self._needing_recovery(record, last_confirmed, damages):
                 self._keep(lock, partial(self._recover_after_grace, ledger_id, suspects))
                 return False
             writable = await self._repair.standing.writable()
-            if not metadata.value.closed and (mark := await self._driver.underreplication.info(ledger_id)):
-                skipping = any(bookie in mark.replicas for bookie in metadata.value.last_ensemble[1])
-            whole = not damages and not open_end_at_risk(metadata.value, last_confirmed, writable)
-            if self._config.repairedPlacementPolicyNotAdheringBookieEnabled and metadata.value.closed:
-                whole = await self._repair.adhere(metadata) and not (await self._examine(ledger_id))[2]
+            if await self._repair.may_be_skipping(record):
+                recheck_after = max(recheck_after, QUIET_SECONDS)
+            whole = not damages and not open_end_at_risk(record, last_confirmed, writable)
+            if self._config.repairedPlacementPolicyNotAdheringBookieEnabled and record.closed:
+                whole, recheck_after = await self._repair.adhere(mover, record), mover.unstable_seconds
+                whole = whole and not (await self._examine(ledger_id))[2]
         except (NoSuchLedgerOnMetadataError, NoSuchLedger):
             whole = True
         except (BKError, CorruptMetadata) as error:
@@ -225,25 +210,17 @@ class ReplicationWorker:
             self._keep(lock, partial(_wait, arrival, self._wait_after_failure(ledger_id)))
             return False
         self._failures.pop(ledger_id, None)
-        if skipping:
-            self._keep(lock, partial(self._stays_whole, ledger_id))
+        if recheck_after:
+            self._keep(lock, partial(self._stays_whole, ledger_id, recheck_after))
         else:
             await lock.mark_replicated()
         return True
 
-    async def _examine(self, ledger_id: int) -> tuple[Versioned[LedgerMetadata], int, list[Damage]]:
+    async def _examine(self, ledger_id: int) -> tuple[LedgerMetadata, int, list[Damage]]:
         """Fill the ledger's gaps; return its record, its last add confirmed and the remaining damage."""
-        metadata, last_confirmed = await self._look(ledger_id)
+        metadata, last_confirmed = await self._repair.read(ledger_id)
         percentage = self._config.auditorLedgerVerificationPercentage
-        return metadata, last_confirmed, await self._repair.fill_gaps(metadata.value, last_confirmed, percentage)
-
-    async def _look(self, ledger_id: int) -> tuple[Versioned[LedgerMetadata], int]:
-        """The record, and the last entry known to be confirmed. Disturbs nobody."""
-        metadata = await self._client.get_versioned_metadata(ledger_id)
-        if metadata.value.closed:
-            return metadata, metadata.value.last_entry_id
-        async with self._client.open_ledger_as_admin(ledger_id) as reader:
-            return await self._client.get_versioned_metadata(ledger_id), reader.last_add_confirmed
+        return metadata, last_confirmed, await self._repair.fill_gaps(metadata, last_confirmed, percentage)
 
     async def _needing_recovery(
         self, record: LedgerMetadata, last_confirmed: int, damages: Sequence[Damage]
@@ -286,12 +263,12 @@ class ReplicationWorker:
                 self._fewer_kept.set()
                 await self._release(lock)
 
-    async def _stays_whole(self, ledger_id: int) -> bool:
-        """Whether an open ledger is still whole after its writer has had time to mark it again."""
-        await asyncio.sleep(QUIET_SECONDS)
+    async def _stays_whole(self, ledger_id: int, seconds: float) -> bool:
+        """Examine a ledger again, once its writer has had time to mark it, or a Java target to discard its copy."""
+        await asyncio.sleep(seconds)
         async with self._deferred_slots:
             metadata, _, damages = await self._examine(ledger_id)
-        return not damages and metadata.value.state is not LedgerState.IN_RECOVERY
+        return not damages and metadata.state is not LedgerState.IN_RECOVERY
 
     async def _recover_after_grace(self, ledger_id: int, suspects: set[BookieId]) -> None:
         """Give the writer its grace period, then recover the ledger if one of these bookies is still bad."""
@@ -313,7 +290,7 @@ class ReplicationWorker:
                 return
             self._repair.standing.invalidate()
             metadata, last_confirmed, damages = await self._examine(ledger_id)
-            if still_bad := suspects & await self._needing_recovery(metadata.value, last_confirmed, damages):
+            if still_bad := suspects & await self._needing_recovery(metadata, last_confirmed, damages):
                 log.info(
                     "ledger %d: fencing and closing it to repair the copies of %s",
                     ledger_id,

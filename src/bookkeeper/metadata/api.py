@@ -209,6 +209,13 @@ class LedgerLock(Protocol):
     ledger_id: int
     lost: asyncio.Event
 
+    async def write_marked(self, metadata: LedgerMetadata, expected: Version, replicas: Sequence[str]) -> None:
+        """Add `replicas` to the ledger's mark, then compare-and-set its record, only if the store still has this lock.
+
+        This marking does not count as a change for `mark_replicated`. Raises `SessionLost`, `NoSuchLedger`;
+        `VersionConflict`, also if an attempt without a response was applied.
+        """
+
     async def mark_replicated(self) -> bool:
         """Delete the mark if it is unchanged since locking, then release; True if it was deleted."""
 

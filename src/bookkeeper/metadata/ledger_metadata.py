@@ -113,3 +113,17 @@ class LedgerMetadata:
             raise ValueError(f"ensemble at {first_entry_id} would come before the last one")
         ensembles[first_entry_id] = tuple(members)
         return replace(self, ensembles=ensembles, ctoken=0)
+
+
+def same_ledger(one: LedgerMetadata, other: LedgerMetadata) -> bool:
+    """Whether two records from the store describe one ledger, and not two that had the same id.
+
+    Versions cannot tell, because ZooKeeper starts them at 0 again. So this compares all that never changes.
+    """
+    fixed = ("ledger_id", "ctime", "quorums", "digest_type", "password", "custom_metadata")
+    same_token = one.ctoken == other.ctoken or not (one.ctoken and other.ctoken)
+    same_end = not (one.closed and other.closed) or (one.last_entry_id, one.length) == (
+        other.last_entry_id,
+        other.length,
+    )
+    return same_token and same_end and all(getattr(one, name) == getattr(other, name) for name in fixed)

@@ -13,6 +13,7 @@ from bookkeeper.autorecovery.rebalancing.rebalancer import Goal, Rebalancer
 from bookkeeper.client.placement.mapping import assign
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.errors import IllegalOpError, LockHeld, ServiceUnavailable
+from bookkeeper.metadata.records.underreplication import Lock
 from bookkeeper.metadata.restores import Hold, RestoreRecords
 from bookkeeper.protocol.messages import AddRequest, ReadRequest, Status
 from bookkeeper.runtime import TaskScope
@@ -205,16 +206,16 @@ async def test_a_copy_that_the_target_drops_is_not_recorded(cluster):
 
 async def test_a_move_whose_outcome_is_unknown_is_checked_and_completed(cluster, monkeypatch):
     ledger, run = await ledger_on(cluster, cluster.a), await new_run(cluster, cluster.a)
-    write = run._driver.ledgers.write
+    write = Lock.write_marked
 
     async def late_write(*arguments):
-        monkeypatch.setattr(run._driver.ledgers, "write", write)
+        monkeypatch.setattr(Lock, "write_marked", write)
         for bookie in cluster.bookies[1:]:
             bookie.ledgers.clear()
         await write(*arguments)
         raise ServiceUnavailable("no response")
 
-    monkeypatch.setattr(run._driver.ledgers, "write", late_write)
+    monkeypatch.setattr(Lock, "write_marked", late_write)
     await run.run()
     assert cluster.a not in await members(cluster, ledger)
 

@@ -29,8 +29,9 @@ async def test_retry_writes_nothing_while_the_failed_entry_is_unreadable(cluster
     repair = repair_with(cluster.runtime, ServerConfiguration.from_mapping({}), cluster.driver, client)
     record = await client.get_versioned_metadata(ledger.id)
     damages = await repair.damages(record.value, 299, 0)
+    mover = repair.mover(await cluster.driver.underreplication.acquire(ledger.id))
     for _ in range(5):
-        assert await repair.repair(record, damages) == 0
+        assert await repair.repair(mover, record.value, damages) == 0
     assert 0 < requests(cluster, AddRequest) <= 290
 
     await cluster.driver.auditor.campaign(other.id)
@@ -39,7 +40,7 @@ async def test_retry_writes_nothing_while_the_failed_entry_is_unreadable(cluster
     assert "entry 290 has no readable copy" in await blockers.reason(ledger.id)
 
     other.ledger(ledger.id).entries[290] = intact
-    assert await repair.repair(record, damages) == 1
+    assert await repair.repair(mover, record.value, damages) == 1
     assert not await repair.damages(await client.get_ledger_metadata(ledger.id), 299, 100)
 
 

@@ -4,7 +4,6 @@ from types import SimpleNamespace
 
 from bookkeeper.autorecovery.stats import WorkerStats
 from bookkeeper.errors import ReadError
-from bookkeeper.metadata.api import Versioned
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.spark.jobs.mending import Finding, _Mending
 
@@ -12,8 +11,8 @@ from bookkeeper.spark.jobs.mending import Finding, _Mending
 async def test_entries_written_before_a_lost_one_are_counted_once():
     stats, written = WorkerStats(), set()
 
-    async def look(ledger_id):
-        return Versioned(LedgerMetadata(ledger_id, 2, 2, 2, {0: ("a:1", "b:1")}).close(99, 0), 0), 99
+    async def read(ledger_id):
+        return LedgerMetadata(ledger_id, 2, 2, 2, {0: ("a:1", "b:1")}).close(99, 0), 99
 
     async def mend(record, fragment, index, first, last):
         for entry_id in range(first, last + 1):
@@ -22,8 +21,10 @@ async def test_entries_written_before_a_lost_one_are_counted_once():
             written.add(entry_id)
             stats.written([10], 0.0)
 
-    tools = SimpleNamespace(look=look, repair=SimpleNamespace(stats=stats, mend=mend))
+    tools = SimpleNamespace(
+        repair=SimpleNamespace(read=read, locked=lambda _, work: work(None), stats=stats, mend=mend)
+    )
     job = _Mending(tools, [Finding(7, "a:1", 48, 52, "missing"), Finding(7, "a:1", 60, 60, "missing")])
-    await job.run(lock=None)
+    await job.run(7)
     assert written == {48, 49, 51, 52, 60}
     assert [row[5:8] for row in job.rows] == [("lost", 4, 40), ("mended", 1, 10)]

@@ -139,11 +139,10 @@ class RecoveryEndpoints:
         driver, client = await self._access.open()
         recovery = Recovery(client, await self._access.repair(), [source], skip_open=False, dry_run=False)
         failed = 0
-        async for record in ledgers_of(driver, [source]):
-            outcome = await recovery.recover(record.ledger_id)
-            if outcome is not None and outcome.error:
+        async for outcome in recovery.recover_all(record.ledger_id async for record in ledgers_of(driver, [source])):
+            if outcome.error:
                 failed += 1
-                log.error("recovery of %s: ledger %d: %s", source, record.ledger_id, outcome.error)
+                log.error("recovery of %s: ledger %d: %s", source, outcome.ledger_id, outcome.error)
         if failed:
             raise BookKeeperError(f"{failed} ledgers could not be recovered")
         if delete_cookie:

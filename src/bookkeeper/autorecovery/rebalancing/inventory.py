@@ -28,7 +28,6 @@ class Bookie:
     """Bytes that it may receive before its disks count as almost full."""
     writable: bool = True
     refilling: bool = False
-    java: bool = False
 
 
 @dataclass(slots=True)
@@ -90,7 +89,6 @@ async def read_bookies(driver: MetadataDriver, client: BookKeeper, max_usage: fl
             headroom=max(0, round((info.free / info.total - (1 - max_usage)) * shares[bookie])),
             writable=bookie in writable,
             refilling=bookie in refilling,
-            java=bookie not in services or "ledgerStorage" not in services[bookie].properties,
         )
         for bookie, info in space.items()
     }

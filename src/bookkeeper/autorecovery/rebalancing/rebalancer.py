@@ -24,7 +24,7 @@ from ...runtime import TaskScope, guarded
 from ...types import BookieId
 from ..daemon import repair_with
 from .inventory import read_inventory
-from .mover import Mover
+from .mover import PlannedMoves
 from .plan import Move, Plan, make_plan
 from .throttle import Throttle
 
@@ -74,7 +74,7 @@ class Rebalancer:
         self._tasks = TaskScope(runtime, "rebalancer", lambda *_: None)  # each task's error is awaited
         self._throttle = Throttle(runtime, driver, goal.rate)
         self._repair = repair_with(runtime, config, driver, client, pace=self._throttle)
-        self._mover = Mover(driver, client, self._repair, self._tasks, config.flushInterval / 1000)
+        self._mover = PlannedMoves(driver, client, self._repair, self._throttle)
         self._member: Member | None = None
         self._moving: dict[int, asyncio.Task[None]] = {}
         self._attempts: Counter[int] = Counter()
@@ -150,7 +150,6 @@ class Rebalancer:
                 await asyncio.sleep(RETRY_SECONDS)
 
     async def _prepare(self) -> None:
-        await self._mover.resolve_doubts()
         await self._throttle.poll()
         await self._throttle.wait()
         await self._lock()
@@ -159,6 +158,9 @@ class Rebalancer:
                 "the metadata store was restored, so it may not show what the bookies store; follow the advice of "
                 "`bookkeeper doctor` first"
             )
+        if self._throttle.marked:
+            await self._mover.finish_interrupted()
+            await self._throttle.poll()
 
     async def _lock(self) -> None:
         """Become the only rebalancer, waiting as long as the session of a killed one can last."""
@@ -188,7 +190,6 @@ class Rebalancer:
     async def _execute(self, plan: Plan, deadline: float) -> bool:
         """One pass. Returns whether the deadline cut it short."""
         assert self._member is not None
-        self._mover.java_bookies = {bookie for bookie, each in plan.bookies.items() if each.java}
         self._expected_bytes, self._failures_in_a_row = self._copied_bytes() + plan.size, 0
         slots, late = asyncio.Semaphore(self._config.rwLedgersAtOnce), False
         for ledger_id, moves in plan.moves.items():

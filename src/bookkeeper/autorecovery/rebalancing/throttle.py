@@ -29,6 +29,8 @@ class Throttle(Pace):
         self._running.set()
         self._stuck: Collection[int] = ()
         self._changed_at = runtime.now()
+        self._polling = asyncio.Lock()
+        self._own: dict[int, bool] = {}  # ledgers that this run has marked -> whether the move is still in flight
         self.marked: Collection[int] = set()
         """The ledgers that awaited repair at the last poll."""
 
@@ -47,11 +49,27 @@ class Throttle(Pace):
         await self.wait()
         await super().spend(size)
 
+    def own_mark(self, ledger_id: int) -> None:
+        """Ignore a ledger's mark, because a move of this run is about to set it."""
+        self._own[ledger_id] = True
+
+    def disown_mark(self, ledger_id: int) -> None:
+        """Stop ignoring the mark from the next poll on."""
+        if ledger_id in self._own:
+            self._own[ledger_id] = False
+
     async def poll(self) -> None:
         """Pause if there are marks that autorecovery is working on, and resume otherwise. Raises `MetadataError`."""
+        async with self._polling:
+            self._own = {ledger_id: True for ledger_id, moving in self._own.items() if moving}
+            await self._poll()
+
+    async def _poll(self) -> None:
         store, marked, repairing = self._driver.underreplication, set(), None
         async with aclosing(store.list()) as marks:
             async for mark in marks:
+                if mark.ledger_id in self._own:
+                    continue
                 marked.add(mark.ledger_id)
                 if repairing is None and mark.ledger_id not in self._stuck:
                     repairing = await store.is_enabled() and await self._driver.auditor.current() is not None

@@ -168,12 +168,10 @@ class _Job:
                     return [LedgerOutcome(self.ledger_id, fenced=True)]
         recovery = Recovery(client, repair, self.sources, skip_open=self.skip_open, dry_run=self.dry_run)
         outcomes = []
-        async for record in ledgers_of(driver, self.sources):
-            if self.ledger_id not in (None, record.ledger_id):
-                continue
-            if (outcome := await recovery.recover(record.ledger_id)) is not None:
-                outcomes.append(outcome)
-                self.said(outcome)
+        ids = (record.ledger_id async for record in ledgers_of(driver, self.sources))
+        async for outcome in recovery.recover_all(each async for each in ids if self.ledger_id in (None, each)):
+            outcomes.append(outcome)
+            self.said(outcome)
         if self.delete_cookies and not self.dry_run and not any(outcome.error for outcome in outcomes):
             for bookie in self.sources:
                 await remove_cookie(driver, bookie)

@@ -82,7 +82,7 @@ class Ledgers:
         key, data = ledger_key(ledger_id), ledger_serde.serialize(metadata)
 
         def write(tx: Transaction) -> Version:
-            _check(tx, ledger_id, key, expected)
+            check_version(tx, ledger_id, key, expected)
             return tx.put(Topic.LEDGERS, key, data)
 
         def ours(tx: Transaction, conflict: MetadataError) -> Version:
@@ -100,7 +100,7 @@ class Ledgers:
 
         def remove(tx: Transaction) -> None:
             if tx.get(Topic.LEDGERS, key) is not None:
-                _check(tx, ledger_id, key, expected)
+                check_version(tx, ledger_id, key, expected)
                 tx.delete(Topic.LEDGERS, key)
 
         await self._link.change("ledgers.remove", remove)
@@ -140,7 +140,7 @@ def _ids_after(after: str, limit: int, tx: Transaction) -> list[str]:
     return tx.keys(Topic.LEDGERS, after=after, limit=limit)
 
 
-def _check(tx: Transaction, ledger_id: int, key: str, expected: Version) -> None:
+def check_version(tx: Transaction, ledger_id: int, key: str, expected: Version) -> None:
     record = tx.get(Topic.LEDGERS, key)
     if record is None:
         raise NoSuchLedger(f"there is no ledger {ledger_id}")

@@ -14,12 +14,14 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from functools import partial
 
-from ...errors import AlreadyDisabled, AlreadyEnabled, LockHeld, NotInitialized
+from ...errors import AlreadyDisabled, AlreadyEnabled, LockHeld, NotInitialized, SessionLost
 from ...runtime import TaskScope
 from ...types import BookieId
 from ..api import ANY, CheckKind, UnderreplicatedLedger, Version
 from ..formats import underreplication as format_
-from .ledgers import ledger_key
+from ..formats.ledger import serialize
+from ..ledger_metadata import LedgerMetadata
+from .ledgers import check_version, ledger_key
 from .session import Holding
 from .store import Record, Topic, Transaction
 from .store_client import StoreClient
@@ -38,12 +40,35 @@ POLL_WINDOW = 500
 class Lock(Holding):
     """A held lock (see `metadata.api.LedgerLock`)."""
 
-    def __init__(self, link: StoreClient, ledger_id: int, session: int, mark_version: Version | None) -> None:
+    def __init__(
+        self,
+        link: StoreClient,
+        ledger_id: int,
+        session: int,
+        mark_version: Version | None,
+        mark_time: Callable[[], int],
+    ) -> None:
         super().__init__(Topic.LOCKS, ledger_key(ledger_id), session)
         self.ledger_id = ledger_id
         self._link = link
+        self._mark_time = mark_time
         self.mark_version = mark_version
         """Of the mark when it was locked; None for a lock that was taken without looking at the mark."""
+
+    async def write_marked(self, metadata: LedgerMetadata, expected: Version, replicas: Sequence[str]) -> None:
+        """Mark the ledger and write its record in one transaction."""
+        data, ctime = serialize(metadata), self._mark_time()
+
+        def write(tx: Transaction) -> Version | None:
+            if not self.is_ours(tx):
+                raise SessionLost(f"the replication lock of ledger {self.ledger_id} was lost")
+            check_version(tx, self.ledger_id, self.key, expected)
+            before = tx.get(Topic.MARKS, self.key)
+            version = _add_to_mark(self.ledger_id, replicas, ctime, tx)
+            tx.put(Topic.LEDGERS, self.key, data)
+            return version if before is None or before.version == self.mark_version else None
+
+        self.mark_version = await self._link.change("ledgers.write", write)
 
     async def mark_replicated(self) -> bool:
         """Delete the mark if it is unchanged since locking, then release; True if it was deleted."""
@@ -81,23 +106,10 @@ class Underreplication:
 
     async def mark(self, ledger_id: int, missing: Sequence[str]) -> None:
         """Add lost replicas to the ledger's mark. Raises `UnderreplicationIncompatible`."""
-        key = ledger_key(ledger_id)
-        ctime = self._link.runtime.wall_ms() if self._store_mark_time else -1
+        await self._link.change("underreplication.mark", partial(_add_to_mark, ledger_id, missing, self._mark_time()))
 
-        def mark(tx: Transaction) -> None:
-            _open(tx)
-            record = tx.get(Topic.MARKS, key)
-            replicas: tuple[str, ...] = ()
-            if record is not None:
-                replicas = format_.parse_mark(record.data, ledger_id).replicas
-            added = [name for name in dict.fromkeys(missing) if name not in replicas]
-            if record is None or added:
-                new = UnderreplicatedLedger(ledger_id, (*replicas, *added), ctime)
-                tx.put(Topic.MARKS, key, format_.encode_mark(new))
-            else:
-                tx.put(Topic.MARKS, key, record.data)
-
-        await self._link.change("underreplication.mark", mark)
+    def _mark_time(self) -> int:
+        return self._link.runtime.wall_ms() if self._store_mark_time else -1
 
     async def info(self, ledger_id: int) -> UnderreplicatedLedger | None:
         """The mark; None if the ledger has none."""
@@ -142,7 +154,7 @@ class Underreplication:
             mark, holder = tx.get(Topic.MARKS, key), tx.get(Topic.LOCKS, key)  # the commit depends on both
             assert mark is not None
             assert holder is None
-            lock = Lock(self._link, int(key), session, mark.version)
+            lock = Lock(self._link, int(key), session, mark.version, self._mark_time)
             tried.append(lock)
             tx.put(Topic.LOCKS, key, self._owner, session=session)
             return lock
@@ -163,7 +175,7 @@ class Underreplication:
 
     async def acquire(self, ledger_id: int, *, with_mark: bool = False) -> Lock:
         """Lock a ledger, marked or not. Raises `LockHeld`."""
-        lock = Lock(self._link, ledger_id, await self._link.session.live(), None)
+        lock = Lock(self._link, ledger_id, await self._link.session.live(), None, self._mark_time)
 
         def acquire(tx: Transaction, tried: list[Lock]) -> Lock:
             _open(tx)
@@ -296,6 +308,17 @@ class Underreplication:
 def _unlocked_marks(tx: Transaction, after: str) -> list[str]:
     locked = frozenset(tx.peek_keys(Topic.LOCKS))
     return [key for key in tx.peek_keys(Topic.MARKS, after=after, limit=len(locked) + POLL_WINDOW) if key not in locked]
+
+
+def _add_to_mark(ledger_id: int, missing: Sequence[str], ctime: int, tx: Transaction) -> Version:
+    _open(tx)
+    key = ledger_key(ledger_id)
+    record = tx.get(Topic.MARKS, key)
+    replicas = () if record is None else format_.parse_mark(record.data, ledger_id).replicas
+    added = [name for name in dict.fromkeys(missing) if name not in replicas]
+    if record is not None and not added:
+        return tx.put(Topic.MARKS, key, record.data)
+    return tx.put(Topic.MARKS, key, format_.encode_mark(UnderreplicatedLedger(ledger_id, (*replicas, *added), ctime)))
 
 
 def _marks_after(after: str, tx: Transaction) -> list[Record]:

@@ -62,7 +62,7 @@ class ZooKeeperDriver:
         self.registration = ZooKeeperRegistry(zk, settings.timeout_ms / 1000, tasks, pacer)
         self.discovery = ZooKeeperDirectory(zk, AddressCache(zk, settings.address_tracking, tasks, pacer), pacer)
         self.cookies = ZooKeeperCookies(zk)
-        self.underreplication = ZooKeeperUnderreplication(zk, settings, runtime, tasks)
+        self.underreplication = ZooKeeperUnderreplication(zk, settings, runtime, tasks, self.ledgers)
         self.auditor = ZooKeeperAuditorElection(zk, tasks, pacer)
         self.flags = ZooKeeperFlags(zk)
         self.admin = ZooKeeperAdmin(zk, self.layout, runtime.uuid)

@@ -32,6 +32,7 @@ from ...errors import (
     NoSuchLedger,
     NotInitialized,
     ServiceUnavailable,
+    SessionLost,
     VersionConflict,
 )
 from ...runtime.tasks import TaskScope
@@ -39,8 +40,10 @@ from ...types import LedgerState
 from ..api import ANY, LedgerRange, Version, Versioned
 from ..formats.ledger import parse, serialize
 from ..ledger_metadata import LedgerMetadata
+from ..tree import Check, Write
 from ..walking import concurrently
 from .layout import ZooKeeperLayout
+from .locks import Right
 from .paths import Tree
 from .session.batching import Batch, Batcher
 from .session.client import BadVersion, NodeExists, NoNode, Refused, Stat, ZooKeeper, driver_closed
@@ -126,6 +129,21 @@ class ZooKeeperLedgers:
         except NoNode:
             raise NoSuchLedger(f"there is no ledger {ledger_id}") from None
         return Versioned(metadata, stat.version)
+
+    async def write_locked(self, metadata: LedgerMetadata, expected: Version, lock: Right) -> None:
+        """Compare-and-set within the session that owns `lock`. Raises as `LedgerLock.write_marked`."""
+        ledger_id = metadata.ledger_id
+        write = Write(await self._path(ledger_id), serialize(metadata), expected)
+        try:
+            if not lock.lost.is_set():
+                await self._zk.transact([Check(lock.path), write], session=lock.session)
+                return
+        except BadVersion:
+            raise VersionConflict(f"ledger {ledger_id} is not at version {expected} any more") from None
+        except NoNode as error:
+            if error.step:
+                raise NoSuchLedger(f"there is no ledger {ledger_id}") from None
+        raise SessionLost(f"the replication lock of ledger {ledger_id} was lost")
 
     async def _written_before(self, path: str, data: bytes, expected: Version) -> Version | None:
         """The version of our own earlier success; None if it was another client's."""

@@ -27,7 +27,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import partial
-from itertools import groupby, islice
+from itertools import groupby, islice, zip_longest
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -37,8 +37,9 @@ from pyspark.sql.types import LongType, StringType, StructField, StructType
 
 from ...autorecovery.checker import Damage
 from ...autorecovery.fragments import fragments_of
-from ...errors import BKError, BookKeeperError, MetadataError, NoSuchLedgerOnMetadataError, ReadError
-from ...metadata.api import LedgerLock
+from ...autorecovery.locks import LockLostError
+from ...autorecovery.mover import CopyMissingError, Mover
+from ...errors import BKError, BookKeeperError, LockHeld, MetadataError, NoSuchLedgerOnMetadataError, ReadError
 from ...types import BookieId
 from ..errors import JobError
 from ..files import join, locate
@@ -197,12 +198,8 @@ async def _mended(here: Session, options: ReadOptions, findings: Iterable[Any], 
     async with tools(here, options, rate) as mine:
         for ledger_id, group in groupby(findings, attrgetter("ledger_id")):
             while some := [Finding(*row) for row in islice(group, FINDINGS_AT_ONCE)]:
-                job = _Mending(mine, some)
-                why_not = await mine.locked(ledger_id, job.run)
-                for row in job.rows:
+                for row in await _Mending(mine, some).run(ledger_id):
                     yield row
-                for finding in some[len(job.rows) :]:
-                    yield _row(finding, "locked", detail=why_not)
 
 
 def _row(finding: Finding, status: str, copies: int = 0, size: int = 0, detail: str | None = None) -> Row:
@@ -219,21 +216,35 @@ class _Mending:
         """About those that were looked at."""
         self._copies = self._bytes = 0  # for the current finding
 
-    async def run(self, lock: LedgerLock) -> None:
+    async def run(self, ledger_id: int) -> list[Row]:
+        """Return a row for each finding."""
+        try:
+            await self._tools.repair.locked(ledger_id, self._mend_all)
+        except (LockHeld, LockLostError):
+            return self._unfinished("locked", "another process is repairing the ledger")
+        except (BKError, CopyMissingError) as error:
+            return self._unfinished("failed", str(error))
+        if all(row[5] in WHOLE for row in self.rows):
+            await self._tools.repair.settle(ledger_id)
+        return self.rows
+
+    def _unfinished(self, status: str, detail: str) -> list[Row]:
+        """Give this status to the findings that were not reached, and to moves, which are unconfirmed."""
+        return [
+            _row(finding, status, detail=detail) if row is None or row[5] == "moved" else row
+            for finding, row in zip_longest(self._findings, self.rows)
+        ]
+
+    async def _mend_all(self, mover: Mover) -> None:
         for finding in self._findings:
             self._copies = self._bytes = 0
-            status, detail = await self._mend(finding)
+            status, detail = await self._mend(mover, finding)
             self.rows.append(_row(finding, status, self._copies, self._bytes, detail))
-        if all(row[5] in WHOLE for row in self.rows):
-            try:
-                await self._tools.unmark(lock)
-            except NoSuchLedgerOnMetadataError:
-                await lock.mark_replicated()
 
-    async def _mend(self, finding: Finding) -> tuple[str, str | None]:
+    async def _mend(self, mover: Mover, finding: Finding) -> tuple[str, str | None]:
         """What became of it, and why."""
         try:
-            return await self._try(finding), None
+            return await self._try(mover, finding), None
         except NoSuchLedgerOnMetadataError:
             return "superseded", "the ledger was deleted"
         except MetadataError:
@@ -244,24 +255,25 @@ class _Mending:
             await self._mark(finding)
             return "failed", str(error)
 
-    async def _try(self, finding: Finding) -> str:
+    async def _try(self, mover: Mover, finding: Finding) -> str:
         if finding.status == "unreachable":
             await self._mark(finding)
             return "marked"
-        metadata, last_confirmed = await self._tools.look(finding.ledger_id)
-        pieces = fragments_of(metadata.value, last_confirmed)
+        metadata, last_confirmed = await self._tools.repair.read(finding.ledger_id)
+        pieces = fragments_of(metadata, last_confirmed)
         fragment = next((piece for piece in pieces if piece.first <= finding.first_entry <= piece.last), None)
         if fragment is None or finding.bookie not in fragment.ensemble:
             return "superseded"
         index = fragment.ensemble.index(finding.bookie)
         try:
-            await self._give(finding, partial(self._tools.repair.mend, metadata.value, fragment, index))
+            await self._give(finding, partial(self._tools.repair.mend, metadata, fragment, index))
         except ReadError:
             raise
         except BKError:
             if not fragment.settled:
                 raise
-            await self._counted(self._tools.repair.repair_fragment(metadata, Damage(fragment, frozenset({index}))))
+            damage = Damage(fragment, frozenset({index}))
+            await self._counted(self._tools.repair.repair_fragment(mover, metadata, damage))
             return "moved"
         return "mended"
 

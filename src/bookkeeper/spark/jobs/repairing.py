@@ -12,20 +12,16 @@ Theory of operation
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from ...autorecovery.daemon import connected, repair_with
 from ...autorecovery.repair import Repair
-from ...autorecovery.worker import LockLostError, while_held
 from ...client.client import BookKeeper
 from ...config import ServerConfiguration
-from ...errors import LockHeld
-from ...metadata.api import LedgerLock, MetadataDriver, Versioned
-from ...metadata.ledger_metadata import LedgerMetadata
-from ...runtime import TaskScope
+from ...metadata.api import MetadataDriver
 from ..options import ReadOptions
 from ..session import Session
 
@@ -39,33 +35,6 @@ class Tools:
     driver: MetadataDriver
     client: BookKeeper
     repair: Repair
-    tasks: TaskScope
-
-    async def look(self, ledger_id: int) -> tuple[Versioned[LedgerMetadata], int]:
-        """A ledger's record, and the last entry known to be confirmed. Disturbs nobody."""
-        async with self.client.open_ledger_as_admin(ledger_id) as reader:
-            return await self.client.get_versioned_metadata(ledger_id), reader.last_add_confirmed
-
-    async def locked(self, ledger_id: int, work: Callable[[LedgerLock], Coroutine[Any, Any, T]]) -> T | str:
-        """Work on a ledger under its lock; or why that could not be: somebody else repairs it."""
-        try:
-            lock = await self.driver.underreplication.acquire(ledger_id, with_mark=True)
-        except LockHeld:
-            return "another process is repairing the ledger"
-        try:
-            return await while_held(self.tasks, lock, work(lock))
-        except LockLostError as error:
-            return str(error)
-        finally:
-            await lock.release()
-
-    async def unmark(self, lock: LedgerLock) -> None:
-        """Take the mark of a ledger away if nothing is missing of it any more."""
-        if await self.driver.underreplication.info(lock.ledger_id) is None:
-            return
-        record, last_confirmed = await self.look(lock.ledger_id)
-        if record.value.closed and not await self.repair.fill_gaps(record.value, last_confirmed, 0):
-            await lock.mark_replicated()
 
 
 @asynccontextmanager
@@ -73,12 +42,8 @@ async def tools(here: Session, options: ReadOptions, rate: int = -1) -> AsyncIte
     """A driver, a client, and repair that reads `rate` bytes a second; -1: as fast as it can."""
     runtime = here.client.context.runtime
     config = ServerConfiguration.from_mapping({**dict(options.client), "replicationRateByBytes": rate})
-    tasks = TaskScope(runtime, "repair job", lambda *_: None)  # who waits for a task has its error
-    try:
-        async with connected(runtime, config, options.uri) as (driver, client):
-            yield Tools(driver, client, repair_with(runtime, config, driver, client), tasks)
-    finally:
-        await tasks.close()
+    async with connected(runtime, config, options.uri) as (driver, client):
+        yield Tools(driver, client, repair_with(runtime, config, driver, client))
 
 
 def with_tools(here: Session, options: ReadOptions, work: Callable[[Tools], Awaitable[T]]) -> T:

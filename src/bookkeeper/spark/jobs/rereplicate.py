@@ -34,7 +34,6 @@ from pyspark.sql.types import ArrayType, DoubleType, LongType, StringType, Struc
 
 from ...autorecovery.fragments import Fragment, fragments_of
 from ...autorecovery.manual import LedgerOutcome, Move, Recovery, ledgers_of
-from ...metadata.api import LedgerLock
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...types import BookieId, LedgerState
 from ..options import ReadOptions, Selection
@@ -239,31 +238,25 @@ async def _recovered(
     here: Session, options: ReadOptions, lost: Sequence[BookieId], ids: Sequence[int], skip_open: bool, rate: int
 ) -> AsyncGenerator[Row, None]:
     """In a task: the rows about these ledgers, as they are done."""
-    async with tools(here, options, rate) as mine:
-        recovery = Recovery(mine.client, mine.repair, lost, skip_open=skip_open, dry_run=False)
 
-        async def recover(lock: LedgerLock) -> LedgerOutcome | None:
-            outcome = await recovery.recover(lock.ledger_id)
-            if outcome is not None and not outcome.error:
-                await mine.unmark(lock)
-            return outcome
-
+    async def ledger_ids() -> AsyncGenerator[int, None]:
         for ledger_id in ids:
-            started = mine.client.context.runtime.now()
-            outcome = await mine.locked(ledger_id, recover)
-            for row in _rows(ledger_id, outcome, lost, mine.client.context.runtime.now() - started):
-                yield row
+            yield ledger_id
+
+    async with tools(here, options, rate) as mine:
+        recovery = Recovery(mine.client, mine.repair, lost, skip_open=skip_open, dry_run=False, lock_seconds=0)
+        async with aclosing(recovery.recover_all(ledger_ids())) as outcomes:
+            async for outcome in outcomes:
+                for row in _rows(outcome, lost):
+                    yield row
 
 
-def _rows(
-    ledger_id: int, outcome: LedgerOutcome | str | None, lost: Sequence[BookieId], seconds: float
-) -> Iterator[Row]:
-    """Without the run's id. None: there was nothing to do any more."""
-    if isinstance(outcome, str):
-        yield ledger_id, None, None, None, None, 0, 0, "locked", seconds, outcome
-    elif outcome is not None and not outcome.moves:
-        yield ledger_id, None, None, None, None, 0, 0, "failed", seconds, outcome.error
-    elif outcome is not None:
+def _rows(outcome: LedgerOutcome, lost: Sequence[BookieId]) -> Iterator[Row]:
+    """Yield a ledger's rows, without the run's id."""
+    ledger_id, seconds = outcome.ledger_id, outcome.seconds
+    if outcome.locked or (outcome.error and not outcome.moves):
+        yield ledger_id, None, None, None, None, 0, 0, "locked" if outcome.locked else "failed", seconds, outcome.error
+    else:
         for move in outcome.moves:
             yield _row_of(ledger_id, move, outcome.error, lost, seconds)
 

@@ -6,6 +6,7 @@ import pytest
 
 from bookkeeper import BookieGroups, Replication, StreamPolicy, open_namespace
 from bookkeeper.autorecovery.daemon import repair_with
+from bookkeeper.autorecovery.manual import Recovery
 from bookkeeper.autorecovery.placement import check_placement
 from bookkeeper.client.placement.groups import METADATA_KEY, POLICY_CLASS, groups_of
 from bookkeeper.client.placement.mapping import assign, read_assignments
@@ -125,13 +126,26 @@ async def test_repair_stays_in_the_groups_and_waits_if_they_have_no_spare(cluste
         await writer.append(b"a")
     client = await cluster.connect()
     repair = repair_with(cluster.runtime, ServerConfiguration.from_mapping({}), cluster.driver, client)
+    mover = repair.mover(await cluster.driver.underreplication.acquire(writer.id))
     for repaired in (1, 0):
         record = await client.get_versioned_metadata(writer.id)
         await cluster.unregister(cluster.by_id(record.value.ensembles[0][0]))
         repair.standing.invalidate()
-        assert await repair.repair(record, await repair.damages(record.value, 0, 0)) == repaired
+        assert await repair.repair(mover, record.value, await repair.damages(record.value, 0, 0)) == repaired
         assert members(await client.get_ledger_metadata(writer.id)) < cluster.gold
     assert "gold (1 writable bookie, ensemble size 2)" in (await findings(cluster.uri))["small-groups"]["what"]
+
+
+async def test_manual_recovery_finds_the_spare_of_a_group(cluster):
+    async with (await cluster.connect()).create_ledger(**TWO, custom_metadata=GOLD) as writer:
+        await writer.append(b"a")
+    client, source = await cluster.connect(), writer.metadata.ensembles[0][0]
+    repair = repair_with(
+        cluster.runtime, ServerConfiguration.from_mapping({"flushInterval": 1}), cluster.driver, client
+    )
+    for dry_run in (True, False):
+        [move] = (await Recovery(client, repair, [source], skip_open=False, dry_run=dry_run).recover(writer.id)).moves
+        assert set(move.new) == cluster.gold - {source}
 
 
 async def test_placement_repair_does_not_leave_the_groups_for_a_better_rack(cluster):
@@ -141,13 +155,14 @@ async def test_placement_repair_does_not_leave_the_groups_for_a_better_rack(clus
     async with client.create_ledger(**TWO, custom_metadata=GOLD) as writer:
         await writer.append(b"a")
     repair = repair_with(cluster.runtime, ServerConfiguration.from_mapping({}), cluster.driver, client)
-    assert await repair.adhere(await client.get_versioned_metadata(writer.id))
+    mover = repair.mover(await cluster.driver.underreplication.acquire(writer.id))
+    assert await repair.adhere(mover, await client.get_ledger_metadata(writer.id))
     assert (await client.get_ledger_metadata(writer.id)).ensembles == writer.metadata.ensembles
 
     [spare] = cluster.gold - members(writer.metadata)
     await assign(cluster.driver.tree, spare, None, "/r2")
     await until(lambda: client.context.placement.location(spare) == "/r2")
-    assert await repair.adhere(await client.get_versioned_metadata(writer.id))
+    assert await repair.adhere(mover, await client.get_ledger_metadata(writer.id))
     assert spare in members(await client.get_ledger_metadata(writer.id)) < cluster.gold
 
 

@@ -33,8 +33,10 @@ from ....runtime.tasks import TaskScope
 from ....runtime.waiting.rate_limit import RateLimit
 from ...api import UnderreplicatedLedger, Version
 from ...formats.underreplication import LAYOUT, check_layout, encode_lock, encode_mark, parse_lock, parse_mark
+from ...ledger_metadata import LedgerMetadata
 from ...tree import Create, Delete
 from ...walking import AT_ONCE, concurrently
+from ..ledgers import ZooKeeperLedgers
 from ..locks import Right, Rights
 from ..paths import MARK_LEVELS, mark_ledger_id, mark_name, mark_path
 from ..session.client import BadVersion, NodeExists, NoNode, NotEmpty, Refused, ZooKeeper
@@ -73,6 +75,12 @@ class ZooKeeperLedgerLock:
         self._right = right
         self._mark_version = mark_version
 
+    async def write_marked(self, metadata: LedgerMetadata, expected: Version, replicas: Sequence[str]) -> None:
+        await self._store.mark(self.ledger_id, replicas)  # only the lock's holder can remove it
+        if await self._store.mark_version(self.ledger_id) == self._mark_version + 1:  # a new node has version 0
+            self._mark_version += 1
+        await self._store.records.write_locked(metadata, expected, self._right)
+
     async def mark_replicated(self) -> bool:
         try:
             if self._mark_version == _NOT_LOCKED_THROUGH_A_MARK or self.lost.is_set():
@@ -88,9 +96,12 @@ class ZooKeeperLedgerLock:
 class ZooKeeperUnderreplication(RepairSwitches):
     """Marks and locks, and the switches beside them (`UnderreplicationStore`)."""
 
-    def __init__(self, zk: ZooKeeper, settings: ZooKeeperSettings, runtime: Runtime, tasks: TaskScope) -> None:
+    def __init__(
+        self, zk: ZooKeeper, settings: ZooKeeperSettings, runtime: Runtime, tasks: TaskScope, records: ZooKeeperLedgers
+    ) -> None:
         super().__init__(zk, Pacer(runtime))
         self._zk = zk
+        self.records = records
         self._runtime = runtime
         self._settings = settings
         self._random: Random = runtime.random("zookeeper-poll")
@@ -151,6 +162,10 @@ class ZooKeeperUnderreplication(RepairSwitches):
         except (NoNode, BadVersion):
             return False
         return True
+
+    async def mark_version(self, ledger_id: int) -> Version | None:
+        stat = await self._zk.exists(self._mark(ledger_id))
+        return None if stat is None else stat.version
 
     async def info(self, ledger_id: int) -> UnderreplicatedLedger | None:
         try:

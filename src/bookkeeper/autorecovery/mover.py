@@ -1,0 +1,159 @@
+"""Moves replicas to other bookies. Repair, `shell recover`, rebalancing and the Spark jobs all use this sequence.
+
+It keeps one invariant, wherever the process dies: a replica that the metadata names is complete or marked.
+
+1. *Lock.* A bookie drops a copy that the metadata does not name, but only under the ledger's replication lock.
+2. *Copy* every entry, whatever the target already holds.
+3. *Verify* every entry id on the target. It does not notice losing entries of a ledger that does not name it yet.
+4. *Mark and switch.* The store changes the record only while it has the lock, so a paused mover changes nothing. The
+   mark names the old and the new bookies. It makes the old ones keep their copies, and tells repair where those are.
+5. *Confirm:* verify again, because the target may have lost entries between 3 and 4. From 4 on it refills itself.
+6. *Unmark* and release. After a crash, whoever takes the mark does 5 and 6.
+
+A Java bookie removes a dropped copy from its index only after its next checkpoint, together with any entries that it
+has received since. Step 5 waits for that checkpoint.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+
+from ..client.context import ClientContext
+from ..client.reads.replicas import Replicas
+from ..errors import BKError, BookKeeperError, VersionConflict
+from ..metadata.api import LedgerLock
+from ..metadata.ledger_metadata import LedgerMetadata, same_ledger
+from ..types import BookieId
+from .checker import digest_of
+from .fragments import Fragment
+from .gaps import GapFinder
+from .moves import SupersededError, is_moved, moved
+from .standing import Standing
+
+log = logging.getLogger(__name__)
+
+JAVA_CHECKPOINTS = 3
+"""A move to a Java bookie lasts at least this many `flushInterval`s."""
+
+MAX_CONFLICTS = 20
+
+Changes = Mapping[Fragment, Mapping[int, BookieId]]
+"""For each fragment as it was, the new bookies by ensemble index."""
+
+CopyFragment = Callable[[LedgerMetadata, Fragment, Mapping[int, BookieId], Sequence[BookieId]], Awaitable[None]]
+
+
+class CopyMissingError(BookKeeperError):
+    """A target does not have an entry that it has acknowledged."""
+
+
+class Mover:
+    """The moves of one ledger under one lock. `Repair.locked` takes the lock, and confirms and unmarks afterwards."""
+
+    def __init__(
+        self, context: ClientContext, standing: Standing, lock: LedgerLock, copy: CopyFragment, flush_seconds: float
+    ) -> None:
+        self._context = context
+        self._standing = standing
+        self._lock = lock
+        self._copy = copy
+        self._java_seconds = JAVA_CHECKPOINTS * flush_seconds
+        self._stable_at = float("-inf")
+        self._unconfirmed: list[tuple[LedgerMetadata, Changes]] = []
+
+    @property
+    def unstable_seconds(self) -> float:
+        """The remaining time in which a Java target may still discard its new copy."""
+        return max(0.0, self._stable_at - self._context.runtime.now())
+
+    async def move(self, record: LedgerMetadata, changes: Changes, avoided: Sequence[BookieId] = ()) -> LedgerMetadata:
+        """Run `copy` and `commit`."""
+        await self.copy(record, changes, avoided)
+        return await self.commit(record, changes)
+
+    async def copy(self, record: LedgerMetadata, changes: Changes, avoided: Sequence[BookieId] = ()) -> None:
+        """Copy the entries, reading from `avoided` last. Raises `ReadError`, or the `BKError` of a target."""
+        for fragment, chosen in changes.items():
+            assert fragment.settled
+            for target in chosen.values():
+                if target not in fragment.ensemble and await self._standing.is_java(target):
+                    self._stable_at = self._context.runtime.now() + self._java_seconds
+            await self._copy(record, fragment, chosen, avoided)
+
+    async def commit(self, record: LedgerMetadata, changes: Changes) -> LedgerMetadata:
+        """Verify the copies, make all changes or none, and return the new record.
+
+        Raises `CopyMissingError`, `BKError`, `MetadataError`; `SupersededError` if a fragment changed meanwhile.
+        """
+        await self._verify(record, changes)
+        self._unconfirmed.append((record, changes))  # first, because a write that fails may have been applied
+        return await self._switch(record, changes)
+
+    async def confirm(self) -> bool:
+        """Verify the committed copies again, and return whether there were any. Raises as `commit`.
+
+        A move that fails this check is reverted if its old bookies are running.
+        """
+        if not self._unconfirmed:
+            return False
+        await asyncio.sleep(self.unstable_seconds)
+        failure: BookKeeperError | None = None
+        for record, changes in reversed(self._unconfirmed):
+            try:
+                await self._verify(record, changes)
+            except (CopyMissingError, BKError) as error:
+                failure = error
+                await self._revert(record, changes)
+        if failure is not None:
+            raise failure
+        return True
+
+    async def _verify(self, record: LedgerMetadata, changes: Changes) -> None:
+        finder = GapFinder(Replicas(self._context, record, digest_of(record)))
+        for fragment, chosen in changes.items():
+            for index, target in chosen.items():
+                read_all = await self._standing.is_java(target)
+                entry_id = await finder.first_missing(fragment.with_bookies(chosen), index, verify=read_all)
+                if entry_id is not None:
+                    raise CopyMissingError(
+                        f"{target} does not return its new copy of entry {entry_id}; check its disks and try again"
+                    )
+
+    async def _switch(self, record: LedgerMetadata, changes: Changes) -> LedgerMetadata:
+        pairs = [(old.ensemble[index], new) for old, chosen in changes.items() for index, new in chosen.items()]
+        for _ in range(MAX_CONFLICTS):
+            stored = await self._context.driver.ledgers.read(record.ledger_id, fresh=True)
+            changed = stored.value
+            if not same_ledger(record, changed):
+                raise SupersededError(f"ledger {record.ledger_id} was deleted and created again while it was copied")
+            if all(is_moved(changed, fragment, chosen) for fragment, chosen in changes.items()):
+                return changed
+            for fragment, chosen in changes.items():
+                changed = moved(changed, fragment, chosen)
+            with suppress(VersionConflict):
+                await self._lock.write_marked(changed, stored.version, sorted(set().union(*pairs)))
+                _log_moves(changes)
+                return changed
+        raise SupersededError(f"ledger {record.ledger_id} has too many concurrent changes; try again")
+
+    async def _revert(self, record: LedgerMetadata, changes: Changes) -> None:
+        back = {
+            fragment.with_bookies(chosen): {index: fragment.ensemble[index] for index in chosen}
+            for fragment, chosen in changes.items()
+        }
+        available = await self._standing.available()
+        if all(available.issuperset(sources.values()) for sources in back.values()):
+            with suppress(SupersededError):
+                await self._switch(record, back)
+
+
+def _log_moves(changes: Changes) -> None:
+    for fragment, chosen in changes.items():
+        log.info(
+            "ledger %d, entries %d to %d: now on %s instead of %s",
+            *(fragment.ledger_id, fragment.first, fragment.last),
+            *(", ".join(chosen.values()), ", ".join(fragment.ensemble[index] for index in chosen)),
+        )

@@ -1,0 +1,70 @@
+"""A briefly cached view of the registered bookies."""
+
+from __future__ import annotations
+
+import logging
+
+from ..client.context import ClientContext
+from ..errors import CorruptMetadata, MetadataError, NoSuchBookie
+from ..metadata.api import MetadataDriver, Mode
+from ..types import BookieId
+
+log = logging.getLogger(__name__)
+
+MOMENT_SECONDS = 1.0
+"""How long `Standing` keeps its view."""
+
+
+class Standing:
+    """Which bookies are there, for workers that ask for every ledger: what was seen a moment ago is good enough.
+
+    A bookie that has gone since does not answer, and one that has come back holds what it held. Who decides about lost
+    bookies, as the auditor does, asks the store.
+    """
+
+    def __init__(self, driver: MetadataDriver, context: ClientContext) -> None:
+        self._driver = driver
+        self._context = context
+        self._seen_at = float("-inf")
+        self._writable: frozenset[BookieId] = frozenset()
+        self._read_only: frozenset[BookieId] = frozenset()
+        self._java: dict[BookieId, bool] = {}
+
+    async def writable(self) -> frozenset[BookieId]:
+        """Raises `MetadataError`."""
+        await self._look()
+        return self._writable
+
+    async def available(self) -> frozenset[BookieId]:
+        """For writes, or for reads only. Raises `MetadataError`."""
+        await self._look()
+        return self._writable | self._read_only
+
+    async def is_java(self, bookie: BookieId) -> bool:
+        """Whether the bookie may be Java's, whose default engine cannot list entries. Raises `MetadataError`."""
+        await self._look()
+        if bookie not in self._java:
+            try:
+                properties = (await self._driver.discovery.info(bookie)).properties
+            except (NoSuchBookie, CorruptMetadata):
+                return True
+            self._java[bookie] = "ledgerStorage" not in properties
+        return self._java[bookie]
+
+    def invalidate(self) -> None:
+        """Ask the store at the next call."""
+        self._seen_at = float("-inf")
+
+    async def _look(self) -> None:
+        """The placement policy looks, too."""
+        now = self._context.runtime.now()
+        if now - self._seen_at < MOMENT_SECONDS:
+            return
+        await self._context.placement.refresh()
+        try:
+            await self._context.placement.load_groups()
+        except MetadataError as error:  # an ACL on that record must not stop the repair of other ledgers
+            log.debug("cannot read the bookie groups, so confined ledgers are not repaired: %s", error)
+        self._writable = (await self._driver.discovery.list(Mode.WRITABLE)).value
+        self._read_only = (await self._driver.discovery.list(Mode.READ_ONLY)).value
+        self._seen_at, self._java = now, {}

@@ -1,0 +1,93 @@
+"""Mutations that lose data only where two features meet. Use one as `with MUTATIONS[name]():`."""
+
+from contextlib import contextmanager
+
+import pytest
+
+from bookkeeper.autorecovery import manual
+from bookkeeper.autorecovery.gaps import GapFinder
+from bookkeeper.autorecovery.repair import Repair
+from bookkeeper.bookie.storage.gc.store_guard import StoreGuard, _Status
+from bookkeeper.bookie.storage.storage import LedgerStorage
+from bookkeeper.streams.namespace import Namespace
+
+MUTATIONS = {}
+
+
+def mutation(patch):
+    @contextmanager
+    def applied():
+        with pytest.MonkeyPatch.context() as monkeypatch:
+            patch(monkeypatch)
+            yield
+
+    MUTATIONS[patch.__name__] = applied
+    return patch
+
+
+class PlainWrite:
+    """Stands in for a ledger's lock: it changes the record without checking the lock or marking the ledger."""
+
+    def __init__(self, repair):
+        self._ledgers = repair._driver.ledgers
+
+    async def write_marked(self, metadata, expected, _replicas):
+        await self._ledgers.write(metadata.ledger_id, metadata, expected)
+
+
+async def nothing(*_):
+    pass
+
+
+@mutation
+def manual_recovery_takes_no_lock(monkeypatch):
+    """`shell recover` neither locks nor verifies, so the target can drop the unfinished copy as surplus."""
+
+    async def unlocked(self, outcome, idle):
+        mover = self._repair.mover(PlainWrite(self._repair))
+        mover._verify = nothing
+        await self._move_all(outcome, idle, mover)
+
+    monkeypatch.setattr(manual.Recovery, "_move_locked", unlocked)
+
+
+@mutation
+def moves_verify_only_the_ends(monkeypatch):
+    """A move checks the first and last entry once, so it misses what the target lost during the copy."""
+
+    async def ends_only(self, fragment, index, *, verify):
+        missing = await self._unreadable(fragment.ensemble[index], sorted({*(fragment.ends(index) or ())}))
+        return missing[0] if missing else None
+
+    def unconfirmed(self, _lock):
+        found = mover(self, PlainWrite(self))
+        found.confirm = nothing
+        return found
+
+    mover = Repair.mover
+    monkeypatch.setattr(GapFinder, "first_missing", ends_only)
+    monkeypatch.setattr(Repair, "mover", unconfirmed)
+
+
+@mutation
+def dropped_copies_leave_no_trace(monkeypatch):
+    """A bookie denies the entries that it dropped, also after a restore has reopened the ledger."""
+
+    async def only_closed(self, ledger_id):
+        if await self._status(ledger_id) is _Status.UNLISTED_CLOSED:
+            await mark(self, ledger_id)
+
+    mark = StoreGuard._mark_underreplicated
+    monkeypatch.setattr(StoreGuard, "_mark_underreplicated", only_closed)
+    monkeypatch.setattr(LedgerStorage, "set_closed_at", lambda *_: None)
+
+
+@mutation
+def purge_pins_the_stream_late(monkeypatch):
+    """A retention policy is applied to whichever stream has the name after the bookies' clocks were read."""
+    retain = Namespace._retain
+
+    async def by_name(self, name, _truncation, policy, _in_force=None):
+        return await retain(self, name, self._truncation(name), policy)
+
+    monkeypatch.setattr(Namespace, "_retain", by_name)
