@@ -57,7 +57,9 @@ class ClientPeers(Peers):
         fragment = next(each for each in reversed(fragments_of(metadata, last)) if each.first <= first)
         avoided = {self._own, *filter(self._is_avoided, fragment.ensemble)}
         sources = Sources(self._context, Replicas(self._context, metadata, _digest(metadata)), fragment, avoided)
-        found = await sources.read_batch(first, min(BATCH_ENTRIES, min(last, fragment.last) + 1 - first), BATCH_BYTES)
+        count = min(BATCH_ENTRIES, min(last, fragment.last) + 1 - first)
+        own = [index for index, bookie in enumerate(fragment.ensemble) if bookie == self._own]
+        found = await sources.read_batch(first, count, BATCH_BYTES, own)
         self._avoided |= dict.fromkeys(sources.avoided - avoided, self._runtime.now() + AVOID_SECONDS)
         return found
 

@@ -19,7 +19,7 @@ from bookkeeper.simulation.workloads.options import Options
 
 PACKAGE = Path(bookkeeper.__file__).parent
 
-READ_PATHS = ("read: single", "read: range", "read: batch", "read: long poll", "read: recovery")
+READ_PATHS = ("read: single", "read: range", "read: batch", "read: striped batch", "read: long poll", "read: recovery")
 """Events that a run counts when a read of that kind returns an entry."""
 
 

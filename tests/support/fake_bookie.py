@@ -12,6 +12,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from enum import Enum
@@ -95,6 +96,8 @@ class FakeBookie:
         self.connections: list[_Connection] = []
         self.identity = b""
         """Its response when a client asks who it is. Empty, as that of a Java bookie."""
+        self.serves_stripes = True
+        """False: ignore the stripe of a batch read, as a Java bookie does."""
         self.space = (1000, 400)
         """Total and free bytes."""
         self.accepted = 0
@@ -234,7 +237,9 @@ class FakeBookie:
             return response
         pieces: list[bytes] = []
         size = 36
-        for entry_id in range(request.entry_id, request.entry_id + request.max_count):
+        response.striped = request.stripe is not None and self.serves_stripes
+        ids = (i for i in itertools.count(request.entry_id) if request.stripe is None or i in request.stripe)
+        for entry_id in itertools.islice(ids, 1 if request.stripe and not self.serves_stripes else request.max_count):
             entry = ledger.entries.get(entry_id)
             size += 4 + len(entry or b"")
             if entry is None or (pieces and size > request.max_size):

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from bookkeeper.protocol import messages as m
 from bookkeeper.protocol.messages import Flags, Status
+from bookkeeper.protocol.stripe import MAX_PERIOD, Stripe
 
 DATA = Path(__file__).parent.parent / "data" / "wire"
 
@@ -88,7 +89,9 @@ def v2_read_requests(draw: st.DrawFn) -> m.ReadRequest:
 def v2_batch_read_requests(draw: st.DrawFn) -> m.BatchReadRequest:
     version, flags, key = draw(_v2_fencing())
     count = draw(st.integers(-(2**31), 2**31 - 1))
-    return m.BatchReadRequest(draw(INT64), draw(INT64), draw(INT64), count, draw(INT64), flags, key, version=version)
+    first = draw(INT64)
+    stripe = draw(st.none() | st.builds(Stripe.of, st.integers(1, MAX_PERIOD), st.tuples(st.just(first), INT64)))
+    return m.BatchReadRequest(draw(INT64), first, draw(INT64), count, draw(INT64), flags, key, stripe, version=version)
 
 
 v2_auth_requests = st.builds(m.AuthRequest, PLUGINS, BYTES, version=V2_VERSIONS)

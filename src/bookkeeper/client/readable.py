@@ -61,8 +61,8 @@ TAIL_SHORTEST_POLL = 0.1
 MIN_BATCH_ENTRIES = 32
 """The fewest entries for which a range read uses batch requests."""
 
-MIN_BATCH_RUN_LENGTH = 4
-"""A range read uses batch requests only if `LedgerReads.run_length` is at least this, that is, if entries are small."""
+MAX_BATCH_ENTRY_BYTES = 16 << 10
+"""A range read uses batch requests only if entries are known to be this small."""
 
 TAIL_BACKOFF = Backoff(first=0.05, longest=5.0)
 """The backoff used while tailing a ledger, after an error or a long poll that returns early without the entry."""
@@ -448,7 +448,7 @@ class ReadableLedger(LedgerHandle):
             return [await self._singles.read(first)]
         reads, config = self._reads, self._context.config
         entries: list[LedgerEntry] = []
-        batched = reads.run_length >= MIN_BATCH_RUN_LENGTH and reads.can_batch(first)
+        batched = 0 < reads.entry_size <= MAX_BATCH_ENTRY_BYTES and reads.can_batch(first)
         while batched and (count := min(last + 1 - first, config.readEntriesWindow)) >= MIN_BATCH_ENTRIES:
             batch = await read_batch(reads, first, count, config.readEntriesWindowBytes, split=True)
             batched = len(batch) >= MIN_BATCH_ENTRIES

@@ -92,3 +92,25 @@ class EntryChecker:
             lengths.append(read_i64_be(body, start + 24))
             payloads.append(payload)
         return lengths, payloads
+
+
+def split_entries(body: bytes, max_count: int) -> list[bytes]:
+    """Return up to `max_count` entries of a batch read response, unverified. Stops at an impossible size."""
+    entries: list[bytes] = []
+    end = 0
+    while end + 4 <= len(body) and len(entries) < max_count:
+        start = end + 4
+        end = start + int(read_i32_be(body, end))
+        if not start <= end <= len(body):
+            break
+        entries.append(body[start:end])
+    return entries
+
+
+def join_entries(entries: list[bytes]) -> bytes:
+    """Build the body of a batch read response."""
+    out = BytesWriter()
+    for entry in entries:
+        write_u32_be(out, len(entry))
+        out.write(entry)
+    return out.getvalue()

@@ -10,6 +10,8 @@ from dataclasses import dataclass, field
 from enum import IntEnum, IntFlag
 from typing import Final
 
+from .stripe import Stripe
+
 
 class Status(IntEnum):
     """Outcome of a request; the numbers are v3's (spec wire-protocol §5.1)."""
@@ -138,6 +140,8 @@ class BatchReadRequest(Message):
     max_size: int
     flags: int = 0
     master_key: bytes | None = field(default=None, repr=False)
+    stripe: Stripe | None = None
+    """Read only these ids, which include `entry_id`. A bookie without this extension returns just the first entry."""
 
 
 @dataclass(slots=True)
@@ -237,6 +241,8 @@ class BatchReadResponse(Answer):
     entry_id: int
     request_id: int
     body: Packed = b""
+    striped: bool = False
+    """Whether the bookie applied the request's `stripe`."""
 
 
 @dataclass(slots=True)

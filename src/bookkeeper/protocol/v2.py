@@ -5,7 +5,8 @@ Every body starts with the packet header, one big-endian int32:
     bits    field
     31..24  version: 2; 0 and 1 are legacy; a bookie answers anything above 2 with EBADVERSION
     23..16  opcode: 1 ADDENTRY, 2 READENTRY, 3 AUTH, 7 BATCH_READ_ENTRY
-    15..0   flags: 1 DO_FENCING, 2 RECOVERY_ADD, 4 HIGH_PRIORITY; unknown bits are ignored; 0 in responses
+    15..0   flags: 1 DO_FENCING, 2 RECOVERY_ADD, 4 HIGH_PRIORITY; unknown bits are ignored;
+            in responses 0, or 0x8000 if a batch read applied its stripe
 
 In version 0 the header is the opcode alone, in the low byte.
 
@@ -14,7 +15,8 @@ Requests, offsets in the body:
     ADDENTRY          4 master key (20), 24 packaged entry: ledger and entry id are read from there
     READENTRY         4 ledger id (8), 12 entry id (8), 20 master key (20) if DO_FENCING and version >= 2
     BATCH_READ_ENTRY  4 ledger id (8), 12 entry id (8), 20 request id (8), 28 max count (4), 32 max size (8),
-                      40 master key (20) if DO_FENCING and version >= 2
+                      40 master key (20) if DO_FENCING and version >= 2, then optionally a stripe:
+                      "STRP", max count (4), period (1), remainders (1 each); the max count at 28 is then 1
     AUTH              4 AuthMessage (see `auth`)
 
 Responses: 4 error code (4), 8 ledger id (8), 16 entry id (8), then at 24
@@ -56,6 +58,7 @@ from .messages import (
     Response,
     Status,
 )
+from .stripe import Stripe
 
 OP_ADD = 1
 OP_READ = 2
@@ -86,6 +89,9 @@ _ADD_HEAD = Struct(">I20sqq")
 _ENTRY_AT = 24
 _READ_REQUEST = Struct(">Iqq")
 _BATCH_REQUEST = Struct(">Iqqqiq")
+_STRIPE_HEAD = Struct(">4siB")
+_STRIPE_MAGIC = b"STRP"
+_STRIPED_RESPONSE = 0x8000
 _RESPONSE_HEAD = Struct(">Iiqq")
 _BATCH_RESPONSE_HEAD = Struct(">Iiqqq")
 _MASTER_KEY = Struct(f">{MASTER_KEY_LENGTH}s")
@@ -118,13 +124,7 @@ def encode_request(message: Request) -> bytes:
             + _fencing_key(message)
         )
     if isinstance(message, BatchReadRequest):
-        head = int.from_bytes(_encode_header(version, OP_BATCH_READ, message.flags), "big")
-        return frame(
-            _BATCH_REQUEST.pack(
-                head, message.ledger_id, message.entry_id, message.request_id, message.max_count, message.max_size
-            )
-            + _fencing_key(message)
-        )
+        return frame(_encode_batch_read(message))
     if isinstance(message, AuthRequest):
         return frame(_encode_header(version, OP_AUTH, 0) + encode_auth_message(message.plugin, message.payload))
     raise ValueError(f"v2 has no {type(message).__name__}")
@@ -132,7 +132,7 @@ def encode_request(message: Request) -> bytes:
 
 def decode_response(body: bytes) -> Response:
     """Raises `ProtocolError` for an unknown opcode or error code, and for a body that is too short."""
-    version, opcode, _ = decode_header(body)
+    version, opcode, flags = decode_header(body)
     if opcode == OP_AUTH:
         plugin, payload = decode_auth_message(body[_HEADER_SIZE:])
         return AuthResponse(Status.EOK, plugin, payload, version=version)
@@ -147,7 +147,8 @@ def decode_response(body: bytes) -> Response:
         if opcode == OP_BATCH_READ:
             request_id = _BATCH_RESPONSE_HEAD.unpack_from(body)[4]
             entries = memoryview(body)[_BATCH_RESPONSE_HEAD.size :] if status is Status.EOK else b""
-            return BatchReadResponse(status, ledger_id, entry_id, request_id, entries, version=version)
+            striped = flags & _STRIPED_RESPONSE != 0
+            return BatchReadResponse(status, ledger_id, entry_id, request_id, entries, striped, version=version)
     except struct.error:
         raise ProtocolError(f"v2 response with opcode {opcode} is cut short at {len(body)} bytes") from None
     except KeyError as error:
@@ -163,7 +164,8 @@ def encode_response(message: Response) -> bytes:
         return frame(_encode_response_head(message, OP_READ) + (message.entry or b""))
     if isinstance(message, BatchReadResponse):
         request_id = message.request_id.to_bytes(8, "big", signed=True)
-        return frame(_encode_response_head(message, OP_BATCH_READ) + request_id + message.body)
+        flags = _STRIPED_RESPONSE if message.striped else 0
+        return frame(_encode_response_head(message, OP_BATCH_READ, flags) + request_id + message.body)
     if isinstance(message, AuthResponse):
         _refuse(message.status != Status.EOK, "a failed AUTH: the connection is closed instead")
         return frame(_encode_header(message.version, OP_AUTH, 0) + encode_auth_message(message.plugin, message.payload))
@@ -192,9 +194,11 @@ def _encode_header(version: int, opcode: int, flags: int) -> bytes:
     return _HEADER.pack(version << 24 | opcode << 16 | (flags & _FLAG_BITS))
 
 
-def _encode_response_head(message: AddResponse | ReadResponse | BatchReadResponse, opcode: int) -> bytes:
+def _encode_response_head(
+    message: AddResponse | ReadResponse | BatchReadResponse, opcode: int, flags: int = 0
+) -> bytes:
     code = _CODE_BY_STATUS[message.status]
-    header = _encode_header(message.version, opcode, 0)
+    header = _encode_header(message.version, opcode, flags)
     return header + struct.pack(">iqq", code, message.ledger_id, message.entry_id)
 
 
@@ -216,7 +220,24 @@ def _decode_read(body: bytes, version: int, flags: int) -> ReadRequest:
 def _decode_batch_read(body: bytes, version: int, flags: int) -> BatchReadRequest:
     _, ledger_id, entry_id, request_id, max_count, max_size = _BATCH_REQUEST.unpack_from(body)
     key = _MASTER_KEY.unpack_from(body, _BATCH_REQUEST.size)[0] if _has_key(version, flags) else None
-    return BatchReadRequest(ledger_id, entry_id, request_id, max_count, max_size, flags, key, version=version)
+    rest, stripe = body[_BATCH_REQUEST.size + len(key or b"") :], None
+    if rest.startswith(_STRIPE_MAGIC):
+        _, max_count, period = _STRIPE_HEAD.unpack_from(rest)
+        remainders = rest[_STRIPE_HEAD.size :]
+        if not 0 < len(remainders) <= period or max(remainders) >= period or entry_id % period not in remainders:
+            raise ProtocolError(f"batch read with an invalid stripe of period {period} for entry {entry_id}")
+        stripe = Stripe.of(period, remainders)
+    return BatchReadRequest(ledger_id, entry_id, request_id, max_count, max_size, flags, key, stripe, version=version)
+
+
+def _encode_batch_read(message: BatchReadRequest) -> bytes:
+    count, extension = message.max_count, b""
+    if (stripe := message.stripe) is not None:
+        # A bookie that ignores the extension reads one entry, which is a correct prefix of any stripe.
+        count, extension = 1, _STRIPE_HEAD.pack(_STRIPE_MAGIC, count, stripe.period) + bytes(stripe.remainders)
+    head = int.from_bytes(_encode_header(message.version, OP_BATCH_READ, message.flags), "big")
+    fields = _BATCH_REQUEST.pack(head, message.ledger_id, message.entry_id, message.request_id, count, message.max_size)
+    return fields + _fencing_key(message) + extension
 
 
 def _decode_auth(body: bytes, version: int, _flags: int) -> AuthRequest:

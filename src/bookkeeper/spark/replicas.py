@@ -4,9 +4,8 @@ What a good copy is, and how it is asked for, `client.reads.replicas` says.
 
 Theory of operation
 
-- A bookie of a fragment must hold the entries of its write sets. Where it holds all of them (the ensemble is as large
-  as the write quorum) they are fetched with batch reads, straight from that bookie; otherwise, and from bookies without
-  batch reads, one by one with many requests under way.
+- A bookie of a fragment must hold the entries of its write sets. They are fetched with batch reads, straight from that
+  bookie, or with pipelined single reads if it lacks batch reads.
 - Where a batch read ends early the entry behind it is asked for by itself. Where it fails, those that were asked for
   are, one by one: a torn entry log must not speak for others. When entries turn out to be missing the
   bookie is asked once for the list of what it has, so that a lost disk does not cost a request for each entry.
@@ -18,6 +17,7 @@ Theory of operation
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
@@ -30,6 +30,7 @@ import numpy.typing as npt
 from ..client.client import BookKeeper
 from ..client.reads.columns import Bytes, Int64s, PackedRun, take_run
 from ..client.reads.replicas import RETRY_SECONDS, Copy, CopyStatus, Problem, Replicas, Reply
+from ..client.wire.results import OK
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..protocol.availability import Availability
 from ..protocol.digest import Digest
@@ -84,8 +85,8 @@ async def check_copies(
         for index, bookie in enumerate(metadata.ensemble_at(first))
     ]
     async with asyncio.TaskGroup() as group:
-        for reader in readers:
-            group.create_task(reader.read())
+        for index, reader in enumerate(readers):
+            group.create_task(reader.read(index))
     await _compare(replicas, readers)
     check = RangeCheck(first, last)
     check.good_copies = np.sum([reader.good for reader in readers], axis=0, dtype=np.int16)
@@ -186,13 +187,13 @@ class _Copies:
         self.problems: list[Problem] = []
         self._listed: Availability | None = None
 
-    async def read(self) -> None:
-        """Look at all copies the bookie must have."""
+    async def read(self, index: int) -> None:
+        """Check all copies that the bookie must have, given its index in the ensemble."""
         if self._replicas.in_batches and bool(self._held.all()):
             for start, stop in _runs(self._wanted):
                 await self._read_batches(self.first + start, self.first + stop)
         else:
-            await self._read_singly(self._ids(self._wanted))
+            await self._read_striped(index, self._ids(self._wanted))
         for entry_id in self._ids(self._held & ~self._wanted):
             self.problem(entry_id, CopyStatus.MISSING, "the bookie does not list it")
 
@@ -227,6 +228,14 @@ class _Copies:
                 for entry_id in range(at, last + 1):
                     self.problem(entry_id, reply.status, reply.detail)
                 return
+
+    async def _read_striped(self, index: int, wanted: list[int]) -> None:
+        while wanted and (entries := await self._replicas.share(index, wanted[0], wanted[-1])):
+            count = bisect_right(wanted, max(entries))
+            for entry_id in wanted[:count]:
+                self._take_single(entry_id, Reply(OK, entries[entry_id]))
+            wanted = wanted[count:]
+        await self._read_singly(wanted)
 
     def _take(self, run: PackedRun) -> None:
         start = run.first - self.first

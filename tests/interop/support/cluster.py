@@ -56,6 +56,8 @@ class Bookie:
     process: subprocess.Popen[bytes] | None = None
     name: str = ""
     """Its id, if that is not its address."""
+    environment: Mapping[str, str] = field(default_factory=dict)
+    """Extra variables for its process."""
     _before: int = 0  # creation transaction of the registration that was there when the process was started
 
     @property
@@ -102,7 +104,7 @@ class Bookie:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                env=peer.environment(self.cluster.java_options, self.cluster.java_version),
+                env={**peer.environment(self.cluster.java_options, self.cluster.java_version), **self.environment},
                 start_new_session=True,
             )
 

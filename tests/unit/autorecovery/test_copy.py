@@ -16,7 +16,7 @@ from bookkeeper.client.adds.encoding import RECOVERY_FLAGS
 from bookkeeper.client.reads.replicas import Replicas
 from bookkeeper.errors import BKError, ReadError
 from bookkeeper.protocol.digest import master_key
-from bookkeeper.protocol.messages import AddRequest, Status
+from bookkeeper.protocol.messages import AddRequest, BatchReadRequest, ReadRequest, Status
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.types import BookieId
 from tests.support.fake_bookie import CLOSE, FakeBookie, FakeCluster
@@ -62,6 +62,20 @@ async def test_each_target_gets_what_its_index_holds_byte_for_byte(
     assert world.stats.NUM_ENTRIES_WRITTEN == world.stats.NUM_BYTES_WRITTEN.count == sum(map(len, lost))
     assert len({**lost[0], **lost[1]}) == world.stats.NUM_ENTRIES_READ
     assert world.stats.NUM_BYTES_WRITTEN.total == sum(len(data) for entries in lost for data in entries.values())
+
+
+@pytest.mark.parametrize("shape", [(3, 2, 2), (5, 3, 2)])
+@pytest.mark.parametrize("serves_stripes", [True, False])
+async def test_a_striped_fragment_is_read_in_batches_where_possible(cluster, shape, serves_stripes):
+    world = await world_of(cluster, quorums=shape, sizes=[10] * 1500)
+    lost, spare = world.ledger.bookies[2], cluster.bookies[5]
+    for bookie in cluster.bookies:
+        bookie.serves_stripes = serves_stripes
+    await world.copy({2: spare}, (lost.id,))
+    assert world.entries(spare) == world.entries(lost)
+    assert len(world.entries(lost)) == world.stats.NUM_ENTRIES_READ
+    assert sum(bookie.count(BatchReadRequest) for bookie in cluster.bookies) <= 6
+    assert any(bookie.count(ReadRequest) for bookie in cluster.bookies) != serves_stripes
 
 
 async def test_adds_are_marked_as_those_of_recovery_and_carry_the_key(cluster: FakeCluster) -> None:

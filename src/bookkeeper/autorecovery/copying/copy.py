@@ -127,8 +127,8 @@ class Copier:
         at = fragment.first
         while at <= fragment.last:
             started = self._context.runtime.now()
-            entries = await sources.read_batch(at, min(BATCH_ENTRIES, fragment.last + 1 - at), self._pace.piece)
-            count = len(entries) or self._next_count()
+            entries = await sources.read_batch(at, min(BATCH_ENTRIES, fragment.last + 1 - at), self._pace.piece, chosen)
+            count = max(entries) + 1 - at if entries else self._next_count()
             needed = copies(fragment, chosen, at, at + count - 1)
             if only is not None:
                 needed = {bookie: [entry for entry in wanted if entry in only] for bookie, wanted in needed.items()}

@@ -1,24 +1,24 @@
 """Reading verified entries, as they are stored, from the bookies of one fragment.
 
-A fragment that is not striped is read with batch reads. Everything else, and whatever a batch read fails to return, is
-read with pipelined single reads, from each replica in turn.
+Whatever batch reads fail to return is read with pipelined single reads, from each replica in turn.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Sequence
-from struct import Struct
 
 from ...client.context import ClientContext
+from ...client.reads.fetch import stripe_servers
 from ...client.reads.replicas import Copy, Replicas
+from ...client.reads.striped import StripedRead, covering_orders
 from ...client.wire.results import OK, TIMEOUT
-from ...errors import ReadError
+from ...errors import BKError, ReadError
+from ...protocol.checked_entries import split_entries
+from ...protocol.stripe import Stripe
 from ...types import BookieId
 from ..checker import digest_of
 from ..fragments import Fragment
-
-_SIZE = Struct(">I")
 
 
 class Sources:
@@ -33,30 +33,58 @@ class Sources:
         self._fragment = fragment
         self._digest = digest_of(replicas.metadata)
         self.avoided = set(avoided)
-        self._batched = replicas.in_batches and fragment.quorums.write_quorum == len(fragment.ensemble)
 
     def _order(self, entry_id: int) -> list[BookieId]:
         ensemble = self._fragment.ensemble
         write_set = (ensemble[index] for index in self._replicas.distribution.write_set(entry_id))
         return sorted(write_set, key=self.avoided.__contains__)
 
-    async def read_batch(self, first: int, count: int, max_bytes: int) -> dict[int, bytes]:
-        """Up to `count` consecutive entries; empty if no batch read returns any."""
-        if not self._batched:
+    async def read_batch(self, first: int, count: int, max_bytes: int, indexes: Collection[int]) -> dict[int, bytes]:
+        """Read the leading entries among the `count` ids from `first` on that these ensemble indexes must store.
+        Returns none if batch reads fail."""
+        if not self._replicas.in_batches:
             return {}
         context, ledger_id = self._context, self._fragment.ledger_id
         max_bytes = min(max_bytes, context.config.nettyMaxFrameSizeBytes // 2)
+        if self._fragment.quorums.write_quorum < len(self._fragment.ensemble):
+            return await self._read_striped(range(first, first + count), max_bytes, indexes)
         # One source for the whole ledger keeps its disk reads sequential; different ledgers use different sources.
         for bookie in self._order(ledger_id):
             if bookie in self.avoided or context.batch_support.is_suspect(bookie, context.runtime.now()):
                 continue
             reply = await self._replicas.batch_once(bookie, first, count, max_bytes)
-            if reply.code == TIMEOUT:
-                self.avoided.add(bookie)
-            entries = _split(reply.body)[:count] if reply.ok else []
-            entry_ids = tuple(range(first, first + len(entries)))
-            if entries and self._digest.verify_row(ledger_id, entry_ids, entries) is not None:
-                return dict(zip(entry_ids, entries, strict=True))
+            self._note_result(bookie, reply.code)
+            entries = split_entries(reply.body, count) if reply.ok else []
+            if found := self._verified(range(first, first + len(entries)), entries):
+                return found
+        return {}
+
+    async def _read_striped(self, entry_ids: range, max_bytes: int, indexes: Collection[int]) -> dict[int, bytes]:
+        context, ledger_id, ensemble = self._context, self._fragment.ledger_id, self._fragment.ensemble
+        usable = {index for index in stripe_servers(context, ensemble) if ensemble[index] not in self.avoided}
+        present = {entry_id % len(ensemble) for entry_id in entry_ids[: len(ensemble)]}
+        orders = {
+            remainder: [index for index in order if index in usable]
+            for remainder, order in enumerate(covering_orders(self._replicas.distribution, ledger_id))
+            if remainder in present and any(index in indexes for index in order)
+        }
+        if not orders or not all(orders.values()):
+            return {}
+        read = StripedRead(context, ledger_id, ensemble, orders, entry_ids, max_bytes, self._note_result)
+        try:
+            entries = await read.run()
+        except BKError:
+            return {}
+        return self._verified(Stripe.of(len(ensemble), orders).ids(entry_ids.start, len(entries)), entries)
+
+    def _note_result(self, bookie: BookieId, code: int) -> None:
+        if code == TIMEOUT:
+            self.avoided.add(bookie)
+
+    def _verified(self, entry_ids: Sequence[int], entries: list[bytes]) -> dict[int, bytes]:
+        """Return the entries by id, or none if any is damaged."""
+        if entries and self._digest.verify_row(self._fragment.ledger_id, entry_ids, entries) is not None:
+            return dict(zip(entry_ids, entries, strict=True))
         return {}
 
     async def read(self, entry_ids: Sequence[int]) -> dict[int, bytes]:
@@ -92,12 +120,3 @@ class Sources:
                 found[entry_id] = reply.body
             elif reply.transient:
                 self.avoided.add(bookie)
-
-
-def _split(body: bytes) -> list[bytes]:
-    """The complete entries of a batch response, where each follows its size."""
-    entries = []
-    size_at, at, end = _SIZE.unpack_from, 0, len(body)
-    while (start := at + 4) <= end and (at := start + size_at(body, at)[0]) <= end:
-        entries.append(body[start:at])
-    return entries

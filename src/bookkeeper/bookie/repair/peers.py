@@ -23,7 +23,7 @@ class Peers(Protocol):
         """Recover and close a ledger, and return its new metadata. Raises `BKError`."""
 
     async def fetch_batch(self, metadata: LedgerMetadata, first: int, last: int) -> dict[int, bytes]:
-        """Batch-read consecutive entries from `first` up to `last`. Returns any digest-verified entries, by id."""
+        """Batch-read this bookie's share of `first` to `last`. Returns a digest-verified prefix of it, by id."""
 
     async def fetch(self, metadata: LedgerMetadata, entry_id: int) -> bytes:
         """Read an entry in its stored form, with a verified digest. Raises `BKError` if no other bookie returns it."""

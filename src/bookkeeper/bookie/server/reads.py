@@ -251,14 +251,22 @@ class ReadPath:
         max_bytes = max(0, min(request.max_size, self._config.maxBatchReadSize) - _BATCH_HEADER_BYTES)
         max_count = request.max_count if request.max_count > 0 else _UNLIMITED
         max_count = 1 if self._runtime.buggify("batch read of one") else max_count
+        stripe = request.stripe
+        if stripe is not None and self._runtime.buggify("bookie without striped reads", 0.02):
+            stripe, max_count = None, 1
         if request.entry_id == _LARGEST_ID:  # the end of the range would overflow
             entry = await self._load(request.ledger_id, request.entry_id)
             body = len(entry).to_bytes(_SIZE_BYTES, "big") + entry
+        elif stripe is not None:
+            body = await self._storage.read_run(
+                request.ledger_id, request.entry_id, max_count, max_bytes, stripe=stripe
+            )
         else:
             body = await self._storage.read_run(request.ledger_id, request.entry_id, max_count, max_bytes)
             body = truncate_batch(body, max_bytes)
         self._stats.READ_BYTES += len(body)
         response = m.BatchReadResponse(Status.EOK, request.ledger_id, request.entry_id, request.request_id, body)
+        response.striped = stripe is not None
         return call.response(response)
 
     # --- long polls ---

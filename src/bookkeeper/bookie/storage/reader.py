@@ -21,7 +21,7 @@ from itertools import pairwise, takewhile
 
 from ...errors import BookieError, CorruptStorageError, LimboError, NoEntryError
 from ...histogram import Histogram
-from ...protocol.stripe import EVERY_ENTRY, Stripe
+from ...protocol.stripe import Stripe
 from ...runtime import Runtime, Workers
 from ..stats import OpStats
 from .caches import Caches
@@ -233,7 +233,7 @@ class PartitionReader:
         ledger.read_ends = (end, *ledger.read_ends[: READ_ENDS - 1])
 
     async def read_run(
-        self, ledger_id: int, first: int, max_count: int, max_bytes: int, max_reads: int, stripe: Stripe = EVERY_ENTRY
+        self, ledger_id: int, first: int, max_count: int, max_bytes: int, max_reads: int, stripe: Stripe
     ) -> bytes:
         assert first in stripe
         self._index.get(ledger_id)

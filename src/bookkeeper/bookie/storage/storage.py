@@ -27,6 +27,7 @@ from ...config import ServerConfiguration
 from ...errors import NoLedgerError
 from ...metadata.api import MetadataDriver
 from ...protocol.batches import AddBatch
+from ...protocol.stripe import EVERY_ENTRY, Stripe
 from ...runtime import Runtime
 from ...runtime.waiting.rate_limit import RateLimit
 from ...types import BookieId
@@ -353,16 +354,22 @@ class LedgerStorage:
         return await self._of(keys[0][0]).reads.read_small(keys)
 
     async def read_run(
-        self, ledger_id: int, first: int, max_count: int, max_bytes: int, max_reads: int = RUN_READS
+        self,
+        ledger_id: int,
+        first: int,
+        max_count: int,
+        max_bytes: int,
+        max_reads: int = RUN_READS,
+        stripe: Stripe = EVERY_ENTRY,
     ) -> bytes:
-        """Read consecutive entries from id `first` on, as the body of a batch read response: each entry is preceded by
+        """Read a stripe's entries from id `first` on, as the body of a batch read response: each entry is preceded by
         its int32 size.
 
         Returns at least one entry and at most `max_count`, within `max_bytes` unless the first entry exceeds it. Stops
         at the first missing entry, or after `max_reads` entry log reads. Raises like `read_entry` if `first` is
         unreadable.
         """
-        return await self._of(ledger_id).reads.read_run(ledger_id, first, max_count, max_bytes, max_reads)
+        return await self._of(ledger_id).reads.read_run(ledger_id, first, max_count, max_bytes, max_reads, stripe)
 
     async def last_entry(self, ledger_id: int) -> bytes:
         """Read the ledger's highest stored entry. Raises `NoEntryError` if it has none, and `read_entry`'s errors."""

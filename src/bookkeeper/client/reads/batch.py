@@ -4,7 +4,7 @@ A bookie returns at least the first entry, and stops at the size limit or at the
 a response is used. If even its first entry is damaged, the next replica is tried.
 
 The preferred replica depends on the batch's position in the ledger. Consecutive batches thus use all replicas, and a
-repeated read finds the same bookie's cache.
+repeated read finds the same bookie's cache. A striped ledger needs several bookies for one batch (`striped`).
 """
 
 from __future__ import annotations
@@ -17,13 +17,15 @@ from struct import Struct
 from typing import Generic, TypeVar
 
 from ...errors import BKError, BookieUnavailableError, from_code
+from ...protocol.checked_entries import join_entries
 from ...protocol.entry import HEADER_SIZE
 from ...protocol.messages import BatchReadRequest, BatchReadResponse, Packed, Response
 from ...quorum.reading import EntryRead
 from ..entry import LedgerEntry, ledger_entries
 from ..wire.results import CLIENT_CLOSED, DIGEST_MISMATCH, OK
 from .entries import RangeRead
-from .fetch import LedgerReads, SpeculationTimer, send_batch_read, slower_replicas
+from .fetch import LedgerReads, SpeculationTimer, read_order, send_batch_read, slower_replicas, stripe_servers
+from .striped import MIN_STRIPED_ENTRIES, StripedRead, covering_orders
 
 _SIZE = Struct(">i")
 
@@ -118,7 +120,10 @@ async def read_packed(reads: LedgerReads, first: int, max_count: int, max_size: 
     max_count, max_size = _limits(reads, first, max_count, max_size)
     if reads.can_batch(first):
         try:
-            return await BatchRead(reads, first, max_count, max_size, decode).run()
+            if not reads.striped:
+                return await BatchRead(reads, first, max_count, max_size, decode).run()
+            if (decoded := await _read_striped(reads, first, max_count, max_size, decode)) is not None:
+                return decoded
         except BookieUnavailableError:
             pass  # the bookies may lack batch reads, or the response may exceed our frame limit
     entries = await _read_singly(reads, first, max_count, max_size, raw=True)
@@ -137,10 +142,14 @@ async def read_batch(
     """
     count, size = _limits(reads, first, max_count, max_size)
     if reads.can_batch(first):
+        decode = partial(decode_entries, reads, count)
         try:
-            if split:
-                return await _read_in_parts(reads, first, count, size)
-            return await BatchRead(reads, first, count, size, partial(decode_entries, reads, count)).run()
+            if not reads.striped:
+                if split:
+                    return await _read_in_parts(reads, first, count, size)
+                return await BatchRead(reads, first, count, size, decode).run()
+            if entries := await _read_striped(reads, first, count, size, decode):
+                return entries
         except BookieUnavailableError:
             pass  # as in `read_packed`
     return await _read_singly(reads, first, count, size)
@@ -174,6 +183,29 @@ def _limits(reads: LedgerReads, first: int, max_count: int, max_size: int) -> tu
     boundary = reads.current_metadata().next_ensemble_change(first)
     limit = reads.context.config.nettyMaxFrameSizeBytes
     return max_count if boundary < 0 else min(max_count, boundary - first), max_size if 0 < max_size < limit else limit
+
+
+async def _read_striped(reads: LedgerReads, first: int, max_count: int, max_size: int, decode: Decoder[T]) -> T | None:
+    """Read a batch of a striped ledger. Returns None if single reads must take over: for few entries, a preferred
+    replica without striped reads, many holes, or a damaged first entry."""
+    first, count = operator.index(first), reads.expected_count(max_count, max_size)
+    if count < MIN_STRIPED_ENTRIES:
+        return None
+    context, ensemble = reads.context, reads.current_metadata().ensemble_at(first)
+    servers = stripe_servers(context, ensemble)
+    orders = {
+        remainder: read_order(context, ensemble, sorted(order, key=lambda index: index not in servers))
+        for remainder, order in enumerate(covering_orders(reads.distribution, reads.ledger_id + first // int(count)))
+    }
+    if any(order[0] not in servers for order in orders.values()):
+        return None
+    read = StripedRead(context, reads.ledger_id, ensemble, orders, range(first, first + int(max_count)), max_size)
+    if not (entries := await read.run(reads.speculation)):
+        return None
+    decoded, damaged = decode(first, join_entries(entries))
+    if damaged is not None:
+        reads.on_damage(read.source_of(damaged), damaged)
+    return decoded
 
 
 async def _read_singly(

@@ -15,14 +15,15 @@ from ...config import ClientConfiguration
 from ...errors import BKError
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...protocol.digest import Digest
-from ...protocol.messages import V2, BatchReadRequest, Request, Response
+from ...protocol.messages import V2, BatchReadRequest, BatchReadResponse, Request, Response
+from ...protocol.stripe import MAX_PERIOD
 from ...quorum.distribution import schedule_of
 from ...quorum.reading import EntryRead
 from ...runtime import Runtime, TimerHandle
 from ...types import INVALID_ENTRY_ID, BookieId
 from ..context import ClientContext
 from ..wire.calls import OnReply
-from ..wire.results import BOOKIE_UNAVAILABLE, DIGEST_MISMATCH
+from ..wire.results import BOOKIE_UNAVAILABLE, DIGEST_MISMATCH, OK
 
 MAX_RUN_LENGTH = 64
 """Reads switch to another replica after at most this many consecutive entries. A power of two."""
@@ -68,6 +69,8 @@ def send_batch_read(context: ClientContext, bookie: BookieId, request: BatchRead
     def learn(code: int, response: Response | None) -> None:
         if response is not None:
             context.batch_support.record_response(bookie)
+            if request.stripe and code == OK and isinstance(response, BatchReadResponse) and not response.striped:
+                context.batch_support.record_ignored_stripe(bookie, context.runtime.now())
         elif code == BOOKIE_UNAVAILABLE:
             context.batch_support.record_disconnect(bookie, context.runtime.now())
         on_reply(code, response)
@@ -78,6 +81,14 @@ def send_batch_read(context: ClientContext, bookie: BookieId, request: BatchRead
 def batch_reads_enabled(context: ClientContext) -> bool:
     """Whether the client's settings allow batch reads, which exist only in protocol v2."""
     return context.config.batchReadEnabled and context.bookies.read_version == V2
+
+
+def stripe_servers(context: ClientContext, ensemble: Sequence[BookieId]) -> set[int]:
+    """Return the ensemble indexes of the bookies to which striped batch reads may be sent."""
+    if len(ensemble) > MAX_PERIOD or not batch_reads_enabled(context):
+        return set()
+    support, now = context.batch_support, context.runtime.now()
+    return {index for index, bookie in enumerate(ensemble) if support.may_serve_stripes(bookie, now)}
 
 
 # --- speculation ---
@@ -191,13 +202,13 @@ class LedgerReads:
         """The estimated size in bytes of an entry on the wire, or 0 while it is unknown."""
         self.run_length = 1
         """Reads prefer the same replica for each aligned block of this many consecutive entry ids."""
-        self._striped = distribution.ensemble_size > distribution.write_quorum
+        self.striped = distribution.ensemble_size > distribution.write_quorum
         self._recent_size = 0.0
         self._estimate_size(INVALID_ENTRY_ID, 0)
         self._orders: dict[tuple[BookieId, ...], ReadOrders] = {}
         self._orders_version: int | None = None  # of the placement, when `_orders` was filled
         self._sticky_index: int | None = None
-        if context.config.stickyReadSEnabled and not self._striped:
+        if context.config.stickyReadSEnabled and not self.striped:
             self._sticky_index = context.runtime.random("sticky reads").randrange(distribution.ensemble_size)
 
     def read_orders(self, ensemble: tuple[BookieId, ...]) -> ReadOrders:
@@ -223,15 +234,13 @@ class LedgerReads:
         return tuple(sorted(orders[rotation % len(orders)], key=lambda index: support.is_suspect(ensemble[index], now)))
 
     def can_batch(self, entry_id: int) -> bool:
-        """Whether to use batch reads from `entry_id` on: they are enabled, the ledger is not striped, and a bookie of
-        the ensemble may support them.
-
-        A bookie holds only a few consecutive entries of a striped ledger, and such short batches cost it several times
-        as much as pipelined single reads.
-        """
-        if self._striped or not batch_reads_enabled(self.context):
+        """Whether to use batch reads from `entry_id` on: they are enabled, and each write set has a bookie that may
+        support them."""
+        if not batch_reads_enabled(self.context):
             return False
         ensemble = self.current_metadata().ensemble_at(entry_id)
+        if self.striped:
+            return not any(map(stripe_servers(self.context, ensemble).isdisjoint, self.distribution.write_sets))
         return self.context.batch_support.any_usable(ensemble, self.context.runtime.now())
 
     def record_failure(self, index: int, bookie: BookieId, entry_id: int, code: int) -> None:
@@ -263,5 +272,5 @@ class LedgerReads:
         remaining = metadata.last_entry_id - entry_id if metadata.closed else 0
         size = max(self._recent_size, (metadata.length - ledger_length) / remaining if remaining > 0 else 0.0)
         self.entry_size = size + ENTRY_OVERHEAD if size else 0.0
-        if size and not self._striped:
+        if size and not self.striped:
             self.run_length = 1 << (max(1, min(MAX_RUN_LENGTH, int(RUN_BYTES / self.entry_size))).bit_length() - 1)

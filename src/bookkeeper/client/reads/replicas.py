@@ -29,6 +29,7 @@ from ...protocol.messages import (
     ReadResponse,
     Response,
 )
+from ...protocol.stripe import Stripe
 from ...quorum.distribution import Distribution
 from ...types import BookieId
 from ..context import ClientContext
@@ -43,7 +44,8 @@ from ..wire.results import (
     TOO_MANY_REQUESTS,
     result_code,
 )
-from .fetch import batch_reads_enabled, send_batch_read
+from .fetch import batch_reads_enabled, send_batch_read, stripe_servers
+from .striped import StripedRead
 
 BATCH_BYTES = 1 << 20
 """The size limit of a batch read."""
@@ -195,6 +197,20 @@ class Replicas:
 
         send_batch_read(self._context, bookie, BatchReadRequest(self._ledger_id, first, 0, count, max_bytes), on_reply)
         return await future
+
+    async def share(self, index: int, first: int, last: int) -> dict[int, bytes]:
+        """Batch-read a range of a striped fragment from the bookie at an ensemble index, which must store `first`.
+        Returns its leading entries by id, unverified; none after an error, or if it lacks striped reads."""
+        ensemble = self.metadata.ensemble_at(first)
+        if index not in stripe_servers(self._context, ensemble):
+            return {}
+        orders = {each: (index,) for each in range(len(ensemble)) if self.distribution.has_entry(each, index)}
+        read = StripedRead(self._context, self._ledger_id, ensemble, orders, range(first, last + 1), BATCH_BYTES)
+        try:
+            entries = await read.run()
+        except BKError:
+            return {}
+        return dict(zip(Stripe.of(len(ensemble), orders).ids(first, len(entries)), entries, strict=True))
 
     async def each(self, bookie: BookieId, entry_ids: Sequence[int]) -> AsyncIterator[tuple[int, Reply]]:
         """Read entries from one bookie with pipelined requests, retrying transient failures once.

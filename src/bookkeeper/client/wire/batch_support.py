@@ -7,6 +7,9 @@ above the frame limit. So support is learned from experience:
   batch reads on an isolated connection, so that a disconnect fails no other request.
 - A bookie that has never responded becomes *suspect* after one disconnect, and any other after `DISCONNECT_LIMIT` in a
   row. A suspect bookie is tried last. The suspicion expires, after a time that doubles with each repetition.
+
+Java's bookies and earlier releases ignore a request's stripe, which their response shows. They get no striped request
+for `STRIPE_RETRY_SECONDS`, after which they may have been upgraded.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from ...types import BookieId
 
 DISCONNECT_LIMIT = 3
 SUSPICION = Backoff(first=60.0, longest=3600.0)
+STRIPE_RETRY_SECONDS = 60.0
 
 
 class BatchSupport:
@@ -26,6 +30,7 @@ class BatchSupport:
     def __init__(self) -> None:
         self._disconnects_left: dict[BookieId, int] = {}  # only for bookies that have responded
         self._suspects: dict[BookieId, tuple[float, int]] = {}  # until when, and how often
+        self._without_stripes: dict[BookieId, float] = {}  # until when
 
     def record_response(self, bookie: BookieId) -> None:
         """Record that the bookie supports batch reads, because it responded to one (even with an error)."""
@@ -40,6 +45,12 @@ class BatchSupport:
             self._disconnects_left[bookie] = left
         elif until <= now:  # requests that fail together count once
             self._suspects[bookie] = (now + SUSPICION.pause(times), times + 1)
+
+    def record_ignored_stripe(self, bookie: BookieId, now: float) -> None:
+        self._without_stripes[bookie] = now + STRIPE_RETRY_SECONDS
+
+    def may_serve_stripes(self, bookie: BookieId, now: float) -> bool:
+        return self._without_stripes.get(bookie, now) <= now and not self.is_suspect(bookie, now)
 
     def is_confirmed(self, bookie: BookieId) -> bool:
         return self._disconnects_left.get(bookie) == DISCONNECT_LIMIT

@@ -231,7 +231,7 @@ class WireTap:
             case ReadResponse():
                 self._read_responded(name, connection, response)
             case BatchReadResponse() if response.status == Status.EOK:
-                self._sometimes("read: batch")
+                self._sometimes("read: striped batch" if response.striped else "read: batch")
             case ForceLedgerResponse():
                 covered = connection.forces.pop(response.txn_id)
                 if response.status == Status.EOK:

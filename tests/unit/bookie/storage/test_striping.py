@@ -66,6 +66,19 @@ async def test_single_reads_share_lookups_and_disk_reads(tmp_path, held, togethe
     assert size < 1.3 * len(ids) * RECORD_BYTES
 
 
+@pytest.mark.usefixtures("engine")
+@pytest.mark.parametrize("stripe", [HELD, Stripe(3, (1,))])
+async def test_a_striped_batch_takes_few_lookups_and_reads_each_byte_about_once(tmp_path, stripe):
+    async with restarted(tmp_path, HELD.ids(0, 3000)) as (storage, costs):
+        for start in (0, 1500, 3000):
+            ids = stripe.ids(start, stripe.count(0, 1500))
+            found = await storage.read_run(1, ids[0], len(ids), 1 << 20, stripe=stripe)
+            assert found == b"".join(record(entry(1, i, SIZE)) for i in ids)
+        lookups, size = costs()
+    assert 0 < lookups <= 3 * 3
+    assert size < 1.3 * 3000 * RECORD_BYTES
+
+
 async def test_read_ahead_resumes_after_random_reads(tmp_path):
     async with restarted(tmp_path, HELD.ids(0, 3000)) as (storage, costs):
         for entry_id in (3000, 900, 2100, 300, 1500, *range(600, 3600, 3)):
@@ -110,7 +123,7 @@ async def check_reads(storage, newest, rng):
             if entry_id not in newest or (expected and len(expected + record(newest[entry_id])) > limit):
                 break
             expected += record(newest[entry_id])
-        assert await storage.directories[0].reads.read_run(1, first, count, limit, 64, stripe) == expected
+        assert await storage.read_run(1, first, count, limit, stripe=stripe) == expected
 
 
 @pytest.mark.usefixtures("engine")

@@ -51,7 +51,7 @@ async def test_a_batch_is_at_least_one_entry_whatever_its_size(cluster: FakeClus
     assert [entry.id for entry in await reader.batch_read(6, max_count=4, max_size=1)] == [6]
 
 
-async def test_striped_ledgers_are_read_entry_by_entry(cluster: FakeCluster) -> None:
+async def test_short_ranges_of_striped_ledgers_are_read_entry_by_entry(cluster: FakeCluster) -> None:
     ledger = await make_ledger(cluster, 30, quorums=(3, 2, 2))
     reader = await ledger.open(await cluster.connect())
     assert [entry.id for entry in await reader.batch_read(5, max_count=7)] == list(range(5, 12))

@@ -79,7 +79,9 @@ async def test_large_entries_after_many_small_ones_stay_within_the_window(
 async def test_read_ahead_grows_once_sizes_are_known(cluster: FakeCluster, protocol: str) -> None:
     """Of small entries, the window in entries is what bounds, and it is used."""
     ledger = await make_ledger(cluster, quorums=(3, 2, 2), sizes=[10] * 1000, closed=False)
-    reader = await ledger.open(await cluster.connect(protocol=protocol, speculativeReadTimeout=0))
+    reader = await ledger.open(
+        await cluster.connect(protocol=protocol, speculativeReadTimeout=0, batchReadEnabled=False)
+    )
     entries = reader.entries(window=400)
     assert (await anext(entries)).id == 0
     for bookie in cluster.bookies:

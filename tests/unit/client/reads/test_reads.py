@@ -578,7 +578,7 @@ async def test_a_bounded_number_of_requests_is_outstanding(cluster: FakeCluster)
 @pytest.mark.usefixtures("runs_of_one")
 async def test_more_requests_than_a_connection_may_hold_fail(cluster: FakeCluster) -> None:
     ledger = await make_ledger(cluster, 40)
-    reader = await ledger.open(await cluster.connect(maxOutstandingRequestsPerChannel=3))
+    reader = await ledger.open(await cluster.connect(maxOutstandingRequestsPerChannel=3, batchReadEnabled=False))
     with pytest.raises(TooManyRequestsError):
         await reader.read(0, 39)
     assert len(await reader.read(0, 5)) == 6
