@@ -10,6 +10,7 @@ Each configured directory keeps its data in the subdirectory `current`:
     lastId                                the greatest id of an entry log
     ledgers, locations                    the databases of the index
     reserved-space                        see `storage.reserve`
+    lastSynced                            see `journal.last_synced`
     journal-reserve                       see `journal.space`
     reserved-inodes                       see `node.inodes`
     LABEL                                 see `node.labels`
@@ -40,6 +41,7 @@ INDEX_SUFFIX = ".idx"
 LAST_LOG_ID = "lastId"
 LEDGERS = "ledgers"
 LOCATIONS = "locations"
+LAST_SYNCED = "lastSynced"
 JOURNAL_RESERVE = "journal-reserve"
 RESERVED_SPACE = "reserved-space"
 RESERVED_INODES = "reserved-inodes"

@@ -75,6 +75,13 @@ class JournalFile:
                 files.unlink(self._file.path)
             raise
         self.end = self.synced = len(header)
+        self._grown_at = 0  # the start of the batch that last extended the file
+
+    @property
+    def synced_size(self) -> int:
+        """The file's size including preallocation, or 0 while a crash could leave it smaller."""
+        size = self._allocated  # first, because the write thread changes it last
+        return size if self.synced > self._grown_at else 0
 
     def write(self, pieces: Sequence[bytes], count: int) -> int:
         """Write `pieces`, which form `count` records, as one batch, without syncing. Returns the new end offset."""
@@ -93,6 +100,7 @@ class JournalFile:
             end = start + size + len(seal)
             assert not seal or end % self._alignment == 0, "a batch never shares a sector with the next"
             if end > self._allocated:
+                self._grown_at = start
                 self._allocated += self._space.allocate(self._file, self._allocated, end - self._allocated, self._step)
             self._file.pwritev((*pieces, seal), start)
             self.end = end

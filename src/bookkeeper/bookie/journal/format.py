@@ -108,6 +108,13 @@ SEALED_PADDING = _PADDING.size + _SEAL.size + _CRC.size
 
 _SEAL_HEADER_END = _FILE_HEADER.size + _SEAL_HEADER.size + _CRC.size
 
+_AFTER_MAGIC = tuple(
+    LENGTH.pack(version) + rest
+    for version in range(SEALED_SINCE, CURRENT_VERSION + 1)
+    for rest in (SEAL_MAGIC, bytes(HEADER_SIZE - _FILE_HEADER.size))
+)
+"""The bytes that distinguish a header with a damaged magic number from a version 1 file, which has no header."""
+
 
 class JournalRecord(NamedTuple):
     """A decoded journal record, as passed to replay."""
@@ -181,6 +188,8 @@ def decode_header(data: bytes) -> Header:
     if len(data) < _FILE_HEADER.size and MAGIC.startswith(data[:4]):
         raise CorruptStorageError("journal header is truncated")
     if data[:4] != MAGIC:
+        if data.startswith(_AFTER_MAGIC, len(MAGIC)):
+            raise CorruptStorageError(f"journal header is damaged: it begins with {data[:4]!r}")
         return Header(1, 0, None)
     version = _FILE_HEADER.unpack_from(data)[1]
     if not 1 <= version <= CURRENT_VERSION:

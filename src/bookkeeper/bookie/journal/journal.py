@@ -39,6 +39,7 @@ from .capacity import Capacity
 from .file import JournalFile, write_again
 from .format import EXPLICIT_LAC, MINIMUM_VERSION
 from .last_mark import START, LogMark, MarkFiles
+from .last_synced import read_synced_end
 from .replay import Apply, Damage, UnsyncedRange, replay
 from .retention import Retention
 from .space import NEW_FILE_BYTES, Growth, JournalSpace
@@ -181,6 +182,7 @@ class Journal:
             self._directory,
             self._mark,
             apply,
+            synced=read_synced_end(self._runtime.files, self._directory),
             max_entry=max(LARGEST_ENTRY, 4 * self._config.nettyMaxFrameSizeBytes),
             damage=damage or Damage(self._config.skipReplayJournalInvalidRecord),
             reached=self._reached,
@@ -199,7 +201,8 @@ class Journal:
         """
         assert self._file is None, "started already"
         ids = journal_ids(self._runtime.files.listdir(self._directory))
-        next_id = max(ids[-1] if ids else self._runtime.wall_ms(), self._mark.journal_id) + 1
+        recorded = read_synced_end(self._runtime.files, self._directory).journal_id
+        next_id = max(ids[-1] if ids else self._runtime.wall_ms(), self._mark.journal_id, recorded) + 1
         try:
             if self._unsynced_tail is not None and self.retention.persisted < self._tail:
                 path = f"{self._directory}/{journal_name(self._unsynced_tail.journal_id)}"
@@ -364,6 +367,7 @@ class Journal:
             self.unsynced_batches -= 1
             self._syncs += 1
             self._mark = LogMark(self._file.journal_id, end)
+            self._writer.last_synced.advanced(self._file)
             self._callbacks += batch.on_synced
         self.stats.record(batch, self._runtime.now(), written, synced)
         self._advance()  # first, so that the next write overlaps the callbacks

@@ -11,6 +11,9 @@ the next file is created and before any request is served: by the checkpoint aft
 place (`UnsyncedRange`, `file.write_again`).
 
 `skipReplayJournalInvalidRecord` skips the rest of a damaged file instead of refusing to start.
+
+The end of the chain is checked against `last_synced`. If it is lost, no later record exists that a refusal could save,
+so the bookie starts, and treats it as data loss.
 """
 
 from __future__ import annotations
@@ -23,8 +26,9 @@ from typing import NamedTuple
 from ...errors import CorruptStorageError
 from ...runtime import File, Files, Workers
 from ..file_names import journal_ids, journal_name, journal_strays
-from .format import Header, JournalRecord
+from .format import SECTOR, Header, JournalRecord
 from .last_mark import LogMark
+from .last_synced import SyncedEnd
 from .scan import JournalScan, is_batch_end, read_header
 
 log = logging.getLogger(__name__)
@@ -56,17 +60,28 @@ class UnsyncedRange(NamedTuple):
 class Damage:
     """The policy for a damaged journal: raise the error, or log it and skip the affected records."""
 
-    def __init__(self, skip_invalid: bool, on_skip: Callable[[], None] = lambda: None) -> None:
-        """Set how journal replay handles damaged records. If `skip_invalid` is true, they are skipped and `on_skip` is
-        called, on the event loop or a worker thread."""
-        self._on_skip = on_skip
+    def __init__(self, skip_invalid: bool, on_loss: Callable[[], None] | None = None) -> None:
+        """`on_loss` is called, on the event loop or a worker thread, before replay continues without some records."""
+        self._on_loss = on_loss
         self._skip_invalid = skip_invalid
 
     def found(self, error: CorruptStorageError) -> None:
         if not self._skip_invalid:
-            raise error
-        self._on_skip()
+            raise CorruptStorageError(
+                f"{error}. Check the journal disk. To skip the damage and copy the lost entries from other bookies, "
+                "start once with skipReplayJournalInvalidRecord=true"
+            ) from error
+        if self._on_loss is not None:
+            self._on_loss()
         log.error("%s; skipping the affected records (skipReplayJournalInvalidRecord, or a replaced disk)", error)
+
+    def end_lost(self, problem: str) -> None:
+        """Handle the loss of the journal's last records. Without `on_loss`, it counts like any other damage."""
+        if self._on_loss is None:
+            self.found(CorruptStorageError(problem))
+        else:
+            self._on_loss()
+            log.error("%s: acknowledged writes may be lost; checking all ledgers", problem)
 
 
 def is_plausible(files: Files, directory: str, mark: LogMark) -> bool:
@@ -95,12 +110,7 @@ def plan(files: Files, directory: str, mark: LogMark, damage: Damage) -> list[Jo
         log.warning("ignoring %s/%s: not a valid journal file name", directory, name)
     ids = [id_ for id_ in journal_ids(names) if id_ >= mark.journal_id]
     if mark.journal_id > 0 and (not ids or ids[0] != mark.journal_id):
-        damage.found(
-            CorruptStorageError(
-                f"recovery log {journal_name(mark.journal_id)} is missing in {directory} (if the journal disk was "
-                "replaced, start once with skipReplayJournalInvalidRecord=true)"
-            )
-        )
+        damage.found(CorruptStorageError(f"recovery log {journal_name(mark.journal_id)} is missing in {directory}"))
     headers: list[tuple[int, Header]] = []
     for id_ in ids:
         with files.open(f"{directory}/{journal_name(id_)}") as file:
@@ -132,6 +142,7 @@ async def replay(
     mark: LogMark,
     apply: Apply,
     *,
+    synced: SyncedEnd,
     max_entry: int,
     damage: Damage,
     reached: Callable[[LogMark, UnsyncedRange], None],
@@ -143,10 +154,23 @@ async def replay(
 
     Raises `CorruptStorageError` for damage, `OSError`, and whatever `apply` raises.
     """
-    for source in await worker.submit(plan, files, directory, mark, damage):
+    sources = await worker.submit(plan, files, directory, mark, damage)
+    if synced.journal_id > (sources[-1].journal_id if sources else 0):
+        damage.end_lost(f"the newest journal, {directory}/{journal_name(synced.journal_id)}, is missing or empty")
+    for source in sources:
         with files.open(f"{directory}/{journal_name(source.journal_id)}") as file:
             end, unsynced = await _replay_file(file, worker, source, apply, max_entry, damage)
+            if source.journal_id == synced.journal_id:
+                _check_end(file, unsynced.end, synced, damage)
         reached(LogMark(source.journal_id, max(source.start, end)), unsynced)
+
+
+def _check_end(file: File, end: int, synced: SyncedEnd, damage: Damage) -> None:
+    """Report a loss if the file's intact records, which stop at offset `end`, are not all that it had."""
+    if end < synced.offset:
+        damage.end_lost(f"{file.path} cannot be read beyond {end}, but was synced up to {synced.offset}")
+    elif file.size() < synced.size and file.pread(SECTOR, end) != bytes(SECTOR):  # else only preallocation is gone
+        damage.end_lost(f"{file.path} was truncated from {synced.size} to {file.size()} bytes")
 
 
 async def _replay_file(

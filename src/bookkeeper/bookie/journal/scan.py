@@ -59,16 +59,19 @@ def read_header(file: File) -> Header | None:
     Raises `CorruptStorageError` for an unknown version or a damaged header.
     """
     data = file.pread(HEADER_SIZE, 0)
-    has_data = any(any(file.pread(CHUNK, at)) for at in range(HEADER_SIZE, file.size(), CHUNK))
     try:
-        if not any(data) and has_data:
+        if not any(data) and _has_data(file):
             raise CorruptStorageError("journal begins with zeros")
         header = decode_header(data)
     except CorruptStorageError as error:
-        if not has_data:
+        if not _has_data(file):
             return None
         raise CorruptStorageError(f"{file.path}: {error}") from None
     return header if any(data) else None
+
+
+def _has_data(file: File) -> bool:
+    return any(any(file.pread(CHUNK, at)) for at in range(HEADER_SIZE, file.size(), CHUNK))
 
 
 def is_batch_end(file: File, header: Header, offset: int) -> bool:

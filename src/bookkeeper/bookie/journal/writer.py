@@ -19,6 +19,7 @@ from ...runtime.stalls import STALL_SECONDS
 from .file import JournalFile
 from .format import SealHeader
 from .last_mark import LogMark
+from .last_synced import LastSynced
 from .space import JournalSpace
 
 STALL_BACKOFF_SECONDS = 1.0
@@ -42,6 +43,7 @@ class JournalWriter:
         self.write = runtime.workers(f"journal-{index}-write")
         self.force = runtime.workers(f"journal-{index}-force")
         self.trim = runtime.workers(f"journal-{index}-checkpoint")
+        self.last_synced = LastSynced(runtime, directory, self.trim)
         self._background = runtime.background_sync()
         self._backoff_until = 0.0
 
@@ -61,7 +63,13 @@ class JournalWriter:
             drop_cache=config.journalRemoveFromPageCache,
             space=self._space,
         )
-        return self._space.create(new_file)
+        file = self._space.create(new_file)
+        try:
+            self.last_synced.created(file)
+        except BaseException:
+            file.close()
+            raise
+        return file
 
     def write_and_sync(self, file: JournalFile, pieces: list[bytes], count: int, done: Completion) -> None:
         """Write and sync the `count` records in `pieces`, then call `done`. No other write or sync may be in flight."""
@@ -103,6 +111,7 @@ class JournalWriter:
 
     async def close(self) -> None:
         """Wait for the I/O in flight and stop the threads."""
+        self.last_synced.close()
         for thread in (self.write, self.force, self.trim):
             await thread.close()
         if self._background is not None:

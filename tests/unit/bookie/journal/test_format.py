@@ -135,11 +135,8 @@ def test_the_header_is_javas_with_a_seal_in_the_unused_bytes() -> None:
 
 
 @given(st.integers(0, 512 * 8 - 1))
-def test_a_header_with_any_bit_flipped_is_refused_or_no_header(bit: int) -> None:
+def test_a_header_with_any_bit_flipped_is_refused(bit: int) -> None:
     data = bytearray(encode_header(6, SealHeader(12, 11, 4096)))
     data[bit // 8] ^= 1 << bit % 8
-    if bit < 32:
-        assert decode_header(bytes(data)).version == 1  # the magic is gone; what follows makes no sense as records
-    else:
-        with pytest.raises(CorruptStorageError):
-            decode_header(bytes(data))
+    with pytest.raises(CorruptStorageError):
+        decode_header(bytes(data))

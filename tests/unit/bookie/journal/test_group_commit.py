@@ -34,7 +34,7 @@ class Harness:
         self.journal._writer = self
         self.journal._opened(self.file)
 
-    workers = background_sync = Mock()
+    workers = background_sync = last_synced = Mock()
     close = AsyncMock()
 
     def buggify(self, name):

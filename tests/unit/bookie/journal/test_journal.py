@@ -110,7 +110,7 @@ def test_a_full_batch_does_not_wait_for_the_sync_of_the_one_before() -> None:
         note = box.disk._note
 
         def listen(what: str) -> None:
-            if what.startswith(("pwrite", "sync")) and DIRECTORY in what:
+            if what.startswith(("pwrite", "sync")) and what.endswith(".txn"):
                 order.append(what.split()[0])
             note(what)
 
@@ -366,7 +366,7 @@ def test_without_data_sync_a_file_is_synced_before_rolling() -> None:
             append(journal, entry_id, answers.of(entry_id), 100_000)
             await until(lambda: len(answers.ids) == entry_id + 1)  # noqa: B023
         await until(lambda: journal.stats.files == 2)
-        assert noted == [f"{DIRECTORY}/{name}" for name in box.journals()]
+        assert noted == [f"{DIRECTORY}/{name}" for name in (*box.journals(), "lastSynced")]
 
     with JournalMachine(journalSyncData=False, journalPageCacheFlushIntervalMSec=1_000_000) as box:
         box.run(write)

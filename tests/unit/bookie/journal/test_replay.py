@@ -252,7 +252,7 @@ def test_a_file_with_zeros_for_a_header_is_refused() -> None:
             box.replayed()
 
 
-@pytest.mark.parametrize("where", [9, 16, 30, 44, 100])
+@pytest.mark.parametrize("where", [0, 9, 16, 30, 44, 100])
 def test_a_damaged_header_is_refused(where: int) -> None:
     """BI-22."""
     with Box() as box:
