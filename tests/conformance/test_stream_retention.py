@@ -30,7 +30,7 @@ class Ledgers:
     def __init__(self) -> None:
         self.deleted: list[int] = []
 
-    async def delete(self, ledger_id: int) -> None:
+    async def delete(self, ledger_id: int, meant=None) -> None:
         self.deleted.append(ledger_id)
 
     async def size(self, ledger_id: int) -> int:
@@ -119,7 +119,7 @@ async def attempt(place: Place, life: Life) -> bool:
     tree.limits = TransactionLimits(operations=3)
 
     class Dying(Ledgers):
-        async def delete(self, ledger_id: int) -> None:
+        async def delete(self, ledger_id: int, meant=None) -> None:
             await life.change(lambda: place.ledgers.delete(ledger_id))
 
     truncation = Truncating(tree, place.paths, Dying())

@@ -129,6 +129,7 @@ def _token_after_its_ledger(monkeypatch: pytest.MonkeyPatch) -> None:
 
         class Made:
             delete = staticmethod(ledgers.delete)
+            staging_mark = ledgers.staging_mark
 
             async def reserve_id(self) -> int:
                 return made.id

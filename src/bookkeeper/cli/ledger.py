@@ -44,7 +44,7 @@ from .output import (
 )
 from .session import Stop, client_of, is_reserved, open_reader, stoppable, store_of
 from .settings import ClusterOptions
-from .target import announce
+from .target import LedgerTargets, announce
 
 app = typer.Typer(no_args_is_help=True, help="Create, append to, read, follow, inspect, list and delete ledgers.")
 
@@ -458,6 +458,7 @@ def delete(
     """
     ledger_ids = list(dict.fromkeys(ledger_ids))
     target = announce(cluster, f"{'ledgers' if ledger_ids[1:] else 'ledger'} {', '.join(map(str, ledger_ids))}")
+    ledgers = LedgerTargets(target, ledger_ids)
     if not force and not typer.confirm(f"Permanently delete {len(ledger_ids)} ledger(s)?", err=True):
         raise typer.Exit(1)
 
@@ -466,8 +467,7 @@ def delete(
             await target.verify(driver)
             for ledger_id in ledger_ids:  # an unknown id suggests the wrong cluster: delete none
                 await bk.get_ledger_metadata(ledger_id)
-            for ledger_id in ledger_ids:
-                await bk.delete_ledger(ledger_id)
+            await ledgers.delete(driver)
 
     execute(main)
     if as_json:

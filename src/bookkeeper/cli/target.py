@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from ..errors import MetadataError, NotInitialized
+from ..errors import CorruptMetadata, MetadataError, NoSuchLedger, NotInitialized
 from ..metadata.api import MetadataDriver
+from ..metadata.ledger_metadata import LedgerMetadata, same_ledger
+from ..metadata.update import remove_ledger
 from ..runtime import Runtime
 from .output import execute, remark
 from .session import store_of
@@ -39,6 +42,29 @@ class Target:
                 return await work(driver)
 
         return execute(main)
+
+
+class LedgerTargets:
+    """Ledgers as they were found before the user confirmed their deletion."""
+
+    def __init__(self, target: Target, ledger_ids: Sequence[int]) -> None:
+        self._ledger_ids = ledger_ids
+        self._found: dict[int, LedgerMetadata] = {}
+        target.run(self._read)
+
+    async def _read(self, driver: MetadataDriver) -> None:
+        for ledger_id in self._ledger_ids:
+            with suppress(NoSuchLedger, CorruptMetadata):
+                self._found[ledger_id] = (await driver.ledgers.read(ledger_id, fresh=True)).value
+
+    def _was_found(self, record: LedgerMetadata) -> bool:
+        return record.ledger_id in self._found and same_ledger(self._found[record.ledger_id], record)
+
+    async def delete(self, driver: MetadataDriver) -> None:
+        """Raises `MetadataError` at an id that now belongs to another ledger."""
+        for ledger_id in self._ledger_ids:
+            if not await remove_ledger(driver.ledgers, ledger_id, self._was_found):
+                raise MetadataError(f"ledger {ledger_id} was created while this command ran, so it is kept")
 
 
 def announce(cluster: ClusterOptions, what: str, *, required: bool = True, create: bool = False) -> Target:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ..errors import VersionConflict
+from ..errors import CorruptMetadata, NoSuchLedger, VersionConflict
 from .api import LedgerStore, Versioned
 from .ledger_metadata import LedgerMetadata
 
@@ -31,3 +31,24 @@ async def update_ledger(
         except VersionConflict:
             current = await store.read(ledger_id)
     return current
+
+
+async def remove_ledger(store: LedgerStore, ledger_id: int, meant: Callable[[LedgerMetadata], bool]) -> bool:
+    """Remove the very version of a record that `meant` accepts. Returns False if it refuses the record.
+
+    An id alone does not identify a ledger, because applications can choose ids. An absent ledger is a success, and
+    an unreadable record is removed unasked.
+    """
+    while True:
+        try:
+            current = await store.read(ledger_id, fresh=True)
+            if not meant(current.value):
+                return False
+            await store.remove(ledger_id, current.version)
+        except VersionConflict:
+            continue  # another client made progress
+        except CorruptMetadata:
+            await store.remove(ledger_id)
+        except NoSuchLedger:
+            pass
+        return True

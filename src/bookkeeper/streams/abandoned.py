@@ -24,9 +24,9 @@ from ..runtime.waiting.backoff import Backoff
 from .formats.entry import decode_entry
 from .formats.records import CONTROL
 from .formats.segment import SegmentMetadata
+from .ledgers import MAX_TRAILING_CONTROLS
 from .names.paths import INPROGRESS, LogPaths
 from .names.windows import NEWEST
-from .recovery import MAX_TRAILING_CONTROLS
 from .segments import SegmentStore
 
 log = logging.getLogger(__name__)

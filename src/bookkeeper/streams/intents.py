@@ -30,7 +30,7 @@ from ..errors import (
     StreamMetadataError,
 )
 from ..metadata.tree import Create, Delete, Operation, RecordTree
-from .ledgers import MARK, StreamLedgers
+from .ledgers import MARK, Meant, StreamLedgers, is_unused
 from .names.paths import LogPaths
 
 FORMAT = 1
@@ -114,10 +114,10 @@ class RecordedLedgers:
     async def close(self, ledger: LedgerWriter) -> None:
         await self._ledgers.close(ledger)
 
-    async def delete(self, ledger_id: int) -> None:
+    async def delete(self, ledger_id: int, meant: Meant = is_unused) -> None:
         """Delete a ledger if it exists, then its intent."""
-        await self._ledgers.delete(ledger_id)
-        await self._forget(ledger_id)
+        if await self._ledgers.delete(ledger_id, meant):
+            await self._forget(ledger_id)
 
     def link(self, ledger_id: int) -> Operation:
         """For the transaction that starts the ledger's segment, which fails if maintenance has claimed the ledger."""

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from copy import copy
 from dataclasses import dataclass, field
 from typing import Self
@@ -15,16 +14,50 @@ from ..client.reader import LedgerReader
 from ..client.writer import LedgerAdvWriter, LedgerWriter
 from ..errors import BKError, NoSuchLedgerOnMetadataError
 from ..metadata.ledger_metadata import LedgerMetadata
+from ..metadata.update import remove_ledger
 from ..types import DigestType, Quorums, WriteFlag
 from .clock import ClusterClock
+from .formats.segment import FIRST_NUMBERED, SegmentMetadata
 
 log = logging.getLogger(__name__)
 
 DIGEST = DigestType.CRC32
 """Of the ledgers of streams: Java's readers know no other."""
 
+MAX_TRAILING_CONTROLS = 8
+"""Control entries that may follow a segment's last user record."""
+
 MARK = "bookkeeper.stream.mark"
-"""The key in a ledger's custom metadata that ties it to its intent record (`intents`)."""
+"""The key in a ledger's custom metadata that ties it to its intent record (`intents`) or staging token."""
+
+Meant = Callable[[LedgerMetadata], bool]
+"""Whether a record is that of the ledger to delete, and not of one that an application created with the same id."""
+
+
+def marked_with(mark: bytes) -> Meant:
+    """Accept a ledger with this mark. An empty one, from an earlier release, accepts any."""
+    return lambda record: not mark or record.custom_metadata.get(MARK) == mark
+
+
+def stores(segment: SegmentMetadata) -> Meant:
+    """Accept the ledger of a segment, whose record can outlive it.
+
+    Stream writers never choose an id, so a mark suffices. Any other ledger must end where the segment does.
+    """
+
+    def meant(record: LedgerMetadata) -> bool:
+        if MARK in record.custom_metadata or not segment.completed or segment.version < FIRST_NUMBERED:
+            return True
+        trailing = record.last_entry_id - segment.last_entry
+        maybe_java = record.digest_type is DIGEST  # whose keep-alive entries have no bound
+        return record.closed and trailing >= 0 and (maybe_java or trailing <= MAX_TRAILING_CONTROLS)
+
+    return meant
+
+
+def is_unused(record: LedgerMetadata) -> bool:
+    """Accept an allocated ledger, unless it was closed with entries: then the namespace is older than the ledger."""
+    return record.last_entry_id < 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +91,8 @@ class StreamLedgers:
         self.clock = ClusterClock(client)
         self.mark = f"{client.context.runtime.random('stream mark').getrandbits(64):016x}"
         """Stored in the ledgers of `create_marked`."""
+        self.staging_mark = f"staged-{self.mark}".encode()
+        """Stored in the ledgers of `create_as`, which no intent may match."""
 
     @property
     def replication(self) -> Replication:
@@ -100,7 +135,7 @@ class StreamLedgers:
             ack_quorum=wanted.ack_quorum,
             password=wanted.password,
             digest=wanted.digest,
-            custom_metadata=self._custom_metadata,
+            custom_metadata={**self._custom_metadata, MARK: self.staging_mark},
         )
 
     async def metadata(self, ledger_id: int) -> LedgerMetadata:
@@ -119,10 +154,14 @@ class StreamLedgers:
         except NoSuchLedgerOnMetadataError:
             return 0
 
-    async def delete(self, ledger_id: int) -> None:
-        """One that is gone already is a success."""
-        with contextlib.suppress(NoSuchLedgerOnMetadataError):
-            await self._client.delete_ledger(ledger_id)
+    async def delete(self, ledger_id: int, meant: Meant | None = None) -> bool:
+        """Delete a ledger if it exists. Returns False if it is kept because `meant` refuses it."""
+        client = self._client
+        if meant is None:
+            await client.delete_ledger(ledger_id)
+            return True
+        self.check_open()
+        return await client._metadata(remove_ledger(client.context.driver.ledgers, ledger_id, meant), ledger_id)
 
     async def close(self, ledger: LedgerWriter) -> None:
         """End a writer, if it can be done."""

@@ -17,7 +17,7 @@ from ..metadata.tree import Operation, RecordTree
 from .errors import SegmentLimitError
 from .formats.segment import TAGGED, TIME_CONFIRMED, SegmentMetadata, decode_segment, encode_segment
 from .intents import RecordedLedgers
-from .ledgers import StreamLedgers
+from .ledgers import StreamLedgers, stores
 from .names.allocation import LedgerAllocator
 from .names.head import LogHead
 from .names.lock import LogLock
@@ -261,7 +261,7 @@ class NamedSegments:
         await Subscriptions(self._tree, self._logs.paths(self._name), History(self).near)._rewind(segment.number)
         await head.retract(segment.number, await self._recorded.unlink(segment.ledger_id))
         try:
-            await self._recorded.delete(segment.ledger_id)
+            await self._recorded.delete(segment.ledger_id, stores(segment))
         except BookKeeperError as error:
             log.warning("could not delete the empty ledger %d: %s", segment.ledger_id, error)
 

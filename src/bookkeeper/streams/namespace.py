@@ -42,7 +42,7 @@ from ..errors import (
     StreamNotFoundError,
     Unsupported,
 )
-from ..metadata.tree import Operation, RecordTree
+from ..metadata.tree import Check, Operation, RecordTree
 from ..runtime.waiting.backoff import Backoff, Pauses
 from .abandoned import Abandoned
 from .dlsn import DLSN
@@ -50,7 +50,7 @@ from .errors import SchemaError
 from .formats.keyed import Codec
 from .formats.records import END_TXID
 from .formats.segment import SegmentMetadata, decode_segment
-from .ledgers import Replication, StreamLedgers
+from .ledgers import Meant, Replication, StreamLedgers, is_unused, stores
 from .named_segments import NamedSegments
 from .names.federation import Federation
 from .names.lock import LogLock
@@ -75,7 +75,7 @@ from .reading.verify import CheckedSegment, verify_stream
 from .recovery import recover_stream
 from .retention.choice import RetentionMode, RetentionPolicy
 from .retention.maintenance import Maintained, lead, maintain
-from .retention.mark import read_mark
+from .retention.mark import load_mark, read_mark
 from .retention.offloaded import Offloaded, OffloadIndex
 from .retention.policies import CODEC, StreamPolicy, decode_policy, encode_policy
 from .retention.truncation import Retained, Truncation
@@ -225,14 +225,23 @@ class Namespace:
             raise
         await self._delete_locked(name, lock)
 
-    async def _delete_locked(self, name: str, lock: LogLock) -> None:
-        """Delete the stream that `lock` belongs to, and release the lock."""
+    async def _delete_locked(self, name: str, lock: LogLock, life: int | None = None) -> None:
+        """Delete the stream that `lock` belongs to, and release the lock. `life` is as for `_truncate`."""
+        meant: dict[int, Meant] = {}
+
+        def ledger_of(data: bytes) -> int:
+            segment = decode_segment(data)
+            meant[segment.ledger_id] = stores(segment)
+            return segment.ledger_id
+
         try:
+            if life is not None and life != await self._life(name):
+                raise StreamNotFoundError(f"stream {name} was deleted and created again; nothing was changed")
             await self._logs.delete(
                 name,
                 lock.member,
-                ledger_of=lambda data: decode_segment(data).ledger_id,
-                delete_ledger=self._ledgers.delete,
+                ledger_of=ledger_of,
+                delete_ledger=lambda ledger_id: self._ledgers.delete(ledger_id, meant.get(ledger_id, is_unused)),
                 before=self.offloads(name).clear,
                 also=await self._settings.removal(self._logs.paths(name).name),
             )
@@ -647,10 +656,15 @@ class Namespace:
         logs = self._changeable()
         if name is not None:
             name = (await logs.load(name)).paths.name
+        guard = [] if name is None else await self._identity_guard(name)
         found = await self._settings.for_update(name)
         encoded = encode_policy(policy, found.value)
         decode_policy(encoded, name or self.path)  # an invalid stored policy would keep every writer out
-        await self._settings.put(encoded, stream=name, expected=found.version)
+        await self._settings.put(encoded, stream=name, expected=found.version, guard=guard)
+
+    async def _identity_guard(self, name: str) -> list[Operation]:
+        """Return operations that make a transaction fail once this stream is deleted or renamed."""
+        return [Check((await load_mark(self._tree, self._logs.paths(name))).path)]
 
     async def codec(self, name: str) -> Codec:
         """Return a stream's effective codec, `raw` by default.

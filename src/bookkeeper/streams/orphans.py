@@ -21,10 +21,11 @@ from ..client.client import BookKeeper
 from ..errors import BookKeeperError, MetadataError, NoSuchLedgerOnMetadataError, RecordRefused, StreamMetadataError
 from ..metadata.orphan_counts import OrphanCounts, publish_counts
 from ..metadata.tree import Create, Delete, RecordTree
+from ..metadata.update import remove_ledger
 from ..metadata.versions import Version
 from .clock import ClusterClock, Reading
 from .intents import INTENTS, Intent
-from .ledgers import MARK
+from .ledgers import MARK, marked_with
 
 log = logging.getLogger(__name__)
 
@@ -142,7 +143,7 @@ class OrphanCollector:
                     await self._tree.write(claimed.path, replace(intent, has_entries=True).encode(), claimed.version)
                 self._kept.append(ledger_id)
                 return
-            await self._client.delete_ledger(ledger_id)
+            await remove_ledger(self._driver.ledgers, ledger_id, marked_with(intent.mark.encode(errors="replace")))
             self._deleted.append(ledger_id)
             log.info("deleted the empty ledger %d, which a writer of stream %s left behind", ledger_id, intent.stream)
         await self._tree.delete(claimed.path)

@@ -19,14 +19,12 @@ from .dlsn import DLSN
 from .formats.entry import decode_entry
 from .formats.records import CONTROL
 from .formats.segment import SegmentMetadata
+from .ledgers import MAX_TRAILING_CONTROLS
 from .segments import SegmentStore, start_sequence_id
 
 log = logging.getLogger(__name__)
 
 OnDrop = Callable[[], Awaitable[None]]
-
-MAX_TRAILING_CONTROLS = 8
-"""Control entries that recovery steps over to find the last user record."""
 
 
 async def recover_stream(

@@ -72,6 +72,31 @@ def test_a_cluster_replaced_during_the_prompt_is_kept(conf, line, monkeypatch):
     assert has_ledger(conf)
 
 
+@pytest.mark.parametrize("line", ["shell deleteledger -l 7", "ledger delete 7"])
+def test_a_ledger_that_takes_the_id_during_the_prompt_is_kept(conf, line, monkeypatch):
+    def confirm(*args, **options):
+        assert run(conf, "ledger delete 7 -f").exit_code == 0
+        add_ledger(conf)
+        return "y"
+
+    add_ledger(conf)
+    monkeypatch.setattr("bookkeeper.cli.shell.ledgers.agreed", confirm)
+    monkeypatch.setattr("typer.confirm", confirm)
+    assert run(conf, line).exit_code == 1
+    assert has_ledger(conf)
+
+
+def test_a_stream_that_takes_the_name_during_the_prompt_is_kept(conf, monkeypatch):
+    def confirm(_):
+        assert [run(conf, line).exit_code for line in ("stream delete a -f", "stream create a")] == [0, 0]
+        return True
+
+    run(conf, "stream create a")
+    monkeypatch.setattr("bookkeeper.cli.stream.manage.sure", confirm)
+    assert "created again" in run(conf, "stream delete a").stderr
+    assert run(conf, "stream info a").exit_code == 0
+
+
 def test_an_unknown_id_deletes_no_ledger(conf):
     add_ledger(conf)
     assert run(conf, "ledger delete 7 8 -f").exit_code == 1

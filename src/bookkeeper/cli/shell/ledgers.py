@@ -29,7 +29,7 @@ from ...types import BookieId
 from ..ledger import describe
 from ..options import JsonOption, grouped
 from ..output import EXIT_ERROR, EXIT_USAGE, complain, console, fail, print_json, remark
-from ..target import announce
+from ..target import LedgerTargets, announce
 from .common import ClusterOptions, agreed, in_cluster, with_client
 from .records import JsonLinesOption, json_line
 
@@ -243,13 +243,10 @@ def deleteledger(
 ) -> None:
     """Delete a ledger. Garbage collection reclaims its disk space later."""
     target = announce(cluster, f"ledger {ledger_id}")
+    ledgers = LedgerTargets(target, [ledger_id])
     if not force and not agreed(f"Are your sure to delete Ledger : {ledger_id}?"):
         fail("nothing was changed", EXIT_ERROR)
-
-    async def delete(driver: MetadataDriver) -> None:
-        await driver.ledgers.remove(ledger_id)
-
-    target.run(delete)
+    target.run(ledgers.delete)
     if as_json:
         print_json({"ledger": ledger_id, "deleted": True})
 

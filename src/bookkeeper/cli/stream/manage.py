@@ -161,7 +161,11 @@ def truncate(
     A position beyond the last segment hides every completed segment. On a terminal, that needs confirmation.
     """
     before, stream = parse_position(position), at.describe(name)
-    end = after(at.run(lambda namespace, _: namespace.info(name)).segments)
+
+    async def find(namespace: Namespace, _: Runtime) -> tuple[int, DLSN]:
+        return await namespace._life(name), after((await namespace.info(name)).segments)
+
+    life, end = at.run(find)
     if before > end:
         remark(
             f"warning: {position_text(before)} is beyond the end of the stream ({position_text(end)}): "
@@ -171,7 +175,7 @@ def truncate(
             _ask(f"Truncate all of {stream}?", force)
 
     async def work(namespace: Namespace, _: Runtime) -> Retained:
-        return await namespace.truncate(name, before, delete=delete_now)
+        return await namespace._truncate(name, before, delete=delete_now, life=life)
 
     _say_retained(name, at.target(), at.run(work, doing=f"truncating {name}"), as_json)
 
@@ -248,12 +252,14 @@ def rename(name: StreamName, new: Annotated[str, typer.Argument(help="New name."
 @grouped
 def delete(name: StreamName, at: NamespaceOptions, force: ForceOption = False) -> None:
     """Delete a stream that has no writer, and its ledgers."""
-    _ask(f"Delete {at.describe(name)} and all its records?", force)
+    stream = at.describe(name)
+    life = None if force else at.run(lambda namespace, _: namespace._life(name))
+    _ask(f"Delete {stream} and all its records?", force)
 
     async def work(namespace: Namespace, _: Runtime) -> None:
         await refuse_partition(namespace, name)
         await announce_wait(namespace, name)
-        await namespace.delete(name)
+        await namespace._delete_locked(name, await namespace._locked(name, 30.0), life)
 
     at.run(work, doing=f"deleting {name}")
     remark(f"{name} is deleted from {at.target()}")

@@ -20,11 +20,12 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import pairwise
 from typing import NamedTuple
 
-from ...errors import BookKeeperError, NotOwnerError, ServiceUnavailable, StreamConflictError
+from ...errors import BookKeeperError, NotOwnerError, ServiceUnavailable, StreamConflictError, StreamNotFoundError
 from ...streams.dlsn import DLSN
 from ...streams.errors import EpochConflictError, TxidOrderError
 from ...streams.names.naming import stream_name
@@ -251,12 +252,15 @@ async def _empty_stale_streams(namespace: Namespace, drafts: Drafts, key: Publis
     names = set(marker.streams if marker is not None and marker.query == key.query else ())
     if how.target is not None:
         names = {stream_name(how.target[0])}
-    ends = {name: await namespace._last_segment(name) for name in sorted(names - set(map(stream_name, drafts)))}
+    ends = {}
+    for name in sorted(names - set(map(stream_name, drafts))):
+        with suppress(StreamNotFoundError):
+            ends[name] = await namespace._life(name), await namespace._last_segment(name)
     if ends and decide(await namespace.last_published(key.sink), key, reset=how.reset) is Decision.PUBLISH:
-        for name, last in ends.items():
+        for name, (life, last) in ends.items():
             if last:
                 await namespace.recover(name, lock_timeout=how.lock_timeout)  # open segments cannot be truncated
-                await namespace.truncate(name, DLSN(last + 1, 0, 0))
+                await namespace._truncate(name, DLSN(last + 1, 0, 0), life=life)
 
 
 def _run_of(messages: Sequence[Written | None]) -> str | None:

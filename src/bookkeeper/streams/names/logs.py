@@ -166,14 +166,15 @@ class Logs:
         *,
         ledger_of: Callable[[bytes], int],
         delete_ledger: DeleteLedger,
-        before: Callable[[], Awaitable[object]] | None = None,
+        before: Callable[[int], Awaitable[object]] | None = None,
         also: Sequence[Operation] = (),
     ) -> None:
         """Remove a stream whose lock is held by `lock`, and its ledgers. Raises `StreamNotFoundError`, `LockError`.
 
         `ledger_of` reads a segment's ledger from its record. A ledger goes before the record that names it, so that a
-        failure leaves none behind that nothing points to; what is left is deleted by calling again. `before` runs
-        once the stream is known to be unused, and `also` is committed with the last step. A stream in use stays intact.
+        failure leaves none behind that nothing points to; what is left is deleted by calling again. `before` gets the
+        stream's life once it is known to be unused, and `also` is committed with the last step. A stream in use stays
+        intact.
         """
         records = await self.load(name)
         paths = records.paths
@@ -183,7 +184,7 @@ class Logs:
         }
         await self._retire(records)
         if before is not None:
-            await before()
+            await before(records.life)
         try:
             for path, ledger_ids in segments.items():
                 for ledger_id in ledger_ids:

@@ -10,7 +10,7 @@ itself goes before what the namespace says. Names of settings are not known here
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncGenerator, Mapping
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from typing import Any, NamedTuple
 from urllib.parse import quote
@@ -114,15 +114,20 @@ class NamespaceSettings:
         return found
 
     async def put(
-        self, settings: Mapping[str, Any], *, stream: str | None = None, expected: Version | None = None
+        self,
+        settings: Mapping[str, Any],
+        *,
+        stream: str | None = None,
+        expected: Version | None = None,
+        guard: Sequence[Operation] = (),
     ) -> Version:
-        """Replace them; with `expected` only if they have this version. Raises `StreamConflictError`."""
+        """Replace them; with `expected` only at this version and if `guard` holds. Raises `StreamConflictError`."""
         path = self._path(stream)
         data = json.dumps({"v": FORMAT, **settings}, sort_keys=True, separators=(",", ":")).encode()
         while True:
             try:
                 if expected is not None:
-                    return await self._tree.write(path, data, expected)
+                    return (await self._tree.commit([*guard, Write(path, data, expected)]))[path]
                 await self._tree.make(parent_of(path))
                 if await self._tree.get(path) is None:
                     return await self._tree.create(path, data)
@@ -143,6 +148,7 @@ class NamespaceSettings:
     async def move(self, old: str, new: str) -> list[Operation]:
         """Return the operations that move a stream's settings along with a rename."""
         source, target = self._path(old), self._path(new)
+        await self._tree.make(source)  # so that settings stored meanwhile are not left for the name's next stream
         node, leftover = await self._tree.get(source, fresh=True), await self._tree.get(target)
         changes: list[Operation] = [] if leftover is None else [Delete(target)]
         return changes if node is None else [*changes, Create(target, node.data), Delete(source, node.version)]
@@ -150,7 +156,8 @@ class NamespaceSettings:
     async def removal(self, stream: str) -> list[Operation]:
         """Return the operations that delete a stream's settings along with the stream."""
         path = self._path(stream)
-        return [] if await self._tree.get(path, fresh=True) is None else [Delete(path)]
+        await self._tree.make(path)  # as in `move`
+        return [Delete(path)]
 
     async def watch(self, stream: str | None = None) -> AsyncGenerator[dict[str, Any], None]:
         """What `get` would say, now and after each change; empty for nothing. Settings of no sense are skipped."""

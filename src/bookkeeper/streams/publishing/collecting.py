@@ -15,13 +15,14 @@ from urllib.parse import unquote
 from ...errors import NoSuchRecord, RecordChanged, RecordNotEmpty, StreamConflictError
 from ...metadata.tree import Delete, RecordTree
 from ..errors import StagingLostError
+from ..ledgers import Meant, marked_with
 from .marker import Marker, State
 from .publisher import Publisher
 from .staging import MOST_ATTEMPTS, PART, SINKS, STAGING, Run, RunState, load_run, sink_path
 
 log = logging.getLogger(__name__)
 
-DeleteLedger = Callable[[int], Awaitable[object]]
+DeleteLedger = Callable[[int, Meant], Awaitable[bool]]
 """Deletes a ledger; one that is gone already is a success."""
 
 
@@ -114,8 +115,8 @@ class Collector:
         """Delete what a run that is over has left."""
         listing = await self._tree.children(run, fresh=True)
         for name in () if listing is None else listing.names:
-            if not name.startswith(PART):
-                await self._delete_ledger(int(name))
+            token = None if name.startswith(PART) else await self._tree.get(f"{run}/{name}")
+            if token is not None and await self._delete_ledger(int(name), marked_with(token.data)):
                 self._ledgers.append(int(name))
                 log.info("deleted ledger %d, which was not published", int(name))
             try:

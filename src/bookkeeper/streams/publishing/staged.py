@@ -14,14 +14,14 @@ from types import TracebackType
 from typing import Self
 
 from ...client.writer import LedgerAdvWriter
-from ...errors import BKError, IncorrectParameterError, NoSuchRecord
+from ...errors import BKError, IncorrectParameterError, LedgerExistError, NoSuchRecord
 from ...metadata.tree import RecordTree
 from ...runtime.api import Runtime
 from ..arguments import checked_batch
 from ..errors import CorruptEntryError, StagingLostError, StreamClosedError, TransmitError, TxidOrderError
 from ..formats.entry import decode_entry
 from ..formats.records import END_TXID
-from ..ledgers import StreamLedgers
+from ..ledgers import StreamLedgers, marked_with
 from ..packing import Entry, EntryPacker
 from ..policy import WritePolicy
 from .drafts import UNSTAMPED, SegmentDraft
@@ -47,13 +47,19 @@ class Staging:
         errors of `create_ledger`.
         """
         ledgers = await self._ledgers(stream)
-        ledger_id = await ledgers.reserve_id()
-        token = token_path(self.path, ledger_id)
-        await add_token(self._tree, self.path, ledger_id)
-        ledger = await ledgers.create_as(ledger_id)
+        mark = ledgers.staging_mark
+        while True:  # ends at the first id that no client has chosen for itself
+            ledger_id = await ledgers.reserve_id()
+            token = token_path(self.path, ledger_id)
+            await add_token(self._tree, self.path, ledger_id, mark)
+            with contextlib.suppress(LedgerExistError):
+                ledger = await ledgers.create_as(ledger_id)
+                break
+            with contextlib.suppress(NoSuchRecord):  # collectors of earlier releases ignore the mark
+                await self._tree.delete(token)
 
         async def give_up() -> None:
-            await ledgers.delete(ledger_id)
+            await ledgers.delete(ledger_id, marked_with(mark))
             with contextlib.suppress(NoSuchRecord):
                 await self._tree.delete(token)
 

@@ -1,7 +1,7 @@
 """The ledgers of a run before they are published: whose they are (spec streams §15.7).
 
     <namespace>/.sinks/<sink>/staging/<epoch>-<run>      {"query": "...", "state": "open", "time": ms, "v": 1}
-      <ledger, 18 digits>                                a token: the ledger belongs to the run
+      <ledger, 18 digits>                                a token: the ledger belongs to the run if it has this mark
       part-<6 digits>                                    drafts of an intent
 
 Theory of operation
@@ -136,12 +136,12 @@ async def open_run(tree: RecordTree, path: str) -> Run:
     return run
 
 
-async def add_token(tree: RecordTree, path: str, ledger_id: int) -> None:
+async def add_token(tree: RecordTree, path: str, ledger_id: int, mark: bytes = b"") -> None:
     """Say that a ledger, which is still to be made, belongs to a run. Raises `StagingLostError`."""
     for _ in range(MOST_ATTEMPTS):
         run = await open_run(tree, path)
         try:
-            await tree.commit((Check(path, run.version), Create(token_path(path, ledger_id))))
+            await tree.commit((Check(path, run.version), Create(token_path(path, ledger_id), mark)))
             return
         except (RecordChanged, NoSuchRecord):
             continue

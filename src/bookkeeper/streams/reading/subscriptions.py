@@ -23,7 +23,7 @@ from ...errors import (
     RecordNotEmpty,
     StreamConflictError,
 )
-from ...metadata.tree import Node, RecordTree, Write
+from ...metadata.tree import Delete, Node, RecordTree, Write
 from ..dlsn import DLSN, stored_text
 from ..errors import SegmentFormatError
 from ..formats.segment import SegmentMetadata
@@ -128,15 +128,11 @@ class Subscriptions:
 
         Raises `NotOwnerError` while it has a reader.
         """
-        path = self._paths.subscriber(subscriber)
+        paths = [self._paths.subscriber_lock(subscriber), self._paths.subscriber(subscriber)]
+        removal = [Delete(path) for path in paths if await self._tree.get(path, fresh=True) is not None]
         try:
-            await self._tree.delete(self._paths.subscriber_lock(subscriber))
-        except NoSuchRecord:
-            pass
-        except RecordNotEmpty:
-            raise NotOwnerError(f"subscriber {subscriber} of {self._paths.name} has an open reader") from None
-        try:
-            await self._tree.delete(path)
+            if removal:
+                await self._tree.commit(removal)
         except NoSuchRecord:
             return
         except RecordNotEmpty:

@@ -78,6 +78,8 @@ async def load_mark(tree: RecordTree, paths: LogPaths) -> Mark:
         if layout is None:
             raise StreamNotFoundError(f"there is no stream {paths.name} in {paths.namespace}")
         check_layout(layout.data, paths)
+        if (again := await tree.get(paths.root)) is None or again.stamp != root.stamp:
+            continue  # the layout may be a later stream's, and must not bring this one's record back
         await tree.make(parent_of(path))
         try:
             await tree.commit((Check(paths.version, layout.version), Create(path)))

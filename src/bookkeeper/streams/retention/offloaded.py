@@ -117,9 +117,9 @@ class OffloadIndex:
             if node is None or node.data != data:
                 raise StreamConflictError(f"{path} names another copy of the segment already") from None
 
-    async def clear(self) -> None:
-        """Forget all copies, before the stream itself is deleted. The files stay."""
-        directory = self._paths.offload(await self.life())
+    async def clear(self, life: int | None = None) -> None:
+        """Forget all copies, before the stream itself is deleted. The files stay. `life` is as for `add`."""
+        directory = self._paths.offload(await self.life() if life is None else life)
         listing = await self._tree.children(directory, fresh=True)
         if listing is None:
             return

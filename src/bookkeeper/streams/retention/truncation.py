@@ -30,6 +30,7 @@ from ..dlsn import DLSN, LOWER_BOUND
 from ..errors import SegmentFormatError
 from ..formats.segment import SegmentMetadata, decode_segment, encode_segment
 from ..formats.segment import Truncation as Marking
+from ..ledgers import Meant, stores
 from ..names.pages import is_page
 from ..names.paths import LogPaths
 from ..names.segments import SegmentCodec, SegmentList
@@ -54,7 +55,7 @@ CODEC = SegmentCodec(decode_segment, number=lambda segment: segment.number, orde
 class Ledgers(Protocol):
     """What is asked of the ledgers of a stream."""
 
-    async def delete(self, ledger_id: int) -> None:
+    async def delete(self, ledger_id: int, meant: Meant) -> object:
         """One that is gone already is a success."""
 
     async def size(self, ledger_id: int) -> int:
@@ -233,7 +234,7 @@ class Truncation:
         for segment in await self._list.refresh():
             if segment.ledger_id == newest.ledger_id and segment.truncation is TRUNCATED:
                 await self._mark()
-                await self._ledgers.delete(segment.ledger_id)
+                await self._ledgers.delete(segment.ledger_id, stores(segment))
 
     async def _delete_oldest(
         self, mark: Mark, named: Mapping[str, list[SegmentMetadata]], count: int, gone: list[SegmentMetadata]
@@ -244,7 +245,7 @@ class Truncation:
             if not deleted:
                 return
             for segment in deleted:
-                await self._ledgers.delete(segment.ledger_id)
+                await self._ledgers.delete(segment.ledger_id, stores(segment))
             removal: list[Operation] = [Check(mark.path), Delete(self._paths.segment(name))]
             if kept:
                 mark = await self._mark()
