@@ -1,10 +1,10 @@
-"""A cluster of the previous release is upgraded one bookie at a time, under load from clients of both releases."""
+"""A cluster of an earlier release is upgraded one bookie at a time, under load from clients of both releases."""
 
 import json
 import os
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 
 import pytest
 
@@ -12,13 +12,21 @@ import bookkeeper.sync
 from bookkeeper.runtime.ports import free_port
 from tests.releases import load
 from tests.support.waiting import wait_until
+from tests.support.zookeeper import ServerThread
 
 from .process import ROOT, run
 
 pytestmark = [pytest.mark.long, pytest.mark.zookeeper]
 
-PREVIOUS = "4cca877c"
+RELEASES = {"0.1.0": "4cca877c", "0.2.0": "f29ce39a"}
 BOOKKEEPER = (sys.executable, "-m", "bookkeeper")
+
+
+@pytest.fixture
+def zookeeper_server(tmp_path_factory):
+    """One server per test, because the namespace has a fixed path."""
+    with closing(ServerThread(tmp_path_factory.mktemp("zookeeper"))) as server:
+        yield server
 
 
 @pytest.fixture
@@ -52,11 +60,12 @@ def configure(directory, uri):
     return conf
 
 
-def test_rolling_upgrade(zookeeper_server, tmp_path, start):
-    source = subprocess.check_output(["git", "archive", PREVIOUS, "src"], cwd=ROOT)
+@pytest.mark.parametrize("version", RELEASES)
+def test_rolling_upgrade(version, zookeeper_server, tmp_path, start):
+    source = subprocess.check_output(["git", "archive", RELEASES[version], "src"], cwd=ROOT)
     subprocess.run(["tar", "x", "-C", tmp_path], input=source, check=True)
     releases = {"old": {"PYTHONPATH": str(tmp_path / "src")}, "new": {}}
-    assert run(*BOOKKEEPER, "version", **releases["old"]).startswith("bookkeeper 0.1.0")
+    assert run(*BOOKKEEPER, "version", **releases["old"]).startswith(f"bookkeeper {version}")
     address = zookeeper_server.server.address
     uri, namespace = f"zk+hierarchical://{address}{zookeeper_server.new_root()}", f"distributedlog://{address}/streams"
     run(*BOOKKEEPER, "shell", "initnewcluster", "--uri", uri, **releases["old"])
