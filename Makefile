@@ -131,8 +131,15 @@ try-out: java compile $(VENV)/.spark ## run local bookies and a Spark cluster un
 # --- Tests ---
 
 .PHONY: test
-test: java setup lint $(VENV)/.quick ## lint, types and tests of every layer (15 to 20 minutes; JDK)
-	$(PARALLEL) -m '$(TESTS)' --durations 20 -rfEs $(addprefix --ignore ,$(KILL_TESTS))
+test: java setup lint $(VENV)/.quick ## lint, types and quick tests of every layer (about 5 minutes; JDK)
+	$(PARALLEL) -m '$(TESTS)' --stage quick --durations 10 -rfEs
+
+.PHONY: test-all
+test-all: test test-standard ## all tests but the long and interop ones (about 20 minutes; JDK)
+
+.PHONY: test-standard
+test-standard: java setup $(VENV)/.quick ### the part of test-all that make test leaves out (JDK)
+	$(PARALLEL) -m '$(TESTS)' --stage standard --durations 20 -rfEs $(addprefix --ignore ,$(KILL_TESTS))
 	$(COMPILED) $(PARALLEL) -m '$(TESTS)' -rfEs $(KILL_TESTS) $(BOTH_BUILDS) || [ $$? = 5 ] # 5: none selected
 
 .PHONY: test-long
@@ -142,7 +149,7 @@ test-long: jdk setup $(VENV)/.quick $(VENV)/.docs $(VENV)/.kafka ## tests at ful
 	  $(BIN)/pytest tests/long -m long --timeout 3600 $(PYTEST_ARGS) && exit $$status
 
 .PHONY: coverage
-coverage: java setup $(VENV)/.quick ### line coverage of make test, with a report in build/coverage (JDK)
+coverage: java setup $(VENV)/.quick ### line coverage of make test-all, with a report in build/coverage (JDK)
 	$(PARALLEL) -m '$(TESTS)' --cov --cov-report=term:skip-covered --cov-report=html:build/coverage
 
 .PHONY: test-spark
@@ -156,7 +163,7 @@ test-fast: setup ## unit tests that need no JDK
 
 .PHONY: test-interop
 test-interop: jdk setup ## test against Apache BookKeeper (PEER_VERSION=4.17.3; JDK, Maven)
-	$(COMPILED) $(PARALLEL) tests/interop tests/broker -m 'interop and not long'
+	$(COMPILED) $(PARALLEL) tests/interop tests/broker -m interop --stage interop
 
 .PHONY: test-interop-history
 test-interop-history: jdk setup ### random operations on a mixed Java and Python cluster (ROUNDS=1000 SEED=1)
@@ -168,8 +175,12 @@ compatibility: jdk setup ### test against 4.17.3 and 4.18.0 and regenerate docs/
 	  PEER_VERSION=$$version $(COMPILED) $(PARALLEL) tests/interop -m interop --rounds $(ROUNDS) --seed $(SEED) --record || exit; \
 	done
 
+.PHONY: ci-setup
+ci-setup: jdk setup $(VENV)/.quick $(VENV)/.docs $(VENV)/.kafka
+
 .PHONY: ci
-ci: test site test-interop ## what .ci/run checks: test, site, test-interop
+ci: ci-setup ## test-all, site, test-interop, then long tests until the time is up (CI_MINUTES=65; JDK, Maven)
+	$(BIN)/python -m tests.ci
 
 # --- Fault campaigns ---
 
@@ -200,6 +211,18 @@ ifeq ($(origin SEED),command line)
 else
 	$(BIN)/python -m bookkeeper.simulation --workload sinks --seeds $(SEEDS) --first $(FIRST)
 endif
+
+.PHONY: simulate-combined
+simulate-combined: setup ## simulate all workloads, faults and operator procedures together (same variables)
+ifeq ($(origin SEED),command line)
+	$(BIN)/python -m bookkeeper.simulation --workload combined --seed $(SEED)
+else
+	$(BIN)/python -m bookkeeper.simulation --workload combined --seeds $(SEEDS) --first $(FIRST)
+endif
+
+.PHONY: damage-sweep
+damage-sweep: setup ### damage each kind of bookie file in each way, on each storage engine (ARGS=--help)
+	$(BIN)/python -m tests.damage $(ARGS)
 
 .PHONY: chaos
 MINUTES ?= 10

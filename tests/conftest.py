@@ -22,6 +22,8 @@ import_uncompiled()
 
 from bookkeeper.runtime.ports import PORTS_VARIABLE, bounds  # noqa: E402
 
+pytest_plugins = ["tests.ci.plugin"]
+
 # No deadline, because load must not fail a test. Only the full run tries new examples each time.
 settings.register_profile(
     "suite",

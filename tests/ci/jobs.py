@@ -1,0 +1,124 @@
+"""Runs test processes in order, starts none after a deadline, and stops those that outlast a cutoff."""
+
+import os
+import signal
+import subprocess
+import time
+from collections import defaultdict
+from contextlib import ExitStack, nullcontext, suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from bookkeeper.runtime.ports import PORTS_VARIABLE, bounds
+
+from .plugin import NOT_FINISHED, NOT_REACHED, read_progress
+
+CLEANUP_SECONDS = 45
+
+
+@dataclass
+class Job:
+    """A command whose pytest, if it has one, writes to `progress`."""
+
+    name: str
+    command: list
+    progress: Path
+    environ: dict = field(default_factory=dict)
+    log: Path | None = None
+    """Holds the output until the job ends. Without it, the output is passed through."""
+    tests: dict = field(default_factory=dict)
+    """The state of each test."""
+    state: str = NOT_REACHED
+    seconds: float = 0
+
+    def start(self, ports):
+        self.began, self.state = time.monotonic(), NOT_FINISHED
+        print(f"=== {self.name}", flush=True)
+        with self.log.open("w") if self.log else nullcontext() as log:
+            environ = os.environ | self.environ | {PORTS_VARIABLE: ports}
+            streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
+            self.process = subprocess.Popen(self.command, env=environ, start_new_session=True, **streams)
+
+    def conclude(self):
+        """Record the result. Call it before `stop`, which makes tests fail."""
+        status = self.process.poll()
+        self.seconds = time.monotonic() - self.began
+        self.tests |= read_progress(self.progress)
+        if status or "failed" in self.tests.values():
+            self.state = "failed"
+        elif status == 0 and ("--collect-only" in self.command or NOT_REACHED not in self.tests.values()):
+            self.state = "passed"
+
+    def print_result(self):
+        output = self.log.read_text(errors="replace") if self.log else ""
+        print(f"{output}=== {self.name}: {self.state} after {self.seconds:.0f} s", flush=True)
+
+
+def next_job(waiting, running):
+    """Return the job that may start now, if any. tests/long needs an idle machine, and only one Spark runs at once."""
+    for job in waiting:
+        names = [each.name for each in (job, *running)]
+        if running and any(name.startswith("tests/long/") for name in names):
+            return None
+        if sum("spark" in name for name in names) <= 1:
+            return job
+    return None
+
+
+def run_jobs(jobs, workers, deadline, cutoff, clock=time.monotonic):
+    first, last = bounds()
+    share = (last + 1 - first) // workers
+    ranges = {f"{first + share * index}-{first + share * (index + 1) - 1}" for index in range(workers)}
+    waiting, running = list(jobs), {}
+    try:
+        while clock() < (cutoff if running else deadline) and (waiting or running):
+            free = ranges - running.keys()
+            if free and clock() < deadline and (job := next_job(waiting, running.values())):
+                waiting.remove(job)
+                job.start(min(free))
+                running[min(free)] = job
+            time.sleep(0.1)
+            for ports, job in list(running.items()):
+                if job.process.poll() is not None:
+                    del running[ports]
+                    job.conclude()
+                    job.print_result()
+    finally:
+        for job in running.values():
+            job.conclude()
+        stop([job.process for job in running.values() if job.process.returncode is None])
+        for job in running.values():
+            job.print_result()
+
+
+def stop(processes):
+    """Interrupt process groups so that fixtures clean up, then kill what is left of them and their descendants."""
+    with ExitStack() as stack:
+        for pid in with_descendants([process.pid for process in processes]):
+            with suppress(ProcessLookupError):
+                stack.callback(kill, os.pidfd_open(pid))  # unlike the id, a descriptor never names another process
+        for process in processes:
+            os.killpg(process.pid, signal.SIGINT)
+        end = time.monotonic() + CLEANUP_SECONDS
+        while time.monotonic() < end and any(process.poll() is None for process in processes):
+            time.sleep(0.1)
+    for process in processes:
+        with suppress(subprocess.TimeoutExpired):  # stuck in a frozen file system
+            process.wait(10)
+
+
+def kill(descriptor):
+    with suppress(ProcessLookupError):
+        signal.pidfd_send_signal(descriptor, signal.SIGKILL)
+    os.close(descriptor)
+
+
+def with_descendants(pids):
+    children = defaultdict(list)
+    for pid in filter(str.isdigit, os.listdir("/proc")):
+        with suppress(OSError):
+            children[int(Path("/proc", pid, "stat").read_bytes().rpartition(b")")[2].split()[1])].append(int(pid))
+    pending = list(pids)
+    while pending:
+        yield (pid := pending.pop())
+        pending += children.pop(pid, ())

@@ -1,0 +1,89 @@
+"""The pytest options `--stage`, `--deadline` and `--progress`."""
+
+import json
+import os
+import time
+from pathlib import Path
+
+import pytest
+
+from .stages import STAGES, may_hold_quick_tests, stage_of
+
+NOT_REACHED, NOT_FINISHED = "not reached", "not finished"
+TOO_LATE = "the time limit has passed"
+
+
+def pytest_addoption(parser):
+    parser.addoption("--stage", choices=STAGES, help="of the tests that -m selects, run only those of this stage")
+    parser.addoption("--deadline", type=float, help="start no test after this value of time.monotonic()")
+    parser.addoption("--progress", type=Path, help="append each change of a test's state to this file")
+
+
+def pytest_configure(config):
+    if config.option.progress and not hasattr(config, "workerinput"):
+        config.pluginmanager.register(Progress(config.option.progress))
+
+
+def pytest_ignore_collect(collection_path, config):
+    if config.option.stage == "quick" and not may_hold_quick_tests(os.path.relpath(collection_path, config.rootpath)):
+        return True
+    return None
+
+
+@pytest.hookimpl(trylast=True)  # after the conftest files have added their marks
+def pytest_collection_modifyitems(config, items):
+    def is_selected(item):
+        store = item.callspec.params.get("new_store") if hasattr(item, "callspec") else None
+        marks = {mark.name for mark in item.iter_markers()}
+        return stage_of(item.nodeid, marks, (*item.fixturenames, store)) == config.option.stage
+
+    if config.option.stage:
+        config.hook.pytest_deselected(items=[item for item in items if not is_selected(item)])
+        items[:] = filter(is_selected, items)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item):
+    deadline = item.config.option.deadline
+    if deadline is not None and time.monotonic() >= deadline:
+        pytest.skip(TOO_LATE)
+
+
+class Progress:
+    """Writes each state at once, so that it is known even if pytest is killed."""
+
+    def __init__(self, path):
+        self.path = path
+
+    def write(self, state, *test_ids):
+        with self.path.open("a") as file:
+            file.write(json.dumps([state, test_ids]) + "\n")
+
+    def pytest_collection_finish(self, session):
+        self.write(NOT_REACHED, *(item.nodeid for item in session.items))
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_xdist_node_collection_finished(self, ids):
+        self.write(NOT_REACHED, *ids)
+
+    def pytest_collectreport(self, report):
+        if report.failed:
+            self.write("failed", report.nodeid)
+
+    def pytest_runtest_logstart(self, nodeid):
+        self.write(NOT_FINISHED, nodeid)
+
+    def pytest_runtest_logreport(self, report):
+        if report.skipped and TOO_LATE in str(report.longrepr):
+            self.write(NOT_REACHED, report.nodeid)
+        elif report.when == "call" or not report.passed:
+            self.write(report.outcome, report.nodeid)
+
+
+def read_progress(path):
+    """Return the latest state of each test. A failure is final."""
+    states = {}
+    for line in path.read_text().split("\n")[:-1] if path.exists() else ():
+        state, test_ids = json.loads(line)
+        states |= {each: state for each in test_ids if states.get(each) != "failed"}
+    return states

@@ -1,0 +1,73 @@
+"""The stages partition the tests, and the quick one reaches every package."""
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+
+import pytest
+
+from .__main__ import LONG, ROOT, TARGETS
+from .plugin import read_progress
+from .stages import QUICK, stage_of
+
+SAMPLE = """
+import pytest
+def test_plain(): pass
+@pytest.mark.zookeeper
+def test_server(): pass
+@pytest.mark.long
+def test_long(): pass
+"""
+INTEROP_SAMPLE = f"{SAMPLE}\npytestmark = pytest.mark.interop"
+
+
+def pytest_commands():
+    """The arguments of each pytest run in CI, without those for parallelism."""
+    make = ["make", "--dry-run", "--old-file=.venv/.quick", "PARALLEL=PYTEST", *TARGETS.values()]
+    recipes = subprocess.check_output(make, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True)
+    return [*map(shlex.split, re.findall(r"PYTEST ([^|\n]*)", recipes)), LONG[3:]]
+
+
+def test_the_commands_of_ci_select_each_test_once_and_the_data_path_on_both_builds(tmp_path):
+    commands = pytest_commands()
+    named = {word for command in commands for word in command if word.startswith("tests/")}
+    named = {path if path.endswith(".py") else f"{path}/test_new.py" for path in named}
+    files = dict.fromkeys(
+        [*named, "tests/new/test_new.py", "tests/long/test_new.py", "tests/unit/quorum/test_new.py"], SAMPLE
+    )
+    files |= dict.fromkeys(["tests/interop/test_new.py", "tests/broker/test_peer.py"], INTEROP_SAMPLE)
+    for path, source in (files | {"pyproject.toml": (ROOT / "pyproject.toml").read_text()}).items():
+        (tmp_path / path).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / path).write_text(source)
+    selected = []
+    for index, arguments in enumerate(commands):
+        command = [sys.executable, "-m", "pytest", "-p", "tests.ci.plugin", "--co", f"--progress={index}", *arguments]
+        subprocess.run(command, cwd=tmp_path, env=os.environ | {"PYTHONPATH": str(ROOT)}, check=True)
+        selected += read_progress(tmp_path / str(index))
+    for path in files:
+        builds = 2 if path in named and path.startswith(("tests/unit/", "tests/fuzz/")) else 1
+        assert [selected.count(f"{path}::test_{name}") for name in ("plain", "server", "long")] == [
+            builds,
+            builds,
+            1,
+        ], path
+
+
+def test_an_interop_test_that_no_stage_collects_is_refused():
+    with pytest.raises(pytest.UsageError, match="move it"):
+        stage_of("tests/unit/test_new.py::test", {"interop"})
+
+
+@pytest.mark.parametrize("prefix", QUICK)
+def test_the_quick_stage_names_existing_tests(prefix):
+    path, _, function = prefix.partition("::")
+    assert (ROOT / path).exists()
+    assert not function or re.search(rf"(?<!mark.long)\ndef {function}\(", (ROOT / path).read_text())
+
+
+def test_the_quick_stage_reaches_every_package():
+    packages = {path.parent.name for path in ROOT.glob("src/bookkeeper/[a-z]*/__init__.py")}
+    named = {part for prefix in QUICK for part in prefix.split("/")}
+    assert packages - named == {"testing"}  # tests/broker runs on it
