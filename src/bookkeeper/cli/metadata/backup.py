@@ -19,6 +19,7 @@ from typing import Any, BinaryIO
 
 from ...client.placement.mapping import parse_mapping, read_record
 from ...errors import (
+    BookKeeperError,
     CookieNotFound,
     CorruptMetadata,
     MetadataError,
@@ -44,9 +45,11 @@ from ...metadata.formats.backup import (
 )
 from ...metadata.walking import AT_ONCE, batches, concurrently
 from ...runtime import Runtime
+from ...streams.formats.segment import decode_segment
+from ...streams.names.paths import IDENTIFIER, INPROGRESS
 from ...streams.topics.catalog import DIRECTORY
 from ...streams.topics.topic import OFFSETS_TOPIC, decode_topics
-from .namespaces import belongs_to, find_namespaces, read_namespace
+from .namespaces import ATTEMPTS, belongs_to, find_namespaces, read_namespace
 
 log = logging.getLogger(__name__)
 
@@ -120,12 +123,7 @@ async def back_up(
     descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}.", suffix=".partial", dir=path.parent)
     try:
         with open(descriptor, "w+b") as file:  # noqa: ASYNC230  (the command has nothing else to do)
-            writer = BackupWriter(file.write)
-            writer.add(header)
-            async with aclosing(_records(driver, sorted(set(namespaces) - set(foreign)))) as records:
-                async for record in records:
-                    writer.add(record)
-            writer.finish()
+            await write_backup(driver, header, sorted(set(namespaces) - set(foreign)), file)
             file.flush()
             os.fsync(descriptor)
             contents = verify(file)
@@ -136,6 +134,16 @@ async def back_up(
         raise
     runtime.files.fsync_dir(str(path.parent))
     return contents, foreign
+
+
+async def write_backup(driver: MetadataDriver, header: Header, namespaces: Sequence[str], file: BinaryIO) -> None:
+    """Write the cluster's metadata and these namespaces to an open file. Raises `MetadataError`, `OSError`."""
+    writer = BackupWriter(file.write)
+    writer.add(header)
+    async with aclosing(_records(driver, namespaces)) as records:
+        async for record in records:
+            writer.add(record)
+    writer.finish()
 
 
 def _check_destination(path: Path, instance_id: str) -> None:
@@ -155,17 +163,22 @@ def _check_destination(path: Path, instance_id: str) -> None:
 
 
 async def _records(driver: MetadataDriver, namespaces: Sequence[str]) -> AsyncGenerator[Line, None]:
+    needed: dict[int, Ledger] = {}
     for namespace in namespaces:
-        for node in await read_namespace(driver.tree, namespace):
+        nodes, ledgers = await _read_with_open_ledgers(driver, namespace)
+        needed |= ledgers
+        for node in nodes:
             yield node
     async with aclosing(driver.underreplication.list()) as marks:
         async for mark in marks:
             yield Mark(id=mark.ledger_id, replicas=mark.replicas)
     async with aclosing(batches(driver.ledgers, AT_ONCE)) as listed:
         async for ids in listed:
-            for ledger_id, found in zip(ids, await concurrently(map(driver.restores.export_ledger, ids)), strict=True):
-                if found is not None:
-                    yield _ledger(ledger_id, *found)
+            for ledger in await _export(driver, ids):
+                needed.pop(ledger.id, None)
+                yield ledger
+    for ledger in needed.values():  # deleted during the backup
+        yield ledger
     for bookie in sorted((await driver.discovery.list_all()).value):
         with suppress(CookieNotFound):
             yield Cookie(bookie=bookie, data=(await driver.cookies.read(bookie)).value)
@@ -179,6 +192,34 @@ async def _records(driver: MetadataDriver, namespaces: Sequence[str]) -> AsyncGe
         bookie_mapping=await _bookie_mapping(driver),
         next_id=await driver.restores.next_id(),
     )
+
+
+async def _read_with_open_ledgers(driver: MetadataDriver, namespace: str) -> tuple[list[TreeNode], dict[int, Ledger]]:
+    """Read a namespace and the ledgers of its open segments, without which no writer can open the restored streams.
+
+    A writer deletes an empty segment with its ledger. If that happens in between, the namespace is read again. A ledger
+    that is missing both times is missing in the cluster too.
+    """
+    missing: set[int] = set()
+    for _ in range(ATTEMPTS):
+        nodes, ids = await read_namespace(driver.tree, namespace), []
+        for node in nodes:
+            if f"/{IDENTIFIER}/ledgers/{INPROGRESS}" in node.path:
+                with suppress(BookKeeperError):  # an unreadable record is backed up as it is
+                    ids.append(decode_segment(node.data).ledger_id)
+        ledgers = {ledger.id: ledger for ledger in await _export(driver, ids)}
+        if set(ids) <= missing | ledgers.keys():
+            return nodes, ledgers
+        missing = set(ids) - ledgers.keys()
+    raise BackupError(f"namespace {namespace} changed during {ATTEMPTS} attempts to read it; pause its writers")
+
+
+async def _export(driver: MetadataDriver, ids: Sequence[int]) -> list[Ledger]:
+    """Read those of the ledgers that exist."""
+    found = []
+    for start in range(0, len(ids), AT_ONCE):
+        found += await concurrently(map(driver.restores.export_ledger, ids[start : start + AT_ONCE]))
+    return [_ledger(ledger_id, *each) for ledger_id, each in zip(ids, found, strict=True) if each is not None]
 
 
 async def _bookie_mapping(driver: MetadataDriver) -> dict[str, dict[str, Any]]:
