@@ -3,6 +3,7 @@
 import pytest
 
 from bookkeeper.simulation.faults.plan import KINDS, Group, Target, fault
+from bookkeeper.simulation.workloads.combined.configuration import draw_combined
 from bookkeeper.simulation.workloads.ledgers.configuration import draw
 from bookkeeper.simulation.workloads.options import Options
 from bookkeeper.simulation.world.world import World
@@ -13,6 +14,7 @@ def test_every_registered_kind_is_chosen_by_some_option():
     variants = [Options(**{name: True}) for name in names]
     with World(0) as world:
         drawn = [draw(world.rng_for(str(seed)), options) for options in variants for seed in range(30)]
+        drawn += [draw_combined(world.rng_for(str(seed)), Options("combined")) for seed in range(60)]
     assert {kind for configuration in drawn for kind in configuration.kinds} == set(KINDS)
 
 

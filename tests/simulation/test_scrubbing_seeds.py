@@ -14,7 +14,7 @@ from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.protocol.messages import ReadRequest, Status
 from bookkeeper.simulation.checkers.replicas import find_corrupt_replicas
 from bookkeeper.simulation.runner import run_seed
-from bookkeeper.simulation.workloads.ledgers import workload
+from bookkeeper.simulation.workloads.combined import workload
 from bookkeeper.simulation.workloads.options import Options
 from bookkeeper.types import BookieId
 from tests.support.scale import scaled

@@ -2,7 +2,7 @@
 
 python -m bookkeeper.simulation --seeds 1000 --first 0     many seeds in parallel; exits with 1 if any fails
 python -m bookkeeper.simulation --hours 8 --first 100000   consecutive seeds for a fixed time
-python -m bookkeeper.simulation --workload streams         another workload than ledgers
+python -m bookkeeper.simulation --workload combined        all workloads, faults and procedures, not only ledgers
 python -m bookkeeper.simulation --seed 42                  one seed, with a readable trace
 python -m bookkeeper.simulation --seed 42 --shrink         one failing seed, with as few faults as possible
 """
@@ -20,6 +20,7 @@ from ..bookie.storage.engines import ENGINES
 from .faults.plan import KINDS
 from .runner import Summary, run_many, run_seed, shrink
 from .workloads import WORKLOADS
+from .workloads.combined.configuration import FEATURES
 from .workloads.ledgers.configuration import CANCELLING
 from .workloads.options import Options
 from .workloads.simulation import Report
@@ -153,7 +154,8 @@ def _many(arguments: argparse.Namespace, options: Options) -> int:
         stop_after=arguments.stop_after,
         cancellations=cancellations,
     )
-    print(*summary.lines(), *summary.verdict(replay_command(options)), sep="\n")
+    unmet = summary.unmet(FEATURES) if options.workload == "combined" else ()
+    print(*summary.lines(), *unmet, *summary.verdict(replay_command(options)), sep="\n")
     if arguments.json is not None:
         arguments.json.write_text(summary.as_json())
     return 1 if summary.failures else 0

@@ -8,10 +8,10 @@ import multiprocessing
 import time
 import traceback
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import islice
+from itertools import combinations, islice
 
 from . import workloads
 from .checkers.history import Violation
@@ -108,6 +108,8 @@ class Summary:
     """For each coverage event (see `World.sometimes`), the number of runs in which it occurred."""
     first_seen: dict[str, int] = field(default_factory=dict)
     """For each coverage event, the seed of the first finished run in which it occurred."""
+    met: dict[str, set[str]] = field(default_factory=dict)
+    """For each feature (see `World.feature`), those that took effect in a run together with it."""
     failures: list[tuple[int, str, str]] = field(default_factory=list)
     """The seed, violation and configuration of each failed run."""
 
@@ -131,6 +133,8 @@ class Summary:
         for event in report.seen:
             self.seen[event] += 1
             self.first_seen.setdefault(event, report.seed)
+        for feature in report.features:
+            self.met.setdefault(feature, set()).update(report.features)
         if report.violation is not None:
             self.failures.append((report.seed, report.violation, report.description))
 
@@ -140,7 +144,7 @@ class Summary:
         return self.virtual_seconds / self.real_seconds if self.real_seconds else 0.0
 
     def as_json(self) -> str:
-        return json.dumps(vars(self), indent=1)
+        return json.dumps(vars(self), indent=1, default=sorted)
 
     def lines(self) -> Iterator[str]:
         """Format the statistics for a terminal."""
@@ -160,6 +164,16 @@ class Summary:
                 yield from (f"  {count:9,}  {name}" for name, count in _largest_first(counts))
         yield "\nrare events: runs that saw them, first seed"
         yield from (f"  {count:9,}  {self.first_seen[name]:7}  {name}" for name, count in _largest_first(self.seen))
+        yield ""
+
+    def unmet(self, features: Sequence[str]) -> Iterator[str]:
+        """Format the features that took effect in no run, and the pairs of the others that never did together."""
+        pairs = list(combinations([each for each in features if each in self.met], 2))
+        apart = [(one, other) for one, other in pairs if other not in self.met[one]]
+        yield f"features never reached: {', '.join(each for each in features if each not in self.met) or 'none'}"
+        yield f"pairs of features that never met: {len(apart):,} of {len(pairs):,}"
+        for feature in dict(apart):
+            yield f"  {feature}: {', '.join(other for one, other in apart if one == feature)}"
         yield ""
 
     def verdict(self, replay: str) -> Iterator[str]:

@@ -36,11 +36,11 @@ async def check_bookie(
     for ledger_id, lac in lacs:
         body = storage.explicit_lac(ledger_id)
         known = -1 if body is None else LAC_HEADER.unpack_from(body)[1]
-        if known < lac and not history.is_deleted(ledger_id):
+        if known < lac and not _may_drop(ledger_id, promises, history):
             raise Violation(f"{name} acknowledged the explicit LAC {lac} of ledger {ledger_id}, and has {known}")
     compared = 0
     for ledger_id, acked in promised.items():
-        if not history.is_deleted(ledger_id):
+        if not _may_drop(ledger_id, promises, history):
             compared += await _check_ledger(name, storage, ledger_id, acked, promises, history, damaged)
     return compared
 
@@ -61,11 +61,11 @@ async def _check_ledger(
     try:
         held = dict.fromkeys(await storage.list_entries(ledger_id))
     except NoLedgerError:
-        if history.is_deleted(ledger_id) or not acked:
+        if _may_drop(ledger_id, promises, history) or not acked:
             return 0
         raise
     for entry_id in acked:
-        if entry_id not in held and not history.is_deleted(ledger_id):
+        if entry_id not in held and not _may_drop(ledger_id, promises, history):
             raise Violation(f"{name} acknowledged entry {entry_id} of ledger {ledger_id} and does not have it")
     compared = 0
     for first, count in _runs(list(held)):
@@ -88,7 +88,7 @@ async def _check_run(
         try:
             run = await storage.read_run(ledger_id, entry_id, end - entry_id, RUN_BYTES)
         except (BookKeeperError, OSError) as error:
-            if history.is_deleted(ledger_id):
+            if _may_drop(ledger_id, promises, history):
                 break
             if damaged() and not isinstance(error, NoEntryError | NoLedgerError):
                 entry_id += 1
@@ -99,6 +99,11 @@ async def _check_run(
                 raise Violation(f"{name} has an entry {entry_id} of ledger {ledger_id} that it was never sent")
             entry_id += 1
     return entry_id - first
+
+
+def _may_drop(ledger_id: int, promises: BookiePromises, history: History) -> bool:
+    """Whether the bookie may have deleted its copy. `named_replicas` checks one that has moved back since."""
+    return history.is_deleted(ledger_id) or ledger_id in promises.surplus
 
 
 def _runs(entry_ids: Sequence[int]) -> Iterator[tuple[int, int]]:

@@ -78,6 +78,8 @@ class History:
     record."""
 
     ledgers: dict[int, LedgerHistory] = field(default_factory=dict)
+    removed: set[int] = field(default_factory=set)
+    """The ids of the ledgers whose metadata was removed, also if they are not in `ledgers`."""
     appended: int = 0
     reads: int = 0
     recoveries: int = 0
@@ -92,7 +94,13 @@ class History:
     def is_deleted(self, ledger_id: int) -> bool:
         """Whether a client has started to delete the ledger."""
         ledger = self.ledgers.get(ledger_id)
-        return ledger is not None and ledger.delete_started
+        return ledger_id in self.removed or (ledger is not None and ledger.delete_started)
+
+    def forget(self, ledger_id: int) -> None:
+        """Expect nothing more of a ledger that a restore has removed, or has brought back after its deletion."""
+        self.removed.add(ledger_id)
+        if (ledger := self.ledgers.pop(ledger_id, None)) is not None:
+            ledger.delete_started = True
 
     def broken(self, what: str) -> None:
         """Raise `Violation(what)`, unless the run corrupts network traffic and so makes such failures legitimate."""
@@ -140,7 +148,8 @@ class History:
     def length_unknown(self, ledger_id: object) -> None:
         """Record that a recovery logged that it had to estimate the ledger's length."""
         assert isinstance(ledger_id, int)
-        self.ledgers[ledger_id].length_unknown = True
+        if ledger_id in self.ledgers:
+            self.ledgers[ledger_id].length_unknown = True
 
     def opened(self, ledger_id: int, safe_before: int, last: int, length: int) -> None:
         """Check that a recovery kept every acknowledged entry (spec safety RI-1, RI-10, PI-3).

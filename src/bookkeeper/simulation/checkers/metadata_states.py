@@ -21,7 +21,7 @@ class MetadataChecker:
         self._fail = fail
         self._last: dict[int, tuple[int, LedgerMetadata]] = {}
         self.on_closed: Callable[[LedgerMetadata], None] | None = None
-        self.on_step: Callable[[LedgerMetadata | None, LedgerMetadata], None] | None = None
+        self.listeners: list[Callable[[LedgerMetadata | None, LedgerMetadata], None]] = []
         """Called with the old and new metadata of each change. The old metadata is None for a new ledger."""
         self.on_moved: Callable[[LedgerMetadata, int, Sequence[BookieId]], None] | None = None
         """Called when bookies of a fragment were replaced, with the new metadata, the fragment's first entry id and
@@ -32,6 +32,9 @@ class MetadataChecker:
         """Return a ledger's metadata as it is in the store, or None if the ledger does not exist."""
         found = self._last.get(ledger_id)
         return None if found is None else found[1]
+
+    def ledger_ids(self) -> list[int]:
+        return list(self._last)
 
     def restored(self, store: MemoryStore) -> None:
         """Accept the store's current records as the new baseline, after a restore from a backup."""
@@ -51,6 +54,7 @@ class MetadataChecker:
 
     def _removed(self, ledger_id: int) -> None:
         self._last.pop(ledger_id, None)
+        self._history.removed.add(ledger_id)
         ledger = self._history.ledgers.get(ledger_id)
         if ledger is not None and not ledger.delete_started:
             raise Violation(f"ledger {ledger_id}: metadata vanished, and nobody deleted it")
@@ -70,8 +74,8 @@ class MetadataChecker:
             for first in moved_fragments(before, now):
                 self.on_moved(now, first, before.ensembles[first])
         self._last[ledger_id] = (record.version, now)
-        if self.on_step is not None:
-            self.on_step(before, now)
+        for listener in self.listeners:
+            listener(before, now)
         if now.closed and (before is None or not before.closed):
             if ledger_id in self._history.ledgers:
                 self._history.saw_closed(ledger_id, now.last_entry_id, now.length)

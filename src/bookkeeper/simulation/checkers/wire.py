@@ -35,6 +35,7 @@ from ...protocol.messages import (
     WriteLacResponse,
 )
 from ...types import WriteFlag
+from ..faults.plan import COPY_STORED
 from ..world.network import SimulatedTransport
 from .history import Violation
 
@@ -64,9 +65,13 @@ class BookiePromises:
     """The ledgers for which the bookie has responded to a fencing request."""
     explicit_lac: dict[int, int] = field(default_factory=dict)
     """For each ledger, the highest explicit LAC that this bookie has acknowledged."""
+    surplus: set[int] = field(default_factory=set)
+    """The ledgers whose entries the bookie has been free to drop, because they were closed and did not name it."""
 
     def must_have(self, ledger_id: int) -> list[int]:
         """Return the ids of the ledger's entries that this bookie acknowledged as durable, less any injected losses."""
+        if ledger_id in self.surplus:
+            return []
         gone = {**self.unforced.get(ledger_id, {}), **self.lost.get(ledger_id, {})}
         return [entry_id for entry_id in self.acked.get(ledger_id, {}) if entry_id not in gone]
 
@@ -107,7 +112,8 @@ class _Add:
 class _Connection:
     """The requests in flight on one connection to a bookie."""
 
-    def __init__(self, deferred: dict[int, list[int]]) -> None:
+    def __init__(self, client: str, deferred: dict[int, list[int]]) -> None:
+        self.client = client
         self.deferred = deferred
         """For each ledger, the DEFERRED_SYNC entries that the bookie has acknowledged since it started, on any
         connection. A force cannot sync older ones."""
@@ -144,8 +150,13 @@ class WireTap:
         well-behaved clients have pending on it."""
         self.on_lac: Callable[[int, int], None] | None = None
         """Called with the ledger id and the piggybacked LAC of each add request."""
-        self.on_trigger: Callable[[str], None] | None = None
-        """Called with the name of each event that can trigger a planned fault, such as an acknowledged fence."""
+        self.confirmed: dict[int, int] = {}
+        """For each ledger, the highest LAC that an entry has carried."""
+        self.on_entry: Callable[[int, int, bytes], None] | None = None
+        """Called with the ledger id, entry id and bytes of each add request."""
+        self.on_trigger: Callable[[str, str, str], None] | None = None
+        """Called with the name of each event that can trigger a planned fault, such as an acknowledged fence, and
+        for a copy, the bookie and the client."""
         self._sometimes = sometimes
         self._connections: dict[SimulatedTransport, _Connection] = {}
         self._deferred: dict[int, dict[int, list[int]]] = {}  # by `id` of the process, which `_connections` keeps
@@ -161,7 +172,8 @@ class WireTap:
             return None
         connection = self._connections.get(transport)
         if connection is None:
-            connection = self._connections[transport] = _Connection(self._deferred.setdefault(id(transport.owner), {}))
+            deferred = self._deferred.setdefault(id(transport.owner), {})
+            connection = self._connections[transport] = _Connection(transport.peer_machine, deferred)
         return connection
 
     # --- requests ---
@@ -182,8 +194,12 @@ class WireTap:
                 )
                 connection.adds.setdefault(key, []).append(add)
                 promises.versions.setdefault(key, {})[request.entry] = None
+                (lac,) = _LAC.unpack_from(request.entry)
+                self.confirmed[request.ledger_id] = max(lac, self.confirmed.get(request.ledger_id, -1))
+                if self.on_entry is not None:
+                    self.on_entry(*key, request.entry)
                 if self.on_lac is not None:
-                    self.on_lac(request.ledger_id, _LAC.unpack_from(request.entry)[0])
+                    self.on_lac(request.ledger_id, lac)
             case ReadRequest():
                 reads = connection.fences if request.flags & Flags.DO_FENCING else connection.plain_reads
                 read = request.ledger_id, request.entry_id, request.txn_id
@@ -263,6 +279,8 @@ class WireTap:
             raise Violation(f"{name} acknowledged a normal add of {key} after it had fenced the ledger")
         if add.recovery:
             self._sometimes("wire: recovery add acknowledged")
+            if not promises.has(ledger_id, entry_id):
+                self._trigger(COPY_STORED, name, connection.client)
         acked = promises.acked.setdefault(ledger_id, {})
         if not add.deferred:
             promises.unforced.get(ledger_id, {}).pop(entry_id, None)
@@ -303,9 +321,9 @@ class WireTap:
             if transport.owner.machine.name == name and transport.owner.alive
         )
 
-    def _trigger(self, what: str) -> None:
+    def _trigger(self, what: str, bookie: str = "", client: str = "") -> None:
         if self.on_trigger is not None:
-            self.on_trigger(what)
+            self.on_trigger(what, bookie, client)
 
 
 def _name(status: int) -> str:

@@ -23,16 +23,14 @@ FORMAT = "format a bookie"
 ROLL_BACK = "roll back disks"
 FAIL_DISK = "a ledger disk fails"
 FAIL_JOURNAL = "a journal disk fails"
+DELETE_FILE = "delete a file"
+TRUNCATE_FILE = "truncate a file"
 
 
 def _may_lose(nemesis: Nemesis, ignored: str = "") -> bool:
     """Whether the cluster can survive a data loss now: every bookie except `ignored` is up and has all its data."""
-    cluster = nemesis.cluster
-    return all(
-        cluster.is_serving(name) and not cluster.in_limbo(name) and not cluster.uses_failed_disk(name)
-        for name in cluster.names
-        if name != ignored
-    )
+    others = [name for name in nemesis.cluster.names if name != ignored]
+    return not nemesis.protected and all(name not in nemesis.damaged and nemesis.is_intact(name) for name in others)
 
 
 def _begin_loss(nemesis: Nemesis, fault: Fault) -> bool:
@@ -69,6 +67,33 @@ def format_bookie(nemesis: Nemesis, fault: Fault) -> bool:
     if allowed := _begin_loss(nemesis, fault):
         nemesis.cluster.format_bookie(fault.target)
     return allowed
+
+
+def replace_disks(nemesis: Nemesis, name: str) -> bool:
+    """Give a bookie in any state new disks and format it, unless another bookie lacks data. Returns whether it did."""
+    if allowed := _may_lose(nemesis, name):
+        nemesis.world.note(name, "gets new disks")
+        nemesis.on_loss(name)
+        nemesis.cluster.format_bookie(name)
+        nemesis.damaged.pop(name, None)
+    return allowed
+
+
+@fault(DELETE_FILE, Group.ON_REQUEST, Target.VICTIM, fatal=True)
+@fault(TRUNCATE_FILE, Group.ON_REQUEST, Target.VICTIM, fatal=True)
+def lose_file(nemesis: Nemesis, fault: Fault) -> bool:
+    """Kill a bookie, and delete or truncate one of its files."""
+    machine, rng = nemesis.cluster.machine(fault.target), random.Random(fault.at)
+    if fault.target in nemesis.damaged or not nemesis.is_intact(fault.target):
+        return False
+    machine.kill()
+    path, inode = rng.choice(sorted(machine.disk.names.items()))
+    size = rng.randint(0, len(inode.seen.rstrip(b"\0"))) if fault.kind == TRUNCATE_FILE else None
+    nemesis.world.note(fault.target, f"loses {path}" + ("" if size is None else f" from byte {size} on"))
+    nemesis.on_loss(fault.target)
+    machine.disk.lose_file(path, size)
+    nemesis.damaged[fault.target] = None
+    return True
 
 
 @fault(ROLL_BACK, Group.ON_REQUEST)
@@ -126,7 +151,7 @@ def fail_journal(nemesis: Nemesis, fault: Fault) -> bool:
     machine.disk.failed[root] = errno.EIO
 
     def repair() -> None:
-        del machine.disk.failed[root]
+        machine.disk.failed.pop(root, None)
         machine.kill()
 
     nemesis.undo_later(f"journal of {name}", 2 * fault.duration, repair)
@@ -151,6 +176,7 @@ def rot_entry_logs(nemesis: Nemesis, fault: Fault) -> bool:
 @fault(LOSE_BOOKIE, Group.ON_REQUEST, Target.VICTIM)
 def lose_bookie(nemesis: Nemesis, fault: Fault) -> bool:
     """Kill and wipe a bookie for good, so that autorecovery must re-replicate its entries (option `--healing`)."""
+    nemesis.on_loss(fault.target)
     nemesis.cluster.machine(fault.target).kill()
     nemesis.cluster.machine(fault.target).disk.wipe()
     nemesis.damaged[fault.target] = None

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 from collections import Counter
 from collections.abc import Callable, Collection, Coroutine
+from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from ..world.cluster import SimulatedCluster
 from ..world.disk import DiskFaults
-from .plan import KINDS, Fault
+from .plan import KINDS, Fault, Target
 
 
 class Nemesis:
@@ -20,12 +23,19 @@ class Nemesis:
         cluster: SimulatedCluster,
         on_restart: Callable[[str], asyncio.Future[None]],
         on_loss: Callable[[str], None],
+        is_deleted: Callable[[int], bool],
     ) -> None:
         """Create a fault injector for `cluster`. `on_restart` is awaited after each bookie restart; `on_loss` is called
-        before a bookie loses data."""
+        before a bookie loses data. `is_deleted` tells the ledgers that no bookie needs to restore."""
         self.cluster = cluster
         self.world = cluster.world
-        self.on_loss = on_loss
+        self._on_loss, self.is_deleted = on_loss, is_deleted
+        self._lost_data: dict[str, object] = {}
+        """The bookies that may not have restored their lost data yet, each with the `Bookie` that ran before."""
+        self.longest_restart = 5.0
+        """The most seconds for which a bookie stays down."""
+        self.protected = False
+        """Whether no data may be destroyed, because a restore of the metadata has already cost replicas."""
         self.clients: list[str] = []
         """The client machines that faults may hit."""
         self.injected: Counter[str] = Counter()
@@ -57,10 +67,25 @@ class Nemesis:
             else:
                 self._inject(number, fault)
 
-    def trigger(self, event: str) -> None:
-        """Schedule the faults that are waiting for `event`, such as the start of a recovery (see `plan.TRIGGERS`)."""
+    def trigger(self, event: str, bookie: str = "", client: str = "") -> None:
+        """Schedule the faults that are waiting for `event`, such as the start of a recovery (see `plan.TRIGGERS`).
+
+        If the event is `bookie`'s response to `client`, bookie faults hit that bookie. Most of them wait for the
+        client's next request for ledger metadata and delay it, so that the client acts on an outdated response.
+        """
         for number, fault in self._waiting.pop(event, []):
+            if bookie and bookie != fault.other and KINDS[fault.kind].target is Target.BOOKIE:
+                fault = replace(fault, target=bookie)
+                if fault.amount % 3 and client in self.clients:
+                    self.cluster.faults.interceptors.setdefault(client, []).append(
+                        partial(self._intercept, number, fault)
+                    )
+                    continue
             self.later(fault.delay, self._inject, number, fault)
+
+    def _intercept(self, number: int, fault: Fault) -> float:
+        self.world.loop.call_soon(self._inject, number, fault, context=contextvars.Context())
+        return 0.0 if self.stopped else 1.0 + fault.amount / 12
 
     async def stop(self) -> None:
         """Stop injecting faults, undo all reversible ones, and wait for the restarts in progress."""
@@ -69,7 +94,8 @@ class Nemesis:
         for name in [*self.cluster.names, *self.clients]:
             self.cluster.machine(name).resume()
         store = self.cluster.faults
-        store.lost_response_chance = store.refusal_chance = store.lost_request_chance = 0.0
+        store.lost_response_chance = store.refusal_chance = store.lost_request_chance = store.stall_chance = 0.0
+        store.slow_clients.clear()
         for key in list(self.pending_undo):
             self._undo(key)
         for name in self.cluster.names:
@@ -79,11 +105,33 @@ class Nemesis:
             task.result()
 
     def _inject(self, number: int, fault: Fault) -> None:
+        if KINDS[fault.kind].target is Target.VICTIM and (self.protected or self.refilling() - {fault.target}):
+            return
         if not self.stopped and KINDS[fault.kind].inject(self, fault):
             self.world.note("nemesis", f"{number}: {fault}")
             self.injected[fault.kind] += 1
+            self.world.feature(fault.kind)
 
     # --- for the functions that inject faults ---
+
+    def on_loss(self, name: str) -> None:
+        """Announce that a bookie is about to lose data."""
+        self._lost_data[name] = self.cluster.bookies[name]
+        self._on_loss(name)
+
+    def refilling(self) -> set[str]:
+        """Return the bookies that have lost data and have not restored it yet."""
+        for name, before in list(self._lost_data.items()):
+            if self.cluster.bookies[name] is not before and self.is_intact(name):
+                del self._lost_data[name]
+        return set(self._lost_data)
+
+    def is_intact(self, name: str) -> bool:
+        """Whether a bookie is running, and knows of no entries that it must restore."""
+        cluster = self.cluster
+        return cluster.is_serving(name) and not (
+            cluster.in_limbo(name, self.is_deleted) or cluster.uses_failed_disk(name)
+        )
 
     def later(self, delay: float, call: Callable[..., object], *args: object) -> None:
         self.world.loop.call_later(delay, call, *args)
@@ -115,7 +163,7 @@ class Nemesis:
 
         def died(_: asyncio.Future[None]) -> None:
             if not self.stopped:
-                self.spawn(self._restart(name, 0.2 + self._rng.random() * 5), f"restart {name}")
+                self.spawn(self._restart(name, 0.2 + self._rng.random() * self.longest_restart), f"restart {name}")
                 self.world.loop.call_soon(watch_again)
 
         def watch_again() -> None:

@@ -13,16 +13,21 @@ def swap_directories(nemesis: Nemesis, fault: Fault) -> bool:
     """Restart a bookie with `ledgerDirectories` reversed and `allowStorageExpansion` set. Undo both later."""
     cluster, name = nemesis.cluster, fault.target
     directories = cluster.setting(name, "ledgerDirectories").split(",")
-    if len(directories) < 2 or not cluster.is_up(name):
+    key, before = f"directories of {name}", cluster.overrides.get(name, {})
+    if len(directories) < 2 or not cluster.is_up(name) or key in nemesis.pending_undo:
         return False
 
     def correct() -> None:
-        del cluster.overrides[name]
+        cluster.overrides[name] = before
         cluster.machine(name).kill()
 
-    cluster.overrides[name] = {"ledgerDirectories": ",".join(reversed(directories)), "allowStorageExpansion": True}
+    cluster.overrides[name] = {
+        **before,
+        "ledgerDirectories": ",".join(reversed(directories)),
+        "allowStorageExpansion": True,
+    }
     cluster.machine(name).kill()
-    nemesis.undo_later(f"directories of {name}", 2.0 + fault.duration, correct)
+    nemesis.undo_later(key, 2.0 + fault.duration, correct)
     return True
 
 
@@ -49,5 +54,7 @@ def unmount(nemesis: Nemesis, fault: Fault) -> bool:
     if not nemesis.cluster.is_serving(fault.target):
         return False
     directories = nemesis.cluster.setting(fault.target, "ledgerDirectories").split(",")
-    nemesis.cluster.machine(fault.target).disk.unmount(directories[fault.amount % len(directories)])
-    return True
+    disk, root = nemesis.cluster.machine(fault.target).disk, directories[fault.amount % len(directories)]
+    if mounted := disk.is_mounted(root):
+        disk.unmount(root)
+    return mounted

@@ -15,6 +15,10 @@ from typing import Any, TypeVar
 TRIGGERS = ("recovery begins", "ensemble changes", "ledger is closed", "fence is acknowledged", "force is acknowledged")
 """Protocol events that can trigger a planned fault. Bugs are most likely just after these events."""
 
+COPY_STORED = "a copy is acknowledged"
+MORE_TRIGGERS = (COPY_STORED, COPY_STORED, COPY_STORED)
+"""Further triggers of the combined workload. A bookie fault that waits for a copy hits the bookie that stored it."""
+
 
 @dataclass(frozen=True)
 class Fault:
@@ -104,7 +108,13 @@ def kinds_where(condition: Callable[[FaultKind], bool]) -> tuple[str, ...]:
 
 
 def draw_plan(
-    rng: random.Random, bookies: list[str], clients: list[str], seconds: float, kinds: Sequence[str], count: int
+    rng: random.Random,
+    bookies: list[str],
+    clients: list[str],
+    seconds: float,
+    kinds: Sequence[str],
+    count: int,
+    triggers: Sequence[str] = TRIGGERS,
 ) -> list[Fault]:
     """Generate `count` random faults of the given kinds within `seconds`, sorted by time."""
     plan = []
@@ -116,10 +126,12 @@ def draw_plan(
             target = rng.choice([*bookies, *clients])
         elif KINDS[kind].target is Target.VICTIM:
             target = victim
-        trigger = rng.choice(TRIGGERS) if rng.random() < 0.5 else ""
+        trigger = rng.choice(triggers) if rng.random() < 0.5 else ""
+        if COPY_STORED in triggers and KINDS[kind].group is Group.ON_REQUEST and rng.random() < 0.5:
+            trigger = COPY_STORED  # most of these kinds destroy data, and copies are too brief to be hit by chance
         plan.append(
             Fault(
-                at=rng.random() * seconds,
+                at=rng.random() * (seconds / 2 if trigger == COPY_STORED else seconds),
                 kind=kind,
                 target=target,
                 other=rng.choice([name for name in [*bookies, *clients] if name != target]),

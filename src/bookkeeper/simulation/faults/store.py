@@ -8,6 +8,7 @@ from .network import partition
 from .plan import Fault, Group, Target, fault
 
 FAILURE_CHANCE = 0.3
+STALL = "store stalls requests"
 
 
 @fault("cut off from store", target=Target.ANY)
@@ -33,6 +34,12 @@ def lose_responses(nemesis: Nemesis, fault: Fault) -> bool:
 @fault("store loses requests", Group.HARDENING)
 def lose_requests(nemesis: Nemesis, fault: Fault) -> bool:
     return nemesis.set_for(fault.duration, nemesis.cluster.faults, "lost_request_chance", FAILURE_CHANCE, 0.0)
+
+
+@fault(STALL, Group.ON_REQUEST)
+def stall_requests(nemesis: Nemesis, fault: Fault) -> bool:
+    """Delay single requests, which widens the gap between a client's decision and its action."""
+    return nemesis.set_for(4 + fault.duration, nemesis.cluster.faults, "stall_chance", 0.0005 * fault.amount, 0.0)
 
 
 @fault("store refuses")

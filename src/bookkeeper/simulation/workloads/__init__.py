@@ -12,7 +12,8 @@ from typing import Protocol, cast
 from .simulation import Simulation
 
 WORKLOADS = {
-    "ledgers": "ledgers.workload:LedgerWorkload",
+    "combined": "combined.workload:CombinedWorkload",
+    "ledgers": "combined.workload:CombinedWorkload",
     "crashes": "crashes:CrashWorkload",
     "streams": "streams.publishing:PublishingWorkload",
     "writers": "streams.writers:WriterWorkload",

@@ -10,7 +10,7 @@ from ...metadata.ledger_metadata import LedgerMetadata
 from ..checkers.durability import check_bookie
 from ..checkers.history import Violation
 from ..faults.nemesis import Nemesis
-from ..faults.plan import draw_plan
+from ..faults.plan import TRIGGERS, draw_plan
 from .simulation import Simulation
 
 RECOVERY_SECONDS = 120.0
@@ -25,10 +25,10 @@ class PlannedFaults:
 
     def __init__(self, sim: Simulation) -> None:
         self._sim, self._world, self._cluster = sim, sim.world, sim.cluster
-        self.nemesis = Nemesis(sim.cluster, self._restarted, self.excuse_loss)
+        self.nemesis = Nemesis(sim.cluster, self._restarted, self.excuse_loss, sim.history.is_deleted)
         self.nemesis.injected = sim.report.injected
         if sim.checked:
-            sim.metadata.on_step = self._metadata_changed
+            sim.metadata.listeners.append(self._metadata_changed)
             sim.tap.on_trigger = self._trigger
 
     @property
@@ -41,11 +41,15 @@ class PlannedFaults:
         """The bookies that are expected to run after the faults have ended: all that are not `lost`."""
         return [name for name in self._cluster.names if name not in self.lost]
 
-    async def inject(self, clients: list[str], kinds: Sequence[str], count: int, seconds: float) -> None:
+    async def inject(
+        self, clients: list[str], kinds: Sequence[str], count: int, seconds: float, triggers: Sequence[str] = TRIGGERS
+    ) -> None:
         """Inject `count` random faults of the given kinds into the bookies and `clients`. Returns after `seconds`."""
         end = self._world.loop.time() + seconds
         self.nemesis.clients = clients
-        plan = draw_plan(self._world.rng_for("plan"), self._cluster.names, clients or ["nobody"], seconds, kinds, count)
+        plan = draw_plan(
+            self._world.rng_for("plan"), self._cluster.names, clients or ["nobody"], seconds, kinds, count, triggers
+        )
         self._sim.report.plan = plan
         await self.nemesis.execute(plan, self._sim.options.skip)
         await asyncio.sleep(max(0.0, end - self._world.loop.time()))
@@ -61,6 +65,8 @@ class PlannedFaults:
         cluster, now = self._cluster, self._world.loop.time
         deadline = now() + RECOVERY_SECONDS
         for name in cluster.names:
+            if cluster.is_serving(name) and cluster.bookies[name].state.failed_journals:  # it needs a restart
+                cluster.machine(name).kill()
             while cluster.is_up(name) and cluster.machine(name).disk.failed and not self._has_settled(name):
                 if now() > deadline:
                     raise Violation(f"{name} has not replaced its failed disk after {RECOVERY_SECONDS:.0f} s")
@@ -131,6 +137,6 @@ class PlannedFaults:
         elif now.ensembles != before.ensembles:
             self._trigger("ensemble changes")
 
-    def _trigger(self, event: str) -> None:
+    def _trigger(self, event: str, bookie: str = "", client: str = "") -> None:
         # An empty context, so that the fault does not belong to the machine that caused the event.
-        self._world.loop.call_soon(self.nemesis.trigger, event, context=contextvars.Context())
+        self._world.loop.call_soon(self.nemesis.trigger, event, bookie, client, context=contextvars.Context())

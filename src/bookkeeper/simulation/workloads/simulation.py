@@ -60,6 +60,8 @@ class Report:
     """Injected faults, by kind."""
     seen: dict[str, int] = field(default_factory=dict)
     """How often each coverage event (see `World.sometimes`) occurred."""
+    features: frozenset[str] = frozenset()
+    """The workloads, procedures and faults that took effect (see `World.feature`)."""
     plan: list[Fault] = field(default_factory=list)
     """All faults planned for the run, including those omitted with `--skip`, which takes indexes into this list."""
 
@@ -145,7 +147,7 @@ class Simulation:
         report.trace_hash, report.virtual_seconds, report.steps = loop.trace_hash(), loop.time(), loop.steps
         report.ledgers, report.appended = len(history.ledgers), history.appended
         report.reads, report.recoveries = history.reads, history.recoveries
-        report.seen = dict(self.world.seen)
+        report.seen, report.features = dict(self.world.seen), frozenset(self.world.features)
 
     # --- clients ---
 

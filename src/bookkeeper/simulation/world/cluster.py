@@ -32,6 +32,8 @@ log = logging.getLogger(__name__)
 STORE = "store"
 PORT = 3181
 SESSION_TIMEOUT_MS = 3000
+LONGEST_STALL = 3.0
+SLOW_CLIENT_CHANCE = 0.012
 
 BOOKIE_SETTINGS: Mapping[str, Any] = {
     "bookiePort": PORT,
@@ -62,6 +64,14 @@ class SimulatedStoreFaults(StoreFaults):
         self.lost_request_chance = 0.0
         """Probability that a request to the metadata store is lost. Its sender cannot know whether it was applied."""
         self.refusal_chance = 0.0
+        self.stall_chance = 0.0
+        """Probability that a request or a response is delayed by seconds, while others overtake it."""
+        self.slow_clients: set[str] = set()
+        """The machines whose requests and responses stall with `SLOW_CLIENT_CHANCE`, whatever `stall_chance` is."""
+        self.interceptors: dict[str, list[Callable[[], float]]] = {}
+        """Called once, before a machine's next request for ledger metadata. Each returns seconds to delay it by."""
+        self.stalled = asyncio.Event()
+        """Set at each stall, so that a program can act while another one is halfway through an operation."""
         self.timeout = 2.0
         """Seconds after which a request that cannot reach the store fails."""
         self.lose_requests_of: dict[str, int] = {}
@@ -70,6 +80,8 @@ class SimulatedStoreFaults(StoreFaults):
         """For each store operation's name, the number of upcoming requests to apply but leave without a response."""
 
     async def before(self, client: str, operation: str) -> None:
+        if client in self.interceptors and operation.startswith("ledgers."):
+            await asyncio.sleep(max(intercept() for intercept in self.interceptors.pop(client)))
         await self._transmit(client, STORE, operation)
         if self._rng.random() < self.refusal_chance:
             raise ServiceUnavailable(f"{operation}: the store did not respond (simulated)")
@@ -93,6 +105,10 @@ class SimulatedStoreFaults(StoreFaults):
     async def _transmit(self, source: str, target: str, operation: str, *, applied: bool = False) -> None:
         link = self._world.link(source, target)
         await asyncio.sleep(link.sample_latency(self._rng))
+        chance = SLOW_CLIENT_CHANCE if source in self.slow_clients or target in self.slow_clients else self.stall_chance
+        if chance and self._rng.random() < chance:
+            self.stalled.set()
+            await asyncio.sleep(self._rng.random() * LONGEST_STALL)
         if not link.blocked:
             return
         try:
@@ -319,6 +335,8 @@ class SimulatedCluster:
         listener, self.store.on_change = self.store.on_change, None
         self.store.transact(restore)
         self.store.on_change = listener
+        for name in self._drivers if self.replicas is not None else ():
+            self.use_replicas().sync(name)
 
     def expire_session(self, name: str) -> bool:
         """Expire the metadata session of the bookie or client on a machine. Returns False if it has none."""

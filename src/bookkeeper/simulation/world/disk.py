@@ -237,6 +237,16 @@ class SimulatedDisk:
             if offset < len(content):
                 content[offset] ^= bit
 
+    def lose_file(self, path: str, size: int | None = None) -> None:
+        """Silently and durably delete a file, or cut it to `size` bytes."""
+        self._note(f"lose {path} {size}")
+        if size is None:
+            del self.names[path]
+            self._durable_names.pop(path, None)
+        else:
+            inode = self.names[path]
+            del inode.seen[size:], inode.durable[size:]
+
     def flip_log(self, path: str, batch: int = 0) -> bool:
         """Silently corrupt batch number `batch`, if it exists, in the write-ahead log of the key-value store at `path`.
         Returns whether the log is now corrupt."""
@@ -250,6 +260,7 @@ class SimulatedDisk:
         """Replace the disk with an empty one."""
         self.epoch += 1
         self.names, self._durable_names, self.directories, self.stores = {}, {}, {"/": None}, {}
+        self.failed.clear()
 
     # --- mounts ---
 

@@ -167,6 +167,8 @@ class World:
         """DNS overrides: host names that resolve to a machine with another name."""
         self.seen: dict[str, int] = {}
         """How often each coverage event has occurred, by the name passed to `sometimes`."""
+        self.features: set[str] = set()
+        """The names passed to `feature`."""
         self.tap: Tap | None = None
         """Observes the traffic of all connections."""
         self.on_buffered: Callable[[SimulatedTransport], None] | None = None
@@ -204,6 +206,10 @@ class World:
     def sometimes(self, name: str) -> None:
         """Count a coverage event, such as reaching an error path, so that reports show what the runs exercised."""
         self.seen[name] = self.seen.get(name, 0) + 1
+
+    def feature(self, name: str) -> None:
+        """Record that a workload, procedure or fault has taken effect, for the report of pairs that never met."""
+        self.features.add(name)
 
     def run(self, main: Coroutine[Any, Any, T]) -> T:
         """Run the simulation in virtual time until the coroutine `main` finishes, and return its result.

@@ -41,16 +41,33 @@ FAULTS = (
 REJOIN = {Code.REBALANCE_IN_PROGRESS, Code.ILLEGAL_GENERATION, Code.UNKNOWN_MEMBER_ID}
 
 
-class _Failed(Exception):
+class RequestFailed(Exception):
     """A broker responded with an error code, so the producer or consumer must retry or rejoin its group."""
 
 
-def _checked(result: Message, tolerated: set[Code] = RETRIABLE) -> Message:
+def checked(result: Message, tolerated: set[Code] = RETRIABLE) -> Message:
     if result["error_code"] in tolerated:
-        raise _Failed(Code(result["error_code"]))
+        raise RequestFailed(Code(result["error_code"]))
     if result["error_code"]:
         raise Violation(f"a request failed with {Code(result['error_code']).name}: {result}")
     return result
+
+
+async def join_group(client: KafkaClient, member_id: str) -> tuple[str, int, bytes]:
+    """Join the consumer group, and return the member id, the generation and the assigned partitions."""
+    timeouts = {"session_timeout_ms": 3000, "rebalance_timeout_ms": 3000}
+    protocols = [{"name": "even", "metadata": b""}]
+    joining = partial(client.to_group, "JoinGroup", GROUP, protocol_type="test", protocols=protocols, **timeouts)
+    if (joined := await joining(member_id=member_id))["error_code"] == Code.MEMBER_ID_REQUIRED:
+        joined = await joining(member_id=joined["member_id"])
+    members = checked(joined, RETRIABLE | REJOIN)["members"]
+    assignments = [
+        {"member_id": member["member_id"], "assignment": bytes(range(index, PARTITIONS, len(members)))}
+        for index, member in enumerate(members)
+    ]
+    identity = {key: joined[key] for key in ("member_id", "generation_id")}
+    synced = await client.to_group("SyncGroup", GROUP, assignments=assignments, **identity)
+    return joined["member_id"], joined["generation_id"], checked(synced, RETRIABLE | REJOIN)["assignment"]
 
 
 class BrokerWorkload:
@@ -92,7 +109,7 @@ class BrokerWorkload:
                 sequence += len(values)
             try:
                 await self._send(client, partition, unacknowledged)
-            except (OSError, _Failed):
+            except (OSError, RequestFailed):
                 self.counts["produce retries"] += 1
                 client.reset()
             await asyncio.sleep(self.rng.uniform(0.4, 2))
@@ -102,7 +119,7 @@ class BrokerWorkload:
         responses = [connection.send("Produce", **produce_request(TOPIC, partition, batch)) for batch, _ in batches]
         self.sent.set()
         for response in responses:
-            result = _checked(produce_result(await asyncio.wait_for(response, REQUEST_SECONDS)))
+            result = checked(produce_result(await asyncio.wait_for(response, REQUEST_SECONDS)))
             offset = result["base_offset"]
             for index, value in enumerate(batches.popleft()[1]):
                 self.acknowledged[value] = partition, offset if offset < 0 else offset + index
@@ -126,35 +143,20 @@ class BrokerWorkload:
         client, member_id = self.brokers.client(CLIENTS, 2 * REQUEST_SECONDS), ""
         while True:
             try:
-                member_id, generation, partitions = await self._join(client, member_id)
+                member_id, generation, partitions = await join_group(client, member_id)
                 self.counts["assignments"] += 1
                 await self._consume(client, member_id, generation, partitions)
-            except (OSError, _Failed) as error:
+            except (OSError, RequestFailed) as error:
                 if error.args != (Code.REBALANCE_IN_PROGRESS,):
                     member_id = ""
                     client.reset()
                     await asyncio.sleep(0.5)
 
-    async def _join(self, client: KafkaClient, member_id: str) -> tuple[str, int, bytes]:
-        timeouts = {"session_timeout_ms": 3000, "rebalance_timeout_ms": 3000}
-        protocols = [{"name": "even", "metadata": b""}]
-        joining = partial(client.to_group, "JoinGroup", GROUP, protocol_type="test", protocols=protocols, **timeouts)
-        if (joined := await joining(member_id=member_id))["error_code"] == Code.MEMBER_ID_REQUIRED:
-            joined = await joining(member_id=joined["member_id"])
-        members = _checked(joined, RETRIABLE | REJOIN)["members"]
-        assignments = [
-            {"member_id": member["member_id"], "assignment": bytes(range(index, PARTITIONS, len(members)))}
-            for index, member in enumerate(members)
-        ]
-        identity = {key: joined[key] for key in ("member_id", "generation_id")}
-        synced = await client.to_group("SyncGroup", GROUP, assignments=assignments, **identity)
-        return joined["member_id"], joined["generation_id"], _checked(synced, RETRIABLE | REJOIN)["assignment"]
-
     async def _consume(self, client: KafkaClient, member_id: str, generation: int, partitions: bytes) -> None:
         positions = {}
         for partition in partitions:
             acknowledged = self.committed[partition]
-            positions[partition] = max(_checked(await client.committed(GROUP, TOPIC, partition))["committed_offset"], 0)
+            positions[partition] = max(checked(await client.committed(GROUP, TOPIC, partition))["committed_offset"], 0)
             if positions[partition] < acknowledged:
                 raise Violation(f"offset {acknowledged} was committed, but {positions[partition]} is returned")
         while True:
@@ -162,18 +164,18 @@ class BrokerWorkload:
                 if records := await self._fetch(client, partition, position):
                     positions[partition] = end = position + records
                     member = {"member_id": member_id, "generation_id_or_member_epoch": generation}
-                    _checked(await client.commit(GROUP, TOPIC, partition, end, **member), RETRIABLE | REJOIN)
+                    checked(await client.commit(GROUP, TOPIC, partition, end, **member), RETRIABLE | REJOIN)
                     self.committed[partition] = max(self.committed[partition], end)
             heartbeat = await client.to_group("Heartbeat", GROUP, member_id=member_id, generation_id=generation)
-            _checked(heartbeat, RETRIABLE | REJOIN)
+            checked(heartbeat, RETRIABLE | REJOIN)
             await asyncio.sleep(0.6)
 
     async def _fetch(self, client: KafkaClient, partition: int, offset: int) -> int:
         """Fetch from a partition once, and return the number of records. Raises `Violation` if their offsets have a
         gap, or a value differs from an earlier fetch."""
         try:
-            records = _checked(await client.fetch(TOPIC, partition, offset, 300))["records"]
-        except (OSError, _Failed):
+            records = checked(await client.fetch(TOPIC, partition, offset, 300))["records"]
+        except (OSError, RequestFailed):
             client.reset()
             return 0
         if list(records) != list(range(offset, offset + len(records))):

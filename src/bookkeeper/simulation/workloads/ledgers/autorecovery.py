@@ -73,7 +73,7 @@ class Rebalancers:
         drained = [cluster.bookie_id(rng.choice(cluster.names))] if rng.random() < 0.6 else []
         config = ServerConfiguration.from_mapping({"flushInterval": 300, "zkTimeout": SESSION_TIMEOUT_MS})
         driver = cluster.driver(bk.context.runtime.hostname())
-        rebalancer = Rebalancer(config, driver, bk, Goal(drain=drained, rate=rng.choice((0, 20_000))))
+        rebalancer = Rebalancer(config, driver, bk, Goal(drain=drained, rate=rng.choice((0, 2000, 20_000))))
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(rng.choice((0.3, 2.0, 8.0))):
@@ -81,6 +81,7 @@ class Rebalancers:
         finally:
             if rebalancer.status.moved_ledgers:
                 cluster.world.sometimes("rebalancing moved a replica")
+                cluster.world.feature("drain" if drained else "rebalance")
 
 
 async def run_autorecovery(
@@ -101,6 +102,8 @@ async def run_autorecovery(
     finally:
         await tasks.close()
     stats = daemon.repair.stats
+    if stats.NUM_ENTRIES_WRITTEN:
+        cluster.world.feature("autorecovery")
     for event, count in (
         ("re-replicated a ledger", stats.NUM_FULL_OR_PARTIAL_LEDGERS_REPLICATED),
         ("moved a misplaced ledger", stats.NUM_NOT_ADHERING_PLACEMENT_LEDGERS_REPLICATED),

@@ -25,7 +25,11 @@ class Claimers:
 
     async def run(self, bk: BookKeeper, rng: random.Random) -> None:
         """Try to claim the most recently reserved ledger and write to it. Sometimes reserves a new ledger first."""
-        if not self._reserved or rng.random() < 0.2:
+        if (
+            not self._reserved
+            or self._reserved[-1].ledger_id not in self._programs.history.ledgers
+            or rng.random() < 0.2
+        ):
             await self._reserve(bk)
         ledger = self._reserved[-1]
         try:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Mapping
 from typing import Any
 
 from ....client.client import BookKeeper
@@ -19,7 +19,7 @@ from ..simulation import Simulation
 from .autorecovery import Healers, Rebalancers
 from .cancellation import Cancellers
 from .claims import Claimers
-from .configuration import Configuration, draw_client_settings
+from .configuration import draw_client_settings
 from .contention import CLIENT_SETTINGS, Contention
 from .flaky_placement import draw_flaky_settings
 from .hostile import HostilePeers
@@ -33,14 +33,18 @@ repeatedly, sometimes with new client settings."""
 class Clients:
     """The client machines of one run."""
 
-    def __init__(self, sim: Simulation, configuration: Configuration) -> None:
+    def __init__(self, sim: Simulation, programs: Programs) -> None:
         self._sim, self._cluster = sim, sim.cluster
-        self._configuration = configuration
-        self._programs = Programs(sim.cluster, sim.history, configuration)
+        self._configuration = programs.configuration
+        self._programs = programs
+        self._suspended = False
         self._running: dict[str, asyncio.Task[None]] = {}
 
-    def start(self) -> list[str]:
-        """Start the configured simulated clients (writers, readers and so on), and return their machines' names."""
+    def start(self, others: Mapping[str, tuple[str, Program]]) -> list[str]:
+        """Start the configured simulated clients (writers, readers and so on), and return their machines' names.
+
+        `others` has the machine prefix and the program of further kinds of clients.
+        """
         programs, contention = self._programs, Contention(self._programs)
         table: dict[str, tuple[str, Program]] = {
             "writers": ("w", programs.write),
@@ -56,12 +60,24 @@ class Clients:
             "hostiles": ("h", HostilePeers(programs).run),
             "healers": ("a", Healers(programs).run),
             "rebalancers": ("m", Rebalancers(programs).run),
+            **others,
         }
         for kind, count in self._configuration.programs.items():
             prefix, program = table[kind]
             for number in range(1, count + 1):
                 self._launch(f"{prefix}{number}", kind, program)
+                if kind in self._configuration.slow_programs:
+                    self._cluster.faults.slow_clients.add(f"{prefix}{number}")
         return list(self._running)
+
+    def suspend(self) -> None:
+        """Kill all clients, and keep them down until `resume`."""
+        self._suspended = True
+        for name in self._running:
+            self._cluster.machine(name).kill()
+
+    def resume(self) -> None:
+        self._suspended = False
 
     def stop(self) -> None:
         """Make the simulated clients finish their current operations and start no new ones."""
@@ -79,6 +95,9 @@ class Clients:
 
     def _launch(self, name: str, kind: str, program: Program) -> None:
         if self._programs.stopped:
+            return
+        if self._suspended:
+            self._cluster.world.loop.call_later(0.5, self._launch, name, kind, program)
             return
         world, runtime = self._cluster.world, self._cluster.client_runtime(name)
         self._running[name] = world.spawn_on(runtime.incarnation, self._repeat(runtime, kind, program), "program")

@@ -1,5 +1,5 @@
-"""Generates the random configuration of a ledger simulation from its seed: cluster, quorums, clients, settings and
-fault kinds.
+"""The configuration of a run (cluster, quorums, clients, settings and fault kinds), and the presets that draw it with
+ledger clients only.
 
 Each run omits about half of the possible features and faults. Such swarm testing finds more bugs than runs that always
 use a little of everything.
@@ -25,7 +25,7 @@ from ...faults.data_loss import (
     LOSE_UNSYNCED,
     ROLL_BACK,
 )
-from ...faults.plan import KINDS, Group, Target, kinds_where
+from ...faults.plan import KINDS, TRIGGERS, Group, Target, kinds_where
 from ...world.options import NetworkOptions, WorldOptions
 from ..options import Options
 
@@ -62,7 +62,7 @@ The empty mapping keeps acknowledgements durable, so that only the loss of a dis
 
 @dataclass
 class Configuration:
-    """The cluster, quorums, clients and fault kinds of one ledger simulation. The faults are scheduled separately."""
+    """The cluster, quorums, clients and fault kinds of one run. The faults are scheduled separately."""
 
     quorums: tuple[int, int, int]
     """Ensemble size, write quorum and ack quorum of all ledgers."""
@@ -90,6 +90,32 @@ class Configuration:
     (autorecovery), `scrubbing` (bit rot), `hardening` (low limits, misbehaving clients) or `calm` (delays only)."""
     clock_step: float = 0.0
     """Seconds that a bookie's monotonic clock advances each time it is read, to simulate CPU time."""
+    triggers: tuple[str, ...] = TRIGGERS
+    stream_quorums: tuple[int, int, int] = (3, 3, 2)
+    engines: tuple[str, ...] = ()
+    """The storage engine of each bookie, if `settings` does not give one for all."""
+    longest_restart: float = 5.0
+    stale_reads: bool = False
+    slow_programs: tuple[str, ...] = ()
+    """The kinds of clients whose metadata requests stall now and then."""
+    restores: bool = False
+    """Whether an operator backs up the metadata and restores it."""
+
+    def override(self, options: Options) -> None:
+        """Replace the duration, programs and faults with those that `options` gives."""
+        self.seconds = self.seconds if options.seconds is None else options.seconds
+        self.fault_count = self.fault_count if options.fault_count is None else options.fault_count
+        self.programs = self.programs if options.programs is None else dict(options.programs)
+        self.kinds = self.kinds if options.faults is None else options.faults
+
+    @property
+    def bookies(self) -> int:
+        return self.quorums[0] + self.spares
+
+    @property
+    def acknowledges_early(self) -> bool:
+        """Whether bookies acknowledge entries that a crash can lose."""
+        return not (self.settings.get("journalWriteData", True) and self.settings.get("journalSyncData", True))
 
     @property
     def tolerates_corruption(self) -> bool:
@@ -107,7 +133,7 @@ class Configuration:
             f"{self.seconds:g} s, quorums {self.quorums}, {self.spares} spare bookies, {self.digest.value}, "
             f"{self.programs}, ledgers {', '.join(self.flavours)}, {self.fault_count} faults of {len(self.kinds)} "
             f"kinds, {self.variant or 'basic'}, {self.settings}"
-        )
+        ) + (f", streams {self.stream_quorums}, engines {self.engines}" if self.engines else "")
 
 
 def draw(rng: random.Random, options: Options) -> Configuration:
@@ -115,7 +141,7 @@ def draw(rng: random.Random, options: Options) -> Configuration:
 
     Overridden values are still drawn from `rng`, so that an override does not change the other choices.
     """
-    run = _draw_basic(rng, options)
+    run = draw_basic(rng, options)
     if options.losing or options.replacing:
         _add_losses(rng, run, options.replacing)
     elif options.failing_disks:
@@ -128,10 +154,7 @@ def draw(rng: random.Random, options: Options) -> Configuration:
         _add_hardening(rng, run, options.calm)
     engine, limits = rng.choice(list(ENGINES)), draw_index_settings(rng)
     _add_load(rng, run)
-    run.seconds = run.seconds if options.seconds is None else options.seconds
-    run.fault_count = run.fault_count if options.fault_count is None else options.fault_count
-    run.programs = run.programs if options.programs is None else dict(options.programs)
-    run.kinds = run.kinds if options.faults is None else options.faults
+    run.override(options)
     if not run.tolerates_corruption and (options.faults is None or options.hardening):
         run.kinds = _without_corruption(run.kinds) or ("kill bookie",)
     if run.programs.get("hostiles"):
@@ -147,19 +170,19 @@ def draw(rng: random.Random, options: Options) -> Configuration:
     return run
 
 
-def _draw_basic(rng: random.Random, options: Options) -> Configuration:
+def draw_basic(rng: random.Random, options: Options) -> Configuration:
     digests = [DigestType.CRC32C, DigestType.CRC32, DigestType.MAC] if options.corrupt_network else list(DigestType)
     run = Configuration(
         quorums=rng.choice(QUORUMS),
         spares=rng.randint(1, 2),
         seconds=rng.choice((4.0, 8.0, 12.0)),
-        flavours=_subset(rng, ("plain", "advanced", "deferred")) or ("plain",),
+        flavours=subset(rng, ("plain", "advanced", "deferred")) or ("plain",),
         digest=rng.choice(digests),
         entries=rng.choice((2, 10, 40, 100)),
         pause=rng.choice((0.02, 0.1, 0.3)),
         total=rng.choice((60, 200, 500)),
         settings=_draw_settings(rng),
-        kinds=_subset(rng, BASIC_FAULTS) or BASIC_FAULTS,
+        kinds=subset(rng, BASIC_FAULTS) or BASIC_FAULTS,
         programs={
             "writers": rng.randint(1, 3),
             "readers": rng.randint(0, 2),
@@ -179,6 +202,7 @@ def _draw_basic(rng: random.Random, options: Options) -> Configuration:
         ),
     )
     run.quorums, run.flavours = options.quorums or run.quorums, options.flavours or run.flavours
+    run.stale_reads = options.stale_reads
     return run
 
 
@@ -198,7 +222,7 @@ def _add_losses(rng: random.Random, run: Configuration, replacing: bool) -> None
         }
     run.programs["deleters"] = 0
     losses = (FORMAT, FORMAT, ROLL_BACK, ROLL_BACK) if replacing else (LOSE_UNSYNCED, LOSE_UNSYNCED, LOSE_DISK)
-    _make_long(rng, run, "losing", *losses, *_subset(rng, LOSSLESS_FAULTS))
+    _make_long(rng, run, "losing", *losses, *subset(rng, LOSSLESS_FAULTS))
 
 
 def _add_failing_disks(rng: random.Random, run: Configuration) -> None:
@@ -213,7 +237,7 @@ def _add_failing_disks(rng: random.Random, run: Configuration) -> None:
     if rng.random() < 0.25:
         run.settings["indexDirectories"] = "/index1,/index2,/index3"
     run.programs |= {"healers": rng.randint(0, 1), "rebalancers": 1}
-    run.kinds = (*[FAIL_DISK] * 6, FAIL_JOURNAL, "kill client", *_subset(rng, LOSSLESS_FAULTS))
+    run.kinds = (*[FAIL_DISK] * 6, FAIL_JOURNAL, "kill client", *subset(rng, LOSSLESS_FAULTS))
     run.variant, run.fault_count, run.total = "failing", rng.choice((6, 12)), min(run.total, 200)
 
 
@@ -247,7 +271,7 @@ def _add_hardening(rng: random.Random, run: Configuration, calm: bool | None) ->
     """Configure `run` with misbehaving clients, low limits on requests in progress, and extra faults such as frozen
     processes. If `calm`, faults only cause delays."""
     run.variant = "calm" if (rng.random() < 0.25 and calm is None) or calm else "hardening"
-    run.kinds += _subset(rng, HARDENING_FAULTS)
+    run.kinds += subset(rng, HARDENING_FAULTS)
     run.fault_count += rng.choice((0, 3, 8))
     run.programs |= {"hostiles": rng.choice((0, 0, 1, 3)), "claimers": rng.choice((0, 0, 2, 3))}
     run.settings |= {  # these limits delay requests, but refuse none
@@ -256,7 +280,7 @@ def _add_hardening(rng: random.Random, run: Configuration, calm: bool | None) ->
         "diskCheckInterval": rng.choice((500, 10_000)),
     }
     if run.variant == "calm":  # no program fences a writer, and bursts outlast the add timeout on a throttled link
-        run.kinds = _subset(rng, CALM_FAULTS, 0.7) or CALM_FAULTS
+        run.kinds = subset(rng, CALM_FAULTS, 0.7) or CALM_FAULTS
         run.programs |= {"readers": 0, "deleters": 0}
         run.entries, run.total = 200, 1000
         run.client_settings = {"addEntryTimeoutSec": 3, "readEntryTimeoutSec": 5, "clientConnectTimeoutMillis": 5000}
@@ -280,7 +304,7 @@ def _without_corruption(kinds: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(kind for kind in kinds if KINDS[kind].target is not Target.VICTIM)
 
 
-def _subset(rng: random.Random, names: Sequence[str], chance: float = 0.4) -> tuple[str, ...]:
+def subset(rng: random.Random, names: Sequence[str], chance: float = 0.4) -> tuple[str, ...]:
     return tuple(name for name in names if rng.random() < chance)
 
 

@@ -13,8 +13,8 @@ from __future__ import annotations
 import asyncio
 import functools
 import random
-from collections.abc import AsyncIterator, Awaitable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any
 
 from ....client.client import BookKeeper
@@ -25,6 +25,7 @@ from ....errors import BKError, BookKeeperError, NoSuchEntryError, NoSuchLedgerE
 from ....types import WriteFlag
 from ...checkers.history import HandleChecker, History, LedgerHistory, Violation, payload
 from ...world.cluster import SimulatedCluster
+from ..planned_faults import RECOVERY_SECONDS
 from .configuration import Configuration
 
 PASSWORD = b"simulated"
@@ -57,6 +58,19 @@ async def time_limit(what: str, operations: int = 1) -> AsyncIterator[None]:
         raise Violation(f"{what} takes more than {operations * OPERATION_SECONDS:.0f} seconds") from error
 
 
+async def eventually(failure: str, attempt: Callable[[], Awaitable[None]]) -> None:
+    """Repeat `attempt` on a healthy cluster until it succeeds. Raises `Violation` after `RECOVERY_SECONDS`."""
+    now = asyncio.get_running_loop().time
+    deadline = now() + RECOVERY_SECONDS
+    while True:
+        try:
+            return await attempt()
+        except BookKeeperError as error:
+            if now() > deadline:
+                raise Violation(f"{failure} on a healthy cluster: {error!r}") from error
+            await asyncio.sleep(1)
+
+
 class Programs:
     """The basic actions of simulated clients, such as writing or reading a ledger. All clients share one instance."""
 
@@ -77,6 +91,14 @@ class Programs:
 
     def sometimes(self, what: str) -> None:
         self.cluster.world.sometimes(what)
+
+    async def bad_moment(self, seconds: float) -> bool:
+        """Wait until another client stalls in the middle of an operation. Returns False after `seconds`."""
+        self.cluster.faults.stalled.clear()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self.cluster.faults.stalled.wait()
+        return self.cluster.faults.stalled.is_set()
 
     async def create_ledger(self, bk: BookKeeper) -> LedgerWriter:
         """Create a ledger whose writer assigns the entry ids, with this simulation's quorum sizes and digest type."""
@@ -178,6 +200,7 @@ class Programs:
             if future.result() != entry_id:
                 raise Violation(f"ledger {ledger.ledger_id}: entry {entry_id} got the id {future.result()}")
             self.history.acknowledged(ledger.ledger_id, entry_id)
+            self.cluster.world.feature("ledgers")
         elif self.calm:
             error = asyncio.CancelledError() if future.cancelled() else future.exception()
             raise unexpected(f"ledger {ledger.ledger_id}: append of entry {entry_id}", error)

@@ -1,9 +1,11 @@
-"""The ledger workload: clients write, read, recover and delete ledgers on a cluster under random faults.
+"""Runs a random subset of all clients and operator procedures on one cluster, under a random subset of all faults.
+
+`--workload combined` draws from everything. `--workload ledgers` and its options are presets with ledger clients only.
 
 A run has three phases. First the client programs work while the nemesis injects faults, and the checkers observe every
 result, bookie response, metadata change and restart. Then the faults end, and every bookie must become writable again.
-Finally every ledger must be recoverable, complete and sufficiently replicated, before and after a power loss on all
-bookies, and a clean shutdown must leak nothing.
+Finally every ledger and stream must be recoverable, complete and sufficiently replicated, before any repair and after a
+power loss on all bookies, and a clean shutdown must leak nothing.
 """
 
 from __future__ import annotations
@@ -11,23 +13,31 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Coroutine
+from functools import partial
 from typing import Any
 
 from ....bookie.node.exit_code import ExitCode
 from ....client.client import BookKeeper
 from ....client.recovery import LENGTH_UNKNOWN
 from ....errors import BookKeeperError
+from ....metadata.ledger_metadata import LedgerMetadata
 from ...checkers.history import LedgerHistory, Violation
 from ...checkers.isolation import IsolationChecker
 from ...checkers.leaks import check_leaks
+from ...checkers.named_replicas import NamedReplicaChecker
 from ...checkers.replicas import check_replicas, find_corrupt_replicas
 from ...world.options import NetworkOptions, WorldOptions
+from ...world.stale_reads import STALE_READ
+from ..ledgers.autorecovery import FINAL_SETTINGS, run_autorecovery
+from ..ledgers.clients import Clients, Program
+from ..ledgers.configuration import draw
+from ..ledgers.programs import Programs, eventually, recover_and_verify, time_limit
 from ..planned_faults import RECOVERY_SECONDS, PlannedFaults
 from ..simulation import Simulation
-from .autorecovery import FINAL_SETTINGS, run_autorecovery
-from .clients import Clients
-from .configuration import draw
-from .programs import recover_and_verify
+from .configuration import draw_combined
+from .operator import BookieOperator
+from .restores import Restorer
+from .streams import StreamPrograms
 
 VERIFIER = "verifier"
 """The machine of the client that recovers and reads every ledger at the end."""
@@ -45,21 +55,34 @@ TASK_FAILED = "task %s failed"
 """The format string of the log message that reports a failed background task."""
 
 
-class LedgerWorkload:
-    """Runs ledger clients on a random cluster under faults, and checks that no acknowledged entry is lost."""
+COPY_DROPPED = "deleting the local copy of ledger"
+STREAM_WRITERS = {"stream writers", "sinks", "brokers"}
+
+
+class CombinedWorkload:
+    """Runs clients on a random cluster under faults, and checks that nothing acknowledged is lost."""
 
     def __init__(self, sim: Simulation) -> None:
         self.sim, self.world, self.history = sim, sim.world, sim.history
-        self.configuration = configuration = draw(sim.world.rng_for("configuration"), sim.options)
+        choose = draw_combined if sim.options.workload == "combined" else draw
+        self.configuration = configuration = choose(sim.world.rng_for("configuration"), sim.options)
         sim.report.description = str(configuration)
         sim.world.options = configuration.world
         sim.time_limit = 3600.0
         sim.on_log = self._on_log
-        bookies = configuration.quorums[0] + configuration.spares
-        sim.create_cluster(bookies, configuration.settings, {}, checked=not sim.options.corrupt_network)
+        sim.create_cluster(configuration.bookies, configuration.settings, {}, checked=not sim.options.corrupt_network)
         self.cluster = sim.cluster
         self.faults = PlannedFaults(sim)
-        self._replicas = self.cluster.use_replicas() if sim.options.stale_reads else None
+        self.faults.nemesis.longest_restart = configuration.longest_restart
+        self._replicas = self.cluster.use_replicas() if configuration.stale_reads else None
+        self._streams: StreamPrograms | None = None
+        self._restorer: Restorer | None = None
+        for name, engine in zip(self.cluster.names, configuration.engines, strict=False):
+            self.cluster.overrides[name] = {"ledgerStorageClass": engine}
+            self.world.feature(engine)
+        if sim.checked:
+            self._named = NamedReplicaChecker(self.cluster, sim.history, sim.metadata, sim.tap, sim.fail)
+            sim.metadata.listeners.append(self._note_shape)
         for name in self.cluster.names:
             self.cluster.machine(name).clock_step = configuration.clock_step
         if configuration.bookies_stay_up:
@@ -69,12 +92,18 @@ class LedgerWorkload:
 
     async def run(self) -> None:
         configuration = self.configuration
-        clients = Clients(self.sim, configuration)
-        machines = clients.start()
+        programs = Programs(self.cluster, self.history, configuration)
+        clients = Clients(self.sim, programs)
+        machines = clients.start(await self._prepare(programs))
+        checking = asyncio.ensure_future(self._named.run() if self.sim.checked else asyncio.sleep(0))
+        restoring = asyncio.ensure_future(self._restore(clients))
         if self._replicas is not None:
             for name in (*self.cluster.names, *machines):
                 self._replicas.lag(name)
-        await self.faults.inject(machines, configuration.kinds, configuration.fault_count, configuration.seconds)
+        await self.faults.inject(
+            machines, configuration.kinds, configuration.fault_count, configuration.seconds, configuration.triggers
+        )
+        await restoring
         clients.stop()
         await self.faults.nemesis.stop()
         if self._replicas is not None:
@@ -87,10 +116,39 @@ class LedgerWorkload:
         for name in machines:
             self.cluster.machine(name).kill()
         await self.faults.restore_bookies()
+        checking.cancel()
+        if STALE_READ in self.world.seen:
+            self.world.feature("stale reads")
         if self.sim.checked:
             await self._verify()
 
+    async def _prepare(self, programs: Programs) -> dict[str, tuple[str, Program]]:
+        """Create the namespace if the run uses one, and return the programs besides those of ledger clients."""
+        table = BookieOperator(programs, self.faults.nemesis).table
+        if STREAM_WRITERS.isdisjoint(self.configuration.programs):
+            return table
+        self._streams = StreamPrograms(self.sim, programs)
+        await self.sim.on(VERIFIER, self._streams.prepare(bk := await self.sim.connect(VERIFIER)))
+        await self.sim.on(VERIFIER, bk.close())
+        if "brokers" in self.configuration.programs:
+            from .kafka import KafkaPrograms  # needs the `broker` extra
+
+            table |= KafkaPrograms(self.sim, programs, self._streams.checker).table
+        return table | self._streams.table
+
+    async def _restore(self, clients: Clients) -> None:
+        if self.configuration.restores:
+            self._restorer = Restorer(self.sim, self.faults.nemesis, clients, self._named, self._streams)
+            try:
+                async with time_limit("restoring the metadata", 2):
+                    await self._restorer.run(self.configuration.seconds)
+            except Exception as error:
+                self.sim.fail(error)
+
     # --- checks during the faults ---
+
+    def _note_shape(self, _before: LedgerMetadata | None, now: LedgerMetadata) -> None:
+        self.world.feature("striped" if now.ensemble_size > now.write_quorum else "unstriped")
 
     def _bookie_exited(self, name: str, code: ExitCode) -> None:
         self.sim.fail(Violation(f"{name} exited with code {code}, although no fault of this run is fatal"))
@@ -112,6 +170,8 @@ class LedgerWorkload:
             machine = f"{record.args}".lstrip("('").partition("#")[0]
             if machine not in self.cluster.names:  # a bookie exits instead, which `_bookie_exited` judges
                 self.sim.fail(Violation(record.getMessage()))
+        if str(record.msg).startswith(COPY_DROPPED):
+            self.world.feature("surplus copies dropped")
         if record.msg == LENGTH_UNKNOWN and isinstance(record.args, tuple):
             self.history.length_unknown(record.args[0])
 
@@ -120,18 +180,18 @@ class LedgerWorkload:
     async def _verify(self) -> None:
         """Check that every ledger is complete, cut the bookies' power, and check again. Then check for leaks."""
         variant = self.configuration.variant
-        await self._on_verifier(self._check_ledgers())
+        await self._on_verifier(self._check_all())
         if variant in ("healing", "failing"):
             await self._await_rereplication()
         if variant == "scrubbing":
             await self._await_scrubbing()
         for name in self.cluster.names:
             self.cluster.machine(name).power_off()
-            if variant == "losing":  # these bookies lose data, so only one may be down at a time
+            if variant == "losing" or self.configuration.acknowledges_early:  # only one may lose data at a time
                 self.faults.excuse_loss(name)
                 await self.faults.restore_bookies()
         await self.faults.restore_bookies()
-        await self._on_verifier(self._check_ledgers())
+        await self._on_verifier(self._check_all())
         if variant == "scrubbing":  # caches may have hidden corruption from the first check
             await self._await_scrubbing()
         await asyncio.sleep(CLOSE_SECONDS)
@@ -200,6 +260,13 @@ class LedgerWorkload:
                 )
             await asyncio.sleep(1)
 
+    async def _check_all(self) -> None:
+        await self._named.check_all()
+        await self._check_ledgers()
+        if self._streams is not None:
+            async with self._client(VERIFIER) as bk:
+                await self._streams.verify(bk)
+
     async def _check_ledgers(self) -> None:
         async with self._client(VERIFIER) as bk:
             deadline = self.world.loop.time() + RECOVERY_SECONDS
@@ -212,17 +279,8 @@ class LedgerWorkload:
                     await self._check_ledger(bk, ledger)
 
     async def _check_ledger(self, bk: BookKeeper, ledger: LedgerHistory) -> None:
-        deadline = self.world.loop.time() + RECOVERY_SECONDS
-        while True:
-            try:
-                await recover_and_verify(bk, self.history, ledger)
-                break
-            except BookKeeperError as error:
-                if self.world.loop.time() > deadline:
-                    raise Violation(
-                        f"ledger {ledger.ledger_id} cannot be recovered and read on a healthy cluster: {error!r}"
-                    ) from error
-                await asyncio.sleep(1)
+        failure = f"ledger {ledger.ledger_id} cannot be recovered and read"
+        await eventually(failure, partial(recover_and_verify, bk, self.history, ledger))
         metadata = await bk.get_ledger_metadata(ledger.ledger_id)
         held: dict[str, set[int]] = {}
         for bookie in {bookie: None for ensemble in metadata.ensembles.values() for bookie in ensemble}:
@@ -230,4 +288,5 @@ class LedgerWorkload:
                 held[bookie] = set(await bk.list_entries_of(ledger.ledger_id, bookie))
             except BookKeeperError:
                 held[bookie] = set()
-        self.sim.report.under_replicated += check_replicas(metadata, held, self._lost_bookies())
+        displaced = self._restorer.displaced.get(ledger.ledger_id, ()) if self._restorer else ()
+        self.sim.report.under_replicated += check_replicas(metadata, held, [*self._lost_bookies(), *displaced])

@@ -1,0 +1,227 @@
+"""Checks that no live record of a stream is deleted, hidden, skipped or stored twice, whoever wrote it.
+
+Each record has a unique payload. The checker finds it in the entries that bookies receive, and follows streams and
+segments in the metadata store. It knows a stream by identity, through renames, reused names and restores. An
+acknowledged record is *live* until the operator gives permission to delete it from that very stream.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from ...metadata.ledger_metadata import LedgerMetadata
+from ...metadata.records.store import Record, Topic
+from ...streams.formats.segment import Truncation, decode_segment
+from ..world.cluster import SimulatedCluster
+from .history import Violation
+from .metadata_states import MetadataChecker
+from .wire import WireTap
+
+PAYLOAD = re.compile(rb"<record \d+>")
+KEY = re.compile(r"\d\d/namespace/(?P<stream>.+)/<default>(?P<segment>/ledgers/(?:logrecs|inprogress)_[^/]+)?")
+
+
+@dataclass(eq=False)
+class Stream:
+    """One stream from its creation to its deletion, and what may be deleted from it."""
+
+    name: str
+    doomed: bool = False
+    """Whether the operator has begun to delete it."""
+    max_age: float | None = None
+    """The shortest retention time that it has been given."""
+    truncated_before: int = 0
+    """The highest segment number before which the operator has begun to truncate it."""
+    committed: int = 0
+    """A lower bound of the Kafka consumer group's committed offset."""
+    records: list[StreamRecord] = field(default_factory=list)
+    """Its acknowledged records."""
+
+
+@dataclass(eq=False)
+class Segment:
+    stream: Stream
+    number: int
+    ledger_id: int
+
+
+@dataclass(eq=False)
+class StreamRecord:
+    payload: bytes
+    offered_at: float
+    entries: dict[tuple[int, int], None] = field(default_factory=dict)
+    """The ledger and entry id of each attempt to store it."""
+    acknowledged_at: float = 0.0
+    segment: Segment | None = None
+    entry_id: int = -1
+
+
+class RecordChecker:
+    """The true contents of the streams in one namespace."""
+
+    def __init__(
+        self, cluster: SimulatedCluster, metadata: MetadataChecker, tap: WireTap, fail: Callable[[Violation], None]
+    ) -> None:
+        self._cluster, self._metadata, self._fail = cluster, metadata, fail
+        self._now = cluster.world.loop.time
+        self.streams: dict[str, Stream] = {}
+        """The existing streams, by their present names."""
+        self.retention_at_creation: dict[str, float | None] = {}
+        """For a partition's name, the retention time of the topic that was created last."""
+        self._by_stamp: dict[int, Stream] = {}
+        self._records: dict[bytes, StreamRecord] = {}
+        self._segments: dict[int, Segment] = {}
+        self._visible: set[int] = set()
+        """The ledgers of the segments that exist and are not truncated."""
+        self._ends: dict[int, int] = {}
+        self._seen: dict[str, Record] = {}
+        self._next_listener = cluster.store.on_change
+        cluster.store.on_change = self._changed
+        metadata.listeners.append(self._ledger_changed)
+        tap.on_entry = self._entry_sent
+
+    # --- what clients report ---
+
+    def offer(self, count: int) -> list[bytes]:
+        """Return the payloads of `count` new records."""
+        payloads = [b"<record %d>" % (len(self._records) + index) for index in range(count)]
+        self._records |= {payload: StreamRecord(payload, self._now()) for payload in payloads}
+        return payloads
+
+    def acknowledged(self, payloads: Sequence[bytes]) -> None:
+        """Check that each record is in a segment once, and expect it there from now on."""
+        for record in map(self._records.__getitem__, payloads):
+            places = [
+                (self._segments[ledger_id], entry_id)
+                for ledger_id, entry_id in record.entries
+                if ledger_id in self._segments and entry_id <= self._ends.get(ledger_id, entry_id)
+            ]
+            if not places:
+                raise Violation(f"{record.payload!r} was acknowledged, but is in no segment: {[*record.entries]}")
+            (record.segment, record.entry_id), record.acknowledged_at = places[-1], self._now()
+            record.segment.stream.records.append(record)
+            self._check_kept(record)
+
+    def delivered(self, payloads: Sequence[bytes], *, from_start: bool) -> None:
+        """Check consecutive records that a reader got: none is repeated or out of order, and no live one is skipped."""
+        if len(got := set(payloads)) < len(payloads) or not got <= self._records.keys():
+            raise Violation(f"a reader got a record twice, or one that nobody wrote: {payloads}")
+        records = [record for record in map(self._records.__getitem__, payloads) if record.segment is not None]
+        newest = 0.0
+        for record in records:
+            if record.acknowledged_at < newest:
+                raise Violation(f"{record.payload!r} was read after a record that was appended later")
+            newest = max(newest, record.offered_at)
+        if records and records[-1].segment is not None:
+            begin = -1.0 if from_start else records[0].acknowledged_at
+            for record in self.live(records[-1].segment.stream):
+                if begin < record.offered_at and record.acknowledged_at < newest and record.payload not in got:
+                    raise Violation(f"a reader skipped {self._describe(record)}")
+
+    def live(self, stream: Stream) -> list[StreamRecord]:
+        """Return the acknowledged records that a reader of the stream must get now."""
+        if stream.doomed:
+            return []
+        return [
+            record
+            for record in stream.records
+            if record.segment is not None
+            and record.segment.ledger_id in self._visible
+            and record.segment.number >= stream.truncated_before
+        ]
+
+    def restored(self, stamps: Mapping[str, int]) -> None:
+        """Follow a restore of the metadata. `stamps` has the stamp that each stream had in the backup, by name.
+
+        Records are given up if their segment is newer than the backup, or was truncated or deleted since.
+        """
+        kept = {record for stream in self.streams.values() for record in self.live(stream)}
+        self.streams = {name: self._by_stamp[stamp] for name, stamp in stamps.items()}
+        self._segments, self._visible = {}, set()
+        self._ends = {
+            ledger_id: end
+            for ledger_id, end in self._ends.items()
+            if (metadata := self._metadata.current(ledger_id)) and metadata.closed
+        }
+        self._read_store()
+        for stream in self._by_stamp.values():
+            stream.records, stream.committed = [record for record in self.live(stream) if record in kept], 0
+        kept = {record for stream in self.streams.values() for record in stream.records}
+        for record in self._records.values():
+            if record not in kept:
+                record.segment = None
+
+    # --- what the cluster does ---
+
+    def _entry_sent(self, ledger_id: int, entry_id: int, entry: bytes) -> None:
+        for payload in PAYLOAD.findall(entry):
+            if payload in self._records:
+                self._records[payload].entries[ledger_id, entry_id] = None
+
+    def _ledger_changed(self, _before: LedgerMetadata | None, now: LedgerMetadata) -> None:
+        if now.closed:
+            self._ends[now.ledger_id] = now.last_entry_id
+
+    def _changed(self, topic: Topic, key: str, record: Record | None) -> None:
+        if self._next_listener is not None:
+            self._next_listener(topic, key, record)
+        try:
+            if topic is Topic.LEDGERS:
+                self._check_segment(int(key))
+            elif topic is Topic.TREE and self._seen.get(key) is not record and KEY.fullmatch(key):
+                before = self._visible
+                self._read_store()
+                for ledger_id in sorted(before - self._visible):
+                    self._check_segment(ledger_id)
+        except Violation as violation:  # raising it would disturb the store
+            self._fail(violation)
+
+    def _read_store(self) -> None:
+        """Catch up with one transaction. If it removed a stream and added another, it was a rename."""
+        self._seen = self._cluster.store.records(Topic.TREE)
+        found = [(match, record) for key, record in self._seen.items() if (match := KEY.fullmatch(key))]
+        roots = {match["stream"]: record for match, record in found if not match["segment"]}
+        removed = [self.streams.pop(name) for name in [*self.streams] if name not in roots]
+        for name, record in roots.items():
+            if name not in self.streams:
+                max_age = self.retention_at_creation.get(name)
+                self.streams[name] = removed.pop() if removed else Stream(name, max_age=max_age)
+            self.streams[name].name = name
+            self._by_stamp[record.version] = self.streams[name]
+        self._visible = set()
+        for match, record in found:
+            if match["segment"]:
+                stored, stream = decode_segment(record.data), self.streams[match["stream"]]
+                self._segments.setdefault(stored.ledger_id, Segment(stream, stored.number, stored.ledger_id))
+                if stored.truncation is not Truncation.TRUNCATED:
+                    self._visible.add(stored.ledger_id)
+
+    def _check_segment(self, ledger_id: int) -> None:
+        for record in self._segments[ledger_id].stream.records if ledger_id in self._segments else ():
+            if record.segment is not None and record.segment.ledger_id == ledger_id:
+                self._check_kept(record)
+
+    def _check_kept(self, record: StreamRecord) -> None:
+        assert record.segment is not None
+        segment, stream = record.segment, record.segment.stream
+        if stream.doomed or segment.number < stream.truncated_before:
+            return
+        if record.entry_id > (end := self._ends.get(segment.ledger_id, record.entry_id)):
+            raise Violation(f"a ledger was closed at entry {end}, before {self._describe(record)}")
+        if segment.ledger_id in self._visible and self._metadata.current(segment.ledger_id) is not None:
+            return
+        wrong_clocks = sum(machine.wall_offset_ms != 0 for machine in self._cluster.world.machines.values())
+        if stream.max_age is None or (self._now() - record.offered_at < stream.max_age and wrong_clocks < 2):
+            raise Violation(f"a live record was deleted: {self._describe(record)}, with retention {stream.max_age}")
+        self._cluster.world.feature("retention")
+
+    @staticmethod
+    def _describe(record: StreamRecord) -> str:
+        assert record.segment is not None
+        segment = record.segment
+        return (
+            f"{record.payload!r} in entry {record.entry_id} of ledger {segment.ledger_id}, segment {segment.number} of "
+            f"stream {segment.stream.name}"
+        )

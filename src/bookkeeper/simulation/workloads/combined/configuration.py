@@ -1,0 +1,126 @@
+"""Draws the configuration of a combined run: a random subset of all workloads, operator procedures and faults."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+from typing import Any
+
+from ....bookie.storage.engines import DB, ENGINES
+from ...checkers.isolation import HOSTILE_SETTINGS
+from ...faults import data_loss
+from ...faults.plan import KINDS, MORE_TRIGGERS, Target
+from ...faults.store import STALL
+from ..ledgers.configuration import (
+    BASIC_FAULTS,
+    EARLY_ACKS,
+    HARDENING_FAULTS,
+    Configuration,
+    draw_basic,
+    draw_index_settings,
+    subset,
+)
+from ..options import Options
+
+FAULTS = tuple(sorted(KINDS))
+WORKLOADS = ("ledgers", "streams", "sink", "brokers")
+PROCEDURES = ("rebalance", "drain", "shell recover", "restore", "replace disks", "reuse a name", "truncate")
+BACKGROUND = ("consumer group", "retention", "autorecovery", "surplus copies dropped", "stale reads")
+
+FEATURES = (*WORKLOADS, *PROCEDURES, *BACKGROUND, *ENGINES, "striped", "unstriped", *FAULTS)
+"""Everything that a run can report with `World.feature`. Two features *meet* if both take effect in one run."""
+
+STREAM_QUORUMS = ((3, 3, 2), (3, 3, 2), (3, 2, 2), (2, 2, 2))
+LEDGER_READERS = ("readers", "followers", "browsers", "samplers", "deleters")
+
+
+def draw_combined(rng: random.Random, options: Options) -> Configuration:
+    """Choose a run's configuration. An option such as `healing` makes its feature part of every run."""
+    run = draw_basic(rng, options)
+    run.variant, run.triggers = "combined", run.triggers + MORE_TRIGGERS
+    run.seconds, run.fault_count = rng.choice((8.0, 12.0, 16.0)), rng.choice((0, 4, 8, 12))
+    run.total, run.entries, run.spares = rng.choice((40, 120)), rng.choice((5, 15, 40)), 1
+    run.stream_quorums = rng.choice(STREAM_QUORUMS)
+    run.longest_restart = rng.choice((0.3, 5.0))
+    run.stale_reads |= rng.random() < 0.2
+    run.world = replace(run.world, network=replace(run.world.network, latency=0.0005, spread=rng.choice((0.001, 0.01))))
+    run.settings |= draw_index_settings(rng) | _draw_background(rng)
+    _add_programs(rng, run, options)
+    run.kinds = (*subset(rng, BASIC_FAULTS, 0.2), *subset(rng, ("pause client", STALL, STALL)))
+    if rng.random() < 0.4 or options.hardening:
+        run.kinds += subset(rng, HARDENING_FAULTS, 0.25)
+    if run.quorums[2] > 1:
+        _add_losses(rng, run, options)
+    if not run.tolerates_corruption:
+        run.kinds = tuple(kind for kind in run.kinds if KINDS[kind].target is not Target.VICTIM)
+    engines = [rng.choice(list(ENGINES)) for _ in range(run.bookies)]
+    journaled = run.settings.get("journalWriteData", True)  # only Db can run without a journal
+    run.engines = tuple((options.engine or engine) if journaled else DB for engine in engines)
+    run.kinds = run.kinds or ("pause bookie",)
+    run.override(options)
+    run.settings |= options.settings
+    run.client_settings |= options.client_settings
+    return run
+
+
+def _draw_background(rng: random.Random) -> dict[str, Any]:
+    """Make the bookies' hourly and daily work run every few seconds."""
+    seconds = rng.choice((1, 2, 4))
+    return {
+        "flushInterval": rng.choice((1000, 3000, 10_000)),
+        "gcWaitTime": 1000 * seconds,
+        "gcOverreplicatedLedgerWaitTime": 500 * seconds,
+        "minorCompactionInterval": seconds + 1,
+        "majorCompactionInterval": seconds + 2,
+    }
+
+
+def _add_programs(rng: random.Random, run: Configuration, options: Options) -> None:
+    workloads = subset(rng, ("ledgers", "streams"), 0.5) + subset(rng, ("sink", "brokers"), 0.2) or ("streams",)
+    names = [*subset(rng, ("rebalancers", "recoverers", "healers"), 0.35), *subset(rng, ("replacers",), 0.15)]
+    if "ledgers" in workloads:
+        names += ["writers", *subset(rng, LEDGER_READERS, 0.2), *subset(rng, ("cancellers", "claimers"), 0.08)]
+    else:
+        run.quorums = run.stream_quorums
+    if "streams" in workloads:
+        names += ["stream writers"] * rng.randint(1, 2)
+    if "sink" in workloads:
+        names.append("sinks")
+    if "brokers" in workloads:
+        names += [*["brokers"] * rng.randint(1, 2), "producers", "consumers"]
+    if workloads != ("ledgers",):
+        names += subset(rng, ("maintainers", "stream operators"), 0.65) + subset(rng, ("stream readers",), 0.3)
+    run.programs = {name: names.count(name) for name in names}
+    run.spares += max(0, run.stream_quorums[0] - run.quorums[0]) + (rng.random() < 0.2)
+    run.slow_programs = subset(rng, ("maintainers", "rebalancers", "recoverers", "healers", "sinks"), 0.6)
+    run.restores = rng.random() < 0.3
+    if options.healing:
+        run.programs["healers"] = 1
+    if options.hardening and "ledgers" in workloads:
+        run.programs["hostiles"], run.world = 1, replace(run.world, buggify=0.0)
+        run.settings |= HOSTILE_SETTINGS
+    if run.quorums[2] == 1:
+        run.programs.pop("replacers", None)
+
+
+def _add_losses(rng: random.Random, run: Configuration, options: Options) -> None:
+    """Add faults that destroy data, with the settings under which a bookie is meant to survive them."""
+    run.kinds += subset(rng, (data_loss.DELETE_FILE, data_loss.TRUNCATE_FILE, data_loss.LOSE_BOOKIE), 0.15)
+    if rng.random() < 0.3 or options.replacing:
+        run.kinds += (data_loss.FORMAT, data_loss.FORMAT, data_loss.ROLL_BACK)
+    if rng.random() < 0.15 or options.scrubbing:
+        run.settings |= {"localScrubInterval": 3, "localScrubRateLimit": 0}
+        run.kinds += (data_loss.BIT_ROT,)
+    if rng.random() < 0.25 or options.failing_disks:
+        run.settings |= {
+            "diskFailurePolicy": "continue",
+            "diskCheckInterval": rng.choice((500, 3000)),
+            "ledgerDirectories": "/ledgers1,/ledgers2",
+        }
+        run.kinds += (*[data_loss.FAIL_DISK] * 4, data_loss.FAIL_JOURNAL)
+    if rng.random() < 0.1 or options.losing:
+        run.settings |= {"dataIntegrityChecking": True, "dataIntegrityStampMissingCookies": True}
+        run.settings |= rng.choice((*EARLY_ACKS, {}))
+        if run.acknowledges_early:  # any crash then loses data, and only one bookie at a time may
+            run.kinds = tuple(kind for kind in run.kinds if KINDS[kind].lossless)
+        run.kinds += (data_loss.LOSE_UNSYNCED, data_loss.LOSE_DISK)

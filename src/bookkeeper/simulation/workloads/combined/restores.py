@@ -1,0 +1,189 @@
+"""A simulated operator who backs up the metadata of a running cluster, loses the store, and restores the backup.
+
+The operator follows `docs/backup.md`, and the checkers give up only what that page says is lost.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+from io import BytesIO
+
+from ....cli.metadata.backup import read_lines, verify, write_backup
+from ....cli.metadata.restore import restore
+from ....errors import BookKeeperError
+from ....metadata.formats.backup import Header, Ledger, Line, TreeNode
+from ....metadata.formats.ledger import parse
+from ....metadata.ledger_metadata import LedgerMetadata
+from ....metadata.memory import MemoryDriver
+from ....metadata.records.ledgers import ledger_key
+from ....metadata.records.store import Record, Topic, Transaction
+from ....metadata.records.store_client import INSTANCE_ID
+from ....metadata.restores import RestoreRecords
+from ....types import BookieId
+from ...checkers.named_replicas import NamedReplicaChecker
+from ...faults.nemesis import Nemesis
+from ..ledgers.clients import Clients
+from ..simulation import Simulation
+from ..streams.base import PATH
+from .streams import URI, StreamPrograms
+
+OPERATOR = "operator"
+
+Records = dict[str, Record]
+
+
+class Restorer:
+    """Takes one backup during a run, and restores it a few seconds later."""
+
+    def __init__(
+        self,
+        sim: Simulation,
+        nemesis: Nemesis,
+        clients: Clients,
+        replicas: NamedReplicaChecker,
+        streams: StreamPrograms | None,
+    ) -> None:
+        self._sim, self._cluster, self._rng = sim, sim.cluster, sim.world.rng_for("restores")
+        self._nemesis, self._clients, self._replicas, self._streams = nemesis, clients, replicas, streams
+        self._versions = {
+            each.ledger_id: [each] for each in map(sim.metadata.current, sim.metadata.ledger_ids()) if each
+        }
+        self.displaced: dict[int, set[BookieId]] = {}
+        """By ledger, the bookies that the restored metadata names, although their replicas had moved away."""
+        sim.metadata.listeners.append(lambda _, now: self._versions.setdefault(now.ledger_id, []).append(now))
+
+    async def run(self, seconds: float) -> None:
+        """Back up and restore within about `seconds`, resume garbage collection, and give the clients time to work."""
+        sim, rng, backup = self._sim, self._rng, BytesIO()
+        await asyncio.sleep(rng.uniform(0.05, 0.3) * seconds)
+        for _ in range(30):  # prefer a moment at which a ledger with entries is open
+            if all(self._versions[ledger_id][-1].closed for ledger_id in sim.tap.confirmed.keys() & self._versions):
+                await asyncio.sleep(0.1)
+        try:
+            await sim.on(OPERATOR, self._back_up(backup))
+        except BookKeeperError:
+            return
+        if rng.random() < 0.7:
+            await self._await_change([line.id for line in read_lines(backup) if isinstance(line, Ledger) and line.open])
+        await asyncio.sleep(rng.uniform(0.1, 0.3) * seconds)
+        if self._nemesis.refilling():  # that would be a second loss of the same replicas
+            return
+        sim.world.note(OPERATOR, "restores the metadata")
+        self._clients.suspend()
+        self._replicas.suspended = self._nemesis.protected = True
+        await sim.on(OPERATOR, self._restore(backup))
+        sim.world.feature("restore")
+        if rng.random() < 0.5:
+            for name in filter(self._cluster.is_serving, self._cluster.names):
+                self._nemesis.spawn(self._cluster.stop_bookie(name), f"stop {name}")
+        if rng.random() < 0.3:  # an impatient operator
+            self._clients.resume()
+        await sim.on(OPERATOR, self._resume_gc())
+        sim.world.note(OPERATOR, "has resumed garbage collection")
+        self._replicas.suspended, self._nemesis.protected = False, bool(self.displaced)
+        self._clients.resume()
+        await asyncio.sleep(3)
+
+    async def _await_change(self, ledger_ids: list[int]) -> None:
+        """Wait some seconds for one of these ledgers to get another ensemble, which outdates the backup the most."""
+        before = {ledger_id: self._versions[ledger_id][-1].ensembles for ledger_id in ledger_ids}
+        for _ in range(12):
+            if all(self._versions[ledger_id][-1].ensembles == ensembles for ledger_id, ensembles in before.items()):
+                await asyncio.sleep(0.5)
+
+    async def _back_up(self, file: BytesIO) -> None:
+        runtime = self._cluster.client_runtime(OPERATOR)
+        async with self._cluster.client(runtime):
+            driver = self._cluster.driver(OPERATOR)
+            instance_id, layout = await driver.admin.instance_id(), await driver.layout.read()
+            header = Header(instance_id=instance_id or "", time_ms=runtime.wall_ms(), layout=layout)
+            await write_backup(driver, header, [PATH] if self._streams else [], file)
+        self._sim.world.note(OPERATOR, "has backed up the metadata")
+
+    async def _restore(self, backup: BytesIO) -> None:
+        """Wipe the store under the running bookies, and repeat `metadata restore` until it has completed."""
+        cluster, store, contents = self._cluster, self._cluster.store, verify(backup)
+        cookies, ledgers, checkers = store.records(Topic.COOKIES), store.records(Topic.LEDGERS), store.on_change
+        lines, runtime = list(read_lines(backup)), cluster.client_runtime(OPERATOR)
+
+        def watch(_topic: Topic, key: str, record: Record | None) -> None:
+            if key == INSTANCE_ID and record is not None and record.data.decode() == contents.header.instance_id:
+                store.transact(partial(self._correct, lines, cookies, ledgers))
+                self._update_checkers(lines)
+                store.on_change = checkers
+
+        cluster.restore_metadata({topic: [] for topic in Topic})
+        store.on_change = watch
+        while store.on_change is watch:
+            driver = MemoryDriver(store, runtime, name=OPERATOR)
+            with suppress(BookKeeperError):
+                await driver.open()
+                await restore(runtime, driver, URI, backup, contents)
+            await driver.close()
+
+    def _correct(self, lines: list[Line], cookies: Records, ledgers: Records, tx: Transaction) -> None:
+        """Apply the manual's remedies for changed cookies, and for ledgers that the backup no longer describes."""
+        for key, cookie in cookies.items():
+            tx.put(Topic.COOKIES, key, cookie.data)
+        for line in (each for each in lines if isinstance(each, Ledger)):
+            if ledger_key(line.id) in ledgers and not self._is_usable(parse(line.data, line.id)):
+                self._sim.world.note(OPERATOR, f"puts the newest metadata of ledger {line.id} back")
+                tx.put(Topic.LEDGERS, ledger_key(line.id), ledgers[ledger_key(line.id)].data)
+
+    def _update_checkers(self, lines: list[Line]) -> None:
+        sim, store = self._sim, self._cluster.store
+        sim.metadata.restored(store)
+        for ledger_id in self._versions:
+            metadata = sim.metadata.current(ledger_id)
+            if metadata is None or sim.history.is_deleted(ledger_id):
+                sim.history.forget(ledger_id)
+            elif not metadata.closed and ledger_id in sim.history.ledgers:
+                sim.history.ledgers[ledger_id].closed = None
+            for promises in sim.tap.promises.values() if metadata is None or not metadata.closed else ():
+                promises.fenced.pop(ledger_id, None)  # a bookie that loses its disk cannot know of this fence
+        if self._streams is not None:
+            roots = [line for line in lines if isinstance(line, TreeNode) and line.path.endswith("/<default>")]
+            self._streams.checker.restored(
+                {root.path[len(PATH) + 1 :].rpartition("/")[0]: root.stamp for root in roots}
+            )
+            self._streams.restart_sink()
+
+    def _is_usable(self, saved: LedgerMetadata) -> bool:
+        """Whether the cluster must cope with this metadata of a ledger by itself.
+
+        It need not if a writer or a recovery changed the last ensemble afterwards, or if an ack quorum has moved.
+        """
+        versions = self._versions[saved.ledger_id]
+        start = next(
+            at for at, each in enumerate(versions) if (each.state, each.ensembles) == (saved.state, saved.ensembles)
+        )
+        displaced: set[BookieId] = set()
+        for before, now in zip(versions[start:], versions[start + 1 :], strict=False):
+            if not before.closed and before.last_ensemble != now.last_ensemble:
+                return False
+            for first, ensemble in saved.ensembles.items():
+                displaced.update(old for old, new in zip(ensemble, now.ensembles[first], strict=True) if old != new)
+        if displaced:
+            if len(displaced) >= saved.ack_quorum or self._nemesis.damaged:
+                return False
+            self.displaced[saved.ledger_id] = displaced
+            self._sim.world.sometimes(f"restore: a ledger that is {saved.state.name} again had moved")
+        return True
+
+    async def _resume_gc(self) -> None:
+        """Wait until every bookie that can start has reported, and run `metadata resume-gc --force`."""
+        cluster = self._cluster
+        while True:
+            with suppress(BookKeeperError):
+                async with cluster.client(cluster.client_runtime(OPERATOR)):
+                    driver = cluster.driver(OPERATOR)
+                    records = RestoreRecords(driver, await driver.admin.instance_id())
+                    while status := await records.status():
+                        if set(status.unreported) <= set(map(cluster.bookie_id, self._nemesis.damaged)):
+                            await records.resume_gc(status.hold.version)
+                            break
+                        await asyncio.sleep(0.5)
+                    return
+            await asyncio.sleep(0.5)

@@ -1,0 +1,212 @@
+"""Simulated clients that write, read, maintain and administer a few streams whose names are used again and again."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable
+from contextlib import suppress
+from functools import partial
+
+from .... import Position, Replication, RetentionMode, RetentionPolicy, StreamPolicy, Visibility, WritePolicy
+from ....client.client import BookKeeper
+from ....errors import BookKeeperError, StreamExistsError
+from ....spark.writing.committing import commit, end_runs
+from ....spark.writing.sink_options import MergePolicy
+from ....spark.writing.tasks import Batch, TaskWriter, Written
+from ....streams.formats.binding import Binding, encode_binding
+from ....streams.names.namespaces import bind
+from ....streams.namespace import Namespace
+from ....streams.topics import Topics
+from ...checkers.history import Violation
+from ...checkers.records import RecordChecker, Stream
+from ..ledgers.clients import Program
+from ..ledgers.programs import Programs, eventually
+from ..simulation import Simulation
+from ..streams.base import PATH, namespace_of
+
+URI = "memory://simulation"
+NAMES = ("a", "b", "c")
+TOPIC = "t"
+PARTITION = f"{TOPIC}/0"
+MAX_AGES = (1.0, 1.0, 3.0)
+LOCK_SECONDS = 2.0
+
+
+class StreamPrograms:
+    """The programs that use the namespace directly. They report every result to `checker`."""
+
+    def __init__(self, sim: Simulation, programs: Programs) -> None:
+        self._sim, self._programs, self._feature = sim, programs, sim.world.feature
+        self.checker = RecordChecker(sim.cluster, sim.metadata, sim.tap, sim.fail)
+        self._has_topic = "brokers" in programs.configuration.programs
+        self._epoch = 0
+        self._batch: list[tuple[str, list[bytes]]] = []
+        """The sink's uncommitted batch: a stream and its records for each task. Like a checkpoint, it survives."""
+        self.table: dict[str, tuple[str, Program]] = {
+            "stream writers": ("sw", self.write),
+            "stream readers": ("sr", self.read),
+            "maintainers": ("sm", self.maintain),
+            "stream operators": ("so", self.operate),
+            "sinks": ("sink", self.sink),
+        }
+
+    async def prepare(self, bk: BookKeeper) -> None:
+        """Create the namespace, a stream with retention, one with records, and the topic."""
+        namespace, rng = namespace_of(self._sim, bk), self._sim.world.rng_for("namespace")
+        await bind(bk.context.driver.tree, PATH, encode_binding(Binding.to(URI)))
+        await namespace.set_policy(StreamPolicy(replication=Replication(*self._programs.configuration.stream_quorums)))
+        for name in NAMES[:2]:
+            await namespace.create(name)
+        await self._set_retention(namespace, self.checker.streams[NAMES[0]], rng)
+        with suppress(BookKeeperError):
+            async with namespace.open_writer(NAMES[1]) as writer:
+                await writer.append_batch(payloads := self.checker.offer(2))
+                self.checker.acknowledged(payloads)
+        if self._has_topic:
+            await self._create_topic(namespace, rng)
+
+    def restart_sink(self) -> None:
+        """Continue with a new batch after a restore, which may have removed what the sink has published."""
+        self._epoch, self._batch = self._epoch + 1, []
+
+    # --- applications ---
+
+    async def write(self, bk: BookKeeper, rng: random.Random) -> None:
+        """Append to a stream or the topic's partition for a while."""
+        name = PARTITION if self._has_topic and rng.random() < 0.2 else rng.choice(NAMES)
+        policy = WritePolicy(visibility=rng.choice(list(Visibility)), roll_records=rng.choice((6, 100)))
+        async with namespace_of(self._sim, bk).open_writer(
+            name,
+            policy=policy,
+            create=name != PARTITION,
+            lock_timeout=LOCK_SECONDS,
+            reopen=rng.random() < 0.3,
+            reopen_timeout=5.0,
+        ) as writer:
+            for _ in range(rng.randint(1, 8)):
+                await writer.append_batch(payloads := self.checker.offer(rng.randint(1, 3)))
+                self.checker.acknowledged(payloads)
+                self._feature("streams")
+                if self._programs.stopped:
+                    return
+                await asyncio.sleep(rng.choice((0.0, 0.2, 0.8)))
+        await asyncio.sleep(rng.random() * 2)
+
+    async def read(self, bk: BookKeeper, rng: random.Random) -> None:
+        """Tail a stream from its start for a few seconds."""
+        await asyncio.sleep(rng.random() * 2)
+        name, payloads = rng.choice([*self.checker.streams] or NAMES), []
+        if name not in (*NAMES, PARTITION):
+            return
+        with suppress(TimeoutError):
+            async with asyncio.timeout(rng.uniform(1, 4)), namespace_of(self._sim, bk).open_reader(name) as reader:
+                while True:
+                    payloads += [record.value or b"" for record in await reader.read()]
+                    self.checker.delivered(payloads, from_start=True)
+
+    async def sink(self, bk: BookKeeper, rng: random.Random) -> None:
+        """Write and commit one micro-batch as Spark does. A failed batch is repeated with the same records."""
+        namespace = namespace_of(self._sim, bk)
+        self._batch = self._batch or [(rng.choice(NAMES), self.checker.offer(2)) for _ in range(rng.randint(1, 2))]
+        batch = Batch("sink", self._epoch, f"{rng.getrandbits(64):016x}", "query", counted=True)
+        written: list[Written | None] = []
+        try:
+            for partition, records in enumerate(self._batch):
+                task = TaskWriter(namespace, batch, beat_seconds=1.0)
+                await task.begin()
+                try:
+                    await task.add([records])
+                    await asyncio.sleep(rng.random())
+                    written.append(await task.finish(partition))
+                except BookKeeperError:
+                    await task.abort()
+                    raise
+            merge = rng.choice((MergePolicy(), MergePolicy(target=0)))
+            await commit(namespace, self._epoch, written, fingerprint=f"{self._epoch}", merge=merge, timeout=5.0)
+        except BookKeeperError:
+            await end_runs(namespace, written, None)
+            raise
+        self.checker.acknowledged([payload for _, payloads in self._batch for payload in payloads])
+        self._epoch, self._batch = self._epoch + 1, []
+        self._feature("sink")
+        await asyncio.sleep(rng.random() * 3)
+
+    async def maintain(self, bk: BookKeeper, rng: random.Random) -> None:
+        """Run a round of `stream maintain`, with grace periods of seconds instead of hours."""
+        await asyncio.sleep(rng.random() * 1.5)
+        namespace = namespace_of(self._sim, bk)
+        await namespace.maintain(orphan_grace=rng.choice((0.0, 2.0)))
+        if "sinks" in self._programs.configuration.programs:
+            await namespace.collect_staged(lost_after=rng.choice((0.5, 3.0)), lock_timeout=0)
+
+    # --- the operator; there is only one, so a name stands for one stream during each call ---
+
+    async def operate(self, bk: BookKeeper, rng: random.Random) -> None:
+        """Change a stream's retention, truncate it, or delete it and use its name again."""
+        await asyncio.sleep(rng.random())
+        deletes = await self._programs.bad_moment(rng.random() * 4) or rng.random() < 0.25
+        namespace, streams, names = namespace_of(self._sim, bk), self.checker.streams, rng.sample(NAMES, len(NAMES))
+        if deletes and rng.random() < 0.7:  # a successor should differ from the stream whose name it takes
+            names.sort(key=lambda each: 0 if each not in streams else -1 if streams[each].max_age else 1)
+        name, other = names[0], names[-1]
+        stream = streams.get(name)
+        if self._has_topic and rng.random() < 0.25:
+            await self._replace_topic(namespace, rng)
+        elif stream is None:
+            await namespace.create(name, exist_ok=True)
+        elif not deletes and not any(each.max_age for each in streams.values()):
+            await self._set_retention(namespace, stream, rng)
+        elif not deletes:
+            if segments := (await namespace.info(name)).segments:
+                number = rng.choice(segments).number
+                stream.truncated_before = max(stream.truncated_before, number)
+                await namespace.truncate(name, Position(number, 0, 0), delete=rng.random() < 0.7)
+                self._feature("truncate")
+        else:
+            stream.doomed = True
+            await namespace.delete(name, lock_timeout=LOCK_SECONDS)
+            with suppress(StreamExistsError):
+                renames = other in streams and rng.random() < 0.7
+                await (namespace.rename(other, name, lock_timeout=LOCK_SECONDS) if renames else namespace.create(name))
+            self._feature("reuse a name")
+
+    def _set_retention(self, namespace: Namespace, stream: Stream, rng: random.Random) -> Awaitable[None]:
+        max_age = rng.choice(MAX_AGES)
+        stream.max_age = min(max_age, stream.max_age or max_age)
+        return namespace.set_policy(StreamPolicy(RetentionPolicy(RetentionMode.AUTO, max_age)), stream.name)
+
+    async def _replace_topic(self, namespace: Namespace, rng: random.Random) -> None:
+        if PARTITION in self.checker.streams:
+            self.checker.streams[PARTITION].doomed = True
+            await Topics(namespace).delete(TOPIC)
+        await self._create_topic(namespace, rng)
+        self._feature("reuse a name")
+
+    async def _create_topic(self, namespace: Namespace, rng: random.Random) -> None:
+        """An interrupted creation may be finished by a broker, so a retention time stays permitted until a success."""
+        permitted, max_age = self.checker.retention_at_creation, rng.choice((None, MAX_AGES[-1]))
+        permitted[PARTITION] = max_age or permitted.get(PARTITION)
+        configs = {} if max_age is None else {"retention.ms": f"{max_age * 1000:.0f}"}
+        await Topics(namespace).create(TOPIC, 1, configs)
+        self.checker.streams[PARTITION].max_age = max_age
+
+    # --- after the faults ---
+
+    async def verify(self, bk: BookKeeper) -> None:
+        """Recover every stream, and check that a reader gets all its live records."""
+        namespace = namespace_of(self._sim, bk)
+        for stream in list(self.checker.streams.values()):
+            if self.checker.live(stream):
+                await eventually(f"stream {stream.name} cannot be read", partial(self._verify, namespace, stream))
+
+    async def _verify(self, namespace: Namespace, stream: Stream) -> None:
+        live = self.checker.live(stream)
+        await namespace.recover(stream.name)
+        first = min(record.segment.number for record in live if record.segment)  # a restore revives deleted segments
+        async with namespace.open_reader(stream.name, Position(first, 0, 0), tail=False, skip_truncated=True) as reader:
+            payloads = [record.value or b"" async for record in reader]
+        self.checker.delivered(payloads, from_start=True)
+        if missing := [record.payload for record in live if record.payload not in payloads]:
+            raise Violation(f"stream {stream.name} lacks the acknowledged records {missing}")
+        self._sim.report.counts["stream records verified"] += len(live)
