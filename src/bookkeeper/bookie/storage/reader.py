@@ -404,8 +404,10 @@ def _are_adjacent(entry_ids: Sequence[int]) -> bool:
 
 
 def _window(ledger: Ledger, entry_id: int) -> int:
-    """The read-ahead size in bytes. It is larger for sequential reads of entries that lie together on disk."""
-    steady = entry_id in ledger.read_ends or (not ledger.jumps and _is_sequential(ledger, entry_id))
+    """The read-ahead size in bytes. It is larger for sequential reads of entries that lie together on disk, unless the
+    reader skips large entries, which would be read in vain."""
+    may_skip = not ledger.jumps and ledger.entry_bytes <= SMALL_ENTRY
+    steady = entry_id in ledger.read_ends or (may_skip and _is_sequential(ledger, entry_id))
     return SEQUENTIAL_READ if steady and ledger.read_together else FIRST_READ
 
 

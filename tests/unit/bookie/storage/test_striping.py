@@ -29,10 +29,10 @@ def engine(request, monkeypatch):
 
 
 @asynccontextmanager
-async def restarted(path, ids):
+async def restarted(path, ids, entry_size=SIZE):
     """Yield a restarted storage with these entries, and a function that returns its costs since the previous call."""
     async with opened(path) as storage:
-        await add(storage, 1, ids, SIZE)
+        await add(storage, 1, ids, entry_size)
     runtime, counts = RealRuntime(), Counter()
     runtime.files = files = CountingFiles()
     async with opened(path, runtime=runtime, dbStorage_readAheadCacheMaxSizeMb=8) as storage:
@@ -77,6 +77,13 @@ async def test_a_striped_batch_takes_few_lookups_and_reads_each_byte_about_once(
         lookups, size = costs()
     assert 0 < lookups <= 3 * 3
     assert size < 1.3 * 3000 * RECORD_BYTES
+
+
+async def test_large_entries_that_a_reader_skips_are_not_read(tmp_path):
+    async with restarted(tmp_path, HELD.ids(0, 20), 20_000) as (storage, costs):
+        for entry_id in range(0, 30, 3):
+            assert await storage.read_entry(1, entry_id) == entry(1, entry_id, 20_000)
+        assert costs()[1] < 1.1 * 10 * 20_000
 
 
 async def test_read_ahead_resumes_after_random_reads(tmp_path):
