@@ -62,7 +62,9 @@ async def serve(client: BookKeeper, options: argparse.Namespace) -> None:
     while count := min(100, options.ledgers - len(writers)):
         writers += await asyncio.gather(
             *(
-                client.create_ledger(ensemble_size=3, write_quorum=3, ack_quorum=2, password=b"bench")
+                client.create_ledger(
+                    ensemble_size=3, write_quorum=options.write_quorum, ack_quorum=2, password=b"bench"
+                )
                 for _ in range(count)
             )
         )
@@ -87,6 +89,7 @@ async def main(runtime: Runtime) -> None:
         parser.add_argument(name, type=lambda text: [int(word) for word in text.split(",")], required=True)
     for name in ("--client-settings", "--bookie-settings"):
         parser.add_argument(name, type=json.loads, default={}, metavar="JSON")
+    parser.add_argument("--write-quorum", type=int, default=3)
     options = parser.parse_args()
     async with contextlib.AsyncExitStack() as stack:
         uri = options.uri

@@ -32,6 +32,8 @@ class Load:
     ages: tuple[int, ...] = (0,)
     """The number of entries in each ledger before the first round, used in rotation."""
     bookies: int = 3
+    write_quorum: int = 3
+    """The ensemble size is 3, and the ack quorum 2."""
 
     def options(self) -> dict[str, object]:
         sizes, ages = (",".join(map(str, numbers)) for numbers in (self.sizes, self.ages))

@@ -47,7 +47,7 @@ from . import ceiling, history
 from .clients import Clients
 from .pairs import Comparison
 from .report import add_outputs, lines_of, show, write
-from .rows import MAIN_ROWS, Row, choose, rows
+from .rows import CLAIM_ROWS, MAIN_ROWS, Row, choose, rows
 from .systems import Clusters
 
 ATTEMPTS, QUICK_ATTEMPTS = 3, 1
@@ -207,11 +207,14 @@ def arguments_of(argv: list[str]) -> argparse.Namespace:
     parser.add_argument("--list", action="store_true", help="print the names of the rows, * for those of a quick run")
     parser.add_argument("--quick", action="store_true", help="the rows that matter, one short pair each")
     parser.add_argument("--main", action="store_true", help="the main rows, on clients that stay warm")
+    parser.add_argument("--claims", action="store_true", help="striping, tailing, backlog, journal, repair, metadata")
     parser.add_argument("--minutes", type=float, default=float("inf"), help="start no further row after this time")
     parser.add_argument("--directory", type=Path, help="where the clusters' directories are made")
     parser.add_argument("--history", type=Path, default=history.PATH, help="the file that the run is added to")
     add_outputs(parser)
     arguments = parser.parse_args(argv)
+    if arguments.claims:
+        arguments.row += [name for name in CLAIM_ROWS if arguments.only in name]
     if arguments.main and not arguments.row:
         arguments.row = [name for name in MAIN_ROWS if arguments.only in name]
     for name, value in (MAIN if arguments.main else QUICK if arguments.quick else WHOLE).items():

@@ -6,8 +6,6 @@ This compares bookies, so both clusters are driven by the Python client.
 from __future__ import annotations
 
 import asyncio
-import shutil
-import signal
 import threading
 import time
 from collections.abc import Iterable, Iterator
@@ -20,6 +18,7 @@ import bookkeeper.sync
 from tests.interop.support.cluster import JAVA
 from tests.support.waiting import wait_until
 
+from .claims import new_system
 from .clients import Clients
 from .systems import System
 
@@ -53,14 +52,10 @@ async def _fill(uri: str) -> list[int]:
 @contextmanager
 def _backlog(clients: Clients, like: System) -> Iterator[tuple[System, list[int]]]:
     """A new cluster of the same kind, and its ledgers."""
-    system = clients.clusters.start(like.name, like.version, **SETTINGS)
-    try:
+    with new_system(clients, like, **SETTINGS) as system:
         ledgers = asyncio.run(_fill(system.cluster.uri))
         system.wait_idle()
         yield system, ledgers
-    finally:
-        system.cluster.stop(signal.SIGKILL)
-        shutil.rmtree(system.cluster.directory)
 
 
 def _read(system: System, ledgers: Iterable[int], rate: float = float("inf")) -> float:

@@ -182,15 +182,17 @@ class Clients:
         system.grow(load.bookies)
         if who == JAVA:
             argv = self._java_argv(system, "write-bench", protocol, **load.options(), rate=rate, paced="true")
+            argv.append(f"qw={load.write_quorum}")
         else:
             settings = dict(line.split("=", 1) for line in self.conf.read_text().splitlines()) if self.conf else {}
             settings |= {"protocol": protocol, "addEntryTimeoutSec": str(ADD_TIMEOUT_SECONDS)}
             options = load.options() | {"uri": system.cluster.uri, "client-settings": json.dumps(settings)}
             argv = [sys.executable, "-m", "bench.append_driver", *(f"--{key}={each}" for key, each in options.items())]
+            argv.append(f"--write-quorum={load.write_quorum}")
         found = self._round(system, who, (protocol, load, rate), argv, "adds_per_s")
         if system.name == who == JAVA:
             self._java_rates[protocol, load] = max(found["adds_per_s"], self._java_rates.get((protocol, load), 0.0))
-        if system.name == JAVA and load.ledgers == 1:
+        if system.name == JAVA and load.ledgers == 1 and load.write_quorum == 3:
             key = (protocol, load.sizes[0])
             self.peer_rates[key] = max(found["adds_per_s"], self.peer_rates.get(key, 0.0))
         return {

@@ -9,7 +9,7 @@ from functools import partial
 from tests.interop.support.cluster import JAVA
 
 from ..load import BROKER, Load
-from . import backlog
+from . import backlog, claims
 from .clients import AT_ONCE, Clients
 from .report import HIGHER, LOWER
 from .systems import System
@@ -54,6 +54,7 @@ def rows(clients: Clients) -> list[Row]:
         *_recoveries(clients),
         *_writes(clients),
         Row("backlog of 1024 B, 100 ledgers", partial(backlog.measure, clients), BACKLOG, goals={"read_rate": 1.0}),
+        *_claims(clients),
         Row("start after a crash, 100 MB to replay", clients.start_after_crash, {"s": LOWER}),
         Row("bookie resident memory", lambda system, who: {"MB": system.resident()}, {"MB": LOWER}),
         *_broker(clients),  # last, because these enlarge the clusters
@@ -73,6 +74,35 @@ MAIN_ROWS = (
     "bookies alone, with Java's client: broker-like, v2",
     "bookies alone, with Java's client: broker-like at half of Java's rate, v2",
 )
+
+
+CLAIM_ROWS = (
+    "striped add 100 B, v2",
+    "striped read 100 B after a restart, v2",
+    "tail at 1,000/s",
+    "tail with 100 readers",
+    "backlog of 1024 B, 100 ledgers",
+    "bytes written per byte of payload",
+    "repair of a lost bookie",
+    f"ledgers created, {AT_ONCE} at once",
+    f"ledgers closed, {AT_ONCE} at once",
+)
+"""The properties for which people choose BookKeeper."""
+
+
+def _claims(clients: Clients) -> Iterator[Row]:
+    striped = Load(1, 2000, (100,), write_quorum=2)
+    yield Row("striped add 100 B, v2", partial(clients.append, protocol="v2", load=striped), FULL)
+    yield Row(
+        "striped read 100 B after a restart, v2",
+        partial(claims.striped_read, clients),
+        {"rate": HIGHER, "java_client_rate": HIGHER, "bookies_s_per_million": LOWER},
+        goals={"java_client_rate": 1.5},
+    )
+    yield Row(f"tail with {claims.TAIL_READERS} readers", partial(claims.many_tails, clients), DELAY)
+    written = {"with_journal": LOWER, "without_journal": LOWER}
+    yield Row("bytes written per byte of payload", partial(claims.without_journal, clients), written)
+    yield Row("repair of a lost bookie", partial(claims.repair, clients), {"s": LOWER})
 
 
 def _broker(clients: Clients) -> Iterator[Row]:

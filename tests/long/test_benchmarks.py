@@ -17,6 +17,7 @@ STANDALONE = {
     "audit": "--ledgers 200",
     "bookie_add": "--batch 100 --batches 5",
     "client": "",
+    "cliffs": "--entries 500 --only 2/2/2 down",
     "compare.ceiling": "--seconds 0.3",
     "hostile": "--seconds 0.5 --connections 3",
     "instances": "--seconds 1 --instances 2 --clients 1",

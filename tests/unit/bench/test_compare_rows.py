@@ -7,7 +7,7 @@ import pytest
 from bench.compare.clients import Clients
 from bench.compare.pairs import best, turn
 from bench.compare.report import HIGHER, LOWER
-from bench.compare.rows import Row, choose, rows, versions_for
+from bench.compare.rows import CLAIM_ROWS, Row, choose, rows, versions_for
 from tests.interop.support.cluster import JAVA, OURS
 
 ALL = rows(Clients.__new__(Clients))  # rows only hold its methods
@@ -28,6 +28,10 @@ def test_names_are_unique_and_what_a_row_needs_comes_before_it() -> None:
     for each in ALL:
         assert not each.needs or order.index(each.needs) < order.index(each.name)
         assert set(each.goals) <= set(each.figures)
+
+
+def test_every_claim_has_a_row() -> None:
+    assert set(CLAIM_ROWS) <= set(names(ALL))
 
 
 def test_without_a_wish_all_rows_are_taken() -> None:
