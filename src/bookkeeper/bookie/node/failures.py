@@ -9,13 +9,15 @@ from collections.abc import Collection, Sequence
 from ...runtime import NO_SPACE, Files, Runtime
 from ..file_names import LABEL_FILE, NEXT_VERSION_FILE, VERSION_FILE, current
 
-EUCLEAN = 117
-"""The errno with which Linux reports a corrupt file system. Python does not define it on other systems."""
-
-DEVICE_ERRORS = frozenset(
-    {errno.EIO, errno.EROFS, errno.ENODEV, errno.ENXIO, errno.ESTALE, errno.ENOTCONN, errno.EBADMSG, EUCLEAN}
+NOT_DEVICE_ERRORS = frozenset(
+    {
+        *(*NO_SPACE, errno.EMFILE, errno.ENFILE, errno.ENOMEM),
+        *(errno.EACCES, errno.EPERM),
+        *(errno.ENOENT, errno.ENOTDIR, errno.EISDIR, errno.ELOOP, errno.ENAMETOOLONG),
+    }
 )
-"""The errno values that mean a failed disk or file system, rather than a setup mistake like a missing permission."""
+"""The errno values for a lack of resources or permission, and for a wrong path. Any other error of a probe means a
+failed disk, because drivers and file systems report their faults under many names."""
 
 
 class DirectoryError(OSError):
@@ -29,7 +31,7 @@ class DirectoryError(OSError):
 def is_disk_error(error: BaseException | None) -> bool:
     """Whether an error was caused by a failed file operation, other than for lack of space."""
     while error is not None:
-        if isinstance(error, OSError) and not isinstance(error, TimeoutError | ConnectionError):
+        if isinstance(error, OSError) and (error.filename or not isinstance(error, TimeoutError | ConnectionError)):
             return error.errno not in NO_SPACE
         error = error.__cause__
     return False
@@ -43,7 +45,7 @@ def probe(files: Files, root: str) -> None:
             file.pwrite(file.pread(file.size(), 0), 0)
             file.fdatasync()
     except OSError as error:
-        if error.errno not in NO_SPACE and not isinstance(error, FileNotFoundError):  # the disk monitor reports those
+        if error.errno not in NOT_DEVICE_ERRORS:  # the disk monitor reports full and missing directories
             raise
 
 
@@ -74,6 +76,6 @@ def _diagnose(files: Files, root: str, was_mounted: bool) -> str | None:
     except FileNotFoundError:
         return "its files have disappeared" if was_mounted else None
     except OSError as error:
-        if error.errno in DEVICE_ERRORS:
+        if error.errno not in NOT_DEVICE_ERRORS:
             return error.strerror or str(error)
     return None

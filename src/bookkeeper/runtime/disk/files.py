@@ -230,6 +230,6 @@ class RealFiles(Files):
             total=stat.f_frsize * stat.f_blocks,
             usable=stat.f_frsize * stat.f_bavail,
             device=os.stat(path).st_dev,
-            free_inodes=stat.f_favail if stat.f_files else None,
+            free_inodes=stat.f_favail if stat.f_files > 0 and stat.f_favail >= 0 else None,  # CephFS reports -1
             inodes=stat.f_files,
         )
