@@ -25,9 +25,11 @@ MAX_ENTRY_ID = (1 << 40) - 1
 """The highest entry id in an index file. It limits the file to 8 TiB, since a flush would fail above ext4's 16 TiB."""
 
 RELOCATED = ".rloc"
-"""The suffix of the temporary copy that Java makes while it moves an index file to another directory."""
+"""The suffix of the temporary copy that Java makes to move an index file, and this bookie to replace one."""
 
 SCAN_BYTES = 256 << 10
+BLOCK = 4096
+"""The bytes that one bad sector makes unreadable."""
 
 _MAGIC = b"BKLE"
 _FENCED = 1
@@ -99,6 +101,19 @@ def entries_of(number: int, page: bytes) -> list[tuple[int, int]]:
     """Decode page `number` of an index file into (entry id, location) pairs."""
     used = -(-len(page.rstrip(b"\0")) // SLOT) * SLOT
     return [place for place in enumerate(decode_slots(page[:used]), number * len(page) // SLOT) if place[1]]
+
+
+def read_blocks(file: File) -> Iterator[tuple[int, bytes | None]]:
+    """Yield the offset and bytes of each block that is not a hole. The bytes are None if it cannot be read."""
+    offset, size = 0, file.size()
+    while (offset := file.next_data(offset)) < size:
+        offset -= offset % BLOCK
+        try:
+            block = file.pread(BLOCK, offset)
+        except OSError:
+            block = None
+        yield offset, block
+        offset += BLOCK
 
 
 def read_pages(file: File, page_size: int) -> Iterator[tuple[int, bytes]]:

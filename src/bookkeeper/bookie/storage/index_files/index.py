@@ -11,6 +11,7 @@ from array import array
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from itertools import groupby
 from operator import itemgetter
 from typing import TypeVar
@@ -24,7 +25,7 @@ from ..index.locations import KEY_SIZE, Located, Move
 from ..packing import CHUNK, split_runs
 from . import format as fmt
 from . import startup
-from .pages import IndexFile
+from .pages import IndexFile, UnreadableError
 from .repair import repair
 from .table import FileTable
 
@@ -65,10 +66,13 @@ class FileIndex(StorageIndex):
         `IndexDamagedError` if the file is damaged."""
         table = self.table
         with table.lock(ledger_id):
-            index = None if ledger_id in table.damaged else table.open(ledger_id)
-            result = None if index is None else read(index, *args)
-            if index is not None and not index.intact:
-                table.mark_damaged(ledger_id, "changed on disk")
+            try:
+                index = None if ledger_id in table.damaged else table.open(ledger_id)
+                result = None if index is None else read(index, *args)
+                if index is not None and not index.intact:
+                    table.mark_damaged(ledger_id, "changed on disk")
+            except UnreadableError as error:
+                table.mark_damaged(ledger_id, f"cannot be read ({error.strerror})")
             if ledger_id in table.damaged:
                 raise IndexDamagedError(
                     f"index file {table.path(ledger_id)} is damaged; a running bookie rebuilds it by itself, or run "
@@ -79,8 +83,8 @@ class FileIndex(StorageIndex):
     def verify_all(self) -> None:
         """Verify all index files now instead of on first use. The next `repair` rebuilds the damaged ones."""
         for ledger_id in self.table.ledgers:
-            with self.table.lock(ledger_id):
-                self.table.open(ledger_id)
+            with suppress(IndexDamagedError):
+                self._read(ledger_id, lambda _: None)
 
     def require_complete(self, ledger_id: int) -> None:
         """Raise `IndexDamagedError` if the ledger's index file was damaged and its rebuild may have missed entries."""

@@ -66,6 +66,10 @@ PageCache = LruCache[tuple[int, int], bytes]
 """Pages by ledger id and page number."""
 
 
+class UnreadableError(OSError):
+    """Reading an index file failed, as at a bad sector."""
+
+
 class PageSums:
     """The expected page CRCs and size of an index file. Cached so that reopening the file needs no full scan."""
 
@@ -95,9 +99,12 @@ class IndexFile:
         self._cache = cache
         if sums is None:
             sums = PageSums(file.size())
-            for number, page in fmt.read_pages(file, page_size):
-                sums.crcs[number] = _crc(number, page)
-                cache.discard((ledger_id, number))
+            try:
+                for number, page in fmt.read_pages(file, page_size):
+                    sums.crcs[number] = _crc(number, page)
+                    cache.discard((ledger_id, number))
+            except OSError as error:
+                raise UnreadableError(error.errno, error.strerror, file.path) from error
             sums.checksum = sum(sums.crcs.values())
         self.sums = sums
         self._crcs = sums.crcs
@@ -118,7 +125,10 @@ class IndexFile:
             return bytes(size)
         page = self._cache.get((self._ledger_id, number))
         if page is None:
-            page = self.file.pread(size, fmt.HEADER_SIZE + number * size).ljust(size, b"\0")
+            try:
+                page = self.file.pread(size, fmt.HEADER_SIZE + number * size).ljust(size, b"\0")
+            except OSError as error:
+                raise UnreadableError(error.errno, error.strerror, self.file.path) from error
             if _crc(number, page) == self._crcs[number]:
                 self._cache.put((self._ledger_id, number), page)
             else:

@@ -92,6 +92,7 @@ def _open(table: FileTable, ledger_id: int) -> IndexFile:
 
 
 def _wrong_slots(table: FileTable, ledger_id: int, clear: bool) -> set[int]:
+    table.replace_if_unreadable(ledger_id)
     table.forget_file(ledger_id)
     index = _open(table, ledger_id)
     wrong = table.misplaced(ledger_id, index.places())

@@ -31,13 +31,7 @@ def load(table: FileTable, *, trust_catalog: bool, inspect: bool) -> list[int]:
     records = table.catalog.load()
     empty = []
     for ledger_id, directory in _find_files(files, table.options.directories).items():
-        with files.open(fmt.path_of(directory, ledger_id)) as file:
-            size, raw = file.size(), file.pread(fmt.HEADER_SIZE, 0)
-        try:
-            header = fmt.decode_header(raw)
-        except CorruptStorageError as error:
-            log.warning("%s: %s", file.path, error)
-            header = None
+        size, raw, header = _read_header(files, fmt.path_of(directory, ledger_id))
         record = records.pop(ledger_id, None)
         data = _from_catalog(record, header) if trust_catalog else _from_header(record, header)
         summary = (record.summary if record else EMPTY) if trust_catalog else None
@@ -50,6 +44,8 @@ def load(table: FileTable, *, trust_catalog: bool, inspect: bool) -> list[int]:
             table.mark_created(ledger_id)
         if record is not None and record.damaged:
             table.mark_damaged(ledger_id, "is incomplete")
+        elif raw is None:
+            table.mark_damaged(ledger_id, "cannot be read")
         elif _is_truncated(state, size, table.options.page_size) or (summary is None and header is None):
             table.mark_damaged(ledger_id, "is truncated or overwritten")
         elif summary is None and size == fmt.HEADER_SIZE:
@@ -66,6 +62,18 @@ def load(table: FileTable, *, trust_catalog: bool, inspect: bool) -> list[int]:
             table.ledgers[ledger_id] = FileState(record.attributes, record.summary)
             table.mark_damaged(ledger_id, "is missing")
     return empty
+
+
+def _read_header(files: Files, path: str) -> tuple[int, bytes | None, LedgerData | None]:
+    """Return an index file's size, its header's bytes if they are readable, and their content if it is valid."""
+    with files.open(path) as file:
+        size, raw = file.size(), None
+        try:
+            raw = file.pread(fmt.HEADER_SIZE, 0)
+            return size, raw, fmt.decode_header(raw)
+        except (CorruptStorageError, OSError) as error:
+            log.warning("%s: %s", path, error)
+            return size, raw, None
 
 
 def _drop_torn_slot(table: FileTable, ledger_id: int, size: int) -> None:

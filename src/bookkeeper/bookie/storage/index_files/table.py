@@ -14,13 +14,13 @@ from __future__ import annotations
 
 import logging
 from bisect import bisect_right
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from ....errors import FatalBookieError
-from ....runtime import File, Runtime
+from ....runtime import NO_SPACE, File, Runtime
 from ....runtime.heap import untrack
 from ....runtime.locks import Lock
 from ..entry_log import format as log_format
@@ -31,6 +31,8 @@ from .catalog import EMPTY, Catalog, Record, Summary
 from .pages import IndexFile, LruCache, PageCache, PageSums
 
 log = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 LOCKS = 61
 
@@ -235,6 +237,44 @@ class FileTable:
                 wrong.append(entry_id)
         return wrong
 
+    # --- bad sectors: only on the thread that makes changes ---
+
+    def replace_if_unreadable(self, ledger_id: int) -> bool:
+        """Replace a file that has unreadable blocks by a copy with zeros there, and mark it damaged. Returns whether it
+        had any. The file cannot be repaired in place, because a write to part of a block reads the block first."""
+        files, path = self.runtime.files, self.path(ledger_id)
+        if not files.exists(path):
+            return False
+        with files.open(path) as file:
+            if all(block is not None for _, block in fmt.read_blocks(file)):
+                return False
+            with self.lock(ledger_id):
+                self.mark_damaged(ledger_id, "has a bad sector")
+                self.forget_file(ledger_id)
+            self.catalog.write({ledger_id: self.record(ledger_id)})
+            with files.open(path + fmt.RELOCATED, "w+") as copy:  # startup deletes it after a crash
+                try:
+                    for offset, block in fmt.read_blocks(file):
+                        copy.pwrite(block or b"", offset)
+                    copy.truncate(file.size())
+                    self._write_header(self.ledgers[ledger_id], copy)
+                    copy.fsync()
+                except OSError:
+                    files.unlink(copy.path)
+                    raise
+        files.rename(path + fmt.RELOCATED, path)
+        self.mark_created(ledger_id)
+        return True
+
+    def _retrying(self, write: Callable[..., T], ledger_id: int, *args: object) -> T:
+        """Call `write`, and once more if it failed because of a bad sector in the ledger's file."""
+        try:
+            return write(ledger_id, *args)
+        except OSError as error:
+            if error.errno in NO_SPACE or not self.replace_if_unreadable(ledger_id):
+                raise
+        return write(ledger_id, *args)
+
     # --- changes ---
 
     def set_attributes(self, ledger_id: int, attributes: bytes) -> None:
@@ -260,6 +300,9 @@ class FileTable:
     def write(self, ledger_id: int, entry_ids: list[int], locations: list[int]) -> None:
         """Store locations in a ledger's index file, even a damaged one. `entry_ids` must be strictly ascending."""
         assert 0 <= entry_ids[0] <= entry_ids[-1] <= fmt.MAX_ENTRY_ID
+        self._retrying(self._write, ledger_id, entry_ids, locations)
+
+    def _write(self, ledger_id: int, entry_ids: list[int], locations: list[int]) -> None:
         with self.lock(ledger_id):
             index, state = self.open_or_create(ledger_id, keep=False), self.ledgers[ledger_id]
             before = state.summary
@@ -327,7 +370,7 @@ class FileTable:
         self._unchecked.clear()
         try:
             paths: list[str] = []
-            records = {ledger_id: self._prepare_sync(ledger_id, paths) for ledger_id in ledger_ids}
+            records = {ledger_id: self._retrying(self._prepare_sync, ledger_id, paths) for ledger_id in ledger_ids}
             self._sync([*paths, *sorted(self._unsynced_directories)])
             self._unsynced_directories.clear()
             self.catalog.write(records)
