@@ -57,7 +57,7 @@ from .parts import Parts, build
 from .reclaim import SpaceReclaimer
 from .reconfiguration import follow_settings
 from .repair.aliases import Aliases
-from .repair.lost_files import emptied_directories, reconcile_indexes
+from .repair.lost_files import damaged_indexes, emptied_directories, reconcile_indexes
 from .repair.peers import OpenPeers
 from .repair.protection import protect
 from .repair.refill import run_refill
@@ -394,12 +394,14 @@ class Bookie:
             log.error("%s: holds ledgers of other directories, as after swapped mounts; checking all ledgers", mixed)
         if old or mixed:
             self._record_loss()
+        if damaged := damaged_indexes(runtime, self._config, directories):
+            dirty.record_loss(runtime.files, directories.ledger_directories_of(damaged))
         if self.storage.name != DB:
             record_takeover(runtime.files, self._config)
         if dirty.FILES in dirty.may_be_lost(runtime.files, directories.ledger):
             worker = runtime.workers("index-rebuild")
             try:
-                await worker.submit(reconcile_indexes, runtime, self._config, directories, self._rolled_back)
+                await worker.submit(reconcile_indexes, runtime, self._config, directories, self._rolled_back, damaged)
             finally:
                 await worker.close()
 

@@ -455,7 +455,10 @@ class Runtime(ABC):
 
         Options (all optional): `compression` "lz4"|"snappy"|"none", `block_size`, `bloom_bits`,
         `block_cache` (bytes), `write_buffer` (bytes), `max_write_buffers`, `target_file_size`,
-        `level0_files` (how many are merged), `max_level1` (bytes), `read_only` (bool).
+        `level0_files` (how many are merged), `max_level1` (bytes), `read_only` (bool), `must_exist` (bool).
+
+        Raises `CorruptStorageError` if synced changes are lost. With `must_exist`, that includes a directory without a
+        store, and is checked even if `read_only` is set.
         """
 
     def give_way(self, seconds: float = 0.0) -> None:  # noqa: B027 - where workers do not share an interpreter lock

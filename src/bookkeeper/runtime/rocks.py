@@ -23,7 +23,8 @@ filter are partitioned, and the last level, where a key that is asked for nearly
 unpartitioned filter is one block of megabytes. It does not fit a shard of the block cache, so every lookup reads it
 again. Java and earlier releases write such tables, and `upgrade_table` rewrites them.
 
-*Damage.* What was synced must come back, or the start is refused: see `rocks_wal`.
+*Damage.* What was synced must come back, or opening fails: see `rocks_wal`. Damage within a table shows only when its
+block is read. It is then recorded in the file `DAMAGED`, which makes the next opening fail, and causes a rebuild.
 
 *No space.* RocksDB takes nothing more after a write that found no space. The caller is told `ENOSPC`; what it wrote
 since the last sync is visible, but not durable. The next write opens the database anew, which has what was synced.
@@ -118,6 +119,7 @@ _TABLE_TAIL = 1024
 """A table ends with the uncompressed names of its metadata blocks and a footer. One name tells the kind of filter."""
 
 _BINDINGS_FILE = "rocksdict-config.json"
+_DAMAGED_FILE = "DAMAGED"
 
 
 def _scratch_folder(database: str, prefix: str, fill: Callable[[Path], None]) -> tempfile.TemporaryDirectory[str]:
@@ -228,6 +230,7 @@ class RocksStore(KeyValueStore):
         self._path = path
         self._choices = choices
         self._read_only = bool(choices.get("read_only"))
+        self._must_exist = bool(choices.get("must_exist"))
         self._files = files
         self._synced = SyncedLogs(files, path)
         self._examined: set[str] = set()  # tables that `upgrade_table` has seen
@@ -266,7 +269,7 @@ class RocksStore(KeyValueStore):
 
     def _open_as(self, *, read_only: bool) -> None:
         options = rocks_options(self._path, self._choices)
-        if not self._read_only:
+        if self._must_exist or not self._read_only:
             options.set_wal_recovery_mode(self._recovery_mode())
         access = AccessType.read_only() if read_only else AccessType.read_write()
         # Without naming the column family too, options persisted by an earlier opener win.
@@ -276,6 +279,7 @@ class RocksStore(KeyValueStore):
             self._db = Rdict(folder, options=options, column_families=columns, access_type=access)
             if not read_only:
                 _deny_others(self._path)
+                self._synced.opened()
                 self._unflushed, self._unsynced, self._no_space = 0, True, False
                 self._sync(self._db)  # what was recovered is in tables: so the note is about the new log
 
@@ -296,19 +300,21 @@ class RocksStore(KeyValueStore):
             self._folder.cleanup()
 
     def _recovery_mode(self) -> DBRecoveryMode:
-        """What RocksDB may drop from its logs, after a look at what was synced."""
-        noted, logs = self._synced.read(), self._synced.logs()
-        known = [number for number in noted if number in logs]
-        for number in known:
-            wrong = self._synced.damage(number, noted[number])
-            if wrong is not None:
-                raise CorruptStorageError(
-                    f"{self._path}/{number:06d}.log is damaged at byte {wrong} but was synced up to byte "
-                    f"{noted[number]}: acknowledged changes are lost"
-                )
-        if known:
+        """Check for damage, and return what RocksDB may drop from its logs. Raises `CorruptStorageError`."""
+        if self._files.exists(marker := f"{self._path}/{_DAMAGED_FILE}"):
+            raise CorruptStorageError(f"{marker} records that an earlier run found a damaged table")
+        if self._synced.verify(must_exist=self._must_exist):
             return DBRecoveryMode.point_in_time()
         return DBRecoveryMode.tolerate_corrupted_tail_records()  # logs of another writer, or none
+
+    def _failed(self, error: BaseException) -> None:
+        """Translate an error of the binding, and record any damage for the next opening."""
+        if type(error) is Exception and "Corruption" in str(error) and not self._read_only:
+            with suppress(OSError):  # the next read of that block tries again
+                self._files.open(f"{self._path}/{_DAMAGED_FILE}", "w+").close()
+            message = f"{error}. The index is damaged: restart the bookie to rebuild it"
+            raise OSError(errno.EIO, message, self._path) from error
+        _raise_as_os_error(self._path, error, corrupt=self._must_exist)
 
     def _enter(self) -> Rdict:
         """The database, which stays open until `_leave`."""
@@ -407,14 +413,17 @@ class RocksStore(KeyValueStore):
         options.set_iterate_upper_bound(end)
         with _Use(self) as db:
             cursor = db.iter(options)
-            cursor.seek(start)
-            while cursor.valid():
-                key = cursor.key()
-                if key >= end:
-                    return
-                yield key, cursor.value()
-                cursor.next()
-            cursor.status()  # a cursor ends also where it could not read on, which is not the end of the data
+            try:
+                cursor.seek(start)
+                while cursor.valid():
+                    key = cursor.key()
+                    if key >= end:
+                        return
+                    yield key, cursor.value()
+                    cursor.next()
+                cursor.status()  # a cursor ends also where it could not read on, which is not the end of the data
+            finally:
+                del cursor  # held by a traceback, it would keep the database locked after `close`
 
     def last_in(self, start: bytes, end: bytes) -> tuple[bytes, bytes] | None:
         # Backwards from an empty range RocksDB would go through every key before it that was deleted lately, seconds
@@ -427,12 +436,15 @@ class RocksStore(KeyValueStore):
     def _last_below(self, key: bytes) -> tuple[bytes, bytes] | None:
         with _Use(self) as db:
             cursor = db.iter()
-            cursor.seek_for_prev(key)
-            if cursor.valid() and cursor.key() == key:
-                cursor.prev()
-            if cursor.valid():
-                return cursor.key(), cursor.value()
-            cursor.status()
+            try:
+                cursor.seek_for_prev(key)
+                if cursor.valid() and cursor.key() == key:
+                    cursor.prev()
+                if cursor.valid():
+                    return cursor.key(), cursor.value()
+                cursor.status()
+            finally:
+                del cursor  # as in `iterate`
         return None
 
     def estimate_count(self) -> int | None:
@@ -503,7 +515,7 @@ class _Use:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
         self._store._leave()
         if error is not None:
-            _raise_as_os_error(self._store._path, error)
+            self._store._failed(error)
 
 
 class _as_os_error:  # noqa: N801 - used like a function

@@ -1,12 +1,10 @@
-"""How far a RocksDB's write-ahead logs were synced, and whether that part of them is still whole.
+"""Detects that a RocksDB database has lost synced changes (spec bookie-storage §6.11, safety BI-22).
 
-Theory of operation
-
-RocksDB cannot tell damage from a torn tail: a log whose end was not synced may legally end in anything after a power
-loss. Left to itself it silently drops all records behind the first one that it cannot read, synced ones too, and so a
-single flipped bit takes back what was acknowledged (safety BI-22). So each sync is noted in a file of our own,
-`SYNCED`, beside the database's, before a caller is told that it took place. At the next start every record in the
-synced part must be whole; what stands behind it may be torn, and was never promised.
+RocksDB cannot tell damage from a torn tail, either in a write-ahead log or in the MANIFEST, which lists the tables. It
+silently drops the records after the first unreadable one, and does not miss a deleted log. So each sync is recorded in
+the file `SYNCED` before it is reported as complete. Before the database is opened again, each recorded log must be
+intact up to its synced size, unless the MANIFEST says that it was flushed to a table. That stays true when Java or an
+earlier release uses the database, because the MANIFEST's *log number*, below which all logs are flushed, only grows.
 
 `SYNCED` has two slots of 512 bytes that are written in turn, so that a torn write leaves the other one. A slot, all
 integers big-endian:
@@ -15,12 +13,12 @@ integers big-endian:
     0       4     "BKSY"
     4       8     number of the note; the greater of the two slots counts
     12      4     n: logs noted, at most 30
-    16      16 n  n times: number of the log (8), bytes of it that are synced (8)
+    16      16 n  n times: number of the log (8), bytes of it that are synced (8);
+                  number 0 is no log, and is followed by a lower bound on the MANIFEST's log number
     ...     4     CRC32C of all that stands before
 
-RocksDB and other bookies ignore the file. When one of them has written since, the noted logs are gone, and the file
-says nothing. A log is made of blocks of 32768 bytes. A record does not cross them; where less than 7 bytes are left of
-one, they are filler. Little-endian:
+Logs and the MANIFEST consist of blocks of 32768 bytes. A record does not cross them, and a remainder of less than 7
+bytes is padding. Little-endian:
 
     0       4     masked CRC32C of all from offset 6 on
     4       2     bytes of data
@@ -30,11 +28,12 @@ one, they are filler. Little-endian:
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from struct import Struct
 
 import google_crc32c
 
+from ..errors import CorruptStorageError
 from .api import Files
 
 FILE_NAME = "SYNCED"
@@ -45,11 +44,17 @@ _HEAD = Struct(">4sQI")
 _LOG = Struct(">QQ")
 _CRC = Struct(">I")
 _MAX_LOGS = 30
+_LOG_NUMBER = 0
 
 _BLOCK = 32768
 _RECORD = Struct("<IHB")
 _RECYCLABLE = range(5, 9)
-_READ = 64 * _BLOCK
+_FULL, _LAST = 1, 4
+"""The kinds of record that end a write, which is split if it crosses blocks."""
+
+_TAG_LOG_NUMBER = 2
+_TAGS_BEFORE = (1, 8193)
+"""The fields of a MANIFEST edit that can precede the log number: the comparator and the database id. Both are text."""
 
 
 class SyncedLogs:
@@ -61,6 +66,8 @@ class SyncedLogs:
         self._path = f"{directory}/{FILE_NAME}"
         self._number = 0
         self._noted: Mapping[int, int] = {}
+        self._first_log = 0  # the log that opening the database created
+        self._log_number = 0
 
     def logs(self) -> dict[int, int]:
         """Size of each write-ahead log in the database's folder, by number."""
@@ -81,9 +88,16 @@ class SyncedLogs:
                 file.fsync()
         self._files.fsync_dir(self._directory)
 
+    def opened(self) -> None:
+        """Call this after opening the database for writing, and before the first write. Raises `OSError`."""
+        self._first_log, self._log_number = max(self.logs()), self._read_log_number()
+
     def note(self) -> None:
-        """All that is in the logs now is synced. Durable at return. Raises `OSError`."""
-        logs = dict(sorted(self.logs().items())[-_MAX_LOGS:])
+        """Durably record that all logs are synced to their ends. Raises `OSError`."""
+        found = sorted(self.logs().items())
+        if found and found[0][0] > self._first_log:  # a log is deleted only after the MANIFEST is synced
+            self._log_number = found[0][0]
+        logs = dict([(_LOG_NUMBER, self._log_number), *found[1 - _MAX_LOGS :]])
         if logs == self._noted:
             return
         self._number += 1
@@ -110,23 +124,58 @@ class SyncedLogs:
                 self._number, self._noted = found
         return dict(self._noted)
 
-    def damage(self, number: int, synced: int) -> int | None:
-        """Where the synced part of a log is damaged first; None if it is whole. Raises `OSError`."""
-        with self._files.open(f"{self._directory}/{number:06d}.log") as file:
-            if file.size() < synced:
-                return file.size()
-            for start in range(0, synced, _READ):
-                part = file.pread(min(_READ, synced - start), start)
-                for block in range(0, len(part), _BLOCK):
-                    wrong = _damage_in_block(part[block : block + _BLOCK])
-                    if wrong is not None:
-                        return start + block + wrong
-        return None
+    def verify(self, *, must_exist: bool) -> bool:
+        """Raise `CorruptStorageError` if synced changes are missing. Returns whether a log that RocksDB will replay was
+        checked, which is not so if Java wrote it. Raises `OSError`."""
+        noted, logs = self.read(), self.logs()
+        if not self._files.exists(f"{self._directory}/CURRENT"):
+            if must_exist or noted or logs:  # RocksDB would create an empty database
+                raise CorruptStorageError(f"{self._directory}/CURRENT is missing")
+            return False
+        log_number = self._read_log_number()
+        if log_number < noted.pop(_LOG_NUMBER, 0):
+            raise CorruptStorageError(f"the MANIFEST in {self._directory} is damaged: it lacks the newest tables")
+        needed = {number: synced for number, synced in noted.items() if number >= log_number}
+        for number, synced in needed.items():
+            path = f"{self._directory}/{number:06d}.log"
+            if synced and number not in logs:
+                raise CorruptStorageError(f"{path} is missing, and the MANIFEST lists no table with its changes")
+            if synced and (intact := max((end for end, _, _ in self._records(path)), default=0)) < synced:
+                raise CorruptStorageError(
+                    f"{path} is damaged at byte {intact} but was synced up to byte {synced}: acknowledged changes "
+                    "are lost"
+                )
+        return not logs.keys().isdisjoint(needed)
+
+    def _read_log_number(self) -> int:
+        """Return the log number according to the intact part of the current MANIFEST."""
+        name = self._files.read_bytes(f"{self._directory}/CURRENT").decode("latin-1").strip()
+        if name not in self._files.listdir(self._directory):
+            raise CorruptStorageError(f"{self._directory}/CURRENT names {name[:40]!r}, which is missing")
+        log_number, edit = 0, b""
+        for _, kind, data in self._records(f"{self._directory}/{name}"):
+            edit += data
+            if kind in (_FULL, _LAST):
+                log_number, edit = max(log_number, _log_number_in(edit)), b""
+        return log_number
+
+    def _records(self, path: str) -> Iterator[tuple[int, int, bytes]]:
+        """Yield the end offset, kind and data of each record of a log or MANIFEST, up to the first damaged one."""
+        with self._files.open(path) as file:
+            for start in range(0, file.size(), _BLOCK):
+                block, offset = file.pread(_BLOCK, start), 0
+                while offset + _RECORD.size <= len(block):
+                    crc, size, kind = _RECORD.unpack_from(block, offset)
+                    end = offset + _RECORD.size + size + (4 if kind in _RECYCLABLE else 0)
+                    if end > len(block) or crc != _masked(google_crc32c.value(block[offset + 6 : end])):
+                        return
+                    yield start + end, kind, block[end - size : end]
+                    offset = end
 
 
 def _parse(slot: bytes) -> tuple[int, dict[int, int]] | None:
     """The number and logs of a note; None if it is not a whole one."""
-    if len(slot) < _HEAD.size:
+    if len(slot) < _SLOT:
         return None
     magic, number, count = _HEAD.unpack_from(slot)
     end = _HEAD.size + count * _LOG.size
@@ -135,16 +184,25 @@ def _parse(slot: bytes) -> tuple[int, dict[int, int]] | None:
     return number, dict(_LOG.iter_unpack(slot[_HEAD.size : end]))
 
 
-def _damage_in_block(block: bytes) -> int | None:
-    """Where the first record begins that is not whole. The block may end early, behind a record."""
-    offset = 0
-    while offset + _RECORD.size <= len(block):
-        crc, size, kind = _RECORD.unpack_from(block, offset)
-        end = offset + _RECORD.size + size + (4 if kind in _RECYCLABLE else 0)
-        if end > len(block) or crc != _masked(google_crc32c.value(block[offset + 6 : end])):
-            return offset
-        offset = end
-    return offset if offset < len(block) < _BLOCK else None
+def _log_number_in(edit: bytes) -> int:
+    """Return the log number that a MANIFEST edit sets, or 0. Each field is a tag and a number or a length."""
+    at = 0
+    while True:
+        tag, at = _varint(edit, at)
+        value, at = _varint(edit, at)
+        if tag not in _TAGS_BEFORE:
+            return value if tag == _TAG_LOG_NUMBER else 0
+        at += value
+
+
+def _varint(data: bytes, at: int) -> tuple[int, int]:
+    """Decode the number at offset `at`, and return it with the offset after it. It is 0 at the end of the data."""
+    value = 0
+    for count, byte in enumerate(data[at : at + 10]):
+        value |= (byte & 0x7F) << 7 * count
+        if byte < 0x80:
+            return value, at + count + 1
+    return 0, len(data)
 
 
 def _masked(crc: int) -> int:

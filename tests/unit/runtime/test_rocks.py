@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import errno
+import shutil
 import tempfile
 from collections.abc import Callable
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -125,6 +127,59 @@ def test_a_store_that_was_closed_needs_no_log(tmp_path: Path) -> None:
         assert numbers(store) == list(range(start + 10))
         store.close()
         store.close()
+
+
+@pytest.mark.parametrize("reopened", [False, True])
+def test_a_manifest_cut_anywhere_loses_no_table_silently(tmp_path, reopened):
+    """Later writes in an intact log must not hide the gap, even if the lost table's log was never recorded."""
+    store = opened(tmp_path / "db")
+    for start in (0, 10):
+        put(store, range(start, start + 10), sync=False)
+        store._db.flush()
+    wait_until(lambda: len([*tmp_path.glob("db/*.log")]) == 1, "the flushed logs are deleted")
+    if reopened:
+        store.close()
+        store = opened(tmp_path / "db")
+    put(store, range(20, 30))
+    (manifest,) = tmp_path.glob("db/MANIFEST-*")
+    outcomes = []
+    for size in range(manifest.stat().st_size, 0, -23):
+        image = shutil.copytree(tmp_path / "db", tmp_path / str(size))
+        (image / manifest.name).write_bytes(manifest.read_bytes()[:size])
+        with suppress(CorruptStorageError), closing(opened(image)) as cut:
+            outcomes.append(numbers(cut))
+    store.close()
+    assert outcomes
+    assert all(found == [*range(30)] for found in outcomes)
+
+
+def test_a_flush_that_a_crash_interrupted_is_no_damage(tmp_path):
+    crashed(tmp_path / "db", tmp_path / "image")  # closing `db` has flushed the log that `image` still has
+    (manifest,) = tmp_path.glob("db/MANIFEST-*")
+    for size in range(manifest.stat().st_size, (tmp_path / "image" / manifest.name).stat().st_size, -23):
+        image = shutil.copytree(tmp_path / "image", tmp_path / str(size))
+        shutil.copy(next(tmp_path.glob("db/*.sst")), image)
+        (image / manifest.name).write_bytes(manifest.read_bytes()[:size])
+        with closing(opened(image)) as store:
+            assert numbers(store) == [*range(30)]
+
+
+def test_another_writer_may_flush_the_recorded_logs(tmp_path):
+    note = crashed(tmp_path / "db", tmp_path / "image").with_name(FILE_NAME)
+    outdated = note.read_bytes()
+    opened(note.parent).close()
+    note.write_bytes(outdated)
+    with closing(opened(note.parent)) as store:
+        assert numbers(store) == [*range(30)]
+
+
+def test_a_manifest_edit_may_span_blocks(tmp_path):
+    key = b"k" * 40_000  # an edit holds its table's first and last key
+    with closing(opened(tmp_path)) as store:
+        (batch := store.batch()).put(key, b"1")
+        store.write(batch, sync=True)
+    with closing(opened(tmp_path)) as store:
+        assert store.get(key) == b"1"
 
 
 # --- the interpreter lock ---

@@ -10,7 +10,8 @@ With `dataIntegrityChecking`, missing cookies are allowed, and indicate lost dat
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
 from ...config import ServerConfiguration
@@ -33,6 +34,7 @@ from ..file_names import VERSION_FILE, current, mark_name
 from ..storage.engines import DB, choose_engine
 from .directories import Directories
 from .identity import Identity
+from .labels import read_labels
 
 log = logging.getLogger(__name__)
 
@@ -87,8 +89,9 @@ async def check_cookies(
         instance_id=await driver.admin.instance_id(),
     )
     stored = [found for bookie_id in identity.candidates if (found := await _stored(driver, bookie_id)) is not None]
-    facts = [_facts(files, root) for root in directories.all]
-    with explaining_outdated_store(master, stored, facts):
+    with _explaining_damage(files, directories, master):
+        facts = [_facts(files, root) for root in directories.all]
+    with _explaining_damage(files, directories, master), explaining_outdated_store(master, stored, facts):
         _refuse_added_directories(files, config, stored)
         if config.dataIntegrityChecking:
             decision = decide_data_integrity_start(
@@ -109,6 +112,28 @@ async def check_cookies(
         known = stored[-1].value.ledger_dir_names()
         copy_marks(files, directories, [root for root in directories.ledger if root not in known])
     return None
+
+
+@contextmanager
+def _explaining_damage(files: Files, directories: Directories, master: Cookie) -> Iterator[None]:
+    """Add a remedy to the error if one directory lacks the right cookie, but has the same label as the others."""
+    try:
+        yield
+    except InvalidCookieError as error:
+        paths, intact = [f"{current(root)}/{VERSION_FILE}" for root in directories.all], []
+        for path in filter(files.exists, paths):
+            if (data := files.read_bytes(path)).startswith(EXPANDING):
+                raise
+            with suppress(CorruptMetadata):
+                if parse_cookie(data) == master:
+                    intact.append(path)
+        generations = {label and label.generation for label in read_labels(files, directories).values()}
+        if not 0 < len(intact) == len(paths) - 1 or len(generations) > 1 or None in generations:
+            raise
+        (damaged,) = set(paths).difference(intact)
+        raise InvalidCookieError(
+            f"{error}. If this is the bookie's own disk and only its cookie is damaged, copy {intact[0]} to {damaged}"
+        ) from None
 
 
 def copy_marks(files: Files, directories: Directories, added: Sequence[str]) -> None:

@@ -60,7 +60,12 @@ class LogReader:
         log_id = fmt.log_of(location)
         log = self.open_logs.get(log_id) or opened.get(log_id)
         if log is None:
-            log = opened[log_id] = OpenLog.of(self._files.open(self._writer.logs.path(log_id)))
+            file = self._files.open(self._writer.logs.path(log_id))
+            try:
+                log = OpenLog.of(file)
+            except (CorruptStorageError, OSError):  # the records may be intact, and each is checked against the index
+                log = OpenLog(file, sealed=False)
+            opened[log_id] = log
         return log
 
     def read(

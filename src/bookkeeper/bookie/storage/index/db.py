@@ -60,7 +60,7 @@ def open_db_index(
         store = runtime.open_key_value(f"{index_path}/{LEDGERS}", ledger_options)
     except CorruptStorageError as error:
         raise CorruptStorageError(
-            f"{error}. Fences and master keys are stored only in this index, so the bookie cannot start. "
+            f"{error}. Fences and master keys are stored only in this index, so it cannot be used. "
             "Rebuild it with all ledgers fenced (`bookkeeper shell rebuild-db-ledgers-index`), or, if other "
             "bookies have copies, run `bookkeeper shell bookieformat -d` and restart this bookie to restore "
             "them"

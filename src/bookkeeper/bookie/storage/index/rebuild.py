@@ -10,8 +10,7 @@ indexed, and is caught by its digest.
 The new index is built in `locations.new`, and renamed to `locations.ready` once it is durable. It then replaces the old
 one, which is kept as `locations.damaged`. The next start completes an interrupted replacement.
 
-A damaged `ledgers` database is not rebuilt automatically, because it is the only record of fences and master keys. An
-operator can do so (`repair.ledger_index`), which fences every ledger.
+A damaged `ledgers` database counts as data loss, because it is the only record of fences (`repair.lost_files`).
 """
 
 from __future__ import annotations
@@ -45,8 +44,9 @@ def open_locations(
     """
     path = f"{index_path}/{LOCATIONS}"
     install_replacement(runtime, index_path, LOCATIONS)
+    was_used = runtime.files.exists(path) and bool(list_logs(runtime.files, logs_path))
     try:
-        return runtime.open_key_value(path, options)
+        return runtime.open_key_value(path, {**options, "must_exist": was_used})
     except CorruptStorageError as error:
         log.error("%s. Rebuilding it from the entry logs in %s", error, logs_path)
     count = rebuild_locations(runtime, index_path, logs_path, options, ledgers())
