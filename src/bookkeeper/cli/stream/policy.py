@@ -185,6 +185,8 @@ def _changed(own: StreamPolicy, inherited: StreamPolicy, values: Mapping[str, An
                 given.setdefault("mode", RetentionMode.AUTO)
             elif all(given.get(limit, getattr(current, limit)) is None for limit in ("max_age", "max_bytes")):
                 given.setdefault("mode", RetentionMode.NONE)
+        if "max_bytes" in given:
+            given["keep_bytes"] = None
         if given:
             groups[group] = replace(current, **given)
     if given := {name: values[name] for name in ("primary", "secondary") if name in values}:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from itertools import accumulate, takewhile
+from itertools import accumulate, pairwise, takewhile
 
 from ...errors import ConfigurationError
 from ..dlsn import DLSN
@@ -47,6 +47,11 @@ class RetentionPolicy:
     """Completed segments to keep regardless of age and size. With 0, only `max_age` removes the newest one."""
     protect_subscriptions: bool = True
     """Keep the records that a subscriber has not acknowledged, regardless of the limits."""
+    keep_bytes: int | None = None
+    """Kafka's rule for sizes: a segment expires if the completed segments after it hold at least this much.
+
+    It replaces `max_bytes`, which must still be set, because releases up to 0.2.0 apply that instead.
+    """
 
     def __post_init__(self) -> None:
         if self.max_age is not None and self.max_age < 0:
@@ -55,6 +60,8 @@ class RetentionPolicy:
             raise ConfigurationError(f"max_bytes {self.max_bytes} is invalid: expected 0 or more")
         if self.mode is RetentionMode.AUTO and self.max_age is None and self.max_bytes is None:
             raise ConfigurationError("automatic retention needs max_age or max_bytes")
+        if self.keep_bytes is not None and (self.max_bytes is None or not 0 <= self.keep_bytes <= self.max_bytes):
+            raise ConfigurationError(f"keep_bytes {self.keep_bytes} is invalid: expected 0 to max_bytes")
         if self.min_segments < 0:
             raise ConfigurationError(f"min_segments {self.min_segments} is invalid: expected 0 or more")
 
@@ -116,17 +123,21 @@ def expired(
     bytes_left = list(accumulate((sizes or {}).get(segment.ledger_id, 0) for segment in reversed(completed)))[::-1]
     by_rule = policy.max_age is not None or policy.max_bytes is not None
     gone = []
-    for segment, size in zip(completed[: -max(policy.min_segments, MIN_KEPT)], bytes_left, strict=False):
+    for segment, (size, rest) in zip(
+        completed[: -max(policy.min_segments, MIN_KEPT)], pairwise(bytes_left), strict=False
+    ):
         aged = policy.max_age is not None and segment.completed_ms < oldest_kept
         too_much = policy.max_bytes is not None and size > policy.max_bytes
+        too_much = too_much if policy.keep_bytes is None else rest >= policy.keep_bytes
         protected = unread is not None and policy.protect_subscriptions and segment.number >= unread.segment
         if protected or (by_rule and not aged and not too_much):
             break
         gone.append(segment)
-    if policy.age_limit is not None and len(gone) == len(completed) - 1:
+    if policy.mode is RetentionMode.AUTO and not policy.min_segments and len(gone) == len(completed) - 1:
         newest = completed[-1]
         protected = unread is not None and policy.protect_subscriptions and unread < newest.end
-        if newest.completed_ms < oldest_kept and not protected:
+        aged = policy.max_age is not None and newest.completed_ms < oldest_kept
+        if (aged or policy.keep_bytes == 0) and not protected:
             gone.append(newest)
     return gone
 

@@ -86,6 +86,8 @@ def encode_policy(policy: StreamPolicy, known: Mapping[str, Any]) -> dict[str, A
         }
         if not policy.retention.min_segments:  # earlier releases refuse a stored 0
             groups[RETENTION]["expire_newest"] = True
+        if policy.retention.keep_bytes is not None:
+            groups[RETENTION]["keep_bytes"] = policy.retention.keep_bytes
     if policy.replication is not None:
         wanted = policy.replication
         groups[REPLICATION] = {
@@ -148,6 +150,7 @@ def _retention(group: Mapping[str, Any] | None) -> RetentionPolicy | None:
         None if max_bytes is None else int(max_bytes),
         0 if group.get("expire_newest") is True else int(group.get("min_segments", MIN_KEPT)),
         _boolean(group.get("protect_subscriptions", True)),
+        None if group.get("keep_bytes") is None else int(group["keep_bytes"]),
     )
 
 
