@@ -133,7 +133,7 @@ def print_table(title: str | None, columns: Sequence[str], rows: Iterable[Sequen
     numeric = [
         bool(cells) and all(isinstance(row[index], int | float) for row in cells) for index in range(len(columns))
     ]
-    texts = [[f"{cell:,}" if isinstance(cell, int) else _cell(str(cell)) for cell in row] for row in cells]
+    texts = [[f"{cell:,}" if isinstance(cell, int) else one_line(str(cell)) for cell in row] for row in cells]
     if not console.is_terminal:
         _print_plain(title, columns, texts, numeric)
         return
@@ -147,7 +147,8 @@ def print_table(title: str | None, columns: Sequence[str], rows: Iterable[Sequen
     console.print(table)
 
 
-def _cell(text: str) -> str:
+def one_line(text: str) -> str:
+    """Escape all control characters, so that a name from a user cannot start a line."""
     return printable(text).replace("\n", r"\n").replace("\t", r"\t")
 
 
@@ -157,7 +158,7 @@ def _print_plain(
     lines = [list(columns), *texts]
     widths = [max(len(line[index]) for line in lines) for index in range(len(columns))]
     if title is not None:
-        sys.stdout.write(_cell(title) + "\n")
+        sys.stdout.write(one_line(title) + "\n")
     for line in lines:
         row = (
             text.rjust(width) if right else text.ljust(width)
@@ -172,7 +173,7 @@ def progress_bar() -> Progress:
 
     class Description(ProgressColumn):
         def render(self, task: Task) -> Text:
-            return Text(_cell(task.description), no_wrap=True)
+            return Text(one_line(task.description), no_wrap=True)
 
     return Progress(
         Description(),
@@ -195,8 +196,8 @@ def activity(description: str) -> Iterator[Callable[[str], None]]:
 
     columns = SpinnerColumn(), TextColumn("{task.description}", markup=False), TimeElapsedColumn()
     with Progress(*columns, console=notes, transient=True, redirect_stdout=False) as progress:
-        task = progress.add_task(_cell(description), total=None)
-        yield lambda text: progress.update(task, description=_cell(text))
+        task = progress.add_task(one_line(description), total=None)
+        yield lambda text: progress.update(task, description=one_line(text))
 
 
 class _LiteralFormatter(logging.Formatter):

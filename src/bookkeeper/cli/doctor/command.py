@@ -14,7 +14,18 @@ from ...doctor.picture import Picture, Worth
 from ...errors import BookKeeperError, NotInitialized
 from ...runtime import Runtime
 from ..options import JsonOption, grouped
-from ..output import EXIT_ERROR, EXIT_USAGE, console, counted, execute, fail, print_json, progress_bar, text_of
+from ..output import (
+    EXIT_ERROR,
+    EXIT_USAGE,
+    console,
+    counted,
+    execute,
+    fail,
+    one_line,
+    print_json,
+    progress_bar,
+    text_of,
+)
 from ..settings import ClusterOptions
 from .streams import stream_findings
 from .topics import MAX_LAG
@@ -99,9 +110,9 @@ def doctor(
 
 def _show(picture: Picture, findings: list[Finding]) -> None:
     for finding in findings:
-        console.print(f"{MARKS[finding.severity]}: {finding.what}", markup=False, soft_wrap=True)
+        console.print(f"{MARKS[finding.severity]}: {one_line(finding.what)}", markup=False, soft_wrap=True)
         if finding.advice:
-            console.print(f"  {finding.advice}", markup=False, soft_wrap=True)
+            console.print(f"  {one_line(finding.advice)}", markup=False, soft_wrap=True)
     console.print(f"this installation runs {compiled.describe()}", markup=False, soft_wrap=True)
     if compiled.problem and compiled.mode() != "0":
         advice = (
