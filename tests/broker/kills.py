@@ -127,7 +127,10 @@ class Campaign:
     async def _inject_fault(self):
         rng = self.rng
         kind = rng.choice(["broker", "broker", "bookie", *["metadata leader"] * bool(self.store)])
-        action = rng.choice(["kill", "pause", *["stop"] * (kind == "broker")])
+        action = rng.choice(["kill", "pause", *["stop", "restart all"] * (kind == "broker")])
+        if action == "restart all":
+            await self._restart_brokers()
+            return
         if kind == "metadata leader":
             [target, *_] = await self.store.with_role("leader")
         else:
@@ -142,6 +145,18 @@ class Campaign:
         assert all(broker.running for broker in self.brokers if broker is not target), "a broker has exited"
         await asyncio.gather(*(each.start() for each in (*self.bookies, *self.brokers, *filter(None, [self.store]))))
         await asyncio.sleep(rng.uniform(0, 4))
+
+    async def _restart_brokers(self):
+        """Stop all brokers, and start them in a random order. Each address must keep its node id."""
+        print(time.strftime("%H:%M:%S"), "restart all brokers", flush=True)
+        self.counts["restart all brokers"] += 1
+        async with self._namespace() as namespace:
+            before = await read_brokers(namespace)
+            await asyncio.gather(*(broker.stop() for broker in self.brokers))
+            for broker in self.rng.sample(self.brokers, len(self.brokers)):
+                await broker.start()
+            for node in (await read_brokers(namespace)).values():
+                assert node.address == before.get(node.id, node).address, f"node id {node.id} has another address"
 
     async def _check(self, namespace):
         await asyncio.gather(*(producer.stop() for producer in self.producers))

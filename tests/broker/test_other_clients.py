@@ -94,7 +94,8 @@ def test_kafka_streams_restores_its_state_from_a_compacted_topic(tool, servers, 
         assert sorted(tool("Counts.java", name, len(words), option=None).split()) == expected
 
 
-def test_franz_go(servers, name):
+def test_franz_go(servers, name, monkeypatch):
+    monkeypatch.setenv("CGO_ENABLED", "0")  # so that Go needs no C compiler
     producer = ck.Producer({"bootstrap.servers": servers})
     producer.list_topics(name, 60)  # franz-go does not create topics by default
     for _ in range(2):  # the second run resumes after the first

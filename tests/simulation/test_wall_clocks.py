@@ -34,6 +34,7 @@ READERS = {
     "broker/cluster.py": "a lower bound of producer ids after a restore; a stored counter bounds them too",
     "broker/coordinator.py": "when a group was last used, if the bookies' clocks cannot be read",
     "broker/metrics.py": "when the process began, for display",
+    "broker/retention.py": "when to purge next, at most one max_age later; the bookies' clocks decide what expires",
     "broker/produce.py": "a record's append time, and the limits on its timestamp, as in Kafka",
     "cli/shell/autorecovery.py": "when checks of the auditor count as long ago, because an operator says so",
     "client/client.py": "a ledger's time of creation, for display",

@@ -5,18 +5,18 @@ from __future__ import annotations
 import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from functools import partial
+from itertools import compress, cycle, islice
 
 from ..errors import BookKeeperError, LockError, NotOwnerError
-from ..metadata.walking import gather_bounded
 from ..streams.topics import Topic, TopicExistsError, TopicLimitError, TopicNotFoundError
-from ..streams.topics.catalog import MAX_PARTITIONS
-from ..streams.topics.configs import NUMBERS, default_configs
-from ..streams.topics.topic import Configs, State, is_topic_name
+from ..streams.topics.catalog import MAX_PARTITIONS, MAX_REPLICAS
+from ..streams.topics.configs import BOOLEANS, MAX_INT, NAMES, NUMBERS, checked_configs, default_configs, size_warning
+from ..streams.topics.topic import OFFSETS_TOPIC, Configs, State, check_topic_name, is_topic_name
 from .cluster import Cluster
 from .errors import CloseConnection, Code, KafkaError, kafka_error
 from .messages import Message, Request
+from .pacing import gather_paced, paced
 from .partition import Shared
 
 log = logging.getLogger(__name__)
@@ -31,7 +31,23 @@ MAX_LISTED_STREAMS = 1000
 TOPIC, BROKER = 2, 4
 """Resource types."""
 _TOPIC_CONFIG, _BROKER_CONFIG, _DEFAULT_CONFIG = 1, 4, 5
-_STRING, _LONG = 2, 5
+_BOOLEAN, _STRING, _INT, _LONG, _DOUBLE, _LIST = 1, 2, 3, 5, 6, 7
+_TYPES = {
+    **{name: _INT if high <= MAX_INT else _LONG for name, (_, _, high) in NUMBERS.items()},
+    **dict.fromkeys(["segment.bytes", "max.message.bytes"], _INT),
+    **dict.fromkeys(BOOLEANS, _BOOLEAN),
+    **{name: _LIST for name in NAMES if name.endswith(("policy", "throttled.replicas"))},
+    "min.cleanable.dirty.ratio": _DOUBLE,
+}
+_BROKER_NAMES = {
+    **{name: name for name in ("min.insync.replicas", "compression.type", "unclean.leader.election.enable")},
+    **{name: f"log.{name}" for name in ("retention.ms", "retention.bytes", "segment.bytes", "cleanup.policy")},
+    **{f"message.timestamp.{end}": f"log.message.timestamp.{end}" for end in ("type", "after.max.ms", "before.max.ms")},
+    "segment.ms": "log.roll.ms",
+    "flush.messages": "log.flush.interval.messages",
+    "max.message.bytes": "message.max.bytes",
+}
+"""The broker settings under which Kafka reports the defaults of topic configurations."""
 _SET, _DELETE, _APPEND, _SUBTRACT = range(4)
 
 _NO_ACLS = KafkaError(Code.SECURITY_DISABLED, "this broker has no ACLs: every authenticated client may do everything")
@@ -49,7 +65,7 @@ def reachable_brokers(cluster: Cluster, listener: str) -> dict[int, Message]:
 
 
 class AdminApis:
-    """A partition has one replica as far as clients can tell. The bookies do the replication."""
+    """The bookies do the replication. Clients see as many replicas as they declared, all of them in sync."""
 
     def __init__(self, shared: Shared) -> None:
         self._namespace = shared.namespace
@@ -60,6 +76,8 @@ class AdminApis:
     # --- metadata ---
 
     async def describe_cluster(self, request: Request) -> Message:
+        if request.body.get("endpoint_type", 1) != 1:
+            return KafkaError(Code.MISMATCHED_ENDPOINT_TYPE, "there are only brokers: use bootstrap.servers").fields()
         cluster, brokers = self._cluster, reachable_brokers(self._cluster, request.listener)
         return {
             "brokers": [*brokers.values()],
@@ -71,9 +89,7 @@ class AdminApis:
         cluster, wanted = self._cluster, request.body["topics"]
         reachable_brokers(cluster, request.listener)
         everything = wanted is None or (not wanted and request.version == 0)
-        by_id = (
-            {} if everything or all(each["name"] for each in wanted) else {t.id: n for n, t in cluster.topics.items()}
-        )
+        by_id = cluster.names
         names = (
             await self._catalog.names()
             if everything
@@ -82,10 +98,10 @@ class AdminApis:
         create = not everything and request.body["allow_auto_topic_creation"] and self._config.auto_create_topics_enable
         errors = await self._discover(names, create, MAX_LISTED_STREAMS if everything else MAX_PARTITIONS)
         brokers = reachable_brokers(cluster, request.listener)
-        topics = [self._describe(name, brokers, errors.get(name)) for name in names]
+        topics = await paced(lambda name: self._describe(name, brokers, errors.get(name)), names)
         if everything:
             topics = [topic for topic in topics if topic["partitions"]]
-        elif by_id:
+        elif any(each["name"] is None for each in wanted):
             unknown = (each for each in wanted if each["name"] is None and each["topic_id"].hex() not in by_id)
             topics = [topic for topic in topics if topic["name"]]
             topics += [{**each, "error_code": Code.UNKNOWN_TOPIC_ID} for each in unknown]
@@ -94,7 +110,8 @@ class AdminApis:
     async def _discover(self, names: list[str], create: bool, limit: int) -> dict[str, Code]:
         """Adopt streams with these names, or create topics. Return the codes of the creations that failed."""
         cluster, errors = self._cluster, {}
-        doubtful = [n for n in names if is_topic_name(n) and ((t := cluster.topics.get(n)) is None or t.adopted)]
+        valid = compress(names, await paced(is_topic_name, names))
+        doubtful = [name for name in valid if (topic := cluster.topics.get(name)) is None or topic.adopted]
         if not doubtful:
             return {}
         before = cluster.topics
@@ -105,9 +122,10 @@ class AdminApis:
         await cluster.refresh()
         for name in [name for name in doubtful if name not in cluster.topics][: MAX_AUTO_CREATED * create]:
             try:
-                with suppress(TopicExistsError):
-                    await self._catalog.create(name, self._config.num_partitions)
-                    log.info("created topic %s on its first use", name)
+                await self._catalog.create(name, self._config.num_partitions)
+                log.info("created topic %s on its first use", name)
+            except TopicExistsError as error:
+                log.info("topic %s is not created on its first use: %s", name, error)
             except BookKeeperError as error:
                 log.warning("cannot create topic %s: %s", name, error)
                 errors[name] = kafka_error(error, Code.LEADER_NOT_AVAILABLE).error_code
@@ -125,20 +143,31 @@ class AdminApis:
                 "error_code": Code.INVALID_TOPIC_EXCEPTION if invalid else error or code,
                 "partitions": [],
             }
-        partitions = []
+        partitions, ring, factor = [], sorted(brokers), self._factor(topic)
+        replicas_of = {node: [*islice(cycle(ring), at, at + factor)] for at, node in enumerate(ring)}
         for index, leader in enumerate(topic.leaders[: topic.partitions]):
-            replicas = [leader] if leader in brokers else []
+            replicas = replicas_of.get(leader, [])
             partitions.append(
                 {
                     "error_code": Code.NONE if replicas else Code.LEADER_NOT_AVAILABLE,
                     "partition_index": index,
                     "leader_id": leader if replicas else -1,
-                    "leader_epoch": self._cluster.epoch,
-                    "replica_nodes": replicas,
+                    "leader_epoch": self._cluster.announced_epoch(leader),
+                    "replica_nodes": replicas or [*islice(cycle(ring), factor)],
                     "isr_nodes": replicas,
                 }
             )
         return {"name": name, "topic_id": bytes.fromhex(topic.id), "partitions": partitions}
+
+    def _factor(self, topic: Topic) -> int:
+        """A topic without a declared replication factor has one that satisfies its `min.insync.replicas`."""
+        minimum = topic.configs.get("min.insync.replicas") or ""  # release 0.2.0 stored any text
+        needed = min(int(minimum), MAX_REPLICAS) if minimum.isdecimal() else 1
+        return self._cluster.factors.get(topic.id) or max(needed, self._config.default_replication_factor)
+
+    async def _declare(self, topic: Topic, factor: int) -> None:
+        await self._catalog.declare_replication_factor(topic, factor)
+        await self._cluster.refresh_factors()
 
     # --- topics ---
 
@@ -146,7 +175,7 @@ class AdminApis:
         self, items: list[Message], keys: tuple[str, ...], serve: Callable[[Message], Awaitable[Message | None]]
     ) -> list[Message]:
         """Serve the resources of a request concurrently. `keys` name the fields that identify one."""
-        counts = Counter(tuple(item[key] for key in keys) for item in items)
+        counts = Counter(await paced(lambda item: tuple(item[key] for key in keys), items))
 
         async def one(item: Message) -> Message:
             identity = {key: item[key] for key in keys}
@@ -157,21 +186,24 @@ class AdminApis:
             except BookKeeperError as error:
                 return identity | kafka_error(error, Code.REQUEST_TIMED_OUT).fields()
 
-        return await gather_bounded(one, items, CONCURRENT_TOPICS)
+        return await gather_paced(one, items, CONCURRENT_TOPICS)
 
     async def create_topics(self, request: Request) -> Message:
         async def create(wanted: Message) -> Message:
-            if wanted["replication_factor"] < -1 or wanted["replication_factor"] == 0:
-                raise KafkaError(Code.INVALID_REPLICATION_FACTOR, "the replication factor must be positive")
-            count = len(wanted["assignments"]) or wanted["num_partitions"]
+            if (name := wanted["name"]) in self._cluster.topics and await self._catalog.get(name):
+                raise TopicExistsError(f"topic {name} already exists")
+            count, factor = _shape(wanted)
             count = self._config.num_partitions if count == -1 else count
             configs = {each["name"]: each["value"] for each in wanted["configs"] if each["value"] is not None}
             topic = await self._catalog.create(wanted["name"], count, configs, dry_run=request.body["validate_only"])
+            if factor > 0 and not request.body["validate_only"]:
+                await self._declare(topic, factor)
+            _warn(topic)
             await self._cluster.await_leaders([topic.name])
             return {
                 "topic_id": bytes.fromhex(topic.id),
                 "num_partitions": count,
-                "replication_factor": 1,
+                "replication_factor": factor if factor > 0 else self._factor(topic),
                 "configs": await self._topic_configs(topic),
             }
 
@@ -179,39 +211,84 @@ class AdminApis:
 
     async def create_partitions(self, request: Request) -> Message:
         async def grow(wanted: Message) -> None:
+            topic = await self._catalog.get(wanted["name"]) if wanted["assignments"] else None
+            if topic is not None and 0 < wanted["count"] - topic.partitions != len(wanted["assignments"]):
+                raise KafkaError(Code.INVALID_REPLICA_ASSIGNMENT, "expected one assignment for each new partition")
             await self._catalog.add_partitions(wanted["name"], wanted["count"], dry_run=request.body["validate_only"])
             await self._cluster.await_leaders([wanted["name"]])
 
         return {"results": await self._for_each(request.body["topics"], ("name",), grow)}
 
     async def delete_topics(self, request: Request) -> Message:
-        async def delete(wanted: Message) -> None:
+        async def delete(wanted: Message) -> Message:
             if not self._config.delete_topic_enable:
-                raise KafkaError(Code.TOPIC_DELETION_DISABLED, "delete.topic.enable is false")
+                code = Code.TOPIC_DELETION_DISABLED if request.version >= 3 else Code.INVALID_REQUEST
+                raise KafkaError(code, "delete.topic.enable is false")
+            topic_id = wanted["topic_id"].hex() if any(wanted["topic_id"]) else None
+            if (wanted["name"] is None) == (topic_id is None):
+                raise KafkaError(Code.INVALID_REQUEST, "give either the name or the id of a topic")
+            if not is_topic_name(name := self._cluster.names.get(topic_id, "") if topic_id else wanted["name"]):
+                raise KafkaError(Code.UNKNOWN_TOPIC_ID if topic_id else Code.UNKNOWN_TOPIC_OR_PARTITION)
             try:
-                await self._catalog.delete(wanted["name"])
-                log.info("deleted topic %s", wanted["name"])
+                await self._catalog.delete(name, topic_id=topic_id)
+                log.info("deleted topic %s", name)
             except (NotOwnerError, LockError) as error:
-                log.warning("topic %s will be deleted when its streams are no longer in use: %s", wanted["name"], error)
+                log.warning("topic %s will be deleted when its streams are no longer in use: %s", name, error)
             await self._cluster.refresh()
+            return {"name": name}
 
-        names = [{"name": name} for name in request.body["topic_names"]]
-        return {"responses": await self._for_each(names, ("name",), delete)}
+        await self._cluster.refresh()
+        named = [{"name": name, "topic_id": bytes(16)} for name in request.body["topic_names"]]
+        return {"responses": await self._for_each([*named, *request.body["topics"]], ("name", "topic_id"), delete)}
+
+    async def alter_partition_reassignments(self, request: Request) -> Message:
+        """Only the number of replicas counts, as the whole topic's factor. The controller still chooses the leaders."""
+
+        async def reassign(wanted: Message) -> Message:
+            topic, factors = self._cluster.topics.get(wanted["name"]), []
+
+            def check(each: Message) -> Message:
+                try:
+                    if not (topic and is_topic_name(topic.name) and 0 <= each["partition_index"] < topic.partitions):
+                        raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
+                    if each["replicas"] is None:
+                        raise KafkaError(Code.NO_REASSIGNMENT_IN_PROGRESS)
+                    factors.append(_assigned_factor([each["replicas"]]))
+                except KafkaError as error:
+                    return each | error.fields()
+                return each | {"error_message": None}
+
+            results = await paced(check, wanted["partitions"])
+            if topic is not None and factors:
+                await self._declare(topic, max(factors))
+            return wanted | {"partitions": results}
+
+        await self._cluster.refresh()
+        return {"error_message": None, "responses": await gather_paced(reassign, request.body["topics"], 1)}
+
+    async def list_partition_reassignments(self, _request: Request) -> Message:
+        """A reassignment moves no data, so none is ever in progress."""
+        return {"error_message": None}
 
     # --- configurations ---
 
     async def describe_configs(self, request: Request) -> Message:
         async def describe(resource: Message) -> Message:
-            name, keys = resource["resource_name"], resource["configuration_keys"]
+            name, keys = resource["resource_name"], set(resource["configuration_keys"] or ())
             if resource["resource_type"] == BROKER:
-                configs = self._broker_configs() if name else []
+                if name and name not in map(str, self._cluster.brokers):
+                    raise KafkaError(Code.INVALID_REQUEST, "no running broker has this id")
+                configs = await self._broker_configs() if name else []
             elif resource["resource_type"] != TOPIC:
                 raise KafkaError(Code.INVALID_REQUEST, "only topics and brokers have configurations")
             elif (topic := await self._catalog.get(name)) is None:
+                if name != OFFSETS_TOPIC:
+                    check_topic_name(name)
                 raise TopicNotFoundError(f"there is no topic {name}")
             else:
                 configs = await self._topic_configs(topic)
-            return {"configs": [config for config in configs if not keys or config["name"] in keys]}
+            plain: Message = {} if request.body["include_synonyms"] else {"synonyms": []}
+            return {"configs": [config | plain for config in configs if not keys or config["name"] in keys]}
 
         return {
             "results": await self._for_each(request.body["resources"], ("resource_type", "resource_name"), describe)
@@ -219,15 +296,17 @@ class AdminApis:
 
     async def _topic_configs(self, topic: Topic) -> list[Message]:
         own = {name: value for name, value in topic.configs.items() if value is not None}
-        values = default_configs(await self._namespace._effective(topic.stream(0))) | own
+        values = default_configs(await self._catalog.policy(topic, 0)) | own
         return [
             _config(name, value, _TOPIC_CONFIG if name in own else _DEFAULT_CONFIG)
             for name, value in sorted(values.items())
         ]
 
-    def _broker_configs(self) -> list[Message]:
+    async def _broker_configs(self) -> list[Message]:
         configs, given = [], self._config.model_fields_set
-        for name, value in (self._config.model_dump() | {"node_id": self._cluster.node_id}).items():
+        defaults = default_configs(await self._namespace.policy())
+        values = self._config.model_dump() | {theirs: defaults[name] for name, theirs in _BROKER_NAMES.items()}
+        for name, value in (values | dict.fromkeys(["node_id", "broker_id"], self._cluster.node_id)).items():
             text = ",".join(value) if isinstance(value, list) else str(value).lower() if type(value) is bool else value
             secret = name.endswith("password")
             source = _BROKER_CONFIG if name in given else _DEFAULT_CONFIG
@@ -245,7 +324,9 @@ class AdminApis:
 
     async def incremental_alter_configs(self, request: Request) -> Message:
         def changes(wanted: list[Message], old: Configs) -> Configs:
-            return {each["name"]: _altered(each, old.get(each["name"])) for each in wanted}
+            """MirrorMaker deletes each configuration that has its default, also those of a newer Kafka."""
+            known = (each for each in wanted if each["name"] in NAMES or each["config_operation"] != _DELETE)
+            return {each["name"]: _altered(each, old.get(each["name"])) for each in known}
 
         return await self._alter(request, changes)
 
@@ -255,7 +336,10 @@ class AdminApis:
                 message = "only topics can be configured this way: change a broker's settings and restart it"
                 raise KafkaError(Code.INVALID_REQUEST, message)
             change = partial(changes, resource["configs"])
-            await self._catalog.configure(resource["resource_name"], change, dry_run=request.body["validate_only"])
+            checked_configs({c["name"]: c["value"] for c in resource["configs"] if not c.get("config_operation")})
+            _warn(
+                await self._catalog.configure(resource["resource_name"], change, dry_run=request.body["validate_only"])
+            )
             await self._cluster.refresh()
 
         return {"responses": await self._for_each(request.body["resources"], ("resource_type", "resource_name"), alter)}
@@ -266,10 +350,38 @@ class AdminApis:
         return _NO_ACLS.fields()
 
     async def create_acls(self, request: Request) -> Message:
-        return {"results": [_NO_ACLS.fields() for _ in request.body["creations"]]}
+        return {"results": [_NO_ACLS.fields()] * len(request.body["creations"])}
 
     async def delete_acls(self, request: Request) -> Message:
-        return {"filter_results": [_NO_ACLS.fields() for _ in request.body["filters"]]}
+        return {"filter_results": [_NO_ACLS.fields()] * len(request.body["filters"])}
+
+
+def _warn(topic: Topic) -> None:
+    if warning := size_warning(topic):
+        log.warning("%s", warning)
+
+
+def _shape(wanted: Message) -> tuple[int, int]:
+    """Return the partitions and the replication factor of a new topic, each -1 for the default."""
+    count, factor, assignments = wanted["num_partitions"], wanted["replication_factor"], wanted["assignments"]
+    if factor != -1 and not 1 <= factor <= MAX_REPLICAS:
+        raise KafkaError(Code.INVALID_REPLICATION_FACTOR, f"the replication factor must be 1 to {MAX_REPLICAS}")
+    if not assignments:
+        return count, factor
+    if (count, factor) != (-1, -1):
+        raise KafkaError(Code.INVALID_REQUEST, "with assignments, the partitions and replication factor must be -1")
+    if {each["partition_index"] for each in assignments} != set(range(len(assignments))):
+        raise KafkaError(Code.INVALID_REPLICA_ASSIGNMENT, "the partitions must be numbered consecutively from 0")
+    return len(assignments), _assigned_factor([each["broker_ids"] for each in assignments])
+
+
+def _assigned_factor(assignments: list[list[int]]) -> int:
+    """A broker may appear twice, as it does in Metadata when there are too few."""
+    factor = len(assignments[0])
+    if not 1 <= factor <= MAX_REPLICAS or any(len(each) != factor or min(each) < 0 for each in assignments):
+        message = f"each partition needs the same number of broker ids, from 1 to {MAX_REPLICAS}"
+        raise KafkaError(Code.INVALID_REPLICA_ASSIGNMENT, message)
+    return factor
 
 
 def _config(name: str, value: str | None, source: int) -> Message:
@@ -277,7 +389,8 @@ def _config(name: str, value: str | None, source: int) -> Message:
         "name": name,
         "value": value,
         "config_source": source,
-        "config_type": _LONG if name in NUMBERS else _STRING,
+        "config_type": _TYPES.get(name, _STRING),
+        "is_default": source == _DEFAULT_CONFIG,
         "synonyms": [{"name": name, "value": value, "source": source}],
         "documentation": None,
     }

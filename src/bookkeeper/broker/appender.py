@@ -16,11 +16,13 @@ from ..errors import NoSuchEntryError, NoSuchLedgerError, StreamStateError
 from ..runtime import Runtime
 from ..streams.accumulator import Positions
 from ..streams.errors import EndOfStreamError
+from ..streams.formats.codec import Compression
 from ..streams.formats.entry import open_entry
 from ..streams.formats.records import CONTROL, END_TXID, HEADER, HEADER_SIZE, encode_record, leading_control_size
 from ..streams.formats.segment import PRODUCER_STATE, SegmentMetadata
 from ..streams.writer import StreamWriter
 from .batches import ProducedBatch, with_offset
+from .epochs import LeaderEpoch
 from .errors import Code, KafkaError, kafka_error
 from .log import Log
 from .memory import TailCache
@@ -56,6 +58,8 @@ class _Append:
     first_txid: int
     last_txid: int
     appender: Appender
+    epoch: int = 0
+    segment_bytes: int = 0
 
     def encode(self, position: int, entry: int) -> Sequence[tuple[bytes, int]]:
         return self.appender.encode(self, position, entry)
@@ -71,7 +75,7 @@ class Appender:
         records: Log,
         table: ProducerTable,
         cache: TailCache,
-        epoch: int,
+        epoch: LeaderEpoch,
         expiration_ms: int,
     ) -> None:
         self.writer = writer
@@ -84,6 +88,8 @@ class Appender:
         self._next_offset = records.end
         self._latest: asyncio.Future[Positions] | None = None
         self._bytes_to_snapshot = self._snapshot_entry = 0
+        self.written = (0, 0)
+        """The number of the segment with the newest acknowledged batch, and its size in bytes up to that batch."""
 
     @property
     def producers(self) -> int:
@@ -145,13 +151,17 @@ class Appender:
         positions, end = future.result(), append.offset + append.count
         assert positions.sequence_ids == range(append.offset, end)
         if not append.marker.skipped and self.writer._keyed:  # otherwise a read from the bookies gives other records
-            self._cache.put(self._log.key, append.offset, end, with_offset(append.batch, append.offset, self._epoch))
+            self._cache.put(self._log.key, append.offset, end, with_offset(append.batch, append.offset, append.epoch))
+        self.written = positions.first.segment, append.segment_bytes
         self._log.advance(end, positions.runs[-1].first)
         done(offset)
 
     def encode(self, append: _Append, position: int, entry: int) -> list[tuple[bytes, int]]:
         """Return the entries of a batch, after a snapshot if one is due. Every segment starts with a snapshot."""
         batch, entries, prefix = append.batch, [], b""
+        segment = self.writer._sender.segment
+        assert segment is not None
+        append.epoch = self._epoch.issued(segment.metadata.ledger_id)
         tiny = self._runtime.buggify("broker: an entry for each record", 0.2)
         due = entry >= self._snapshot_entry or self._bytes_to_snapshot <= 0
         if entry == 0 or due or self._runtime.buggify("broker: early producer snapshot"):
@@ -165,7 +175,10 @@ class Appender:
                 prefix = b""
         builder = EntryBuilder(self.writer._keyed, position, append.first_txid, prefix, 1 if tiny else ENTRY_BYTES)
         skip, same_time = append.marker.skipped, batch.append_time >= 0
-        return entries + builder.convert(batch.records, batch.start, skip, batch.base_time, same_time)
+        entries += builder.convert(batch.records, batch.start, skip, batch.base_time, same_time)
+        plain = self.writer._policy.compression is Compression.NONE  # otherwise the size is not known yet
+        append.segment_bytes = segment.size + plain * sum(len(body) for body, _ in entries)
+        return entries
 
     def _snapshot(self, entry: int) -> bytes:
         for table in (self._logged, self._accepted):

@@ -8,8 +8,7 @@ from typing import Any, NamedTuple
 import cramjam
 import google_crc32c
 
-from ..streams.formats.records import LARGEST_PAYLOAD
-from ..streams.topics.configs import number
+from ..streams.topics.configs import LARGEST_RECORD, number
 from ..streams.topics.topic import Configs
 from . import transcode
 from .errors import Code, KafkaError, transactions_refused
@@ -63,6 +62,8 @@ class Decompressor:
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._buffer: memoryview | None = None
+        self.output_bytes = 0
+        """In total. A failed attempt counts as the limit, which it may have reached."""
 
     def decompress(self, codec: int, data: memoryview) -> bytes:
         """Raises `KafkaError`."""
@@ -70,6 +71,7 @@ class Decompressor:
             raise KafkaError(Code.UNSUPPORTED_COMPRESSION_TYPE, f"unknown compression type {codec}")
         self._buffer = buffer = self._buffer or memoryview(bytearray(self._limit))
         libraries: Any = cramjam
+        size = self._limit
         try:
             if codec == SNAPPY:
                 size = self._snappy(data, buffer)
@@ -80,6 +82,8 @@ class Decompressor:
             if "failed to write whole buffer" in str(error):
                 raise self._too_large() from None
             raise KafkaError(Code.INVALID_RECORD, f"the batch cannot be decompressed: {error}") from None
+        finally:
+            self.output_bytes += size
         return bytes(buffer[:size])
 
     def _snappy(self, data: memoryview, buffer: memoryview) -> int:
@@ -104,7 +108,9 @@ class Decompressor:
         )
 
 
-def parse_batch(data: bytes, configs: Configs, now_ms: int, decompressor: Decompressor) -> ProducedBatch:
+def parse_batch(
+    data: bytes, configs: Configs, now_ms: int, decompressor: Decompressor, largest: int = LARGEST_RECORD
+) -> ProducedBatch:
     """Validate what a Produce request holds for one partition of a topic with these configs. Raises `KafkaError`."""
     if len(data) > PREFIX.size and data[PREFIX.size] < MAGIC:
         raise KafkaError(Code.UNSUPPORTED_FOR_MESSAGE_FORMAT, "only message format 2 (Kafka 0.11) is supported")
@@ -126,8 +132,8 @@ def parse_batch(data: bytes, configs: Configs, now_ms: int, decompressor: Decomp
         summary = transcode.validate(records, start, count, base_time)
     except ValueError as error:
         raise KafkaError(Code.INVALID_RECORD, f"the batch has a malformed record: {error}") from None
-    if summary.largest > LARGEST_PAYLOAD:
-        message = f"a record needs {summary.largest} bytes, and a stream's records hold at most {LARGEST_PAYLOAD}"
+    if summary.largest > largest:
+        message = f"a record needs {summary.largest} bytes uncompressed, and the limit is {largest}; split it"
         raise KafkaError(Code.MESSAGE_TOO_LARGE, message)
     append_time = now_ms if configs.get("message.timestamp.type") == "LogAppendTime" else -1
     if append_time >= 0:

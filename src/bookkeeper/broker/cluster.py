@@ -13,9 +13,10 @@ import json
 import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
-from itertools import count
+from itertools import chain, count
 
 from ..errors import BookKeeperError, ConfigurationError, MetadataError, RecordChanged, StreamMetadataError
+from ..metadata.id_blocks import LAST_INITIAL_BLOCK
 from ..metadata.tree import Member
 from ..runtime import TaskScope, guarded
 from ..runtime.tasks import first_completed
@@ -23,10 +24,12 @@ from ..runtime.waiting.backoff import Backoff, Pauses
 from ..streams.namespace import Namespace
 from ..streams.topics import Topic, Topics
 from ..streams.topics.catalog import DIRECTORY, MAX_ATTEMPTS
+from ..streams.topics.configs import LARGEST_RECORD
 from ..streams.topics.members import Endpoint, Node, age_rank, read_brokers
-from ..streams.topics.offsets import epoch_of
+from ..streams.topics.tables import Rows, Table
 from ..streams.topics.topic import State
 from .assignment import assign
+from .epochs import LeaderEpoch
 from .errors import Code, KafkaError
 
 log = logging.getLogger(__name__)
@@ -35,6 +38,12 @@ RETRY = Backoff(first=0.1, longest=2.0)
 
 FINISH_AFTER_SECONDS = 10.0
 """The controller finishes a topic operation that has made no progress for this long."""
+
+LEVEL = 1
+"""See `Node.level`."""
+
+LARGEST_RECORD_AT_LEVEL_0 = (1 << 20) - 20
+REMEMBERED_ADDRESSES = 2000
 
 PRODUCER_ID_BLOCK = 1000
 PRODUCER_ID_BLOCK_SECONDS = 1.0
@@ -67,8 +76,17 @@ class Cluster:
         """By node id, oldest first."""
         self.node_id = -1 if node_id is None else node_id
         self.cluster_id = ""
-        self.epoch = 0
-        """The leader epoch of all partitions."""
+        self.leader_epoch = LeaderEpoch(namespace)
+        self.factors: Rows = {}
+        """The declared replication factors by topic id."""
+        self.names: dict[str, str] = {}
+        """The topics' names by id."""
+        self._level = LEVEL
+        """The lowest among the running brokers."""
+        self._node_ids = Table(namespace._tree, f"{namespace.path}/{DIRECTORY}/node-ids")
+        frame = namespace.client.context.config.nettyMaxFrameSizeBytes
+        self._largest_record = min(LARGEST_RECORD, frame - frame // 200 - 512)  # LZ4 can enlarge an entry
+        self._reading_factors = asyncio.Lock()
         self._namespace = namespace
         self._tree = namespace._tree
         self._directory = f"{namespace.path}/{DIRECTORY}/brokers"
@@ -90,6 +108,28 @@ class Cluster:
     @property
     def controller_id(self) -> int:
         return next(iter(self.brokers), -1)
+
+    @property
+    def largest_record(self) -> int:
+        """The limit for a stored record, which every running broker must be able to read."""
+        return self._largest_record if self._level else min(self._largest_record, LARGEST_RECORD_AT_LEVEL_0)
+
+    @property
+    def epoch(self) -> int:
+        """The leader epoch of all partitions."""
+        return self.leader_epoch.value
+
+    def announced_epoch(self, leader: int) -> int:
+        """Return the epoch that a broker expects from clients. After a restore, that of release 0.2.0 is unknown."""
+        node = self.brokers.get(leader)
+        return -1 if self.epoch > LAST_INITIAL_BLOCK and not (self._level or (node and node.level)) else self.epoch
+
+    def check_epoch(self, epoch: int) -> None:
+        """Raise `KafkaError` unless a client's epoch is current, or may come from a broker of release 0.2.0."""
+        if epoch > self.epoch:
+            raise KafkaError(Code.UNKNOWN_LEADER_EPOCH)
+        if 0 <= epoch < self.epoch and self._level:
+            raise KafkaError(Code.FENCED_LEADER_EPOCH)
 
     def leads(self, topic: Topic, partition: int) -> bool:
         """Return whether this broker leads a partition of exactly this topic, not of a later one of the same name."""
@@ -114,7 +154,13 @@ class Cluster:
             self._refreshes_done = self._refreshes_started
             if topics is not self.topics or brokers != self.brokers:
                 self.topics, self.brokers = topics, brokers
+                self.names = {topic.id: name for name, topic in topics.items()}
+                self._level = min((node.level for node in brokers.values()), default=LEVEL)
                 self._notify()
+
+    async def refresh_factors(self) -> None:
+        async with self._reading_factors:
+            self.factors = await self.catalog.factors.read()
 
     def _notify(self) -> None:
         self._on_change()
@@ -144,10 +190,14 @@ class Cluster:
         self._endpoints = endpoints
         self.cluster_id = await self._namespace.client.context.driver.instance_id() or "bookkeeper"
         await self._register()
+        factors = self.catalog.factors.path
         steps: dict[str, Callable[[], Awaitable[None]]] = {
             "registering the broker": self._keep_registered,
-            "watching the topics": lambda: self._follow(self._tree.watch(self.catalog.path)),
-            "watching the brokers": lambda: self._follow(self._tree.watch_children(self._directory)),
+            "watching the topics": lambda: self._follow(self._tree.watch(self.catalog.path), self.refresh),
+            "watching the brokers": lambda: self._follow(self._tree.watch_children(self._directory), self.refresh),
+            "watching replication factors": lambda: self._follow(self._tree.watch(factors), self.refresh_factors),
+            "watching the leader epoch": self.leader_epoch.follow,
+            "storing the leader epoch": self.leader_epoch.publish,
             "assigning partitions": self._assign,
             "finishing topic operations": self._finish_operations,
         }
@@ -168,11 +218,13 @@ class Cluster:
 
     async def _register(self) -> None:
         await self._tree.make(self._directory)
-        self.epoch = epoch_of(await self._namespace._ledgers.reserve_id())
+        self.leader_epoch.issued(await self._namespace._ledgers.reserve_id())
+        await self.leader_epoch.synchronise()
+        await self.refresh_factors()
         for _ in range(MAX_ATTEMPTS):
             await self.refresh()
-            self.node_id = self._choose_id()
-            data = Node(self.node_id, self._endpoints).encode()
+            self.node_id = (await self._node_ids.update(self._claim_id))[Node(-1, self._endpoints).address]
+            data = Node(self.node_id, self._endpoints, level=LEVEL).encode()
             self._member = await self._tree.enter(self._directory, lambda session: f"broker-{session:x}-", data)
             await self.refresh()
             self._notify()
@@ -181,13 +233,21 @@ class Cluster:
             await self._leave()  # another broker took the same id at the same time
         raise ConfigurationError("could not get a node id: set node.id")
 
-    def _choose_id(self) -> int:
-        """A restarted broker takes over the registration that its address still has."""
+    async def _claim_id(self, stored: Rows) -> Rows:
+        """Add this broker's addresses, and those of the running ones, which release 0.2.0 does not store."""
+        running = {str(each): node.id for node in self.brokers.values() for each in node.endpoints.values()}
+        running |= dict.fromkeys(map(str, self._endpoints.values()), self._choose_id({**stored, **running}))
+        stopped = [row for row in stored.items() if row[0] not in running and row[1] not in running.values()]
+        return dict(stopped[-REMEMBERED_ADDRESSES:]) | running
+
+    def _choose_id(self, known: Rows) -> int:
+        """Clients keep one connection for each id. So an address keeps its id, and a new address gets an unused one."""
         others = {node.id: node for node in self.brokers.values() if node.endpoints != self._endpoints}
         if not self._fixed_id:
-            preferred = [*(self.brokers.keys() - others.keys()), self.node_id]
-            free = [each for each in preferred if each >= 0 and each not in others]
-            return free[0] if free else next(each for each in count(1) if each not in others)
+            used = {*known.values(), *others}
+            own = [known[each] for each in map(str, self._endpoints.values()) if each in known]
+            unused = (each for each in chain([self.node_id], count(1)) if each >= 0 and each not in used)
+            return next(each for each in chain(own, unused) if each not in others)
         if self.node_id in others:
             raise ConfigurationError(
                 f"node.id {self.node_id} belongs to the broker at {others[self.node_id].address}: choose another id, "
@@ -207,10 +267,10 @@ class Cluster:
         await self._register()
         log.info("registered again as broker %d", self.node_id)
 
-    async def _follow(self, watch: AsyncGenerator[object, None]) -> None:
+    async def _follow(self, watch: AsyncGenerator[object, None], refresh: Callable[[], Awaitable[None]]) -> None:
         async with aclosing(watch):
             async for _ in watch:
-                await self.refresh()
+                await refresh()
 
     # --- the controller ---
 

@@ -13,6 +13,7 @@ from pydantic import BaseModel, ConfigDict, Field, ValidationError
 from ..config import StringList
 from ..errors import ConfigurationError
 from ..security.tls import TlsOptions
+from ..streams.topics.catalog import MAX_REPLICAS
 
 log = logging.getLogger(__name__)
 
@@ -60,6 +61,7 @@ class BrokerConfiguration(BaseModel):
     auto_create_topics_enable: bool = True
     delete_topic_enable: bool = True
     num_partitions: int = Field(1, ge=1)
+    default_replication_factor: int = Field(1, ge=1, le=MAX_REPLICAS)
     log_retention_check_interval_ms: int = Field(60_000, ge=10)
     producer_id_expiration_ms: int = Field(86_400_000, ge=1)
 
@@ -71,6 +73,7 @@ class BrokerConfiguration(BaseModel):
     offset_metadata_max_bytes: int = Field(4096, ge=0)
     offsets_topic_num_partitions: int = Field(8, ge=1, le=100)
     offsets_retention_minutes: float = Field(10_080, gt=0)
+    offsets_retention_check_interval_ms: int | None = Field(None, ge=10)
 
     max_connections: int = Field(10_000, ge=1)
     connections_max_idle_ms: int = Field(600_000, ge=1)

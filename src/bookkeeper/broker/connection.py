@@ -1,7 +1,8 @@
 """One client connection: framing, authentication, the order of responses, and flow control (spec broker §7).
 
 Requests start in order, and their responses leave in order. Only Produce requests overlap with later ones; any other
-request blocks the connection until it has its response, as in Kafka.
+request blocks the connection until it has its response, as in Kafka. A request that has arrived whole is served even if
+the client has gone, because a producer with `acks=0` closes without waiting.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from .sasl import Authentication, Users
 log = logging.getLogger(__name__)
 
 SMALL_REQUEST = 64 << 10
-"""Requests up to this size need no reservation. It is also the limit before authentication."""
+"""Requests up to this size need no memory from the pool. It is also the limit before authentication."""
 
 MAX_OTHER_REQUEST = 16 * MIB
 """The limit for requests other than Produce."""
@@ -50,6 +51,8 @@ _HEADER = Struct(">ihh4s")
 
 _SIZE_BYTES = 4
 _PRODUCE, _API_VERSIONS = KEYS["Produce"], KEYS["ApiVersions"]
+_LONG_POLLS = "Fetch", "JoinGroup", "SyncGroup"
+"""These are of no use without their response."""
 _API_KEYS = [{"api_key": KEYS[name], "min_version": low, "max_version": high} for name, (low, high) in VERSIONS.items()]
 
 Handler = Callable[[Request], Awaitable[Message]]
@@ -64,9 +67,10 @@ class Service:
     runtime: Runtime
     config: BrokerConfiguration
     handlers: Mapping[str, Handler]
-    produce: Callable[[Request, Reply], None]
+    produce: Callable[[Request, Reply], Callable[[], Awaitable[None]] | None]
+    """Starts a request. If that is much work, it returns a function that does the rest."""
     receiving: Pool
-    """Large requests, from their first byte until they start."""
+    """The bytes of large requests that have arrived, until the requests have started."""
     producing: Pool
     """Batches, from the start of their request until its response."""
     sending: Pool
@@ -79,6 +83,8 @@ class Service:
     requests: dict[str, OpStats] = field(default_factory=lambda: {name: OpStats() for name in VERSIONS})
     rejected: dict[str, int] = field(default_factory=dict)
     """Connections that the broker closed, by reason."""
+    overdrawing: Connection | None = None
+    """The one connection that reads on while `receiving` is exhausted, so that some request is always completed."""
 
 
 @dataclass(slots=True, eq=False)
@@ -101,10 +107,14 @@ class Connection(asyncio.Protocol):
         """Whether TLS, if any, is set up."""
         self._authenticated = not listener.sasl
         self._sasl: Authentication | None = None
+        self._bare_tokens = False
+        """Whether SASL tokens come without a request header, as after version 0 of the handshake."""
         self._chunks: list[bytes] = []
         self._at = 0
         """The consumed bytes of the first chunk."""
-        self._buffered = 0
+        self._buffered = self._received = 0
+        self._needed = 0
+        """The size of the next request as far as it is known, or 0 until that request may start."""
         self._reserved = 0
         """In `receiving`, for the next request."""
         self._unsent = 0
@@ -112,10 +122,10 @@ class Connection(asyncio.Protocol):
         self._pending: deque[_Pending] = deque()
         self._blocking: asyncio.Task[None] | None = None
         self._reading = self._writable = True
-        self._closing = self._processing = False
+        self._closing = self._processing = self._lost = self._polling = False
         self._opened_at = self._active_at = service.runtime.now()
         self._progress = (0, 0), self._opened_at
-        """The bytes in both buffers at the last check, and when they last changed."""
+        """The bytes received and the bytes unsent at the last check, and when they last changed."""
 
     # --- life cycle ---
 
@@ -135,19 +145,25 @@ class Connection(asyncio.Protocol):
         self._established = True
 
     def connection_lost(self, exc: Exception | None) -> None:
-        service, self._closing = self._service, True
         if exc is not None and not self._established:
             self._note_rejection("tls", describe(exc))
-        service.connections.pop(self, None)
-        if self._blocking is not None:
+        self._lost = True
+        if self._blocking is not None and self._polling:
             self._blocking.cancel()
+            self._blocking = None
+            if self._pending:
+                self._pending[-1].response = []
+        self.resume_writing()
+        self._flush()
+
+    def _release(self) -> None:
+        service = self._service
+        service.connections.pop(self, None)
         self._chunks, self._buffered = [], 0
         self._pending.clear()
         for pool in (service.receiving, service.producing):
             pool.forget(self._process)
-        service.receiving.release(self._reserved)
-        service.sending.release(self._unsent)
-        self._reserved = self._unsent = 0
+        self._unreserve()
 
     def close(self) -> None:
         """Start no further requests, and close the connection after the responses to earlier ones."""
@@ -156,7 +172,9 @@ class Connection(asyncio.Protocol):
 
     def abort(self) -> None:
         self._closing = True
-        if self._transport is not None:
+        if self._lost:
+            self._release()
+        elif self._transport is not None:
             self._transport.abort()
 
     def _abort(self, reason: str, detail: str) -> None:
@@ -170,11 +188,15 @@ class Connection(asyncio.Protocol):
 
     def check_deadlines(self, now: float) -> None:
         """Close the connection if it is stalled or idle. Called about once a second."""
+        if self._lost:
+            return
         assert self._transport is not None
-        service, sizes = self._service, (self._buffered, self._transport.get_write_buffer_size())
+        service, sizes = self._service, (self._received, self._transport.get_write_buffer_size())
         self._progress = self._progress if sizes == self._progress[0] else (sizes, now)
-        sending, receiving = sizes[1] > 0, self._reserved > self._buffered and self._reading
-        pressed = (self._unsent and not service.sending.free) or (receiving and not service.receiving.free)
+        sending, receiving = sizes[1] > 0, self._reading and 0 < self._buffered < self._needed
+        pressed = (self._unsent and not service.sending.free) or (
+            receiving and self._reserved and not service.receiving.free
+        )
         if not (self._established and self._authenticated):
             if now - self._opened_at > STALL_SECONDS:
                 self._abort("authentication", "it did not authenticate in time")
@@ -190,6 +212,7 @@ class Connection(asyncio.Protocol):
         if not self._closing:
             self._chunks.append(data)
             self._buffered += len(data)
+            self._received += len(data)
             self._process()
 
     def _process(self) -> None:
@@ -211,25 +234,51 @@ class Connection(asyncio.Protocol):
             self.abort()
         finally:
             self._processing = False
-        reading = self._buffered < max(self._reserved, _SIZE_BYTES + SMALL_REQUEST)
-        if reading != self._reading and not self._closing:
+        if self._lost:
+            if self._buffered < self._needed:
+                self.close()
+        elif not self._closing and (reading := self._may_read()) != self._reading:
             assert self._transport is not None
-            self._reading = reading
+            self._reading, self._active_at = reading, self._service.runtime.now()
             (self._transport.resume_reading if reading else self._transport.pause_reading)()
+
+    def _may_read(self) -> bool:
+        """Count what has arrived of a large request, and return whether there is memory for more."""
+        service, arrived = self._service, min(self._buffered, self._needed)
+        if arrived < _SIZE_BYTES + SMALL_REQUEST:
+            return self._buffered < _SIZE_BYTES + SMALL_REQUEST
+        if not self._reserved:
+            self._active_at = service.runtime.now()
+        service.receiving.take(arrived - self._reserved)
+        self._reserved = arrived
+        if arrived == self._needed or service.receiving.free:
+            return arrived < self._needed
+        service.overdrawing = service.overdrawing or self
+        if service.overdrawing is not self:
+            service.receiving.notify(self._process)
+        return service.overdrawing is self
+
+    def _unreserve(self) -> None:
+        service = self._service
+        service.receiving.release(self._reserved)
+        self._reserved = 0
+        if service.overdrawing is self:
+            service.overdrawing = None
+            service.receiving.wake()
 
     def _start_next(self) -> bool:
         busy = self._closing or self._blocking is not None or len(self._pending) >= MAX_IN_FLIGHT
-        if busy or not self._writable or self._buffered < _HEADER.size:
+        if busy or not self._writable:
+            return False
+        if self._bare_tokens and not self._authenticated:
+            return self._next_token()
+        if self._buffered < _HEADER.size:
+            self._needed = _HEADER.size
             return False
         size, key, version, correlation_id = _HEADER.unpack_from(self._contiguous(_HEADER.size), self._at)
         total, service = _SIZE_BYTES + size, self._service
         self._check_size(size, key)
-        if size > SMALL_REQUEST and not self._reserved:
-            if not service.receiving.free:
-                service.receiving.notify(self._process)
-                return False
-            self._reserved, self._active_at = total, service.runtime.now()
-            service.receiving.take(total)
+        self._needed = total
         if self._buffered < total:
             return False
         if key == _PRODUCE and not service.producing.free:
@@ -238,6 +287,8 @@ class Connection(asyncio.Protocol):
         data, start = self._contiguous(total), self._at
         self._consume(total)
         self._start(key, version, correlation_id, data, start + _HEADER.size, start + total)
+        if self._reserved and (key != _PRODUCE or self._blocking is None):
+            self._unreserve()
         return True
 
     def _check_size(self, size: int, key: int) -> None:
@@ -260,9 +311,7 @@ class Connection(asyncio.Protocol):
         if self._at == len(self._chunks[0]) or size > SMALL_REQUEST:  # a short rest must not pin a large request
             rest, self._at = self._chunks[0][self._at :], 0
             self._chunks[:1] = [rest] if rest else []
-        if self._reserved:
-            self._service.receiving.release(self._reserved)
-            self._reserved = 0
+        self._needed = 0
 
     def _start(self, key: int, version: int, correlation_id: bytes, data: bytes, start: int, end: int) -> None:
         self._active_at = now = self._service.runtime.now()
@@ -280,13 +329,27 @@ class Connection(asyncio.Protocol):
         request = Request(body, version, client_id, self._host, self._listener.name)
         reply = partial(self._reply, pending)
         if key == _PRODUCE:
-            self._service.produce(request, reply)
+            if (rest := self._service.produce(request, reply)) is not None:
+                self._blocking, self._polling = self._service.tasks.spawn(self._continue(rest), name=api.name), False
         elif key == _API_VERSIONS:
             reply({"error_code": Code.UNSUPPORTED_VERSION if too_new else Code.NONE, "api_keys": _API_KEYS})
         elif api.name.startswith("Sasl"):
             self._authenticate(api.name == "SaslHandshake", request, reply)
+        elif self._lost and api.name in _LONG_POLLS:
+            reply(None)
         else:
+            self._polling = api.name in _LONG_POLLS
             self._blocking = self._service.tasks.spawn(self._handle(api, request, reply), name=api.name)
+
+    async def _continue(self, rest: Callable[[], Awaitable[None]]) -> None:
+        try:
+            await rest()
+        except Exception:
+            log.exception("unexpected error in Produce from %s", self._host)
+            self.abort()
+        self._blocking = None
+        self._unreserve()
+        self._process()
 
     async def _handle(self, api: Api, request: Request, reply: Reply) -> None:
         try:
@@ -308,17 +371,38 @@ class Connection(asyncio.Protocol):
             if self._sasl is not None:
                 response["auth_bytes"] = self._sasl.step(request.body["auth_bytes"])
                 self._authenticated = self._sasl.user is not None
-            elif request.version == 0:
-                raise KafkaError(Code.UNSUPPORTED_VERSION, "SASL needs a client for Kafka 1.0 or later")
             elif (mechanism := request.body["mechanism"]) not in response["mechanisms"]:
                 raise KafkaError(Code.UNSUPPORTED_SASL_MECHANISM, f"the listener does not offer {mechanism}")
             else:
                 assert service.users is not None
                 self._sasl = Authentication(mechanism, service.users, service.runtime.uuid())
+                self._bare_tokens = request.version == 0
         except KafkaError as error:
             self._note_rejection("authentication", str(error))
             response, self._closing = response | error.fields(), True
         reply(response)
+
+    def _next_token(self) -> bool:
+        """Handle a bare SASL token. This exchange has no error codes, so a failure only closes the connection."""
+        assert self._sasl is not None
+        assert self._transport is not None
+        self._needed = _SIZE_BYTES
+        if self._buffered >= _SIZE_BYTES:
+            self._needed += int.from_bytes(self._contiguous(_SIZE_BYTES)[self._at : self._at + _SIZE_BYTES])
+        if self._needed > SMALL_REQUEST or self._lost:
+            raise CloseConnection(f"it sent a SASL token of more than {SMALL_REQUEST} bytes, or left without one")
+        if self._buffered < self._needed:
+            return False
+        token = self._contiguous(self._needed)[self._at + _SIZE_BYTES : self._at + self._needed]
+        self._consume(self._needed)
+        try:
+            response = self._sasl.step(token)
+        except KafkaError as error:
+            self._abort("authentication", str(error))
+            return False
+        self._authenticated = self._sasl.user is not None
+        self._transport.write(len(response).to_bytes(_SIZE_BYTES) + response)
+        return True
 
     # --- responses ---
 
@@ -343,7 +427,9 @@ class Connection(asyncio.Protocol):
         while self._pending and (response := self._pending[0].response) is not None:
             pieces += response
             self._pending.popleft()
-        if transport is None or transport.is_closing():
+        if self._lost and self._closing and not self._pending:
+            self._release()
+        if self._lost or transport is None or transport.is_closing():
             return
         if pieces:
             transport.writelines(pieces)

@@ -61,6 +61,8 @@ class Coordinator:
         self._stream = topic.stream(index)
         self._writer: StreamWriter | None = None
         """Set while the state is loaded."""
+        self._latest: asyncio.Future[DLSN] | None = None
+        """The write of the newest change."""
         self._loaded = asyncio.Event()
         self._snapshot_due = asyncio.Event()
         self._bytes_to_snapshot = 0
@@ -94,12 +96,19 @@ class Coordinator:
         if writer is None or writer is not self._writer:
             raise KafkaError(Code.NOT_COORDINATOR)
 
+    async def durable(self) -> None:
+        """Wait until the state as it is now is stored. Raises `BookKeeperError`."""
+        if self._writer is None:
+            raise KafkaError(Code.NOT_COORDINATOR)
+        if self._latest is not None:
+            await asyncio.shield(self._latest)
+
     def now_ms(self) -> int:
         """The time according to the bookies too, so that one wrong clock cannot expire offsets."""
         return round(self._runtime.now() * 1000) + self._clock_offset_ms
 
     def exists(self, group_id: str) -> bool:
-        return group_id in self.stored or (group_id in self.groups and not self.groups[group_id].is_unused)
+        return group_id in self.stored or group_id in self.groups
 
     def group(self, group_id: str, *, create: bool = False) -> Group:
         """Return a group. Unless it exists or is created, the result is an empty one that is not kept."""
@@ -128,7 +137,8 @@ class Coordinator:
     def append(self, change: Change) -> asyncio.Future[DLSN]:
         """Apply a change and queue it. The future fails if the change may not be durable."""
         apply_change(self.stored, change)
-        return self._queue(encode_change(change))[-1]
+        self._latest = self._queue(encode_change(change))[-1]
+        return self._latest
 
     def _queue(self, records: list[bytes]) -> list[asyncio.Future[DLSN]]:
         self._bytes_to_snapshot -= sum(map(len, records))
@@ -160,7 +170,7 @@ class Coordinator:
             self.stored, size, self._first_segment = await replay(namespace, self._stream)
             self._bytes_to_snapshot = SNAPSHOT_BYTES - size
             await self._read_clock()
-            self._writer = writer
+            self._writer, self._latest = writer, None
             for group_id in self.stored:
                 self.group(group_id)
             self._loaded.set()
@@ -179,7 +189,8 @@ class Coordinator:
         return reading is not None
 
     async def _maintain(self, writer: StreamWriter) -> None:
-        interval = self._shared.config.log_retention_check_interval_ms / 1000
+        config = self._shared.config
+        interval = (config.offsets_retention_check_interval_ms or config.log_retention_check_interval_ms) / 1000
 
         async def step() -> None:
             await first_completed([asyncio.sleep(interval), self._snapshot_due.wait()])
@@ -194,6 +205,8 @@ class Coordinator:
 
     async def _snapshot(self, writer: StreamWriter) -> None:
         """Only completed segments can be truncated, so the snapshot starts a new one."""
+        truncation = self._shared.namespace._truncation(self._stream)
+        await truncation.pin()
         try:
             await writer.roll()
         except (NotEnoughBookiesError, SegmentLimitError):
@@ -203,7 +216,7 @@ class Coordinator:
         self._bytes_to_snapshot = max(SNAPSHOT_BYTES, 2 * sum(map(len, records)))
         await writer.flush()
         self._first_segment = writes[0].result().segment
-        await self._shared.namespace.truncate(self._stream, DLSN(self._first_segment, 0, 0))
+        await truncation.truncate(DLSN(self._first_segment, 0, 0))
 
     async def _expire(self) -> None:
         """Drop the offsets of deleted topics, and groups that have had no members and no commits for too long."""

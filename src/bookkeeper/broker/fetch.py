@@ -6,15 +6,18 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
+from itertools import compress
 
 from ..errors import BookKeeperError
-from ..metadata.walking import gather_bounded
 from ..streams.topics.offsets import end_of_epoch
+from ..streams.topics.topic import Topic, is_topic_name
 from .appender import ENTRY_BYTES
 from .batches import ZSTD, codec_of
 from .errors import Code, KafkaError, kafka_error
 from .memory import Pool
 from .messages import Message, Request
+from .pacing import gather_paced, paced
 from .partition import Partition, Partitions, Shared
 from .stats import Traffic
 
@@ -25,13 +28,23 @@ CONCURRENT_PARTITIONS = 64
 MAX_WAIT_SECONDS = 300.0
 MIN_SHARE = 64 << 10
 FIRST_VERSION_WITH_ZSTD = 10
-LATEST, EARLIEST = -1, -2
+FIRST_VERSION_WITH_STORAGE_ERROR = 6
+FIRST_VERSION_WITH_TOPIC_IDS = 13
+
+MIN_READ = 1 << 20
+"""Partitions share a response evenly, but in parts no smaller than this."""
+
+OPEN_SECONDS = 2.0
+"""A fetch without records waits for a partition that was opened less than this ago, even beyond `max_wait_ms`."""
+
+LATEST, EARLIEST, MAX_TIMESTAMP, EARLIEST_LOCAL, LATEST_TIERED = range(-1, -6, -1)
+FIRST_VERSIONS = {LATEST: 0, EARLIEST: 0, MAX_TIMESTAMP: 7, EARLIEST_LOCAL: 8, LATEST_TIERED: 9}
 
 
 class _Cursor:
     """One partition of a fetch."""
 
-    __slots__ = ("batches", "capacity", "error", "index", "offset", "partition")
+    __slots__ = ("batches", "capacity", "error", "index", "offset", "partition", "read")
 
     def __init__(self, wanted: Message) -> None:
         self.index: int = wanted["partition"]
@@ -40,10 +53,15 @@ class _Cursor:
         self.partition: Partition | None = None
         self.batches: list[bytes] = []
         self.error: KafkaError | None = None
+        self.read: tuple[list[bytes], int] | None = None
+        """Batches from the bookies that are not yet in the response, and the offset after them."""
 
 
 class _Fetch:
-    """Collects batches until there are `min_bytes`, a partition fails, or `max_wait_ms` have passed."""
+    """Collects batches until there are `min_bytes`, a partition fails, or `max_wait_ms` have passed.
+
+    As in Kafka, only the first batch of a response may exceed a limit. It is from the first partition that has one.
+    """
 
     def __init__(self, shared: Shared, pool: Pool, traffic: Traffic, request: Request) -> None:
         self._cache = shared.cache
@@ -52,7 +70,10 @@ class _Fetch:
         self._version = request.version
         self._capacity = max(min(request.body["max_bytes"], shared.config.fetch_max_bytes), 1)
         self._min_bytes = request.body["min_bytes"]
-        self._size = 0
+        self._size = self._reading = 0
+        """The bytes in the response, and those reserved for this round's reads."""
+        self._first_is_unread = False
+        self._now = shared.namespace._runtime.now
         self._failed = self._expired = False
         self._changed = asyncio.Event()
 
@@ -65,10 +86,14 @@ class _Fetch:
         try:
             while True:
                 self._changed.clear()
-                if unread := [cursor for cursor in cursors if self._take_cached(cursor)]:
-                    await gather_bounded(self._read, unread, CONCURRENT_READS)
+                await self._collect(cursors)
                 if self._failed or self._expired or self._size >= self._min_bytes or self._capacity <= 0:
-                    return
+                    opening = (each.opened_at for each in watched if not (each.end_is_known or each.stopped))
+                    left = 0 if self._size else max(opening, default=-OPEN_SECONDS) + OPEN_SECONDS - self._now()
+                    if left < 0.001:
+                        return
+                    timer.cancel()
+                    timer = asyncio.get_running_loop().call_later(left, self._expire)
                 if not self._pool.free:
                     self._pool.notify(self._changed.set)
                 await self._changed.wait()
@@ -77,7 +102,34 @@ class _Fetch:
             for partition in watched:
                 partition.waiters.pop(self._changed, None)
             self._pool.forget(self._changed.set)
-            self._pool.release(self._size)
+            self._pool.release(self._size + self._reading)
+
+    async def _collect(self, cursors: list[_Cursor]) -> None:
+        self._first_is_unread = False
+        if not (unread := [*compress(cursors, await paced(self._take_cached, cursors))]):
+            return
+        await gather_paced(partial(self._read, max(self._capacity // len(unread), MIN_READ)), unread, CONCURRENT_READS)
+        self._first_is_unread = False
+        await paced(self._take_read, cursors)
+
+    def _take_read(self, cursor: _Cursor) -> None:
+        if cursor.read is not None and cursor.partition is not None:
+            (batches, end), cursor.read = cursor.read, None
+            self._reserve(-(size := sum(map(len, batches))))
+            if self._fits(cursor, size):
+                self._add(cursor, batches, end)
+            if cursor.offset < cursor.partition.log.end:
+                self._min_bytes = 0
+        else:
+            self._take_cached(cursor)
+            self._first_is_unread = False
+
+    def _fits(self, cursor: _Cursor, size: int) -> bool:
+        return not self._size or size <= min(cursor.capacity, self._capacity)
+
+    def _reserve(self, size: int) -> None:
+        self._reading += size
+        (self._pool.take if size > 0 else self._pool.release)(abs(size))
 
     def _expire(self) -> None:
         self._expired = True
@@ -87,7 +139,7 @@ class _Fetch:
         """A fetch takes at most half of the free memory, so that consumers that stall leave some for the others."""
         free = self._pool.free
         share = max(free // 2 - self._size // 2, MIN_SHARE * (not self._size)) if free else 0
-        return min(cursor.capacity, self._capacity, share)
+        return min(cursor.capacity, self._capacity - self._reading, share)
 
     def _take_cached(self, cursor: _Cursor) -> bool:
         """Add what the tail cache has. Return whether the partition needs `_read`."""
@@ -104,15 +156,18 @@ class _Fetch:
         while cursor.offset < records.end and (limit := self._limit(cursor)) > 0:
             cached = self._cache.get(records.key, cursor.offset)
             if cached is None or (self._version < FIRST_VERSION_WITH_ZSTD and codec_of(cached[0]) == ZSTD):
+                self._first_is_unread = not self._size
                 return True
-            if len(cached[0]) > limit and (cursor.batches or (self._size and len(cached[0]) > self._capacity)):
+            if self._first_is_unread:
+                break
+            if not self._fits(cursor, len(cached[0])) or (cursor.batches and len(cached[0]) > limit):
                 self._min_bytes = 0  # the response is full
                 break
             self._add(cursor, [cached[0]], cached[1])
             self._traffic.cached_bytes_out += len(cached[0])
         return cursor.offset > records.end
 
-    async def _read(self, cursor: _Cursor) -> None:
+    async def _read(self, share: int, cursor: _Cursor) -> None:
         partition = cursor.partition
         assert partition is not None
         try:
@@ -120,7 +175,7 @@ class _Fetch:
                 if await partition.is_out_of_range(cursor.offset):
                     self._fail(cursor, KafkaError(Code.OFFSET_OUT_OF_RANGE))
             elif cursor.offset < partition.log.end and (limit := self._limit(cursor)) > 0:
-                await self._read_bookies(cursor, partition, limit)
+                await self._read_bookies(cursor, partition, min(limit, share))
         except BookKeeperError as error:
             with suppress(BookKeeperError):
                 await partition.log.refresh()
@@ -129,21 +184,19 @@ class _Fetch:
                 return
             if partition.stopped is None:
                 log.warning("cannot read %s at offset %d: %s", partition.log.stream, cursor.offset, error)
-            self._fail(cursor, kafka_error(error, Code.KAFKA_STORAGE_ERROR))
+            known = self._version >= FIRST_VERSION_WITH_STORAGE_ERROR
+            self._fail(cursor, kafka_error(error, Code.KAFKA_STORAGE_ERROR if known else Code.NOT_LEADER_OR_FOLLOWER))
 
     async def _read_bookies(self, cursor: _Cursor, partition: Partition, limit: int) -> None:
         append_time = partition.topic.configs.get("message.timestamp.type") == "LogAppendTime"
-        reserved = limit + ENTRY_BYTES  # a read ends with a whole entry
-        self._pool.take(reserved)
-        self._capacity -= limit
+        self._pool.take(ENTRY_BYTES)  # a read ends with a whole entry
+        self._reserve(limit)
         try:
-            batches, end = await partition.log.read(cursor.offset, limit, append_time=append_time)
+            cursor.read = await partition.log.read(cursor.offset, limit, append_time=append_time)
+            self._reserve(sum(map(len, cursor.read[0])))
         finally:
-            self._pool.release(reserved)
-            self._capacity += limit
-        self._add(cursor, batches, end)
-        if end < partition.log.end:
-            self._min_bytes = 0
+            self._pool.release(ENTRY_BYTES)
+            self._reserve(-limit)
 
     def _add(self, cursor: _Cursor, batches: list[bytes], end: int) -> None:
         size = sum(map(len, batches))
@@ -169,34 +222,34 @@ class ConsumerApis:
         self._traffic = traffic
 
     async def fetch(self, request: Request) -> Message:
-        topics = [
-            (topic["topic"], [self._cursor(topic["topic"], wanted) for wanted in topic["partitions"]])
-            for topic in request.body["topics"]
-        ]
+        if request.body["session_id"] and request.body["session_epoch"] > 0:
+            return {"error_code": Code.FETCH_SESSION_ID_NOT_FOUND}
+        topics, names = request.body["topics"], self._shared.cluster.names
+        if request.version >= FIRST_VERSION_WITH_TOPIC_IDS:
+            for topic in topics:
+                topic["topic"] = names.get(topic["topic_id"].hex())
+        cursors = await paced(self._cursor, ((topic, wanted) for topic in topics for wanted in topic["partitions"]))
         seconds = min(max(request.body["max_wait_ms"], 0) / 1000, MAX_WAIT_SECONDS)
-        fetch = _Fetch(self._shared, self._pool, self._traffic, request)
-        await fetch.run([cursor for _, cursors in topics for cursor in cursors], seconds)
-        return {
-            "responses": [
-                {"topic": name, "partitions": [self._result(name, cursor) for cursor in cursors]}
-                for name, cursors in topics
-            ]
-        }
+        await _Fetch(self._shared, self._pool, self._traffic, request).run(cursors, seconds)
+        return {"responses": await _regrouped(topics, await paced(self._result, cursors))}
 
-    def _cursor(self, topic: str, wanted: Message) -> _Cursor:
+    def _cursor(self, item: tuple[Message, Message]) -> _Cursor:
+        topic, wanted = item
         cursor = _Cursor(wanted)
         try:
-            cursor.partition = self._partitions.get(topic, cursor.index, wanted["current_leader_epoch"])
+            if topic["topic"] is None:
+                raise KafkaError(Code.UNKNOWN_TOPIC_ID)
+            cursor.partition = self._partitions.get(topic["topic"], cursor.index, wanted["current_leader_epoch"])
         except KafkaError as error:
-            cursor.error = error
+            cursor.error = error.with_traceback(None)
         return cursor
 
-    def _result(self, topic: str, cursor: _Cursor) -> Message:
+    def _result(self, cursor: _Cursor) -> Message:
         partition, error = cursor.partition, cursor.error
         if error is None and partition is not None and not partition.end_is_known:
             error = KafkaError(Code.NOT_LEADER_OR_FOLLOWER)  # still recovering; every client retries on this code
-        if cursor.batches:
-            self._traffic.bytes_out[topic] += sum(map(len, cursor.batches))
+        if cursor.batches and partition is not None:
+            self._traffic.bytes_out[partition.topic.name] += sum(map(len, cursor.batches))
         elif error is not None:
             self._traffic.failed("Fetch", error)
             return {"partition_index": cursor.index, "error_code": error.error_code, "high_watermark": -1}
@@ -218,37 +271,48 @@ class ConsumerApis:
     ) -> Message:
         """Serve the partitions of a request concurrently. `keys` name the fields with the topic and the index."""
         name_key, index_key = keys
+        refreshed = False
+
+        async def find(name: str, index: int, epoch: int) -> Partition:
+            """Consult the metadata store before refusing."""
+            nonlocal refreshed
+            if not refreshed:
+                with suppress(KafkaError):
+                    return self._partitions.get(name, index, epoch)
+                await self._shared.cluster.refresh()
+                refreshed = True
+            return self._partitions.get(name, index, epoch)
 
         async def one(item: tuple[str, Message]) -> Message:
             name, wanted = item
             try:
-                partition = await self._partitions.find(name, wanted[index_key], wanted.get("current_leader_epoch", -1))
+                partition = await find(name, wanted[index_key], wanted.get("current_leader_epoch", -1))
                 return {index_key: wanted[index_key], **await serve(partition, wanted)}
             except BookKeeperError as error:
                 if not isinstance(error, KafkaError):
-                    log.warning("cannot serve partition %d of %s: %s", wanted[index_key], name, error)
-                return {index_key: wanted[index_key], **failed, **kafka_error(error, Code.KAFKA_STORAGE_ERROR).fields()}
+                    log.warning("cannot serve partition %d of %r: %s", wanted[index_key], name, error)
+                return {
+                    index_key: wanted[index_key],
+                    **failed,
+                    **kafka_error(error, Code.NOT_LEADER_OR_FOLLOWER).fields(),
+                }
 
         topics = request.body["topics"]
         items = [(topic[name_key], wanted) for topic in topics for wanted in topic["partitions"]]
-        results = iter(await gather_bounded(one, items, CONCURRENT_PARTITIONS))
-        return {
-            "topics": [
-                {name_key: topic[name_key], "partitions": [next(results) for _ in topic["partitions"]]}
-                for topic in topics
-            ]
-        }
+        return {"topics": await _regrouped(topics, await gather_paced(one, items, CONCURRENT_PARTITIONS))}
 
     async def list_offsets(self, request: Request) -> Message:
         async def serve(partition: Partition, wanted: Message) -> Message:
             time_ms, found = wanted["timestamp"], None
-            if time_ms in (LATEST, EARLIEST):
+            if time_ms < 0 and request.version < FIRST_VERSIONS.get(time_ms, request.version + 1):
+                raise KafkaError(Code.UNSUPPORTED_VERSION)
+            if time_ms >= 0 or time_ms == MAX_TIMESTAMP:
+                found = await partition.find_time(None if time_ms == MAX_TIMESTAMP else time_ms)
+            elif time_ms != LATEST_TIERED:
                 end = await partition.latest()
                 found = end if time_ms == LATEST else partition.log.start, -1
-            elif time_ms >= 0:
-                found = await partition.find_time(time_ms)
-            else:
-                raise KafkaError(Code.UNSUPPORTED_VERSION)
+            if request.version == 0:
+                return {"old_style_offsets": [found[0] if found else partition.log.end][: wanted["max_num_offsets"]]}
             if found is None:
                 return {}
             return {"offset": found[0], "timestamp": found[1], "leader_epoch": self._shared.cluster.epoch}
@@ -272,3 +336,25 @@ class ConsumerApis:
             return {"low_watermark": await partition.delete_records(wanted["offset"])}
 
         return await self._for_partitions(request, ("name", "partition_index"), serve, {"low_watermark": -1})
+
+    async def describe_log_dirs(self, request: Request) -> Message:
+        """A broker shows one directory, the namespace, with the partitions that it leads."""
+        cluster, wanted = self._shared.cluster, request.body["topics"]
+        named = {each["topic"]: set(each["partitions"]) for each in wanted or ()}
+
+        async def describe(topic: Topic, index: int) -> Message:
+            return {"partition_index": index, "partition_size": await self._partitions.get(topic.name, index).size()}
+
+        topics = []
+        for topic in cluster.topics.values():
+            indexes = range(topic.partitions) if wanted is None else sorted(named.get(topic.name, ()))
+            if is_topic_name(topic.name) and (led := [index for index in indexes if cluster.leads(topic, index)]):
+                partitions = await gather_paced(partial(describe, topic), led, CONCURRENT_PARTITIONS)
+                topics.append({"name": topic.name, "partitions": partitions})
+        return {"results": [{"log_dir": self._shared.namespace.path, "topics": topics}]}
+
+
+async def _regrouped(topics: list[Message], results: list[Message]) -> list[Message]:
+    """Return the topics of a request with these results in place of their partitions."""
+    rest = iter(results)
+    return await paced(lambda topic: topic | {"partitions": [next(rest) for _ in topic["partitions"]]}, topics)

@@ -79,6 +79,8 @@ class Group:
         self._runtime = runtime
         self._config = config
         self._store = store
+        self._stored = StoredGroup(stored.protocol_type, stored.protocol, stored.generation, stored.members)
+        """The generation that a new coordinator would continue."""
         self._offered: dict[str, TimerHandle] = {}
         """Member ids that were issued to clients that have yet to join with them."""
         self._deadline: TimerHandle | None = None
@@ -232,6 +234,7 @@ class Group:
         if not self.members or self._initial_delay is not None:
             self._delay_first_rebalance()
         self.members[member.id], self.protocol_type = member, body["protocol_type"]
+        self._store_id(member)
         return self._await_rebalance(member)
 
     def _withdraw(self, member_id: str) -> None:
@@ -244,6 +247,7 @@ class Group:
         old_id, member.id = member.id, self._new_id(request)
         self.members = {each.id: each for each in self.members.values()}
         if self.state is not GroupState.STABLE or not same_topics:
+            self._store_id(member)
             return self._await_rebalance(member)
         self._renew(member)
         joined = self._joined(member)
@@ -289,6 +293,8 @@ class Group:
 
     def _rebalance(self) -> None:
         if self.state is not GroupState.PREPARING:
+            for member in self.members.values() if self.state is GroupState.COMPLETING else ():
+                member.assignment = b""
             self.state = GroupState.PREPARING
             self._start_deadline()
             for member in self.members.values():
@@ -398,7 +404,16 @@ class Group:
             )
             for each in self.members.values()
         )
-        return self._store(StoredGroup(self.protocol_type, self.protocol, self.generation, members))
+        self._stored = StoredGroup(self.protocol_type, self.protocol, self.generation, members)
+        return self._store(self._stored)
+
+    def _store_id(self, member: Member) -> None:
+        """Put a static member's new id into the stored generation, or a new coordinator would fence it."""
+        members = self._stored.members
+        for at, each in enumerate(members if member.instance_id is not None else ()):
+            if each.instance_id == member.instance_id:
+                self._stored.members = *members[:at], each._replace(member_id=member.id), *members[at + 1 :]
+                self._store(self._stored)
 
 
 def _update(member: Member, request: Request, protocols: dict[str, bytes]) -> None:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from functools import wraps
+from collections.abc import Awaitable, Callable, Collection, Iterable
+from functools import partial, wraps
 from typing import Any
 
 from ..errors import BookKeeperError
@@ -17,13 +17,18 @@ from .coordinator import Coordinator, Coordinators
 from .errors import Code, KafkaError, transactions_refused
 from .group import Group, GroupState
 from .messages import Message, Request
+from .pacing import gather_paced, paced
 from .partition import Shared
 
 MAX_SUBSCRIPTION_BYTES = 1 << 20
+MAX_PROTOCOLS = 100
 MAX_GROUP_ID = 1000
 
 _GROUP_KEY, _TRANSACTION_KEY = 0, 1
 _FIRST_VERSION_WITH_BATCHED_LEAVE = 3
+_FIRST_VERSION_WITH_BATCHED_FIND = 4
+_FIRST_VERSION_WITH_BATCHED_FETCH = 8
+_FIRST_COMMIT_VERSION_WITH_NOT_FOUND = 9
 
 _Api = Callable[["GroupApis", Request], Awaitable[Message]]
 
@@ -46,10 +51,9 @@ def _top_level_error(api: _Api) -> _Api:
     return serve
 
 
-def _by_topic(results: dict[TopicPartition, Message]) -> list[Message]:
+async def _by_topic(keys: Iterable[TopicPartition], result: Callable[[TopicPartition], Message]) -> list[Message]:
     topics: dict[str, list[Message]] = {}
-    for (name, index), result in results.items():
-        topics.setdefault(name, []).append({"partition_index": index, **result})
+    await paced(lambda key: topics.setdefault(key[0], []).append({"partition_index": key[1], **result(key)}), keys)
     return [{"name": name, "partitions": partitions} for name, partitions in topics.items()]
 
 
@@ -68,7 +72,12 @@ class GroupApis:
         self._coordinators = coordinators
 
     async def find_coordinator(self, request: Request) -> Message:
-        cluster, failed = self._cluster, {"node_id": -1, "port": -1}
+        if request.version < _FIRST_VERSION_WITH_BATCHED_FIND:
+            return await self._find(request, request.body["key"])
+        return {"coordinators": await gather_paced(partial(self._find, request), request.body["coordinator_keys"], 1)}
+
+    async def _find(self, request: Request, key: str) -> Message:
+        cluster, failed = self._cluster, {"key": key, "node_id": -1, "port": -1}
         if request.body["key_type"] != _GROUP_KEY:
             other = KafkaError(Code.INVALID_REQUEST, "this broker supports only classic consumer groups")
             return failed | (transactions_refused() if request.body["key_type"] == _TRANSACTION_KEY else other).fields()
@@ -79,9 +88,9 @@ class GroupApis:
             await cluster.await_leaders([OFFSETS_TOPIC])
         topic, brokers = cluster.topics.get(OFFSETS_TOPIC), reachable_brokers(cluster, request.listener)
         if topic is not None and topic.partitions:
-            leader = topic.leaders[partition_of_group(request.body["key"], topic.partitions)]
+            leader = topic.leaders[partition_of_group(key, topic.partitions)]
             if leader in brokers:
-                return brokers[leader] | {"error_message": None}
+                return brokers[leader] | {"key": key, "error_message": None}
         return failed | KafkaError(Code.COORDINATOR_NOT_AVAILABLE).fields()
 
     async def consumer_group_heartbeat(self, _request: Request) -> Message:
@@ -91,6 +100,8 @@ class GroupApis:
     # --- membership ---
 
     async def _group(self, request: Request) -> Group:
+        if not request.body["group_id"]:
+            raise KafkaError(Code.INVALID_GROUP_ID)
         return (await self._coordinators.of(request.body["group_id"])).group(request.body["group_id"])
 
     @_top_level_error
@@ -100,10 +111,14 @@ class GroupApis:
             raise KafkaError(Code.INVALID_GROUP_ID)
         if not config.group_min_session_timeout_ms <= body["session_timeout_ms"] <= config.group_max_session_timeout_ms:
             raise KafkaError(Code.INVALID_SESSION_TIMEOUT)
+        if len(body["protocols"]) > MAX_PROTOCOLS:
+            raise KafkaError(Code.MESSAGE_TOO_LARGE)
         if sum(len(each["name"]) + len(each["metadata"]) for each in body["protocols"]) > MAX_SUBSCRIPTION_BYTES:
             raise KafkaError(Code.MESSAGE_TOO_LARGE)
         coordinator = await self._coordinators.of(body["group_id"])
         response = coordinator.group(body["group_id"], create=not body["member_id"]).join(request)
+        if body["group_instance_id"] is not None:
+            await coordinator.durable()  # its new id
         return response if isinstance(response, dict) else await response
 
     @_top_level_error
@@ -121,12 +136,17 @@ class GroupApis:
         group = await self._group(request)
         if request.version < _FIRST_VERSION_WITH_BATCHED_LEAVE:
             group.leave(request.body["member_id"], None)
-        for member in request.body["members"]:
+
+        async def leave(member: Message) -> Message:
             try:
-                group.leave(member["member_id"], member["group_instance_id"])
+                (await self._group(request)).leave(member["member_id"], member["group_instance_id"])
             except KafkaError as error:
+                if error.error_code not in (Code.UNKNOWN_MEMBER_ID, Code.FENCED_INSTANCE_ID):
+                    raise
                 member["error_code"] = error.error_code
-        return {"members": request.body["members"]}
+            return member
+
+        return {"members": await gather_paced(leave, request.body["members"], 1)}
 
     # --- offsets ---
 
@@ -140,25 +160,44 @@ class GroupApis:
         try:
             if len(group_id) > MAX_GROUP_ID:
                 raise KafkaError(Code.INVALID_GROUP_ID)
-            if unknown := [key[0] for key in wanted if self._topic(key) is None]:
-                await self._cluster.catalog.adopt(list(dict.fromkeys(unknown)))
+            if unknown := await self._unknown(wanted):
+                await self._cluster.catalog.adopt(list(dict.fromkeys(name for name, _ in unknown)))
                 await self._cluster.refresh()
-            coordinator, generation = await self._coordinators.of(group_id), body["generation_id_or_member_epoch"]
-            group = coordinator.group(group_id, create=generation < 0)
-            group.check_commit(body["member_id"], body["group_instance_id"], generation)
-            offsets = {}
-            for key, each in wanted.items():
-                if (topic := self._topic(key)) is None:
-                    codes[key] = Code.UNKNOWN_TOPIC_OR_PARTITION
-                elif len(each["committed_metadata"] or "") > self._config.offset_metadata_max_bytes:
-                    codes[key] = Code.OFFSET_METADATA_TOO_LARGE
-                else:
-                    offsets[key] = self._committed(each, topic, coordinator.now_ms())
-            if offsets:
-                await asyncio.shield(coordinator.append(commit_change(group_id, offsets)))
+                codes = await self._unknown(wanted)
+            if any(each["committed_leader_epoch"] > self._cluster.epoch for each in wanted.values()):
+                await self._cluster.leader_epoch.synchronise()
+            if known := {key: each for key, each in wanted.items() if key not in codes}:
+                await self._commit(request, known, codes)
         except BookKeeperError as error:
             codes = dict.fromkeys(wanted, _code(error)) | codes
-        return {"topics": _by_topic({key: {"error_code": codes.get(key, Code.NONE)} for key in wanted})}
+        return {"topics": await _by_topic(wanted, lambda key: {"error_code": codes.get(key, Code.NONE)})}
+
+    async def _unknown(self, keys: Collection[TopicPartition]) -> dict[TopicPartition, Code]:
+        topics = zip(keys, await paced(self._topic, keys), strict=True)
+        return dict.fromkeys((key for key, topic in topics if topic is None), Code.UNKNOWN_TOPIC_OR_PARTITION)
+
+    async def _commit(
+        self, request: Request, wanted: dict[TopicPartition, Message], codes: dict[TopicPartition, Code]
+    ) -> None:
+        """Store the valid offsets, and add the others to `codes`."""
+        body, offsets = request.body, {}
+        group_id, generation = body["group_id"], body["generation_id_or_member_epoch"]
+        coordinator = await self._coordinators.of(group_id)
+        if generation >= 0 and not coordinator.exists(group_id):
+            known = request.version >= _FIRST_COMMIT_VERSION_WITH_NOT_FOUND
+            raise KafkaError(Code.GROUP_ID_NOT_FOUND if known else Code.ILLEGAL_GENERATION)
+        group, now_ms = coordinator.group(group_id, create=generation < 0), coordinator.now_ms()
+        group.check_commit(body["member_id"], body["group_instance_id"], generation)
+        for key, each in wanted.items():
+            if (topic := self._topic(key)) is None:
+                codes[key] = Code.UNKNOWN_TOPIC_OR_PARTITION
+            elif len(each["committed_metadata"] or "") > self._config.offset_metadata_max_bytes:
+                codes[key] = Code.OFFSET_METADATA_TOO_LARGE
+            else:
+                offsets[key] = self._committed(each, topic, now_ms)
+        if offsets:
+            with_epoch = {key for key in offsets if 0 <= wanted[key]["committed_leader_epoch"] <= self._cluster.epoch}
+            await asyncio.shield(coordinator.append(commit_change(group_id, offsets, with_epoch)))
 
     def _committed(self, wanted: Message, topic: Topic, now_ms: int) -> CommittedOffset:
         epoch = wanted["committed_leader_epoch"]
@@ -166,43 +205,52 @@ class GroupApis:
         return CommittedOffset(wanted["committed_offset"], topic.id, epoch, wanted["committed_metadata"] or "", now_ms)
 
     async def offset_fetch(self, request: Request) -> Message:
-        group_id, topics = request.body["group_id"], request.body["topics"]
+        if request.version < _FIRST_VERSION_WITH_BATCHED_FETCH:
+            return await self._offsets(request.body)
+        groups = {each["group_id"]: each for each in request.body["groups"]}
+        return {"groups": await gather_paced(self._offsets, groups.values(), 1)}
+
+    async def _offsets(self, body: Message) -> Message:
+        group_id, topics = body["group_id"], body["topics"]
         wanted = [(topic["name"], index) for topic in topics or () for index in topic["partition_indexes"]]
         none: Message = {"committed_offset": -1}
         try:
             coordinator = await self._coordinators.of(group_id)
             await coordinator.confirm()
-            offsets = dict(coordinator.stored.get(group_id, StoredGroup()).offsets)
+            group = coordinator.stored.get(group_id, StoredGroup())
+            offsets, with_epoch = dict(group.offsets), set(group.with_epoch)
+            await coordinator.durable()
             if not all(self._is_valid(key, committed) for key, committed in offsets.items()):
                 await self._cluster.refresh()  # an offset that only looks void would reset the consumer
             results = dict.fromkeys(wanted, none)
-            for key in sorted(offsets) if topics is None else wanted:
+            for key in sorted(offsets) if topics is None else list(results):
                 if key in offsets and self._is_valid(key, offsets[key]):
-                    results[key] = await self._resumption(key, offsets[key])
+                    results[key] = await self._resumption(key, offsets[key], key in with_epoch)
         except BookKeeperError as error:
-            failed = {"error_code": _code(error)}
-            return failed | {"topics": _by_topic(dict.fromkeys(wanted, none | failed))}
-        return {"topics": _by_topic(results)}
+            failed = {"group_id": group_id, "error_code": _code(error)}
+            return failed | {"topics": await _by_topic(wanted, lambda _: none | failed)}
+        return {"group_id": group_id, "topics": await _by_topic(results, results.__getitem__)}
 
     def _is_valid(self, key: TopicPartition, committed: CommittedOffset) -> bool:
         return (topic := self._topic(key)) is not None and topic.id == committed.topic_id
 
-    async def _resumption(self, key: TopicPartition, committed: CommittedOffset) -> Message:
+    async def _resumption(self, key: TopicPartition, committed: CommittedOffset, with_epoch: bool) -> Message:
+        """Given an epoch, Java's consumer takes an offset past the end for a truncation, and skips to the end."""
         stream, epoch = self._cluster.topics[key[0]].stream(key[1]), self._cluster.epoch
         offset = await resume_offset(self._namespace, stream, committed, epoch)
+        epoch = epoch if with_epoch else -1
         return {"committed_offset": offset, "committed_leader_epoch": epoch, "metadata": committed.metadata}
 
     @_top_level_error
     async def offset_delete(self, request: Request) -> Message:
-        group_id, codes = request.body["group_id"], {}
+        group_id, wanted = request.body["group_id"], _partitions(request)
+        codes = await self._unknown(wanted)
         coordinator = await self._existing(group_id)
         if (subscribed := coordinator.group(group_id).subscriptions()) is None:
             raise KafkaError(Code.NON_EMPTY_GROUP)
-        for key in _partitions(request):
-            code = Code.GROUP_SUBSCRIBED_TO_TOPIC if key[0] in subscribed else Code.NONE
-            codes[key] = Code.UNKNOWN_TOPIC_OR_PARTITION if self._topic(key) is None else code
-        await asyncio.shield(coordinator.append(removal_change(group_id, [key for key in codes if not codes[key]])))
-        return {"topics": _by_topic({key: {"error_code": code} for key, code in codes.items()})}
+        codes = {key: Code.GROUP_SUBSCRIBED_TO_TOPIC for key in wanted if key[0] in subscribed} | codes
+        await asyncio.shield(coordinator.append(removal_change(group_id, [key for key in wanted if key not in codes])))
+        return {"topics": await _by_topic(wanted, lambda key: {"error_code": codes.get(key, Code.NONE)})}
 
     # --- administration ---
 
@@ -217,6 +265,7 @@ class GroupApis:
         states, types = ({each.lower() for each in request.body[key]} for key in ("states_filter", "types_filter"))
         found = []
         for coordinator in list(self._coordinators.open.values()):
+            await asyncio.sleep(0)
             try:
                 await coordinator.loaded()
             except KafkaError:
@@ -241,7 +290,7 @@ class GroupApis:
                     "client_id": member.client_id,
                     "client_host": member.client_host,
                     "member_metadata": member.protocols[group.protocol] if stable else b"",
-                    "member_assignment": member.assignment if stable else b"",
+                    "member_assignment": member.assignment,
                 }
                 for member in group.members.values()
             ]
@@ -267,6 +316,7 @@ def _summary(group: Group) -> dict[str, Any]:
 async def _for_groups(group_ids: list[str], serve: Callable[[str], Awaitable[Message]]) -> list[Message]:
     results = []
     for group_id in dict.fromkeys(group_ids):
+        await asyncio.sleep(0)
         try:
             results.append({"group_id": group_id, **await serve(group_id)})
         except BookKeeperError as error:

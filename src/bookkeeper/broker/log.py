@@ -12,8 +12,9 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing, suppress
+from dataclasses import dataclass
 from functools import partial
 
 from ..client.entry import LedgerEntry
@@ -32,8 +33,9 @@ from ..streams.reading.records import batch_type
 from ..streams.reading.search import decode_stored
 from ..streams.reading.starts import CLOCK_TXIDS, shown_time
 from ..streams.topics.offsets import epoch_of, start_offset, with_offsets
-from .batches import build_batch
+from .batches import HEADER_SIZE, build_batch
 from .cluster import repeat
+from .epochs import LeaderEpoch
 from .transcode import RecordsBuilder, has_record_sets
 
 MAX_HINTS = 64
@@ -44,37 +46,51 @@ ARCHIVE_SEEK_ENTRIES = 32
 """A search in an offloaded file stops this close to its target, because each probe decodes a row group."""
 
 
+@dataclass(slots=True)
+class _Archive:
+    """An open offloaded file."""
+
+    entries: Entries
+    unfinished: StoredRecords | None = None
+    """The entry that did not fit the previous read."""
+
+
 class ArchiveCursors:
     """The open offloaded files of all partitions, by ledger id and next offset. Each holds a thread and a row group."""
 
     def __init__(self) -> None:
-        self._cursors: OrderedDict[tuple[int, int], Entries] = OrderedDict()
+        self._cursors: OrderedDict[tuple[int, int], _Archive] = OrderedDict()
         self._idle: list[tuple[int, int]] = []
 
-    def take(self, ledger_id: int, offset: int) -> Entries | None:
+    def take(self, ledger_id: int, offset: int) -> _Archive | None:
         return self._cursors.pop((ledger_id, offset), None)
 
-    async def put(self, ledger_id: int, offset: int, cursor: Entries) -> None:
+    async def put(self, ledger_id: int, offset: int, cursor: _Archive) -> None:
         unused = self._cursors.pop((ledger_id, offset), None)
         self._cursors[ledger_id, offset] = cursor
         if len(self._cursors) > MAX_ARCHIVE_CURSORS:
             unused = self._cursors.popitem(last=False)[1]
         if unused is not None:
-            await unused.aclose()
+            await unused.entries.aclose()
 
     async def close_idle(self) -> None:
         """Close the cursors that have not moved since the previous call."""
         idle, self._idle = self._idle, list(self._cursors)
         for key in idle:
             if (cursor := self._cursors.pop(key, None)) is not None:
-                await cursor.aclose()
+                await cursor.entries.aclose()
 
 
 class Log:
     """The records of one stream. `on_change` is called after its range or its segments have changed."""
 
     def __init__(
-        self, namespace: Namespace, stream: str, epoch: int, archives: ArchiveCursors, on_change: Callable[[], None]
+        self,
+        namespace: Namespace,
+        stream: str,
+        epoch: LeaderEpoch,
+        archives: ArchiveCursors,
+        on_change: Callable[[], None],
     ) -> None:
         self.stream = stream
         self.key = object()
@@ -141,6 +157,8 @@ class Log:
                 self._on_change()
             if not self.loaded or segments[-1:] != self.segments[-1:]:
                 self._keyed = await history.keyed()  # a change of the codec applies from a writer's next segment
+                if any(epoch_of(each.ledger_id) > self._epoch.value for each in segments[-2:]):
+                    await self._epoch.synchronise()
             first = next((each for each in segments if each.truncation is not Truncation.TRUNCATED), None)
             if first is None or first != self._first:
                 self.start, self._first = max(self.start, await start_offset(history, segments)), first
@@ -209,10 +227,11 @@ class Log:
     async def read(self, offset: int, max_bytes: int, *, append_time: bool) -> tuple[list[bytes], int]:
         """Return batches from an offset below `end` on, and the offset after them. There is at least one.
 
-        They exceed `max_bytes` by at most one entry. Raises the errors of a stream reader.
+        Only a single record can exceed `max_bytes`. Raises the errors of a stream reader.
         """
         segment = await self._segment_with(offset)
-        batches = _Batches(segment, offset, min(epoch_of(segment.ledger_id), self._epoch), self._keyed, append_time)
+        epoch = min(epoch_of(segment.ledger_id), self._epoch.value)
+        batches = _Batches(segment, offset, epoch, self._keyed, append_time, max_bytes)
         archive = self._archives.take(segment.ledger_id, offset)
         if archive is None:
             try:
@@ -220,7 +239,7 @@ class Log:
             except BKError as error:
                 archive = None if batches.offset > offset else await self._open_archive(segment, offset, error)
         if archive is not None:
-            await self._read_archive(archive, segment, batches, max_bytes)
+            await self._read_archive(archive, segment, batches)
         if batches.offset == offset:
             raise StreamStateError(f"segment {segment.number} lacks offset {offset}; run `bookkeeper stream verify`")
         return batches.finish(), batches.offset
@@ -249,9 +268,9 @@ class Log:
             count = min(last - entry + 1, MAX_READ_ENTRIES)
             for each in await ledger.batch_read_unconfirmed(entry, max_count=count, max_size=max(max_bytes, 1)):
                 batches.add_entry(each)
-                entry += 1
-                if batches.size >= max(max_bytes, 1):
+                if batches.full:
                     break
+                entry += 1
         self._hints[segment.ledger_id, batches.offset] = entry
         if len(self._hints) > MAX_HINTS:
             self._hints.popitem(last=False)
@@ -271,7 +290,7 @@ class Log:
         if old is not None:
             await old[1].close()
 
-    async def _open_archive(self, segment: SegmentMetadata, offset: int, error: BKError) -> Entries:
+    async def _open_archive(self, segment: SegmentMetadata, offset: int, error: BKError) -> _Archive:
         """Seek in the file of a segment whose ledger failed with `error`. Without a file, raise that error."""
         low, high = segment.first.entry, segment.last_entry + 1
         while high - low > ARCHIVE_SEEK_ENTRIES and offset > segment.sequence_id:
@@ -280,21 +299,22 @@ class Log:
                 found = await anext(probe, None)
             before = found is not None and segment.sequence_id + found[1].positions[0] - 1 <= offset
             low, high = (middle, high) if before else (low, middle)
-        return self.history.archived(segment, max(DLSN(segment.number, low, 0), segment.first), error)
+        return _Archive(self.history.archived(segment, max(DLSN(segment.number, low, 0), segment.first), error))
 
-    async def _read_archive(self, cursor: Entries, segment: SegmentMetadata, batches: _Batches, max_bytes: int) -> None:
+    async def _read_archive(self, cursor: _Archive, segment: SegmentMetadata, batches: _Batches) -> None:
         try:
-            async for _, stored in cursor:
-                batches.add_records(stored)
-                if batches.size >= max(max_bytes, 1):
-                    break
+            if cursor.unfinished is not None:
+                batches.add_records(cursor.unfinished)
+            while not batches.full and (entry := await anext(cursor.entries, None)) is not None:
+                cursor.unfinished = entry[1]
+                batches.add_records(cursor.unfinished)
         except BaseException:
-            await cursor.aclose()
+            await cursor.entries.aclose()
             raise
         if batches.offset < segment.sequence_id + segment.records:
             await self._archives.put(segment.ledger_id, batches.offset, cursor)
         else:
-            await cursor.aclose()
+            await cursor.entries.aclose()
 
     async def position_of(self, offset: int) -> DLSN:
         """Return the position of a visible record, or the position after the last segment for the end of the log."""
@@ -311,25 +331,48 @@ class Log:
         No record is later than its transaction id, if that is a time. So a search by id finds where to start scanning.
         """
         for segment in self.segments:
-            clocked = segment.first_txid in CLOCK_TXIDS or segment.status & PRODUCER_STATE
-            earlier = clocked and segment.completed and segment.last_txid < time_ms
+            earlier = _is_clocked(segment) and segment.completed and segment.last_txid < time_ms
             if earlier or segment.truncation is Truncation.TRUNCATED:
                 continue
-            start = await self.history.find_txid(segment, time_ms) if clocked else segment.first
-            with suppress(StillOpen):
-                if (found := await self._scan_for_time(segment, start, time_ms)) is not None:
-                    return found
+            start = await self.history.find_txid(segment, time_ms) if _is_clocked(segment) else segment.first
+            async with aclosing(self._times(segment, start)) as times:
+                async for offset, time in times:
+                    if time >= time_ms:
+                        return offset, time
         return None
 
-    async def _scan_for_time(self, segment: SegmentMetadata, start: DLSN, time_ms: int) -> tuple[int, int] | None:
-        async with aclosing(self.history.entries(segment, start, tail=False)) as entries:
-            async for entry, stored in entries:
-                users = stored.users(start.slot if entry == start.entry else 0)
-                for record in batch_type(self._keyed, None)(segment, entry, users).records():
-                    with suppress(CorruptEntryError):
-                        if (time := shown_time(record)) is not None and time >= time_ms:
-                            return record.sequence_id, time
-        return None
+    async def find_latest_time(self, last_txid: int) -> tuple[int, int] | None:
+        """Return the offset and timestamp of the first visible record with the highest timestamp.
+
+        That is the last transaction id, unless its record was deleted or written natively. Then the log is scanned.
+        """
+        written = all(each.status & PRODUCER_STATE for each in self.segments[-1:])
+        if written and (found := await self.find_time(last_txid)) is not None:
+            return found
+        best = (-1, 0)
+        for segment in reversed(self.segments):
+            earlier = _is_clocked(segment) and segment.completed and segment.last_txid < best[0]
+            if not earlier and segment.truncation is not Truncation.TRUNCATED:
+                async with aclosing(self._times(segment, segment.first)) as times:
+                    async for offset, time in times:
+                        best = max(best, (time, -offset))
+        return (-best[1], best[0]) if best[0] >= 0 else None
+
+    async def _times(self, segment: SegmentMetadata, start: DLSN) -> AsyncGenerator[tuple[int, int], None]:
+        """Yield the offset and timestamp of a segment's visible records."""
+        with suppress(StillOpen):
+            async with aclosing(self.history.entries(segment, start, tail=False)) as entries:
+                async for entry, stored in entries:
+                    users = stored.users(start.slot if entry == start.entry else 0)
+                    for record in batch_type(self._keyed, None)(segment, entry, users).records():
+                        with suppress(CorruptEntryError):
+                            if (time := shown_time(record)) is not None:
+                                yield record.sequence_id, time
+                    await asyncio.sleep(0)
+
+
+def _is_clocked(segment: SegmentMetadata) -> bool:
+    return segment.first_txid in CLOCK_TXIDS or bool(segment.status & PRODUCER_STATE)
 
 
 def _lacks_records(segments: Sequence[SegmentMetadata], earlier: Sequence[SegmentMetadata], end: int) -> bool:
@@ -353,7 +396,12 @@ def _offset_after(segment: SegmentMetadata, entry: LedgerEntry) -> int:
 class _Batches:
     """Collects the records of one segment from `offset` on as Kafka batches."""
 
-    def __init__(self, segment: SegmentMetadata, offset: int, epoch: int, keyed: bool, append_time: bool) -> None:
+    def __init__(
+        self, segment: SegmentMetadata, offset: int, epoch: int, keyed: bool, append_time: bool, max_bytes: int
+    ) -> None:
+        self.full = False
+        """Whether records of the last entry were left out."""
+        self._max_bytes = max_bytes
         self._segment = segment
         self._epoch = epoch
         self._keyed = keyed
@@ -392,7 +440,9 @@ class _Batches:
             self._add(encode_records(stored.payloads, stored.txids, stored.positions[0]))
 
     def _add(self, body: bytes) -> None:
-        self._records.add(body)
+        """Only the first entry is split, so that the next read seldom needs the same entry again."""
+        room = self._max_bytes - self._done_bytes - HEADER_SIZE
+        self.full = (self.size > 0 and len(self._records.out) + len(body) > room) or not self._records.add(body, room)
         if self._append_time:  # such a batch has one timestamp for all its records
             self.finish()
 

@@ -30,9 +30,17 @@ class Pool:
         self.used -= size
         assert self.used >= 0
         if self._waiters and self.free:
-            waiters, self._waiters = self._waiters, {}
-            for waiter in waiters:
-                asyncio.get_running_loop().call_soon(call_guarded, "a waiter for memory", waiter)
+            self.wake()
+
+    def wake(self) -> None:
+        waiters, self._waiters = self._waiters, {}
+        for waiter in waiters:
+            asyncio.get_running_loop().call_soon(call_guarded, "a waiter for memory", waiter)
+
+    async def until_free(self) -> None:
+        while not self.free:
+            self.notify((woken := asyncio.Event()).set)
+            await woken.wait()
 
     def notify(self, waiter: Callable[[], None]) -> None:
         """Call `waiter` once, after bytes have become free. Waiters are called in the order of their arrival."""

@@ -20,40 +20,43 @@ Message = dict[str, Any]
 """Keys are Kafka's field names in snake case."""
 
 VERSIONS = {
-    "Produce": (0, 9),  # librdkafka does not compress unless version 0 is listed
-    "Fetch": (4, 12),
-    "ListOffsets": (1, 6),
-    "OffsetForLeaderEpoch": (2, 4),
-    "InitProducerId": (0, 4),
+    "Produce": (0, 11),  # librdkafka does not compress unless version 0 is listed
+    "Fetch": (4, 17),
+    "ListOffsets": (0, 9),
+    "OffsetForLeaderEpoch": (0, 4),
+    "InitProducerId": (0, 5),
     "ApiVersions": (0, 4),
     "SaslHandshake": (0, 1),
     "SaslAuthenticate": (0, 2),
     "Metadata": (0, 12),
-    "DescribeCluster": (0, 0),
-    "CreateTopics": (2, 7),
-    "DeleteTopics": (1, 5),
+    "DescribeCluster": (0, 1),
+    "CreateTopics": (0, 7),
+    "DeleteTopics": (0, 6),
     "CreatePartitions": (0, 3),
     "DeleteRecords": (0, 2),
-    "DescribeConfigs": (1, 4),
+    "DescribeConfigs": (0, 4),
     "AlterConfigs": (0, 2),
     "IncrementalAlterConfigs": (0, 1),
-    "DescribeAcls": (1, 3),
-    "CreateAcls": (1, 3),
-    "DeleteAcls": (1, 3),
-    "FindCoordinator": (0, 3),
+    "AlterPartitionReassignments": (0, 0),
+    "ListPartitionReassignments": (0, 0),
+    "DescribeLogDirs": (0, 4),
+    "DescribeAcls": (0, 3),
+    "CreateAcls": (0, 3),
+    "DeleteAcls": (0, 3),
+    "FindCoordinator": (0, 6),
     "JoinGroup": (0, 9),
     "SyncGroup": (0, 5),
     "Heartbeat": (0, 4),
     "LeaveGroup": (0, 5),
-    "OffsetCommit": (2, 8),
-    "OffsetFetch": (1, 7),
+    "OffsetCommit": (0, 9),
+    "OffsetFetch": (0, 9),
     "OffsetDelete": (0, 0),
     "ListGroups": (0, 5),
     "DescribeGroups": (0, 5),
     "DeleteGroups": (0, 2),
     "ConsumerGroupHeartbeat": (0, 1),  # only to refuse it: librdkafka would wait for it forever
 }
-"""The lowest and highest version of each API."""
+"""The lowest and highest version of each API: those of Kafka 3.9, without fetches in older record formats."""
 
 _DEFINITIONS: dict[str, Message] = {
     name: each.json

@@ -23,7 +23,6 @@ from ..streams.formats.keyed import Codec
 from ..streams.formats.segment import PRODUCER_STATE
 from ..streams.namespace import Namespace
 from ..streams.policy import WritePolicy
-from ..streams.retention.choice import RetentionMode
 from ..streams.retention.policies import StreamPolicy
 from ..streams.topics import Topic
 from ..streams.topics.catalog import LOCK_SECONDS
@@ -51,7 +50,6 @@ SETTINGS_SECONDS = 1.0
 READY_SECONDS = 10.0
 CLOSE_SECONDS = 10.0
 IDLE_SECONDS = 300.0
-CONCURRENT_PURGES = 8
 
 PREFETCH_AFTER = 4
 """Once batches have waited for this many partitions of a topic, the writers of the others are opened concurrently.
@@ -94,12 +92,14 @@ class Partition:
     def __init__(self, shared: Shared, topic: Topic, index: int, retire: Callable[[Partition, Code], None]) -> None:
         self.topic = topic
         self.index = index
-        self.log = Log(shared.namespace, topic.stream(index), shared.cluster.epoch, shared.archives, self._changed)
+        self.log = Log(
+            shared.namespace, topic.stream(index), shared.cluster.leader_epoch, shared.archives, self._changed
+        )
         self.stopped: KafkaError | None = None
         self.appender: Appender | None = None
         self.waiters: dict[asyncio.Event, None] = {}
         """Set whenever the end of the log or the state of the partition changes."""
-        self.used_at = 0.0
+        self.used_at = self.opened_at = shared.namespace._runtime.now()
         self.was_written = False
         """Whether a producer has sent it a batch."""
         self._writer_expected = False
@@ -108,7 +108,7 @@ class Partition:
         self._waiting: deque[tuple[ProducedBatch, Outcome]] = deque()
         self._waiting_bytes = 0
         self._writer_wanted = asyncio.Event()
-        self._reopen = asyncio.Event()
+        self._reconfigured = asyncio.Event()
         self._settings_wanted = asyncio.Event()
         self._settings_expiry = 0.0
         self._tasks = TaskScope(shared.namespace._runtime, f"partition {self.log.stream}")
@@ -128,9 +128,9 @@ class Partition:
         await self.log.close()
 
     def update(self, topic: Topic) -> None:
-        """Adopt a changed record of the same topic. A writer reads the stream's policy only when it opens."""
+        """Adopt a changed record of the same topic."""
         if topic.state is State.READY and (self.topic.state is not State.READY or topic.configs != self.topic.configs):
-            self._reopen.set()
+            self._reconfigured.set()
         self.topic = topic
 
     def _changed(self) -> None:
@@ -193,7 +193,7 @@ class Partition:
                 self._settings_wanted.set()
         elif self._waiting and self._waiting_bytes + batch.size > MAX_WAITING_BYTES:
             done(
-                KafkaError(Code.KAFKA_STORAGE_ERROR, f"too many batches are waiting for the lock of {self.log.stream}")
+                KafkaError(Code.NOT_ENOUGH_REPLICAS, f"too many batches are waiting for the lock of {self.log.stream}")
             )
         else:
             self._wait(batch, done)
@@ -240,12 +240,11 @@ class Partition:
             return
         writer = None
         try:
-            self._reopen.clear()
             self._settings_wanted.clear()
             writer = await self._open_writer()
             await self._serve(writer)
         except Exception as error:
-            self._refuse_waiting(kafka_error(error, Code.KAFKA_STORAGE_ERROR))
+            self._refuse_waiting(kafka_error(error, Code.NOT_ENOUGH_REPLICAS))
             if not isinstance(error, KafkaError | StreamNotFoundError):
                 raise
         finally:
@@ -274,12 +273,25 @@ class Partition:
         table = await load_producers(self.log, runtime.wall_ms(), self._forgotten)
         await writer.confirm_ownership()  # so the segments just read are those that the writer recovered
         expiration_ms = shared.config.producer_id_expiration_ms
-        self.appender = Appender(runtime, writer, self.log, table, shared.cache, shared.cluster.epoch, expiration_ms)
+        self.appender = Appender(
+            runtime, writer, self.log, table, shared.cache, shared.cluster.leader_epoch, expiration_ms
+        )
         self._writer_expected = False
         self._append_waiting(self.appender)
         self._changed()
-        outdated = self._reopen.wait(), self._until_settings_differ(self.appender)
+        outdated = self._follow_policy(writer), self._until_settings_differ(self.appender)
         await first_completed([writer.lock_requested(), writer.ownership_lost(in_doubt=True), *outdated])
+
+    async def _follow_policy(self, writer: StreamWriter) -> None:
+        """Change the writer's rolling in place. A new writer would need a new segment, and so a whole ensemble."""
+        while True:
+            self._reconfigured.clear()
+            if self.topic.configs:
+                rolling = writer_policy(await self._shared.cluster.catalog.policy(self.topic, self.index))
+                writer._sender.set_policy(
+                    replace(writer._policy, roll_age=rolling.roll_age, roll_bytes=rolling.roll_bytes)
+                )
+            await self._reconfigured.wait()
 
     async def _until_settings_differ(self, appender: Appender) -> None:
         """Clients do not retry INVALID_RECORD, so such a batch waits while the codec and schema are read again."""
@@ -316,12 +328,22 @@ class Partition:
         await self.ready()
         return self.log.end
 
-    async def find_time(self, time_ms: int) -> tuple[int, int] | None:
+    async def find_time(self, time_ms: int | None) -> tuple[int, int] | None:
+        """Look up a time, or with None the highest timestamp."""
         await self.ready()
-        if self.appender is not None:
-            await self.appender.writer.flush()
+        flushed = 0 if self.appender is None else await self.appender.writer.flush()
         await self.log.refresh()
-        return await self.log.find_time(time_ms)
+        if time_ms is not None:
+            return await self.log.find_time(time_ms)
+        return await self.log.find_latest_time(max([flushed, *(each.last_txid for each in self.log.segments[-2:])]))
+
+    async def size(self) -> int:
+        """Return the bytes in one copy of the ledgers, without a native writer's open segment."""
+        await self.latest()
+        number, size = (0, 0) if self.appender is None else self.appender.written
+        ledgers = self._shared.namespace._ledgers
+        sizes = [await ledgers.size(each.ledger_id) for each in self.log.ledger_segments if each.completed]
+        return sum(sizes) + size * all(each.number < number for each in self.log.ledger_segments if each.completed)
 
     async def delete_records(self, offset: int) -> int:
         """Delete the records before an offset, or all with -1. Return the new start of the log."""
@@ -331,7 +353,9 @@ class Partition:
         offset = end if offset == -1 else offset
         if not 0 <= offset <= end:
             raise KafkaError(Code.OFFSET_OUT_OF_RANGE)
-        await self.log.refresh()
+        truncation = self._shared.namespace._truncation(self.log.stream)
+        await truncation.pin()
+        await self.log.refresh()  # fails unless the pinned stream is this log's
         if offset > self.log.start:
             if self._in_open_segment(offset) and self.appender is not None:
                 await self.appender.writer.roll()
@@ -339,11 +363,9 @@ class Partition:
             if self._in_open_segment(offset):
                 log.warning("cannot delete records of %s: they are in another writer's open segment", self.log.stream)
                 raise KafkaError(Code.POLICY_VIOLATION)
-            truncation = self._shared.namespace._truncation(self.log.stream)
-            await truncation.pin()
-            await self.log.refresh()  # fails unless the pinned stream is this log's
             await truncation.truncate(await self.log.position_of(max(offset, self.log.start)))
-            await truncation.delete_truncated()
+        if offset >= self.log.start:  # also for a repeated request, whose first attempt may have ended here
+            await truncation.delete_truncated_ledgers()
             await self.log.refresh()
         return self.log.start
 
@@ -365,8 +387,6 @@ class Partitions:
         """By topic id: the partitions whose first batch had to wait for a writer, since the last prefetch."""
 
     def start(self) -> None:
-        interval = self._shared.config.log_retention_check_interval_ms / 1000
-        self._tasks.spawn(repeat("retention", self._apply_retention, interval), name="retention")
         self._tasks.spawn(repeat("closing idle partitions", self._close_idle, 30.0), name="idle")
 
     async def close(self) -> None:
@@ -381,8 +401,6 @@ class Partitions:
     def get(self, name: str, index: int, leader_epoch: int = -1) -> Partition:
         """Return a partition that this broker leads. `leader_epoch` is the client's. Raises `KafkaError`."""
         cluster = self._shared.cluster
-        if leader_epoch >= 0 and leader_epoch != cluster.epoch:
-            raise KafkaError(Code.FENCED_LEADER_EPOCH if leader_epoch < cluster.epoch else Code.UNKNOWN_LEADER_EPOCH)
         partition = self.open.get((name, index))
         if partition is None:
             topic = cluster.topics.get(name)
@@ -391,6 +409,8 @@ class Partitions:
             if topic is None or not cluster.leads(topic, index):
                 raise KafkaError(Code.NOT_LEADER_OR_FOLLOWER)
             partition = self.open[name, index] = Partition(self._shared, topic, index, self._retire)
+        if leader_epoch >= 0:
+            cluster.check_epoch(leader_epoch)
         partition.used_at = self._runtime.now()
         return partition
 
@@ -413,13 +433,6 @@ class Partitions:
             await gather_bounded(prefetch, range(topic.partitions), CONCURRENT_OPENS)
         finally:
             del self._cold_writes[topic.id]
-
-    async def find(self, name: str, index: int, leader_epoch: int = -1) -> Partition:
-        """Like `get`, but consult the metadata store before refusing."""
-        with suppress(KafkaError):
-            return self.get(name, index, leader_epoch)
-        await self._shared.cluster.refresh()
-        return self.get(name, index, leader_epoch)
 
     def cluster_changed(self) -> None:
         cluster = self._shared.cluster
@@ -445,24 +458,3 @@ class Partitions:
             if partition.appender is None and self._runtime.now() - partition.used_at > IDLE_SECONDS:
                 self._retire(partition, Code.NOT_LEADER_OR_FOLLOWER)
         await self._shared.archives.close_idle()
-
-    async def _apply_retention(self) -> None:
-        """The policy of an adopted stream is left to `stream maintain`, unless a client has configured the topic."""
-        cluster = self._shared.cluster
-        led = [
-            (topic, index)
-            for topic in cluster.topics.values()
-            for index in range(topic.partitions)
-            if cluster.leads(topic, index) and topic.state is State.READY and (topic.configs or not topic.adopted)
-        ]
-        await gather_bounded(lambda each: self._purge(*each), led, CONCURRENT_PURGES)
-
-    async def _purge(self, topic: Topic, index: int) -> None:
-        namespace, stream = self._shared.namespace, topic.stream(index)
-        try:
-            policy = (await namespace._effective(stream)).retention
-            if policy is not None and policy.mode is not RetentionMode.NONE:
-                await namespace.purge(stream, policy)
-        except BookKeeperError as error:
-            if self._shared.cluster.leads(topic, index):
-                log.warning("cannot apply the retention of %s: %s", topic.stream(index), error)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 
 from ..errors import BookKeeperError
@@ -10,8 +12,13 @@ from .connection import Reply
 from .errors import CloseConnection, Code, KafkaError, kafka_error, transactions_refused
 from .memory import Pool
 from .messages import Message, Request
+from .pacing import ELEMENTS_PER_TURN
 from .partition import Partition, Partitions, Shared
 from .stats import Traffic
+
+WORK_PER_TURN = 4 << 20
+BATCH_WORK, RECORD_WORK = 8192, 64
+"""Work is counted in bytes. After `WORK_PER_TURN`, other connections get their turn."""
 
 
 class _Produce:
@@ -53,29 +60,53 @@ class ProducerApis:
         self._traffic = traffic
         self._wall_ms = shared.namespace._runtime.wall_ms
         self._decompressor = Decompressor(shared.config.decompressed_max_bytes)
+        self._work = 0
 
-    def produce(self, request: Request, reply: Reply) -> None:
-        """Queue the batches without waiting, so that each partition gets them in the order of the requests."""
-        produce = _Produce(request.body["acks"], reply)
-        for topic in request.body["topic_data"]:
+    def produce(self, request: Request, reply: Reply) -> Callable[[], Awaitable[None]] | None:
+        """Queue the batches. The connection must await the returned rest, if any, before it starts another request."""
+        turns = self._turns(request, _Produce(request.body["acks"], reply))
+        return partial(self._take_turns, turns) if next(turns, False) else None
+
+    async def _take_turns(self, turns: Iterator[bool]) -> None:
+        await self._pool.until_free()
+        for _ in turns:
+            await asyncio.sleep(0)
+            await self._pool.until_free()
+
+    def _turns(self, request: Request, produce: _Produce) -> Iterator[bool]:
+        for number, topic in enumerate(request.body["topic_data"], 1):
+            if not number % ELEMENTS_PER_TURN:
+                yield True
             results: list[Message] = []
             produce.topics.append({"name": topic["name"], "partition_responses": results})
             for data in topic["partition_data"]:
-                results.append(result := {"index": data["index"], "base_offset": -1})
-                try:
-                    self._check(request, produce)
-                    partition = self._partitions.get(topic["name"], data["index"])
-                    configs = partition.topic.configs
-                    batch = parse_batch(data["records"] or b"", configs, self._wall_ms(), self._decompressor)
-                except KafkaError as error:
-                    self._traffic.failed("Produce", error)
-                    produce.fail(result, error)
-                    continue
-                produce.outstanding += 1
-                produce.size += batch.size
-                self._pool.take(batch.size)
-                self._partitions.append(partition, batch, partial(self._appended, produce, result, partition, batch))
+                if self._work >= WORK_PER_TURN:
+                    self._work = 0
+                    yield True
+                results.append(self._queue(request, produce, topic["name"], data["index"], data["records"] or b""))
         produce.finish_one()
+
+    def _queue(self, request: Request, produce: _Produce, name: str, index: int, data: bytes) -> Message:
+        """Return the partition's part of the response, which is filled in when the batch has an outcome."""
+        result, decompressor = {"index": index, "base_offset": -1}, self._decompressor
+        before = decompressor.output_bytes
+        try:
+            partition = self._partitions.get(name, index)
+            self._check(request, produce)
+            largest = self._shared.cluster.largest_record
+            batch = parse_batch(data, partition.topic.configs, self._wall_ms(), decompressor, largest)
+        except KafkaError as error:
+            self._traffic.failed("Produce", error)
+            produce.fail(result, error)
+            return result
+        finally:
+            produce.size += (size := len(data) + decompressor.output_bytes - before)
+            self._work += size + BATCH_WORK
+        self._work += RECORD_WORK * batch.record_count
+        produce.outstanding += 1
+        self._pool.take(batch.size)
+        self._partitions.append(partition, batch, partial(self._appended, produce, result, partition, batch))
+        return result
 
     def _check(self, request: Request, produce: _Produce) -> None:
         if request.body["transactional_id"] is not None:
@@ -101,6 +132,8 @@ class ProducerApis:
 
     async def init_producer_id(self, request: Request) -> Message:
         try:
+            if request.body["transactional_id"] == "":
+                raise KafkaError(Code.INVALID_REQUEST)
             if request.body["transactional_id"] is not None:
                 raise transactions_refused()
             return {"producer_id": await self._shared.producer_ids.next(), "producer_epoch": 0}

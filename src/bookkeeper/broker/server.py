@@ -27,6 +27,7 @@ from .memory import Pool, TailCache
 from .messages import VERSIONS, snake_case
 from .partition import Partitions, Shared
 from .produce import ProducerApis
+from .retention import Retention
 from .sasl import Users
 from .stats import Traffic
 
@@ -56,6 +57,7 @@ class Broker:
         self.cache = TailCache(config.tail_cache_bytes)
         shared = Shared(namespace, config, self.cluster, ProducerIds(namespace), self.cache, ArchiveCursors())
         self.partitions = Partitions(shared)
+        self._retention = Retention(shared, self.partitions)
         self.coordinators = Coordinators(shared)
         self.traffic = Traffic()
         producing, sending = Pool(config.queued_max_request_bytes), Pool(config.queued_max_response_bytes)
@@ -102,6 +104,7 @@ class Broker:
             await self.stop()
             raise
         self.partitions.start()
+        self._retention.start()
         self.service.tasks.spawn(repeat("checking connections", self._check_connections, 1.0), name="deadlines")
         log.info("broker %d serves %s", self.cluster.node_id, ", ".join(map(str, self.endpoints.values())))
 
@@ -109,7 +112,7 @@ class Broker:
         """Hand the partitions and groups over, send the last responses, and close the connections. Idempotent."""
         await self._listeners.aclose()
         await self.cluster.stop()
-        await asyncio.gather(self.partitions.close(), self.coordinators.close())
+        await asyncio.gather(self._retention.close(), self.partitions.close(), self.coordinators.close())
         for close in (Connection.close, Connection.abort):
             for connection in list(self.service.connections):
                 close(connection)

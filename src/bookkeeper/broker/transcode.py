@@ -282,8 +282,12 @@ class RecordsBuilder:
         self.max_time: i64 = -MAX_TIMESTAMP
         self.same_time = True
 
-    def add(self, body: bytes) -> None:
-        """Add the user records of a body that passed `has_record_sets`. Raises `ValueError` if any is missing."""
+    def add(self, body: bytes, limit: int = 1 << 40) -> bool:
+        """Add the user records of a body that passed `has_record_sets`. Raises `ValueError` if any is missing.
+
+        Return False at the first record that would make `out` exceed `limit`, unless `out` is empty.
+        """
+        most = i64(limit)
         source, size = _Cursor(body, 0), i64(len(body))
         while source.at < size:
             header = source.at
@@ -295,10 +299,16 @@ class RecordsBuilder:
                 if ahead:
                     raise ValueError("the positions of its records are not consecutive")
                 time = txid if _FIRST_CLOCK_TXID <= txid <= _LAST_CLOCK_TXID else -1
+                length, max_time = len(self.out), self.max_time
                 if not (self._keyed and self._add_keyed(source, time)):
                     source.at = header + _RECORD_HEADER
                     self._write(time, 0, b"", source.take(source.end - source.at), b"\0")
+                if length and len(self.out) > most:
+                    self.out.truncate(length)
+                    self.count, self.max_time = self.count - 1, max_time
+                    return False
             source.at = source.end
+        return True
 
     def _add_keyed(self, source: _Cursor, time: i64) -> bool:
         """Return False for a payload that is not valid kv1. It is then served as a plain value."""

@@ -26,10 +26,11 @@ from ..streams.topics import (
     read_brokers,
     read_groups,
 )
-from ..streams.topics.configs import checked_configs
+from ..streams.topics.catalog import MAX_REPLICAS
+from ..streams.topics.configs import checked_configs, size_warning
 from ..streams.topics.topic import check_topic_name
 from .options import JsonOption, grouped
-from .output import EXIT_USAGE, console, counted, fail, print_json, print_table, remark, sure
+from .output import EXIT_USAGE, console, counted, fail, one_line, print_json, print_table, remark, sure
 from .stream.common import ForceOption, NamespaceOptions
 
 topic_app = typer.Typer(no_args_is_help=True, help="Create, list, inspect, alter and delete Kafka topics.")
@@ -72,6 +73,8 @@ def _report(topic: Topic, at: NamespaceOptions) -> None:
     remark("; ".join(filter(None, [size, _configs_text(topic)])))
     if topic.compacted:
         remark(NEVER_SHRINKS)
+    if warning := size_warning(topic):
+        remark(warning)
 
 
 async def _existing(namespace: Namespace, name: str) -> Topic:
@@ -179,17 +182,24 @@ def alter(
     reset: Annotated[
         list[str] | None, typer.Option(metavar="KEY", help="Reset a configuration to its default. Repeatable.")
     ] = None,
+    replication_factor: Annotated[
+        int | None,
+        typer.Option(min=1, max=MAX_REPLICAS, help="The number of replicas that Kafka's tools see. No quorum changes."),
+    ] = None,
 ) -> None:
     """Add partitions to a topic, or change its configurations. A running broker applies the retention."""
     configs = _parsed(name, config, reset)
-    if partitions is None and not configs:
-        fail("pass --partitions, --config or --reset", EXIT_USAGE)
+    if partitions is None and replication_factor is None and not configs:
+        fail("pass --partitions, --replication-factor, --config or --reset", EXIT_USAGE)
     at.target()
 
     async def work(namespace: Namespace, _: Runtime) -> Topic:
         topics, topic = Topics(namespace), await _existing(namespace, name)
         if partitions is not None and partitions != topic.partitions:
             topic = await topics.add_partitions(name, partitions)
+        if replication_factor is not None:
+            await topics.adopt([name])
+            await topics.declare_replication_factor(await _existing(namespace, name), replication_factor)
         return await topics.configure(name, lambda _: configs) if configs else topic
 
     _report(at.run(work, doing=f"altering {name}"), at)
@@ -201,12 +211,18 @@ def delete(name: TopicName, at: NamespaceOptions, force: ForceOption = False) ->
     """Delete a topic with its streams and records. The offsets that groups have committed for it become void."""
     _parsed(name, None)
     target = at.target()
+
+    async def identify(namespace: Namespace, _: Runtime) -> str | None:
+        await (topics := Topics(namespace)).adopt([name])
+        return ((await topics.stored()).get(name) or await _existing(namespace, name)).id
+
+    topic_id = None if force else at.run(identify)  # the answer is not meant for a later topic of this name
     if not force and not sure(f"Delete topic {name} in {target} and all its records?"):
         fail("nothing was changed")
 
     async def work(namespace: Namespace, _: Runtime) -> None:
         try:
-            await Topics(namespace).delete(name)
+            await Topics(namespace).delete(name, topic_id=topic_id)
         except (NotOwnerError, LockError) as error:
             fail(f"clients no longer see {name}, but a stream is still in use: {error}; stop its user and try again")
 
@@ -251,7 +267,9 @@ def group_info(
 
     async def work(namespace: Namespace, _: Runtime) -> tuple[StoredGroup, list[Progress]]:
         if (group := (await read_groups(namespace, name)).get(name)) is None:
-            raise GroupNotFoundError(f"there is no group {name} in {namespace.path}; see `bookkeeper group list`")
+            raise GroupNotFoundError(
+                f"there is no group {one_line(name)} in {namespace.path}; see `bookkeeper group list`"
+            )
         return group, await group_progress(namespace, group)
 
     group, progress = at.run(work)
@@ -267,6 +285,6 @@ def group_info(
     members_text = counted(len(group.members), "member")
     uncommitted = sum(row.end - row.start for row in progress if row.committed is None)
     rest = f"; partitions that it has not committed to hold {uncommitted:,} more" if uncommitted else ""
-    console.print(f"{name} has {members_text} and a lag of {counted(lag, 'record')}{rest}", soft_wrap=True)
+    console.print(f"{one_line(name)} has {members_text} and a lag of {counted(lag, 'record')}{rest}", soft_wrap=True)
     cells = [(*row[:-1], row.member and f"{row.member.client_id} at {row.member.client_host}") for row in progress]
     print_table(None, Progress._fields, [list(map(_or_dash, row)) for row in cells])

@@ -278,6 +278,9 @@ class ClientStore:
         """Return the metadata store directory for this cluster's status records, such as the bookies' disk reports."""
         return await self._calls.make(cluster_directory(self._driver), "reading the instance id")
 
+    async def next_ledger_id(self) -> int:
+        return await self._calls.make(self._driver.restores.next_id(), "reading the ledger id counter")
+
     async def gc_suspended(self) -> bool:
         """Whether the bookies' garbage collection is suspended because the metadata store was restored from a
         backup."""

@@ -20,6 +20,7 @@ from typing import NamedTuple, Protocol
 
 from .dlsn import DLSN
 from .errors import RecordTooLargeError
+from .formats.codec import MOST_RECORD_BYTES
 from .formats.entry import encode_entry
 from .formats.record_set import LARGEST_SET, LENGTH_SIZE, encode_set
 from .formats.records import (
@@ -160,7 +161,7 @@ class EntryPacker:
         """Like `add`, but leave nothing in the buffer."""
         entries, runs = self.seal(), []
         for body, count in records.encode(self.sealed_records, self.next_entry):
-            assert len(body) <= LARGEST_BODY
+            assert len(body) <= (MOST_RECORD_BYTES if count == 1 else LARGEST_BODY)
             if count:
                 slot = 1 if leading_control_size(body) else 0
                 runs.append(Run(self._position(self._segment, self.next_entry, slot), count))

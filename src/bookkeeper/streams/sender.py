@@ -107,6 +107,8 @@ class Sender:
         self._linger = _Timer(queue.wakeup)
         self._roll_timer = _Timer(queue.wakeup)
         self._roll_postponed = False
+        self._first_sent_at: float | None = None
+        """When the current segment got its first record."""
         self._sealed = False
         self._last_txid = queue.txids.last
         self._reopen_timeout = reopen_timeout
@@ -122,6 +124,20 @@ class Sender:
         if self._interruptible:
             self._interruptible = False
             self.task.cancel()
+
+    @property
+    def segment(self) -> SegmentWriter | None:
+        """The segment that records are sent to."""
+        return self._segment
+
+    def set_policy(self, policy: WritePolicy) -> None:
+        """Apply another policy's rolling to the current segment, and all of it to later ones."""
+        self._policy = policy
+        if self._first_sent_at is not None and not self._roll_postponed:
+            self._roll_timer.reset()
+            if policy.roll_age is not None:
+                self._roll_timer.start(max(self._first_sent_at + policy.roll_age - self._runtime.now(), 0))
+        self._queue.wakeup.set()
 
     # --- life cycle ---
 
@@ -178,7 +194,7 @@ class Sender:
     def _reset_timers(self) -> None:
         self._linger.reset()
         self._roll_timer.reset()
-        self._roll_postponed = False
+        self._roll_postponed, self._first_sent_at = False, None
 
     async def _serve_and_reopen(self) -> None:
         while True:
@@ -233,6 +249,8 @@ class Sender:
         self._queue.pop()
         self._last_txid = txids[-1]
         self._in_flight.append(_Sent(batch, runs, offset))
+        if self._first_sent_at is None:
+            self._first_sent_at = self._runtime.now()
         if self._policy.roll_age is not None:
             self._roll_timer.start(self._policy.roll_age)
         await self._segment.send(entries)

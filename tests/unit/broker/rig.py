@@ -1,5 +1,6 @@
 """Real brokers and bookies in the simulator, so that tests take no real time and can inject faults."""
 
+import asyncio
 import functools
 import inspect
 import logging
@@ -78,6 +79,16 @@ class Rig:
         """The machine of a partition's leader."""
         self.client.reset()
         return (await self.client.leader(topic, partition))[0]
+
+    async def configure(self, name="t", **configs):
+        await self.topics.configure(name, lambda _: {k.replace("_", "."): v and str(v) for k, v in configs.items()})
+
+    async def register_old_broker(self):
+        """Add node 9 as release 0.2.0 registers it, and return its membership."""
+        data = b'{"v": 1, "id": 9, "endpoints": {"PLAINTEXT": ["k9", 9092]}}'
+        member = await self.ns._tree.enter(f"{self.ns.path}/.kafka/brokers", lambda each: f"broker-{each:x}-", data)
+        await asyncio.sleep(1)
+        return member
 
     async def restart(self):
         """Kill all brokers and start new ones, which know only what is stored."""

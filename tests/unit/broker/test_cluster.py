@@ -130,3 +130,43 @@ async def test_after_a_restore_consumers_resume_at_the_first_reused_offset(k, mo
     partitions = [{"partition": 0, "current_leader_epoch": epoch, "leader_epoch": each} for each in (0, epoch)]
     ends = await k.call("OffsetForLeaderEpoch", topics=[{"topic": "t", "partitions": partitions}])
     assert [each["end_offset"] for each in ends["topics"][0]["partitions"]] == [3, 6]
+
+
+@simulated(brokers=3)
+async def test_an_address_keeps_its_node_id_and_a_new_one_gets_another(k):
+    for name in ("k1", "k2", "k3"):
+        await k.brokers.stop(name)
+    await k.brokers.start("k4", "k3", "k1", "k2")
+    assert {node.id: node.address for node in (await read_brokers(k.ns)).values()} == {
+        number: f"k{number}:9092" for number in (1, 2, 3, 4)
+    }
+
+
+async def move_id_counter(k):
+    """As a bookie does that starts late after a restore."""
+    await k.ns.client._driver._driver.restores.skip_ids(0)
+
+
+@simulated(brokers=2)
+async def test_all_brokers_follow_a_moved_id_counter_and_no_group_is_set_back(k):
+    await k.create(partitions=2), await k.commit(0)
+    await move_id_counter(k)
+    await k.send(b"a", b"b")
+    await asyncio.sleep(0.5)
+    await k.commit(2)
+    [epoch] = {broker.cluster.epoch for broker in k.brokers.running.values()}
+    await k.restart()
+    assert (await k.metadata())["partitions"][0]["leader_epoch"] == epoch > 1
+    assert await k.committed() == 2
+
+
+@simulated()
+async def test_no_epoch_is_announced_for_an_old_broker_and_its_own_is_accepted(k):
+    await k.register_old_broker()
+    await k.create(partitions=2)
+    await move_id_counter(k)
+    await asyncio.sleep(11)
+    led = {each["leader_id"]: each for each in (await k.metadata())["partitions"]}
+    assert (led[9]["leader_epoch"], led[1]["leader_epoch"] > 1) == (-1, True)
+    wanted = [{"topic": "t", "partitions": [{"partition": led[1]["partition_index"], "current_leader_epoch": 0}]}]
+    assert not (await k.call("Fetch", topics=wanted))["responses"][0]["partitions"][0]["error_code"]

@@ -4,9 +4,21 @@ import asyncio
 import random
 import struct
 
+import cramjam
+import pytest
+from kafka.net.sasl.scram import ScramClient
+
+from bookkeeper.broker.batches import Decompressor
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.messages import KEYS, VERSIONS, find_api
-from bookkeeper.simulation.workloads.broker.client import Connection, encode_request, produce_request, produce_result
+from bookkeeper.simulation.workloads.broker.client import (
+    Connection,
+    KafkaRecord,
+    encode_batch,
+    encode_request,
+    produce_request,
+    produce_result,
+)
 from tests.support.scale import scaled
 
 from .rig import batch_of, simulated
@@ -131,10 +143,59 @@ async def test_stalled_consumers_hold_bounded_memory_and_are_disconnected(k):
 @simulated(queued_max_request_bytes=1_000_000)
 async def test_a_request_that_never_arrives_does_not_keep_others_out(k):
     await k.create()
-    silent = await raw(k, struct.pack(">ihhih", 50_000_000, 0, 9, 0, 0))
+    silent = [await raw(k, struct.pack(">ihhih", size, 0, 9, 0, 0)) for size in (50_000_000, 50_000_000, 500)]
     await asyncio.sleep(0.1)
-    assert await k.send(bytes(200_000)) == 0
-    assert silent.closed.is_set()
+    assert (pools(k), await k.send(bytes(200_000))) == ((0, 0, 0), 0)
+    assert not any(each.closed.is_set() for each in silent)
+    await k.sim.until(lambda: all(each.closed.is_set() for each in silent), 60)
+
+
+@simulated(queued_max_request_bytes=100_000)
+async def test_partly_received_requests_cannot_block_each_other(k):
+    await k.create()
+    request = encode_request(find_api(KEYS["Produce"], 9), produce_request("t", 0, batch_of(bytes(500_000))))
+    stalled = await raw(k, request[:200_000])
+    await asyncio.sleep(1)
+    others = [await raw(k, request[:200_000]) for _ in range(3)]
+    await asyncio.sleep(1)
+    for each in others:
+        each.transport.write(request[200_000:])
+    await k.sim.until(lambda: all(each.received for each in others))
+    assert (stalled.closed.is_set(), await k.offset(), pools(k)) == (True, 3, (0, 0, 0))
+
+
+@pytest.mark.parametrize("cut", [0, 5, 30])
+@simulated()
+async def test_complete_requests_are_served_after_their_sender_has_gone(k, cut):
+    await k.create(), await k.commit(0)
+    values, api = [b"%d" % number for number in range(200)], find_api(KEYS["Produce"], 9)
+    requests = [encode_request(api, produce_request("t", 0, batch_of(value), acks=0)) for value in values]
+    poll = encode_request(find_api(KEYS["Fetch"], 12), {"max_wait_ms": 300_000, "min_bytes": 1})
+    topics = [{"name": "t", "partitions": [{"committed_offset": 7}]}]
+    commit = encode_request(find_api(KEYS["OffsetCommit"], 1), {"group_id": "g", "topics": topics})
+    async with k.ns.open_writer("t/0"):  # no batch completes before the connection ends
+        (await raw(k, b"".join([poll, *requests, poll, commit, requests[0][:cut]]))).transport.close()
+        await asyncio.sleep(1)
+    await k.sim.until(lambda: len(k.brokers.running["k1"].service.connections) == 1, 30)
+    assert (await k.values(), await k.committed(), pools(k)) == (values, 7, (0, 0, 0))
+
+
+@simulated(decompressed_max_bytes=4 << 20, socket_request_max_bytes=20 << 20)
+async def test_a_request_decompresses_a_bounded_amount_and_lets_others_run(k, monkeypatch):
+    events, decompress = [], Decompressor.decompress
+
+    def traced(*arguments):
+        events.append("batch")
+        asyncio.get_running_loop().call_soon(events.append, "other")
+        return decompress(*arguments)
+
+    monkeypatch.setattr(Decompressor, "decompress", traced)
+    await k.create()
+    bomb = encode_batch([KafkaRecord(b"")], flags=4, body=bytes(cramjam.zstd.compress(bytes(5 << 20))))
+    data = [{"name": "t", "partition_data": [{"records": [bomb]}] * 100}]
+    [topic] = (await k.call("Produce", acks=1, topic_data=data))["responses"]
+    assert {each["error_code"] for each in topic["partition_responses"]} == {Code.MESSAGE_TOO_LARGE}
+    assert (events, pools(k)) == (["batch", "other"] * 5, (0, 0, 0))
 
 
 @simulated(max_connections=2, connections_max_idle_ms=5000)
@@ -146,3 +207,24 @@ async def test_surplus_and_idle_connections_are_closed(k):
         await asyncio.sleep(1)
     assert not (await k.call("ApiVersions"))["error_code"]
     assert not busy.closed.is_set()
+
+
+@pytest.mark.parametrize("password", ["right", "wrong"])
+@simulated(brokers=0)
+async def test_bare_tokens_follow_version_0_of_the_sasl_handshake(k, tmp_path, password):
+    async def exchange(data):
+        connection.received = b""
+        connection.transport.write(data)
+        await k.sim.until(lambda: connection.received or connection.closed.is_set())
+        await asyncio.sleep(0.1)
+        return connection.received[4:]
+
+    (tmp_path / "users").write_text("app=right")
+    k.brokers.settings |= {"listeners": "SASL_PLAINTEXT://k1:9092", "sasl.users.file": str(tmp_path / "users")}
+    await k.brokers.start("k1")
+    connection, scram = await raw(k, b""), ScramClient("app", password, "SCRAM-SHA-256")
+    await exchange(encode_request(find_api(KEYS["SaslHandshake"], 0), {"mechanism": "SCRAM-SHA-256"}))
+    scram.process_server_first_message(await exchange(len(first := scram.first_message()).to_bytes(4) + first))
+    verifier = await exchange(len(final := scram.final_message()).to_bytes(4) + final)
+    served = await exchange(encode_request(find_api(KEYS["Metadata"], 1), {}))
+    assert bool(served) == verifier.startswith(b"v=") == (password == "right")

@@ -192,3 +192,37 @@ async def test_limits_of_commits_and_deleting_offsets(k):
     deleted = await k.client.to_group("OffsetDelete", "g", topics=topics)
     assert [topic["partitions"][0]["error_code"] for topic in deleted["topics"]] == [Code.GROUP_SUBSCRIBED_TO_TOPIC, 0]
     assert (await k.committed(), await k.committed(topic="other")) == (1, -1)
+
+
+@simulated()
+async def test_a_commit_is_served_only_once_it_is_stored(k):
+    await k.create(), await k.commit(5)
+    for name in ("b1", "b2", "b3"):
+        k.sim.cluster.machine(name).pause(2)
+    committing = asyncio.ensure_future(k.commit(99))
+    await asyncio.sleep(0.3)
+    other = k.brokers.client("client")
+    fetching = asyncio.ensure_future(other.retry(lambda: other.committed("g", "t", 0)))
+    await asyncio.sleep(1)
+    assert not fetching.done()
+    assert (await committing, (await fetching)["committed_offset"]) == (Code.NONE, 99)
+
+
+@simulated()
+async def test_an_offset_has_a_leader_epoch_only_if_it_was_committed_with_one(k):
+    await k.create()
+    for epoch in (0, -1):
+        partitions = [{"committed_offset": 5000, "committed_leader_epoch": epoch}]
+        await k.client.to_group("OffsetCommit", "g", topics=[{"name": "t", "partitions": partitions}])
+        await k.restart()
+        assert (await k.client.retry(lambda: k.client.committed("g", "t", 0)))["committed_leader_epoch"] == epoch
+
+
+@simulated()
+async def test_a_static_member_is_not_fenced_when_its_coordinator_moves_during_a_rebalance(k):
+    await form(old := Member(k, "a"))
+    new = Member(k, "a", topic="another")
+    assert await new.join() is Code.NONE
+    await k.restart()
+    assert (await new.sync(), await old.heartbeat()) == (Code.ILLEGAL_GENERATION, Code.FENCED_INSTANCE_ID)
+    await form(new)

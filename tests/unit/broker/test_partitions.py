@@ -23,8 +23,8 @@ from bookkeeper.simulation.workloads.broker.client import (
 )
 from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.streams.formats.keyed import Codec
-from bookkeeper.streams.formats.records import LARGEST_PAYLOAD
 from bookkeeper.streams.retention.offloaded import Offloaded
+from bookkeeper.streams.topics.configs import LARGEST_RECORD
 from tests.support.long_streams import publish_batch
 from tests.support.scale import scaled
 
@@ -69,7 +69,6 @@ async def test_an_invalid_batch_is_refused_and_stores_nothing(k):
         ],
         "MESSAGE_TOO_LARGE": [
             batch_of(bytes(600_000), bytes(600_000)),
-            batch_of(bytes(LARGEST_PAYLOAD - 11)),
             encode_batch(ONE, flags=1, body=gzip.compress(zeros)),
             encode_batch(ONE, flags=2, body=bytes(cramjam.snappy.compress_raw(zeros))),
             encode_batch(ONE, flags=3, body=bytes(cramjam.lz4.compress(zeros))),
@@ -78,7 +77,7 @@ async def test_an_invalid_batch_is_refused_and_stores_nothing(k):
     }
     for code, batches in cases.items():
         assert [await k.produce(batch) for batch in batches] == [code] * len(batches)
-    largest = bytes(LARGEST_PAYLOAD - 12)
+    largest = bytes(1_048_516)  # its batch has the default max.message.bytes
     assert await k.send(largest, producer=(await k.producer_id(), 0, 0)) == 0
     await k.restart()
     assert await k.values(size=10) == [largest]
@@ -117,7 +116,9 @@ async def test_a_fetch_obeys_its_sizes_and_waits_for_records(k, cached):
         return [len(decode_batches(each["records"])) for each in response["responses"][0]["partitions"]]
 
     assert await fetch(0) == [5, 5]
-    assert await fetch(0, partition_bytes=1) == [1, 1]
+    assert await fetch(0, partition_bytes=1) == [1, 0]
+    assert await fetch(0, partition_bytes=2500) == [2, 2]
+    assert await fetch(0, partition_bytes=2500, max_bytes=3000) == [2, 0]
     assert await fetch(0, max_bytes=1) == [1, 0]
     assert await fetch(5, max_wait_ms=100, min_bytes=1) == [0, 0]
     waiting = asyncio.ensure_future(fetch(5, max_wait_ms=20_000, min_bytes=1500))
@@ -140,6 +141,9 @@ async def test_look_up_by_time_finds_the_first_record_that_is_late_enough(k):
         await k.send(*(KafkaRecord(b"x" * 50, timestamp=time) for time in times[start : start + 4]))
     for first in (0, 7):
         assert await delete_records(k, first) == first
+        highest = {"name": "t", "partitions": [{"timestamp": -3}]}
+        [found] = (await k.call("ListOffsets", 7, topics=[highest]))["topics"][0]["partitions"]
+        assert (found["offset"], found["timestamp"]) == (times.index(max(times)), max(times))
         for wanted in (0, *range(base, base + 720, 45), times[-1], max(times), max(times) + 1):
             expected = next(((at, time) for at, time in enumerate(times) if time >= wanted and at >= first), (-1, -1))
             found = await k.client.list_offset("t", 0, wanted)
@@ -170,6 +174,7 @@ async def test_delete_records_moves_the_start_for_all_readers(k):
     assert await k.values() == numbers(4, 12)
     assert (await k.ns.first("t/0")).sequence_id == 4
     assert await delete_records(k, -1) == 12
+    assert not any([await k.ns._ledgers.size(each.ledger_id) for each in (await k.ns.info("t/0")).segments])
     assert (await k.values(), await k.send(b"next"), await k.values()) == ([], 12, [b"next"])
 
 
@@ -194,7 +199,7 @@ async def test_retention_can_empty_a_partition_and_offsets_continue(k):
 @simulated(log_retention_check_interval_ms=1000)
 async def test_retention_by_size_keeps_at_least_that_much_and_spares_compacted_topics(k):
     await k.ns.set_policy(StreamPolicy(RetentionPolicy(RetentionMode.AUTO, max_age=1)))
-    await k.create("t", retention_bytes=5000, segment_bytes=2000)
+    await k.create("t", retention_bytes=5000, retention_ms=-1, segment_bytes=2000)
     await k.create("compacted", cleanup_policy="compact", retention_ms=1, segment_bytes=2000)
     await k.create("inherits")
     for _ in range(20):
@@ -245,7 +250,7 @@ async def test_a_native_writer_is_tailed_without_being_disturbed_and_recovered_a
     assert [(await k.fetch(offset))["error_code"] for offset in (0, 1, 2)] == [0, 0, Code.OFFSET_OUT_OF_RANGE]
     assert list((await k.fetch(0, wait_ms=20_000))["records"]) == [0]
     result = await k.client.produce("t", 0, batch_of(b"blocked"))
-    assert (result["error_code"], "locked by native" in result["error_message"]) == (Code.KAFKA_STORAGE_ERROR, True)
+    assert (result["error_code"], "locked by native" in result["error_message"]) == (Code.NOT_ENOUGH_REPLICAS, True)
     await k.sim.on("native", writer.append(b"last"))
     k.sim.cluster.machine("native").kill()
     assert list((await k.fetch(1, wait_ms=20_000))["records"]) == [1]
@@ -416,3 +421,35 @@ async def test_refused_batches_cost_few_reads_of_the_settings_and_no_segment(k, 
         assert [produce_result(each)["error_code"] for each in await asyncio.gather(*sent)] == [Code.INVALID_RECORD, 0]
     assert reads == ["t"]
     assert len((await k.ns.info("t")).segments) == 1
+
+
+@simulated()
+async def test_large_records_are_stored_up_to_the_limit_that_all_brokers_can_read(k):
+    await k.create(max_message_bytes=9_000_000)
+    largest, old = bytes(LARGEST_RECORD - 12), await k.register_old_broker()
+    assert await k.send(bytes(1 << 20)) == "MESSAGE_TOO_LARGE"
+    await old.leave()
+    await asyncio.sleep(1)
+    assert [await k.send(b"a", value, b"z") for value in (largest + b"x", largest)] == ["MESSAGE_TOO_LARGE", 0]
+    await k.restart()
+    native = [KeyedRecord.decode(record.payload).value async for record in await k.ns.open_reader("t/0", tail=False)]
+    assert await k.values() == [b"a", largest, b"z"]
+    assert native[:2] == [b"a", largest]
+
+
+@simulated(tail_cache_bytes=500)
+async def test_reads_from_the_bookies_fill_a_response_fairly_and_within_its_limits(k):
+    async def fetch(partition_bytes, max_bytes):
+        wanted = [{"partition": n, "partition_max_bytes": partition_bytes} for n in range(3)]
+        response = await k.call("Fetch", topics=[{"topic": "t", "partitions": wanted}], max_bytes=max_bytes)
+        return [len(decode_batches(each["records"])) for each in response["responses"][0]["partitions"]]
+
+    await k.create(partitions=3)
+    assert not (await k.client.fetch("t", 0, 0, wait_ms=0))["error_code"], "the first fetch opens the partition"
+    for partition, values in enumerate([[bytes(1000)] * 9, [bytes(1000)] * 9, [b"cached"]]):
+        await k.send(*values, partition=partition)
+    assert await fetch(16 << 20, 16 << 20) == [9, 9, 1]
+    assert await fetch(3500, 16 << 20) == [3, 3, 1]
+    assert await fetch(500, 16 << 20) == [1, 0, 1]
+    assert await fetch(500, 500) == [1, 0, 0]
+    assert await k.values(size=2500) == [bytes(1000)] * 9

@@ -8,7 +8,7 @@ from bookkeeper import Codec, RetentionMode, RetentionPolicy, StreamPolicy
 from bookkeeper.broker.errors import Code
 from bookkeeper.simulation.workloads.simulation import Died
 from bookkeeper.simulation.workloads.streams.base import namespace_on
-from bookkeeper.streams.topics import Topics, catalog, partition_offsets
+from bookkeeper.streams.topics import TopicExistsError, Topics, catalog, partition_offsets
 
 from .rig import simulated
 
@@ -180,3 +180,76 @@ async def test_creation_on_first_use_and_deletion_can_be_disabled(k):
     assert (await k.call("DeleteTopics", topic_names=["t"]))["responses"][0][
         "error_code"
     ] == Code.TOPIC_DELETION_DISABLED
+
+
+async def write_natively(k, stream):
+    async with k.ns.open_writer(stream, create=True) as writer:
+        await writer.append(b"native")
+
+
+@simulated()
+async def test_a_topic_takes_over_no_stream_that_has_records(k):
+    await write_natively(k, "t/2")
+    refused = await k.create(partitions=3, retention_ms=1)
+    assert (refused["error_code"], "t/2" in refused["error_message"]) == (Code.TOPIC_ALREADY_EXISTS, True)
+    assert not (await k.create(partitions=2, retention_ms=1))["error_code"]
+    with pytest.raises(TopicExistsError, match="t/2"):
+        await k.topics.add_partitions("t", 4)
+    await k.topics.delete("t")
+    assert ([name async for name in k.ns.list("t")], await k.ns.policy("t/2")) == (["t/2"], StreamPolicy())
+
+
+@pytest.mark.parametrize("growing", [False, True])
+@pytest.mark.parametrize("deleting", [False, True])
+@simulated()
+async def test_an_interrupted_operation_spares_a_stream_that_got_records_meanwhile(k, growing, deleting):
+    tool = Topics(k.ns)
+    tool.finish = lambda _: write_natively(k, "t/2")
+    if growing:
+        await k.create(retention_ms=1)
+    await (tool.add_partitions("t", 3) if growing else tool.create("t", 3, {"retention.ms": "1"}))
+    await (k.topics.delete("t") if deleting else asyncio.sleep(25))
+    left = [(len(topic.leaders), topic.state) for topic in (await k.topics.stored()).values()]
+    assert left == [(1, "ready")] * (growing and not deleting)
+    assert (await k.ns.count("t/2"), await k.ns.policy("t/2")) == (1, StreamPolicy())
+
+
+@simulated()
+async def test_a_delayed_deletion_spares_a_new_stream_of_the_same_name(k):
+    await write_natively(k, "t")
+    tool = Topics(k.ns)
+    tool.finish = k.ns.delete
+    await tool.delete("t")
+    await write_natively(k, "t")
+    await k.topics.finish("t")
+    assert await k.values() == [b"native"]
+
+
+@simulated(brokers=2)
+async def test_topics_show_the_replicas_that_were_declared(k):
+    async def replicas(name):
+        [partition] = (await k.metadata(name))["partitions"]
+        assert partition["isr_nodes"] == partition["replica_nodes"]
+        assert partition["leader_id"] == partition["replica_nodes"][0]
+        return len(partition["replica_nodes"])
+
+    await k.call("CreateTopics", topics=[{"name": "t", "num_partitions": 1, "replication_factor": 3}])
+    await k.create("undeclared", min_insync_replicas=2)
+    await k.restart()
+    assert (await replicas("t"), await replicas("undeclared")) == (3, 2)
+    await k.call("AlterPartitionReassignments", topics=[{"name": "t", "partitions": [{"replicas": [2]}]}])
+    assert (await replicas("t"), (await k.ns.policy("t/0")).replication) == (1, None)
+    await k.send(bytes(5000))
+    described = await k.client.call(await k.client.leader("t", 0), "DescribeLogDirs", topics=None)
+    assert 5000 < described["results"][0]["topics"][0]["partitions"][0]["partition_size"] < 5200
+
+
+@simulated()
+async def test_changing_a_topic_needs_no_new_segment(k):
+    await k.create()
+    await k.send(b"a")
+    await k.sim.cluster.stop_bookie("b1")
+    assert await alter(k, 0, "segment.ms", "1000") is await alter(k, 1, "of.a.newer.kafka") is Code.NONE
+    await k.topics.add_partitions("t", 2)
+    await asyncio.sleep(3)
+    assert await k.send(b"b") == 1

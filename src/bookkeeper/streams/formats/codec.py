@@ -16,8 +16,11 @@ CODEC_BITS = 0x3
 
 Buffer = TypeVar("Buffer", bytes, memoryview)
 
-MOST_RECORD_BYTES = 1 << 20
-"""Records of an entry or set, not compressed: writers keep below it, so that a reader may refuse what claims more."""
+MOST_RECORD_BYTES = 5 << 20
+"""Records of an entry or set, not compressed: writers keep below it, so that a reader may refuse what claims more.
+
+Only the broker writes more than 1 MiB, for a single record. Readers up to release 0.2.0 refuse that.
+"""
 
 
 class Compression(IntEnum):

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import count, takewhile
+from itertools import compress, count, takewhile
 
 from ...errors import NoSuchRecord, RecordChanged, RecordExists, StreamConflictError, StreamNotFoundError
 from ...metadata.tree import Node
@@ -24,9 +24,16 @@ from ...metadata.walking import gather_bounded
 from ..formats.keyed import Codec
 from ..namespace import Namespace
 from ..retention.choice import RetentionMode, RetentionPolicy
-from ..retention.policies import decode_policy, encode_policy
-from .configs import checked_configs, configured_policy
-from .errors import InvalidPartitionsError, TopicExistsError, TopicLimitError, TopicNotFoundError
+from ..retention.policies import StreamPolicy, decode_policy, encode_policy
+from .configs import checked_configs, configured_settings, effective_policy
+from .errors import (
+    InvalidPartitionsError,
+    InvalidTopicConfigError,
+    TopicExistsError,
+    TopicLimitError,
+    TopicNotFoundError,
+)
+from .tables import Rows, Table
 from .topic import (
     NO_LEADER,
     OFFSETS_TOPIC,
@@ -46,8 +53,11 @@ MAX_PARTITIONS = 20_000
 MAX_RECORD_BYTES = 700_000
 """For all topics of a namespace. The rest of ZooKeeper's limit of 1 MB is for longer node ids."""
 
+MAX_REPLICAS = 16
+
 MAX_ATTEMPTS = 100
 CONCURRENT_STREAMS = 32
+NAMES_PER_TURN = 256
 LOCK_SECONDS = 15.0
 
 OFFSETS_RETENTION = RetentionPolicy(RetentionMode.EXPLICIT, max_age=7 * 86400.0)
@@ -62,6 +72,8 @@ class Topics:
 
     def __init__(self, namespace: Namespace) -> None:
         self.path = f"{namespace.path}/{DIRECTORY}/topics"
+        self.factors = Table(namespace._tree, f"{namespace.path}/{DIRECTORY}/replication-factors")
+        """The declared replication factors by topic id."""
         self._namespace = namespace
         self._tree = namespace._tree
         self._runtime = namespace._runtime
@@ -100,10 +112,27 @@ class Topics:
         topics = (found.get(name) or (None if name in stale else stored.get(name)) for name in names)
         return [topic for topic in topics if topic and topic.partitions and is_topic_name(topic.name)]
 
+    async def policy(self, topic: Topic, partition: int) -> StreamPolicy:
+        """Return the policy that a broker applies to a partition."""
+        own, default = [await self._namespace._settings.get(each) for each in (topic.stream(partition), None)]
+        return effective_policy(topic, own.value if own else {}, default.value if default else {})
+
     async def _survey(
         self, stored: Mapping[str, Topic], names: Sequence[str]
     ) -> tuple[dict[str, Topic], dict[str, Topic]]:
         """Return the adopted topics whose stream is gone or was replaced, and the streams that are not yet adopted."""
+        stale: dict[str, Topic] = {}
+        found: dict[str, Topic] = {}
+        for start in range(0, len(names), NAMES_PER_TURN):
+            await asyncio.sleep(0)
+            part = await self._survey_part(stored, names[start : start + NAMES_PER_TURN])
+            stale |= part[0]
+            found |= part[1]
+        return stale, found
+
+    async def _survey_part(
+        self, stored: Mapping[str, Topic], names: Sequence[str]
+    ) -> tuple[dict[str, Topic], dict[str, Topic]]:
         paths = self._namespace._logs.paths
         adopted = [each for name in names if (each := stored.get(name)) and each.adopted and each.partitions]
         markers = await self._tree.get_many([paths(topic.stream(0)).topic for topic in adopted])
@@ -184,7 +213,7 @@ class Topics:
         """
         check_topic_name(name)
         topic = self._new(name, partitions, checked_configs(configs or {}))
-        stale, found = await self._survey(await self.stored(), [name])
+        stale, found = await self._survey(stored := await self.stored(), [name])
         if found:
             raise TopicExistsError(f"topic {name} already exists as a stream")
 
@@ -196,6 +225,8 @@ class Topics:
                 raise TopicExistsError(f"topic {name} {'is still being deleted' if deleting else 'already exists'}")
             return {name: topic}
 
+        _check_limits(stored, {**stored, **change(stored)})
+        await self._check_unused(topic)
         return await self._run(name, change, dry_run)
 
     async def create_offsets_topic(self, partitions: int) -> None:
@@ -210,7 +241,8 @@ class Topics:
     async def add_partitions(self, name: str, total: int, *, dry_run: bool = False) -> Topic:
         """Raise the number of partitions to `total`. Keys then map to other partitions than before.
 
-        Raises `TopicNotFoundError`, `InvalidPartitionsError`, `TopicLimitError`.
+        Raises `TopicNotFoundError`, `InvalidPartitionsError`, `TopicLimitError`; `TopicExistsError` if the stream of a
+        new partition already has records.
         """
 
         def change(topics: Mapping[str, Topic]) -> dict[str, Topic]:
@@ -225,7 +257,19 @@ class Topics:
             return {name: replace(topic, leaders=leaders, state=State.CHANGING)}
 
         await self.adopt([name])
+        await self._check_unused((await self.update(change, dry_run=True))[name])
         return await self._run(name, change, dry_run)
+
+    async def declare_replication_factor(self, topic: Topic, factor: int) -> None:
+        """Set the number of replicas that brokers report. No quorum changes. Raises `InvalidTopicConfigError`."""
+        if not 1 <= factor <= MAX_REPLICAS:
+            raise InvalidTopicConfigError(f"the replication factor {factor} is invalid: expected 1 to {MAX_REPLICAS}")
+
+        async def change(factors: Rows) -> Rows:
+            ids = {each.id for each in (await self.stored()).values()}  # read last, so it has all that still exist
+            return {key: value for key, value in {**factors, topic.id: factor}.items() if key in ids}
+
+        await self.factors.update(change)
 
     async def configure(self, name: str, changes: Callable[[Configs], Configs], *, dry_run: bool = False) -> Topic:
         """Set configurations. `changes` gets the topic's own and returns those to set or, with None, to reset.
@@ -242,16 +286,20 @@ class Topics:
         await self.adopt([name])
         return await self._run(name, change, dry_run)
 
-    async def delete(self, name: str) -> None:
+    async def delete(self, name: str, *, topic_id: str | None = None) -> None:
         """Delete a topic with its streams, also if it was adopted. Raises `TopicNotFoundError`.
+
+        - `topic_id`: delete only the topic with this id, not a later one of the same name.
 
         After `NotOwnerError` or `LockError`, the topic is gone for clients, but a native writer or subscriber still
         uses a stream. A running broker, or another call, finishes the deletion.
         """
         check_topic_name(name)
         await self.adopt([name])
-        if (topic := (await self.stored()).get(name)) is None:
+        if (topic := (await self.stored()).get(name)) is None or topic_id not in (None, topic.id):
             raise TopicNotFoundError(f"there is no topic {name}")
+        with suppress(TopicExistsError):
+            await self._withdraw_if_used(topic)
         await self.update(
             lambda topics: (
                 {name: replace(topics[name], partitions=0, state=State.DELETING)} if _has_id(topics, topic) else {}
@@ -268,11 +316,12 @@ class Topics:
     # --- changing the streams ---
 
     async def finish(self, name: str) -> None:
-        """Make a topic's streams match its record. Raises as `delete`, and `StreamConflictError`."""
+        """Make a topic's streams match its record. Raises as `delete` and `create`, and `StreamConflictError`."""
         for _ in range(MAX_ATTEMPTS):
             topic = (await self.stored()).get(name)
             if topic is None or topic.state is State.READY:
                 return
+            await self._withdraw_if_used(topic)
             step: Callable[[Topic, int], Awaitable[None]] = self._prepare_stream
             result: Topic | None = replace(topic, partitions=len(topic.leaders), state=State.READY)
             if topic.state is State.DELETING:
@@ -281,6 +330,30 @@ class Topics:
                 await gather_bounded(partial(step, topic), range(len(topic.leaders)), CONCURRENT_STREAMS)
                 await self.update(partial(_finished, topic, result))
         raise StreamConflictError(f"topic {name} has too many concurrent changes; try again")
+
+    async def _check_unused(self, topic: Topic) -> None:
+        """Raise `TopicExistsError` if a partition that is not yet in service would take over a stream's records."""
+        streams = [topic.stream(index) for index in range(topic.partitions, len(topic.leaders))]
+
+        async def used(stream: str) -> bool:
+            listing = await self._tree.children(self._namespace._logs.paths(stream).segments, fresh=True)
+            return bool(listing and listing.names)
+
+        for stream in compress(streams, await gather_bounded(used, streams, CONCURRENT_STREAMS)):
+            raise TopicExistsError(
+                f"topic {topic.name} cannot use stream {stream}, which already has records: rename or delete the stream"
+            )
+
+    async def _withdraw_if_used(self, topic: Topic) -> None:
+        """Give up new partitions, and raise, if one of their streams got records after the intent was recorded."""
+        try:
+            if topic.state is State.CHANGING and topic.name != OFFSETS_TOPIC:
+                await self._check_unused(topic)
+        except TopicExistsError:
+            before = replace(topic, leaders=topic.leaders[: topic.partitions]) if topic.partitions else None
+            after = (await self.update(partial(_finished, topic, before))).get(topic.name)
+            if after is None or len(after.leaders) < len(topic.leaders):  # else another process had finished it
+                raise
 
     async def _check_intent(self, topic: Topic) -> None:
         if not _same_intent((await self.stored()).get(topic.name), topic):
@@ -291,14 +364,23 @@ class Topics:
         if partition >= topic.partitions:
             await self._check_intent(topic)
             keyed = not (await namespace._changeable().create(stream, exist_ok=True)).max_segment.value
+        try:
+            guard = await namespace._identity_guard(stream)
+        except StreamNotFoundError:
+            await self._check_intent(topic)
+            return  # it was deleted natively, which must not block the other partitions
         found, default = await namespace._settings.for_update(stream), await namespace.policy()
-        policy = configured_policy(topic, decode_policy(found.value, stream), default)
+        first = await namespace._settings.get(topic.stream(0)) if 0 < topic.partitions <= partition else None
+        settings = configured_settings(topic, found.value, (first or found).value, default)
+        policy = decode_policy(settings, stream)
         if topic.name == OFFSETS_TOPIC:
             policy = replace(policy, retention=OFFSETS_RETENTION, codec=Codec.RAW)
         elif keyed:
             policy = replace(policy, codec=Codec.KV1)
         await self._check_intent(topic)
-        await namespace._settings.put(encode_policy(policy, found.value), stream=stream, expected=found.version)
+        await namespace._settings.put(
+            encode_policy(policy, settings), stream=stream, expected=found.version, guard=guard
+        )
 
     async def _delete_stream(self, topic: Topic, partition: int) -> None:
         stream = topic.stream(partition)
@@ -306,6 +388,10 @@ class Topics:
             lock = await self._namespace._locked(stream, LOCK_SECONDS)
             try:
                 await self._check_intent(topic)
+                if topic.adopted and not partition:
+                    marker = await self._tree.get(self._namespace._logs.paths(stream).topic, fresh=True)
+                    if marker is None or _adopted_id(topic.name, marker.data) != topic.id:
+                        return  # another stream has taken the name
                 await self._namespace._delete_locked(stream, lock)
             finally:
                 await lock.release()
@@ -342,7 +428,7 @@ def _same_intent(current: Topic | None, topic: Topic) -> bool:
 def _finished(topic: Topic, result: Topic | None, topics: Mapping[str, Topic]) -> dict[str, Topic | None]:
     if not _same_intent(topics.get(topic.name), topic):
         return {}
-    return {topic.name: result and replace(result, leaders=topics[topic.name].leaders)}
+    return {topic.name: result and replace(result, leaders=topics[topic.name].leaders[: len(result.leaders)])}
 
 
 def _check_limits(old: Mapping[str, Topic], new: Mapping[str, Topic]) -> None:

@@ -3,67 +3,114 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from dataclasses import replace
+from typing import Any
 
 from ..policy import WritePolicy
+from ..retention import policies
 from ..retention.choice import RetentionMode, RetentionPolicy
-from ..retention.policies import MIN_ROLL_AGE, StreamPolicy
+from ..retention.policies import MIN_ROLL_AGE, StreamPolicy, decode_policy, encode_policy
 from .errors import InvalidTopicConfigError
 from .topic import Configs, Topic
 
-MAX_LONG = (1 << 63) - 1
+MAX_INT, MAX_LONG = (1 << 31) - 1, (1 << 63) - 1
 MAX_VALUE_LENGTH = 200
 
+LARGEST_RECORD = 5_000_000
+"""Uncompressed, with its key, its headers and 12 bytes. Its entry fits the default `nettyMaxFrameSizeBytes`."""
+
 NUMBERS = {
-    "retention.ms": (-1, -1),
-    "retention.bytes": (-1, -1),
-    "segment.ms": (1, 7_200_000),
-    "segment.bytes": (1024, 1 << 30),
-    "max.message.bytes": (0, 1_048_588),
-    "message.timestamp.after.max.ms": (0, 3_600_000),
-    "message.timestamp.before.max.ms": (0, MAX_LONG),
+    "retention.ms": (-1, -1, MAX_LONG),
+    "retention.bytes": (-1, -1, MAX_LONG),
+    "segment.ms": (1, 7_200_000, MAX_LONG),
+    "segment.bytes": (1024, 1 << 30, MAX_LONG),
+    "max.message.bytes": (0, 1_048_588, MAX_LONG),
+    "message.timestamp.after.max.ms": (0, 3_600_000, MAX_LONG),
+    "message.timestamp.before.max.ms": (0, MAX_LONG, MAX_LONG),
+    "compression.gzip.level": (-1, -1, 9),
+    "compression.lz4.level": (1, 9, 17),
+    "compression.zstd.level": (-131_072, 3, 22),
+    "delete.retention.ms": (0, 86_400_000, MAX_LONG),
+    "file.delete.delay.ms": (0, 0, MAX_LONG),
+    "flush.messages": (1, 1, MAX_LONG),
+    "flush.ms": (0, 0, MAX_LONG),
+    "index.interval.bytes": (0, 4096, MAX_INT),
+    "local.retention.bytes": (-2, -2, MAX_LONG),
+    "local.retention.ms": (-2, -2, MAX_LONG),
+    "max.compaction.lag.ms": (1, MAX_LONG, MAX_LONG),
+    "message.timestamp.difference.max.ms": (0, MAX_LONG, MAX_LONG),
+    "min.compaction.lag.ms": (0, 0, MAX_LONG),
+    "min.insync.replicas": (1, 1, MAX_INT),
+    "segment.index.bytes": (4, 10 << 20, MAX_INT),
+    "segment.jitter.ms": (0, 0, MAX_LONG),
 }
-"""The minimum and the default of each numeric configuration."""
+"""The minimum, default and maximum of each integer. Only the first seven have an effect."""
 
-CHOICES = {
-    "cleanup.policy": ("delete", "compact", "compact,delete", "delete,compact"),
-    "message.timestamp.type": ("CreateTime", "LogAppendTime"),
+_BOOLEAN = "(?i)true|false", "false", "true or false"
+_REPLICAS = r"\*|([0-9]+:[0-9]+(,|$))*", "", "* or a list of PARTITION:BROKER"
+TEXTS = {
+    "cleanup.policy": ("(compact|delete)(,compact|,delete)?", "delete", "delete or compact or compact,delete"),
+    "message.timestamp.type": ("CreateTime|LogAppendTime", "CreateTime", "CreateTime or LogAppendTime"),
+    "compression.type": ("producer|uncompressed|gzip|snappy|lz4|zstd", "producer", "producer, uncompressed or a codec"),
+    "min.cleanable.dirty.ratio": (r"0|0?\.[0-9]+|1(\.0*)?|[0-9](\.[0-9]+)?[eE]-0*[1-9][0-9]*", "0.5", "0 to 1"),
+    "follower.replication.throttled.replicas": _REPLICAS,
+    "leader.replication.throttled.replicas": _REPLICAS,
+    "message.downconversion.enable": _BOOLEAN,
+    "message.format.version": (r"[0-9.]+(-IV[0-9])?", "3.0-IV1", "a version of Kafka"),
+    "preallocate": _BOOLEAN,
+    "remote.log.copy.disable": _BOOLEAN,
+    "remote.log.delete.on.disable": _BOOLEAN,
+    "remote.storage.enable": _BOOLEAN,
+    "unclean.leader.election.enable": _BOOLEAN,
 }
-"""The first choice is the default."""
+"""The pattern, default and description of each other configuration. Only the first two have an effect."""
 
-IGNORED = frozenset({
-    "compression.gzip.level", "compression.lz4.level", "compression.type", "compression.zstd.level",
-    "delete.retention.ms", "file.delete.delay.ms", "flush.messages", "flush.ms",
-    "follower.replication.throttled.replicas", "index.interval.bytes", "leader.replication.throttled.replicas",
-    "local.retention.bytes", "local.retention.ms", "max.compaction.lag.ms", "message.downconversion.enable",
-    "message.format.version", "message.timestamp.difference.max.ms", "min.cleanable.dirty.ratio",
-    "min.compaction.lag.ms", "min.insync.replicas", "preallocate", "remote.storage.enable", "segment.index.bytes",
-    "segment.jitter.ms", "unclean.leader.election.enable",
-})  # fmt: skip
-"""Stored and reported, because applications set them, but without effect."""
+NAMES = frozenset({*NUMBERS, *TEXTS})
+BOOLEANS = frozenset(name for name, kind in TEXTS.items() if kind is _BOOLEAN)
+KAFKA_3 = frozenset({"message.downconversion.enable", "message.format.version", "message.timestamp.difference.max.ms"})
+"""Kafka 4 refuses these, so they are reported only where they are set."""
 
 RETENTION = frozenset({"retention.ms", "retention.bytes", "cleanup.policy"})
 ROLLING = frozenset({"segment.ms", "segment.bytes"})
 
+INHERITING = "inheriting_retention"
+"""In a stream's settings, a copy of its retention group. While the two are equal, unset limits are the namespace's."""
+
+Settings = Mapping[str, Any]
+
 
 def checked_configs(configs: Configs) -> dict[str, str | None]:
-    """Return the configurations without white space in their values. Raises `InvalidTopicConfigError`."""
-    checked = {name: value and "".join(value.split()) for name, value in configs.items()}
-    for name, value in checked.items():
-        if name not in NUMBERS and name not in CHOICES and name not in IGNORED:
+    """Return the configurations with their values in Kafka's spelling. Raises `InvalidTopicConfigError`."""
+    for name in configs:
+        if name not in NAMES:
             raise InvalidTopicConfigError(f"unknown topic configuration {name[:MAX_VALUE_LENGTH]!r}")
-        if value is not None and (expected := _expected(name, value)):
-            raise InvalidTopicConfigError(f"{name}={value[:MAX_VALUE_LENGTH]} is invalid: expected {expected}")
-    return checked
+    return {name: None if value is None else _checked(name, value) for name, value in configs.items()}
 
 
-def _expected(name: str, value: str) -> str | None:
-    if name in CHOICES:
-        return None if value in CHOICES[name] else " or ".join(CHOICES[name][:3])
-    if name in NUMBERS:
-        valid = re.fullmatch("-?[0-9]{1,19}", value) and NUMBERS[name][0] <= int(value) <= MAX_LONG
-        return None if valid else f"an integer from {NUMBERS[name][0]} to 2^63 - 1"
-    return None if len(value) <= MAX_VALUE_LENGTH else f"at most {MAX_VALUE_LENGTH} characters"
+def _checked(name: str, given: str) -> str:
+    value = ",".join(map(str.strip, given.split(",")))
+    if len(value) > MAX_VALUE_LENGTH:
+        expected = f"at most {MAX_VALUE_LENGTH} characters"
+    elif name in NUMBERS:
+        low, _, high = NUMBERS[name]
+        expected = f"an integer from {low} to {'2^63 - 1' if high == MAX_LONG else high}"
+        if (name, value) == ("compression.gzip.level", "0"):
+            expected += " other than 0"
+        elif re.fullmatch("[-+]?[0-9]+", value) and low <= int(value) <= high:
+            return str(int(value))
+    else:
+        pattern, _, expected = TEXTS[name]
+        if re.fullmatch(pattern, value):
+            return value.lower() if name in BOOLEANS else value
+    raise InvalidTopicConfigError(f"{name}={ascii(value[:MAX_VALUE_LENGTH])[1:-1]} is invalid: expected {expected}")
+
+
+def size_warning(topic: Topic) -> str | None:
+    """Return a warning if `max.message.bytes` promises more than a record can hold."""
+    if (size := number(topic.configs, "max.message.bytes")) <= LARGEST_RECORD:
+        return None
+    return f"topic {topic.name} has max.message.bytes={size}, but a record above {LARGEST_RECORD} bytes is refused"
 
 
 def number(configs: Configs, name: str) -> int:
@@ -71,35 +118,80 @@ def number(configs: Configs, name: str) -> int:
     return int(configs.get(name) or NUMBERS[name][1])
 
 
-def configured_policy(topic: Topic, own: StreamPolicy, default: StreamPolicy) -> StreamPolicy:
-    """Return a partition's policy. Groups that the topic never configured stay as they are in `own`."""
-    configs = topic.configs
-    if names := RETENTION & configs.keys():
-        own = replace(own, retention=_retention(topic) if any(map(configs.get, names)) else None)
+def configured_settings(topic: Topic, own: Settings, model: Settings, default: StreamPolicy) -> dict[str, Any]:
+    """Return a partition's stream settings. What the topic never configured stays as it is.
+
+    - `model`: the settings whose retention is continued: `own`, or for a new partition those of partition 0.
+    """
+    configs, policy, inherits = topic.configs, decode_policy(own, topic.name), False
+    if RETENTION & configs.keys():
+        before = None if _inherits(model) else decode_policy(model, topic.name).retention
+        policy, inherits = replace(policy, retention=_retention(topic, before)), before is None
     if ROLLING & configs.keys():
         roll_age = max(number(configs, "segment.ms") / 1000, MIN_ROLL_AGE)
-        write = own.write or default.write or WritePolicy()
-        own = replace(own, write=replace(write, roll_age=roll_age, roll_bytes=number(configs, "segment.bytes")))
-    return own
+        write = policy.write or default.write or WritePolicy()
+        policy = replace(policy, write=replace(write, roll_age=roll_age, roll_bytes=number(configs, "segment.bytes")))
+    settings = encode_policy(policy, {key: value for key, value in own.items() if key != INHERITING})
+    return settings | {INHERITING: settings[policies.RETENTION]} if inherits and policy.retention else settings
 
 
-def _retention(topic: Topic) -> RetentionPolicy:
-    age, size = number(topic.configs, "retention.ms"), number(topic.configs, "retention.bytes")
-    if topic.compacted or age == size == -1:
+def _inherits(settings: Settings) -> bool:
+    return settings.get(policies.RETENTION) in (None, settings.get(INHERITING))
+
+
+def _retention(topic: Topic, before: RetentionPolicy | None) -> RetentionPolicy | None:
+    """`before` is a stream's own policy, set natively or by release 0.2.0. It keeps the limits that are not named."""
+    configs = topic.configs
+    if topic.compacted:
         return RetentionPolicy()
-    # Kafka keeps at least `retention.bytes`, while `max_bytes` is an upper bound: allow one segment more.
-    max_bytes = None if size == -1 else size + number(topic.configs, "segment.bytes")
-    return RetentionPolicy(RetentionMode.AUTO, None if age == -1 else age / 1000, max_bytes)
+    if not any(map(configs.get, RETENTION - {"cleanup.policy"} if before is None else RETENTION)):
+        return None
+    age, sizes = _limits(before)
+    if "retention.ms" in configs:
+        age = None if (millis := number(configs, "retention.ms")) == -1 else millis / 1000
+    if "retention.bytes" in configs:
+        size, segment = number(configs, "retention.bytes"), max(number(configs, "segment.bytes"), 1 << 30)
+        sizes = (None, None) if size == -1 else (size + segment, size)
+    return _limited(before or RetentionPolicy(), age, *sizes)
+
+
+def _limits(policy: RetentionPolicy | None) -> tuple[float | None, tuple[int | None, int | None]]:
+    if policy is None or policy.mode is not RetentionMode.AUTO:
+        return None, (None, None)
+    return policy.max_age, (policy.max_bytes, policy.keep_bytes)
+
+
+def _limited(policy: RetentionPolicy, age: float | None, most: int | None, least: int | None) -> RetentionPolicy:
+    if age is None and most is None:
+        return RetentionPolicy()
+    return replace(policy, mode=RetentionMode.AUTO, max_age=age, max_bytes=most, keep_bytes=least)
+
+
+def effective_policy(topic: Topic, own: Settings, default: Settings) -> StreamPolicy:
+    """Return the policy of a partition, given its stream's settings and the namespace's."""
+    policy, configs = decode_policy({**default, **own}, topic.name), topic.configs
+    if policy.retention is None or policies.RETENTION not in own or topic.compacted:
+        return policy
+    retention, size = policy.retention, number(configs, "retention.bytes")
+    if size >= 0 and retention.max_bytes == size + number(configs, "segment.bytes"):  # as release 0.2.0 stored it
+        retention = replace(retention, keep_bytes=size)
+    if _inherits(own):
+        age, sizes = _limits(retention)
+        default_age, default_sizes = _limits(inherited := decode_policy(default, "the namespace").retention)
+        retention = replace(retention, min_segments=inherited.min_segments if inherited else 0)
+        age = age if configs.get("retention.ms") else default_age
+        retention = _limited(retention, age, *(sizes if configs.get("retention.bytes") else default_sizes))
+    return replace(policy, retention=retention)
 
 
 def default_configs(effective: StreamPolicy) -> dict[str, str]:
     """Return the values that apply unless a topic sets its own, given the effective policy of its streams."""
-    values = {name: default for name, (_, default) in NUMBERS.items()}
+    values = {name: default for name, (_, default, _) in NUMBERS.items()}
     if (retention := effective.retention) is not None and retention.mode is RetentionMode.AUTO:
         values["retention.ms"] = -1 if retention.max_age is None else round(min(retention.max_age * 1000, MAX_LONG))
         values["retention.bytes"] = -1 if retention.max_bytes is None else retention.max_bytes
     if (write := effective.write) is not None:
         values["segment.ms"] = MAX_LONG if write.roll_age is None else round(min(write.roll_age * 1000, MAX_LONG))
         values["segment.bytes"] = min(write.roll_bytes or MAX_LONG, (1 << 31) - 1)
-    fixed = {"compression.type": "producer", "min.insync.replicas": "1"}
-    return {name: str(value) for name, value in values.items()} | {k: v[0] for k, v in CHOICES.items()} | fixed
+    texts = {name: default for name, (_, default, _) in TEXTS.items()}
+    return {name: str(value) for name, value in (values | texts).items() if name not in KAFKA_3}

@@ -11,7 +11,7 @@ import json
 import struct
 import zlib
 from base64 import b64decode, b64encode
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple
@@ -88,6 +88,8 @@ class StoredGroup:
     time_ms: int = 0
     """When the generation was stored."""
     offsets: dict[TopicPartition, CommittedOffset] = field(default_factory=dict)
+    with_epoch: set[TopicPartition] = field(default_factory=set)
+    """The offsets whose leader epoch came from the client."""
 
     @property
     def topics(self) -> list[str]:
@@ -112,8 +114,11 @@ def generation_change(group_id: str, group: StoredGroup) -> Change:
     return {"g": group_id, "state": [group.protocol_type, group.protocol, group.generation, group.time_ms, members]}
 
 
-def commit_change(group_id: str, offsets: Mapping[TopicPartition, CommittedOffset]) -> Change:
-    return {"g": group_id, "commit": [[*partition, *offset] for partition, offset in offsets.items()]}
+def commit_change(
+    group_id: str, offsets: Mapping[TopicPartition, CommittedOffset], with_epoch: Container[TopicPartition] = ()
+) -> Change:
+    rows = [[*partition, *offset] for partition, offset in offsets.items()]
+    return {"g": group_id, "commit": rows, "epochs": [at for at, key in enumerate(offsets) if key in with_epoch]}
 
 
 def removal_change(group_id: str, partitions: Iterable[TopicPartition] | None = None) -> Change:
@@ -122,7 +127,11 @@ def removal_change(group_id: str, partitions: Iterable[TopicPartition] | None = 
 
 
 def snapshot_change(groups: Mapping[str, StoredGroup]) -> Change:
-    return {"snapshot": [generation_change(name, g) | commit_change(name, g.offsets) for name, g in groups.items()]}
+    return {
+        "snapshot": [
+            generation_change(name, g) | commit_change(name, g.offsets, g.with_epoch) for name, g in groups.items()
+        ]
+    }
 
 
 def apply_change(groups: dict[str, StoredGroup], change: Change) -> None:
@@ -135,12 +144,15 @@ def apply_change(groups: dict[str, StoredGroup], change: Change) -> None:
     if "state" in change:
         group.protocol_type, group.protocol, group.generation, group.time_ms, members = change["state"]
         group.members = tuple(StoredMember._make([*each[:6], *map(b64decode, each[6:])]) for each in members)
-    for topic, partition, *offset in change.get("commit", ()):
+    epochs = set(change.get("epochs", ()))
+    for at, (topic, partition, *offset) in enumerate(change.get("commit", ())):
+        (group.with_epoch.add if at in epochs else group.with_epoch.discard)((topic, partition))
         group.offsets[topic, partition] = CommittedOffset(*offset)
     if (removed := change.get("remove", ())) is None:
         del groups[change["g"]]
     for topic, partition in removed or ():
         group.offsets.pop((topic, partition), None)
+        group.with_epoch.discard((topic, partition))
 
 
 def encode_change(change: Change) -> list[bytes]:

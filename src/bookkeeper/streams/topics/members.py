@@ -31,6 +31,8 @@ class Node(NamedTuple):
     """By listener name."""
     path: str = ""
     """Its ephemeral record."""
+    level: int = 0
+    """0 for release 0.2.0, which has its own leader epoch and cannot read entries above 1 MiB; else 1."""
 
     @property
     def address(self) -> str:
@@ -38,7 +40,7 @@ class Node(NamedTuple):
         return str(next(iter(self.endpoints.values())))
 
     def encode(self) -> bytes:
-        return json.dumps({"v": 1, "id": self.id, "endpoints": self.endpoints}).encode()
+        return json.dumps({"v": 1, "id": self.id, "endpoints": self.endpoints, "level": self.level}).encode()
 
 
 def age_rank(path: str) -> str:
@@ -71,6 +73,7 @@ async def read_brokers(namespace: Namespace, known: Mapping[int, Node] | None = 
 def _decode(data: bytes, path: str) -> Node:
     try:
         record = json.loads(data)
-        return Node(record["id"], {name: Endpoint(*each) for name, each in record["endpoints"].items()}, path)
+        endpoints = {name: Endpoint(*each) for name, each in record["endpoints"].items()}
+        return Node(record["id"], endpoints, path, record.get("level", 0))
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise StreamMetadataError(f"cannot read the broker registration {path}: {error!r}") from None

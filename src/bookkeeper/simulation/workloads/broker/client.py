@@ -25,6 +25,11 @@ RETRIABLE = {
     Code.KAFKA_STORAGE_ERROR, Code.COORDINATOR_LOAD_IN_PROGRESS, Code.COORDINATOR_NOT_AVAILABLE, Code.NOT_COORDINATOR,
 }  # fmt: skip
 
+DEFAULT_VERSIONS = {name: high for name, (_, high) in VERSIONS.items()}
+DEFAULT_VERSIONS |= {"Fetch": 12, "DeleteTopics": 5, "FindCoordinator": 3, "OffsetFetch": 7}
+DEFAULT_VERSIONS |= {"Produce": 9, "ListOffsets": 6, "InitProducerId": 4, "OffsetCommit": 8, "DescribeCluster": 0}
+"""The newest that release 0.2.0 serves too. Later ones name topics by id, or several groups at once."""
+
 
 class KafkaRecord(NamedTuple):
     value: bytes | None
@@ -98,8 +103,8 @@ class Connection(asyncio.Protocol):
         self.transport = cast(asyncio.Transport, transport)
 
     def send(self, name: str, version: int | None = None, /, **body: Any) -> asyncio.Future[Message]:
-        """Send a request of the Kafka API `name`, by default in its newest version. Returns the response's future."""
-        api = find_api(KEYS[name], VERSIONS[name][1] if version is None else version)
+        """Send a request of the Kafka API `name`. Returns the response's future."""
+        api = find_api(KEYS[name], DEFAULT_VERSIONS[name] if version is None else version)
         future: asyncio.Future[Message] = asyncio.get_running_loop().create_future()
         self._sent += 1
         if body.get("acks") == 0:

@@ -1,0 +1,57 @@
+"""The leader epoch, which all partitions of a namespace share (spec broker §3.3).
+
+A record's epoch is the block of its ledger id. An offset committed with a lower epoch than the records before it
+looks reused, and is set back. So the current epoch follows the id counter: a broker raises it before it serves a record
+from a newer block, and stores it for the others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+
+from ..runtime.tasks import first_completed
+from ..streams.namespace import Namespace
+from ..streams.topics.catalog import DIRECTORY
+from ..streams.topics.offsets import epoch_of
+from ..streams.topics.tables import Rows, Table
+
+CHECK_SECONDS = 10.0
+
+
+class LeaderEpoch:
+    """`value` never falls, even if the store is set back."""
+
+    def __init__(self, namespace: Namespace) -> None:
+        self.value = 0
+        self._namespace = namespace
+        self._table = Table(namespace._tree, f"{namespace.path}/{DIRECTORY}/epoch")
+        self._raised = asyncio.Event()
+
+    def issued(self, ledger_id: int) -> int:
+        """Take note of an id that the counter has issued, and return its epoch."""
+        if (epoch := epoch_of(ledger_id)) > self.value:
+            self.value = epoch
+            self._raised.set()
+        return epoch
+
+    async def synchronise(self) -> None:
+        """Bring this broker and the stored record up to each other and to the id counter."""
+
+        async def change(stored: Rows) -> Rows:
+            self.value = max(self.value, stored.get("epoch", 0))
+            return {"epoch": self.value} if self.value else stored
+
+        self.issued(await self._namespace.client.context.driver.next_ledger_id())
+        await self._table.update(change)
+
+    async def publish(self) -> None:
+        """Synchronise after the next rise, or after a while for partitions that only native writers use."""
+        await first_completed([self._raised.wait(), asyncio.sleep(CHECK_SECONDS)])
+        self._raised.clear()
+        await self.synchronise()
+
+    async def follow(self) -> None:
+        async with aclosing(self._namespace._tree.watch(self._table.path)) as nodes:
+            async for node in nodes:
+                self.value = max(self.value, self._table.decode(node).get("epoch", 0))

@@ -1,0 +1,34 @@
+"""Lets other connections run during a loop over the elements of a large request (spec broker §7)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TypeVar
+
+from ..metadata.walking import gather_bounded
+
+T = TypeVar("T")
+R = TypeVar("R")
+
+ELEMENTS_PER_TURN = 256
+
+
+async def paced(call: Callable[[T], R], items: Iterable[T]) -> list[R]:
+    """Return `call(item)` for each item."""
+    results = []
+    for item in items:
+        results.append(call(item))
+        if not len(results) % ELEMENTS_PER_TURN:
+            await asyncio.sleep(0)
+    return results
+
+
+async def gather_paced(call: Callable[[T], Awaitable[R]], items: Iterable[T], limit: int) -> list[R]:
+    """Like `gather_bounded`, for calls that may finish without waiting."""
+
+    async def one(item: T) -> R:
+        await asyncio.sleep(0)
+        return await call(item)
+
+    return await gather_bounded(one, items, limit)

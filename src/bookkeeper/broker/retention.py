@@ -1,0 +1,159 @@
+"""Applies retention to the partitions that this broker leads (spec broker §2.3).
+
+After a purge, a partition is left alone until a watch reports a change of its policy or segments, records are added
+under a size limit, or its oldest segment is old enough. So an idle partition costs no metadata request.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
+from dataclasses import replace
+
+from ..errors import BookKeeperError
+from ..metadata.walking import gather_bounded
+from ..runtime import TaskScope
+from ..streams.formats.segment import SegmentMetadata, Truncation
+from ..streams.retention.choice import RetentionMode, RetentionPolicy
+from ..streams.topics import Topic
+from ..streams.topics.topic import State
+from .cluster import repeat
+from .partition import Partitions, Shared
+
+log = logging.getLogger(__name__)
+
+CONCURRENT_PURGES = 8
+
+
+class _Schedule:
+    """When one partition needs its next purge."""
+
+    def __init__(self) -> None:
+        self.due = -math.inf
+        self.inputs: object = None
+        """What the last purge depended on, apart from time and the watched records."""
+        self.watches: dict[str, asyncio.Task[None]] = {}
+        """Each ends at the next change, or when it fails."""
+
+
+class Retention:
+    """The policy of an adopted stream is left to `stream maintain`, unless a client has configured the topic."""
+
+    def __init__(self, shared: Shared, partitions: Partitions) -> None:
+        self._namespace = shared.namespace
+        self._runtime = shared.namespace._runtime
+        self._cluster = shared.cluster
+        self._interval = shared.config.log_retention_check_interval_ms / 1000
+        self._partitions = partitions
+        self._schedules: dict[tuple[str, int], _Schedule] = {}
+        self._default: RetentionPolicy | None = None
+        self._tasks = TaskScope(self._runtime, "retention")
+
+    def start(self) -> None:
+        self._tasks.spawn(repeat("retention", self._run_pass, self._interval), name="passes")
+
+    async def close(self) -> None:
+        await self._tasks.close()
+
+    async def _run_pass(self) -> None:
+        self._default, cluster = (await self._namespace.policy()).retention, self._cluster
+        led = {
+            (topic.id, index): (topic, index)
+            for topic in cluster.topics.values()
+            for index in range(topic.partitions)
+            if cluster.leads(topic, index) and topic.state is State.READY and (topic.configs or not topic.adopted)
+        }
+        for key in [key for key in self._schedules if key not in led]:
+            for watch in self._schedules.pop(key).watches.values():
+                watch.cancel()
+        await gather_bounded(lambda each: self._visit(*each), led.values(), CONCURRENT_PURGES)
+
+    def _written(self, topic: Topic, index: int) -> tuple[int, int] | None:
+        partition = self._partitions.open.get((topic.name, index))
+        return None if partition is None or partition.appender is None else partition.appender.written
+
+    async def _visit(self, topic: Topic, index: int) -> None:
+        if (schedule := self._schedules.get((topic.id, index))) is None:
+            schedule = self._schedules[topic.id, index] = _Schedule()
+        written = self._written(topic, index)
+        inputs = self._default, topic, written if topic.configs.get("retention.bytes") else written is None
+        changed = inputs != schedule.inputs or any(watch.done() for watch in schedule.watches.values())
+        if changed or self._runtime.now() >= schedule.due:
+            try:
+                schedule.due, schedule.inputs = -math.inf, inputs
+                schedule.due = self._runtime.now() + await self._purge(topic, index, schedule)
+            except BookKeeperError as error:
+                if self._cluster.leads(topic, index):
+                    log.warning("cannot apply the retention of %s: %s", topic.stream(index), error)
+
+    async def _watch(self, schedule: _Schedule, name: str, states: AsyncGenerator[object, None]) -> None:
+        """Return once every later change will end the schedule's watch of this name."""
+        started = asyncio.Event()
+
+        async def watch() -> None:
+            with suppress(BookKeeperError):
+                async with aclosing(states):
+                    await anext(states, None)
+                    started.set()
+                    await anext(states, None)
+
+        if name not in schedule.watches:
+            schedule.watches[name] = task = self._tasks.spawn(watch(), name=name)
+            task.add_done_callback(lambda _: started.set())
+            await started.wait()
+
+    async def _purge(self, topic: Topic, index: int, schedule: _Schedule) -> float:
+        """Return the seconds for which nothing more can expire unless something changes."""
+        namespace, stream = self._namespace, topic.stream(index)
+        schedule.watches = {name: watch for name, watch in schedule.watches.items() if not watch.done()}
+        await self._watch(schedule, "policy", namespace._settings.watch(stream))
+        truncation = namespace._truncation(stream)
+        await truncation.pin()
+        policy = (await self._cluster.catalog.policy(topic, index)).retention
+        if policy is None or policy.mode is RetentionMode.NONE:
+            return math.inf
+        await self._watch(schedule, "segments", namespace._tree.watch_children(namespace._logs.paths(stream).segments))
+        store = (await namespace._history(stream)).store
+        number, size = self._written(topic, index) or (0, 0)
+
+        async def with_open_segment(policy: RetentionPolicy | None) -> RetentionPolicy | None:
+            """Kafka counts the open segment too. Once that is completed, it must not count twice."""
+            if policy is None or policy.keep_bytes is None:
+                return policy
+            is_open = any(each.number == number and not each.completed for each in (await store.load()).segments)
+            return replace(policy, keep_bytes=max(policy.keep_bytes - size * is_open, 0))
+
+        async def in_force() -> bool:
+            now = await with_open_segment((await self._cluster.catalog.policy(topic, index)).retention)
+            await self._cluster.refresh()
+            return now == applied and self._cluster.topics.get(topic.name) == topic
+
+        applied = await with_open_segment(policy) or policy
+        await namespace._retain(stream, truncation, applied, in_force)
+        only_by_age = policy.max_age is not None and policy.max_bytes is None
+        if not only_by_age and await truncation.unread() is not None:
+            return 0  # a subscriber may be holding segments, and its progress is not watched
+        segments = [*(await store.load()).segments]
+        newest_truncated = [each.truncation for each in segments if each.completed] == [Truncation.TRUNCATED]
+        if newest_truncated and not await namespace._ledgers.size(segments[0].ledger_id):
+            del segments[0]  # only its record is left, which always stays
+        return _seconds_left(segments, policy, self._runtime.wall_ms(), self._written(topic, index) is not None)
+
+
+def _seconds_left(segments: list[SegmentMetadata], policy: RetentionPolicy, now_ms: int, writing: bool) -> float:
+    """Return the time until the oldest segment can expire by age. `writing`: this broker rolls the open segment."""
+    completed = [each for each in segments if each.completed]
+    kept = max(policy.min_segments, policy.mode is RetentionMode.EXPLICIT)
+    times = [
+        each.completed_ms
+        for each in completed[: max(len(completed) - kept, 0)]
+        if policy.mode is RetentionMode.AUTO or each.truncation is Truncation.TRUNCATED
+    ]
+    if policy.max_age is None:
+        return math.inf
+    if policy.age_limit is not None and not writing:
+        times += [each.first_txid for each in segments if not each.completed]
+    return policy.max_age - max(now_ms - times[0], 0) / 1000 if times else math.inf

@@ -1,0 +1,46 @@
+"""Small records beside the topic list, whose format release 0.2.0 does not let grow (spec broker §2.4)."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+
+from ...errors import NoSuchRecord, RecordChanged, StreamConflictError, StreamMetadataError
+from ...metadata.tree import Node, RecordTree
+
+MAX_ATTEMPTS = 100
+
+Rows = Mapping[str, int]
+
+
+class Table:
+    """A record that maps names to integers, in order. Calls raise `StreamMetadataError` and `MetadataError`."""
+
+    def __init__(self, tree: RecordTree, path: str) -> None:
+        self.path = path
+        self._tree = tree
+
+    async def read(self) -> Rows:
+        return self.decode(await self._tree.get(self.path, fresh=True))
+
+    def decode(self, node: Node | None) -> Rows:
+        try:
+            rows = json.loads(node.data)["rows"] if node is not None and node.data else {}
+            return {name: int(value) for name, value in rows.items()}
+        except (ValueError, KeyError, TypeError, AttributeError) as error:
+            raise StreamMetadataError(f"cannot read the record {self.path}: {error!r}") from None
+
+    async def update(self, change: Callable[[Rows], Awaitable[Rows]]) -> Rows:
+        """Replace the rows by compare-and-set, and return the result. Raises `StreamConflictError`."""
+        for _ in range(MAX_ATTEMPTS):
+            old = self.decode(node := await self._tree.get(self.path, fresh=True))
+            if (new := await change(old)) == old:
+                return old
+            if node is None:
+                await self._tree.make(self.path)
+                continue
+            with suppress(RecordChanged, NoSuchRecord):
+                await self._tree.write(self.path, json.dumps({"v": 1, "rows": new}).encode(), node.version)
+                return new
+        raise StreamConflictError(f"the record {self.path} has too many concurrent changes; try again")

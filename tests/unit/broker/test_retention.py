@@ -1,0 +1,109 @@
+"""The retention of topics (spec broker §2.3)."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from bookkeeper import Codec, RetentionMode, RetentionPolicy, StreamPolicy
+from bookkeeper.client.store import Calls
+
+from .rig import simulated
+from .test_topics import configs_of
+
+
+def auto(**limits):
+    return RetentionPolicy(RetentionMode.AUTO, **limits)
+
+
+async def configure_as_old_release(k, configs, retention):
+    await k.topics.update(lambda topics: {"t": replace(topics["t"], configs=configs)})
+    await k.ns.set_policy(StreamPolicy(retention, codec=Codec.KV1), "t/0")
+
+
+async def start_after(k, seconds, **where):
+    await asyncio.sleep(seconds)
+    return await k.offset(-2, **where)
+
+
+@pytest.mark.parametrize("old", [False, True])
+@simulated(log_retention_check_interval_ms=1000)
+async def test_a_large_segment_stays_until_the_later_ones_hold_retention_bytes(k, old):
+    await k.create()
+    await k.send(bytes(60_000))
+    if old:
+        await configure_as_old_release(k, {"retention.bytes": "40000", "segment.bytes": "2000"}, auto(max_bytes=42_000))
+    else:
+        await k.configure(retention_bytes=40_000, segment_bytes=2000)
+    await k.restart()
+    await k.send(bytes(25_000))
+    await k.restart()
+    assert await start_after(k, 5) == 0
+    await k.send(bytes(25_000))
+    assert await start_after(k, 5) == 1
+
+
+@simulated(log_retention_check_interval_ms=1000)
+async def test_small_segments_expire_by_size_and_the_open_one_counts(k):
+    await k.create(retention_bytes=15_000, segment_ms=10_000)
+    for _ in range(4):
+        await k.send(bytes(10_000))
+        await asyncio.sleep(12)
+    assert await k.offset(-2) == 2
+    await k.send(bytes(16_000))
+    assert [await start_after(k, seconds) for seconds in (3, 20)] == [4, 4]
+
+
+@simulated(log_retention_check_interval_ms=1000)
+async def test_a_subscriber_holds_segments_until_it_is_gone(k):
+    await k.create(retention_bytes=1000, segment_bytes=1024)
+    await k.ns._tree.make(subscriber := k.ns._logs.paths("t/0").subscribers + "/s")
+    await k.send(bytes(2000)), await k.send(bytes(2000))
+    assert await start_after(k, 5) == 0
+    await k.ns._tree.delete(subscriber)
+    assert await start_after(k, 5) == 1
+
+
+@pytest.mark.parametrize("configs", [{"cleanup_policy": "delete"}, {"retention_bytes": 10**9}, {"retention_bytes": -1}])
+@simulated(log_retention_check_interval_ms=1000)
+async def test_each_limit_follows_the_namespace_unless_the_topic_sets_it(k, configs):
+    await k.ns.set_policy(StreamPolicy(auto(max_age=5)))
+    await k.create(**configs)
+    await k.topics.add_partitions("t", 2)
+    await k.send(b"a", partition=1)
+    await k.ns.set_policy(StreamPolicy(auto(max_age=30)))
+    assert (await configs_of(k))["retention.ms"] == "30000"
+    assert [await start_after(k, 20, partition=1) for _ in range(2)] == [0, 1]
+
+
+@pytest.mark.parametrize("size", [None, 10**9])
+@simulated(log_retention_check_interval_ms=1000)
+async def test_a_topic_of_release_0_2_0_inherits_no_shorter_retention(k, size):
+    await k.ns.set_policy(StreamPolicy(auto(max_age=2)))
+    await k.create()
+    configs = {"retention.bytes": str(size)} if size else {"cleanup.policy": "delete"}
+    await configure_as_old_release(k, configs, auto(max_bytes=size + (1 << 30)) if size else RetentionPolicy())
+    await k.configure(segment_ms=1000)
+    await k.topics.add_partitions("t", 2)
+    for partition in (0, 1):
+        await k.send(b"a", partition=partition)
+        assert await start_after(k, 10, partition=partition) == 0
+
+
+@simulated(log_retention_check_interval_ms=1000)
+async def test_an_idle_partition_costs_no_request_but_native_changes_are_noticed(k, monkeypatch):
+    calls, make = [], Calls.make
+    monkeypatch.setattr(Calls, "make", lambda self, call, what: calls.append(what) or make(self, call, what))
+    await k.create("idle", 3, retention_ms=600_000, retention_bytes=10**6)
+    await k.send(b"a", topic="idle")
+    async with k.ns.open_writer("idle/1") as writer:
+        await writer.append(b"a")
+    for start in (0, 1):
+        assert await start_after(k, 10, topic="idle", partition=1) == start
+        calls.clear()
+        await asyncio.sleep(20)
+        assert (bool(calls), [what for what in calls if "idle" in what]) == (True, [])
+        await k.ns.set_policy(StreamPolicy(auto(max_age=2)), "idle/1")
+    async with k.ns.open_writer("idle/1") as writer:
+        await writer.append(b"b")
+    assert await start_after(k, 10, topic="idle", partition=1) == 2
