@@ -71,7 +71,7 @@ def format_bookie(nemesis: Nemesis, fault: Fault) -> bool:
 
 def replace_disks(nemesis: Nemesis, name: str) -> bool:
     """Give a bookie in any state new disks and format it, unless another bookie lacks data. Returns whether it did."""
-    if allowed := _may_lose(nemesis, name):
+    if allowed := _may_lose(nemesis, name) and not nemesis.pending_undo:  # such as swapped mounts
         nemesis.world.note(name, "gets new disks")
         nemesis.on_loss(name)
         nemesis.cluster.format_bookie(name)
