@@ -26,6 +26,14 @@ TORN = 60
 Change = Callable[[Digest, bytes], bytes]
 
 
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    """Bookies that do not repair themselves. A failed batch read would start that while the scrub is still reading."""
+    running = LiveCluster(tmp_path_factory.mktemp("bookies"), 4, {"localRepairQueueSize": 0})
+    yield running
+    running.close()
+
+
 def payloads(tag: int) -> list[bytes]:
     return [b"<mend %d %d>" % (tag, n) + bytes([n & 0xFF]) * (n % 57) for n in range(ENTRIES)]
 
