@@ -31,7 +31,7 @@ def parse_arguments():
         ("started", float, time.time(), "when set-up began, in seconds since 1970"),
         ("workers", int, 2, "processes in the long stage"),
         ("base", str, None, "the commit since which packages count as changed"),
-        ("seed", str, order.git(ROOT, "rev-parse", "HEAD:src")[:8], "shuffles the long tests"),
+        ("seed", str, order.git(ROOT, "log", "-1", "--format=%cs"), "shuffles the long tests"),
     ):
         variable = f"CI_{name.upper()}"
         parser.add_argument(
