@@ -24,7 +24,8 @@ COMPILED := BOOKKEEPER_COMPILED=$(or $(BOOKKEEPER_COMPILED),auto)
 BOTH_BUILDS := tests/unit/protocol tests/fuzz/test_protocol.py tests/fuzz/test_codec.py \
   $(patsubst %,tests/unit/client/wire/test_%.py,connections bulk_responses response_splitting) \
   tests/unit/client/adds/test_sender.py tests/unit/client/reads/test_batch_reads.py tests/unit/sync/test_appends.py \
-  tests/unit/bookie/server/test_adds.py tests/unit/broker/test_codec.py
+  tests/unit/bookie/server/test_adds.py tests/unit/broker/test_codec.py \
+  tests/unit/bookie/storage/test_striping.py tests/unit/client/reads/test_striped.py
 KILL_TESTS := tests/integration/test_kills.py tests/integration/test_stream_kills.py
 
 # The tests start hundreds of Python processes, which would each compile their modules again.
