@@ -10,7 +10,7 @@ from ...runtime import File, Files
 from .entry_log import format as fmt
 from .entry_log.reader import ONE_RECORD, ReadLimits, Records, read_records
 from .entry_log.writer import EntryLogWriter
-from .index.api import StorageIndex
+from .index.api import IndexDamagedError, StorageIndex
 from .packing import irregular_rows
 
 MAX_OPEN_LOGS = 512
@@ -119,7 +119,10 @@ class LogReader:
         if not isinstance(ids, range):
             unsure.update(irregular_rows(ids))
         rows = sorted(unsure - {0})
-        places = self.locations.get_many([(ledger_id, ids[row]) for row in rows]) if rows else []
+        try:
+            places = self.locations.get_many([(ledger_id, ids[row]) for row in rows]) if rows else []
+        except IndexDamagedError:  # read-ahead must not fail the requested entry
+            return records.first(rows[0])
         for row, found in zip(rows, places, strict=True):
             if found != location + records.offsets[row]:
                 return records.first(row)
