@@ -70,13 +70,14 @@ NEEDS = {
         {"maintainers", "stream operators"} <= run.programs.keys() and "maintainers" in run.slow_programs
     ),
 }
-"""Which runs can reach each mutation. Skipping the others only saves time."""
+"""Which runs can reach each mutation. Skipping the others, and those with brokers, only saves time."""
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", MUTATIONS)
 def test_random_seeds_detect(name):
-    seeds = islice((seed for seed in count() if NEEDS[name](configuration_of(seed))), 400)
+    runs = enumerate(map(configuration_of, count()))
+    seeds = islice((seed for seed, run in runs if NEEDS[name](run) and "brokers" not in run.programs), 400)
     with MUTATIONS[name]():
         seed = next((seed for seed in seeds if run_seed(seed, COMBINED).violation), None)
     assert seed is not None

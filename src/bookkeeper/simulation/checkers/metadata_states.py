@@ -67,7 +67,9 @@ class MetadataChecker:
         version, before = self._last.get(ledger_id, (-1, None))
         if record.version <= version:
             raise Violation(f"ledger {ledger_id}: version {record.version} after {version}")
-        if before is not None:
+        if before is None:
+            self._history.removed.discard(ledger_id)
+        else:
             check_step(before, now)
         check_shape(now)
         if before is not None and self.on_moved is not None:

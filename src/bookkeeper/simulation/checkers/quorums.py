@@ -24,6 +24,7 @@ class QuorumChecker:
         self._tap = tap
         self._metadata = metadata
         self._checked_up_to: dict[int, int] = {}
+        self._moved_from: dict[tuple[int, int], Sequence[BookieId]] = {}
         history.on_acknowledged = self.acknowledged
         history.on_forced = self.forced
         tap.on_lac = self.lac
@@ -61,6 +62,10 @@ class QuorumChecker:
             for entry_id in range(first, ledger.safe + 1 if ledger is not None else first):
                 self._on_ack_quorum(metadata, entry_id, "was acknowledged, and its ensemble was changed")
             return
+        fragment = metadata.ledger_id, first
+        if self._moved_from.pop(fragment, None) == metadata.ensembles[first]:
+            return  # a move that fails is reverted, and the old bookies may always have lacked entries
+        self._moved_from[fragment] = before
         following = [key for key in metadata.ensembles if key > first]
         last = min(following) - 1 if following else metadata.last_entry_id
         distribution = Distribution(*metadata.quorums)
@@ -78,6 +83,8 @@ class QuorumChecker:
 
     def _on_ack_quorum(self, metadata: LedgerMetadata, entry_id: int, why: str, *, kept: bool = False) -> None:
         ledger_id = metadata.ledger_id
+        if ledger_id in self._history.removed:  # a restore has brought back outdated metadata of a deleted ledger
+            return
         ensemble = metadata.ensemble_at(entry_id)
         distribution = Distribution(*metadata.quorums)
         members = [ensemble[index] for index in distribution.write_set(entry_id)]

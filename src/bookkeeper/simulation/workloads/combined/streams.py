@@ -133,8 +133,13 @@ class StreamPrograms:
         await asyncio.sleep(rng.random() * 3)
 
     async def maintain(self, bk: BookKeeper, rng: random.Random) -> None:
-        """Run a round of `stream maintain`, with grace periods of seconds instead of hours."""
-        await asyncio.sleep(rng.random() * 1.5)
+        """Purge single streams, and run `stream maintain` with grace periods of seconds instead of hours."""
+        for _ in range(rng.randint(1, 8)):
+            await asyncio.sleep(rng.random() * 0.6)
+            if names := [name for name, stream in self.checker.streams.items() if stream.max_age]:
+                await namespace_of(self._sim, bk).purge(rng.choice(names))
+            if self._programs.stopped:
+                return
         namespace = namespace_of(self._sim, bk)
         await namespace.maintain(orphan_grace=rng.choice((0.0, 2.0)))
         if "sinks" in self._programs.configuration.programs:
