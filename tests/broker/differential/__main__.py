@@ -1,0 +1,45 @@
+"""Compare the broker with Apache Kafka on seeded sequences of requests."""
+
+import argparse
+import asyncio
+import logging
+import sys
+import tempfile
+from contextlib import ExitStack
+from pathlib import Path
+
+from bookkeeper.testing import EmbeddedCluster
+
+from ..java import VERSION
+from ..java.server import kafka_server
+from .compare import KAFKA_SETTINGS, OUR_SETTINGS, Comparison
+
+
+async def compare(comparison, seeds, shrink):
+    await comparison.prepare()
+    for seed in seeds:
+        if report := await comparison.check(seed, shrink):
+            print(report, flush=True)
+        comparison.counts["differ" if report else "agree"] += 1
+    print(dict(comparison.counts))
+    return comparison.counts["differ"] > 0
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    parser.add_argument("--seeds", type=int, default=1000)
+    parser.add_argument("--kafka", default=VERSION, help="a release, or HOST:PORT of a server with KAFKA_SETTINGS")
+    parser.add_argument("--broker", help="HOST:PORT of a broker with OUR_SETTINGS; by default one is started")
+    parser.add_argument("--patience", type=float, default=60, help="seconds for one step")
+    parser.add_argument("--no-shrink", action="store_true")
+    options = parser.parse_args()
+    logging.disable(logging.WARNING)
+    with ExitStack() as stack:
+        if ":" not in (kafka := options.kafka):
+            directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+            kafka = stack.enter_context(kafka_server(directory, KAFKA_SETTINGS, kafka))
+        if not (ours := options.broker):
+            ours = stack.enter_context(EmbeddedCluster(1, brokers=1, broker_settings=OUR_SETTINGS)).bootstrap_servers
+        seeds = range(options.first, options.first + options.seeds)
+        sys.exit(asyncio.run(compare(Comparison(ours, kafka, options.patience), seeds, not options.no_shrink)))

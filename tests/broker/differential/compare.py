@@ -1,0 +1,140 @@
+"""Compares the results of two servers, and shrinks a sequence on which they differ."""
+
+import asyncio
+import uuid
+from collections import Counter
+from typing import NamedTuple
+
+from bookkeeper.broker.messages import KEYS, VERSIONS
+
+from .permitted import permission
+from .session import STORED, Session
+from .steps import Step, generate
+
+SETTINGS = {
+    "auto.create.topics.enable": "false",
+    "group.initial.rebalance.delay.ms": 0,
+    "log.retention.check.interval.ms": 200,
+    "offsets.retention.check.interval.ms": 86_400_000,
+    "offsets.topic.num.partitions": 1,
+}
+OUR_SETTINGS = SETTINGS | {"tail.cache.bytes": 2000}  # so that fetches read from both the cache and the bookies
+KAFKA_SETTINGS = SETTINGS | {"log.retention.ms": -1, "group.coordinator.append.linger.ms": 0}
+
+FIRST_IN_KAFKA_4 = {
+    **dict.fromkeys(["ListOffsets", "OffsetFetch", "DeleteTopics", "DescribeConfigs", "DescribeLogDirs"], 1),
+    **dict.fromkeys(["DescribeAcls", "CreateAcls", "DeleteAcls"], 1),
+    **dict.fromkeys(["OffsetCommit", "CreateTopics", "OffsetForLeaderEpoch"], 2),
+}
+
+FIRST_SERVED = {"Produce": 3, "OffsetCommit": 1, "OffsetFetch": 1}
+"""Kafka lists earlier versions too, but they need an older record format or ZooKeeper."""
+
+ARBITRARY = {
+    "error_message", "throttle_time_ms", "port", "cluster_id", "topic_id", "producer_id", "documentation", "log_dir",
+}  # fmt: skip
+IDENTIFIERS = "name", "topic", "partition_index", "partition", "index", "group_id", "member_id", "api_key", "key"
+
+
+class Difference(NamedTuple):
+    step: Step
+    path: str
+    ours: object
+    kafkas: object
+
+    @property
+    def kind(self):
+        field = self.path.rpartition("/")[2]
+        return self.step.api, self.step.script, field, *((self.ours, self.kafkas) if field == "error_code" else ())
+
+
+def differences(ours, kafkas, path=""):
+    """Yield the path and both values of each difference. Beside an error code, other fields have no meaning."""
+    ours, kafkas = _keyed(ours), _keyed(kafkas)
+    if isinstance(ours, dict) and isinstance(kafkas, dict):
+        if any(codes := (ours.get("error_code", 0), kafkas.get("error_code", 0))):
+            ours, kafkas = ({"error_code": code} for code in codes)
+        for key in ours | kafkas:
+            if key not in ARBITRARY:
+                yield from differences(ours.get(key), kafkas.get(key), f"{path}/{key}")
+    elif ours != kafkas and (ours, kafkas) != ({}, None):
+        yield path, ours, kafkas
+
+
+def _keyed(value):
+    """The order of topics, partitions and so on has no meaning. Groups of other runs are left out."""
+    if not isinstance(value, list) or not all(isinstance(each, dict) for each in value):
+        return value
+    own = (each for each in value if each.get("group_id", "@").startswith("@"))
+    return {next((each[key] for key in IDENTIFIERS if key in each), at): each for at, each in enumerate(own)}
+
+
+class Comparison:
+    """Kafka 3 is the oracle only for the versions that Kafka 4 has dropped."""
+
+    def __init__(self, ours, kafka, patience=300):
+        self.addresses, self.patience, self.counts = (ours, kafka), patience, Counter()
+
+    def sessions(self):
+        prefix = uuid.uuid4().hex[:8]
+        return [Session(each, prefix, bool(at), self.patience) for at, each in enumerate(self.addresses)]
+
+    async def prepare(self):
+        offers = []
+        for session in self.sessions():
+            await session.prepare()
+            offers.append({each["api_key"]: each for each in (await session.call("ApiVersions", 0))["api_keys"]})
+            await session.close()
+        self.kafka_3, self.versions = offers[1][KEYS["OffsetCommit"]]["min_version"] == 0, {}
+        for api in VERSIONS:
+            if api != "ConsumerGroupHeartbeat" and KEYS[api] in offers[0]:  # that one is only listed to be refused
+                low = max(FIRST_SERVED.get(api, 0), *(offer[KEYS[api]]["min_version"] for offer in offers))
+                versions = range(low, min(offer[KEYS[api]]["max_version"] for offer in offers) + 1)
+                self.versions[api] = [*versions, *[*range(low, FIRST_IN_KAFKA_4.get(api, 0))] * 8]
+
+    async def run(self, steps):
+        """Return the first difference that is not permitted, or None."""
+        sessions = self.sessions()
+        try:
+            for step in [*steps, STORED]:
+                results = await asyncio.gather(*(session.run(step) for session in sessions))
+                self.counts["steps"] += 1
+                if {"error_code": "TimeoutError"} in results:
+                    return Difference(step, "/timeout", *results)
+                diverged = False
+                for found in (Difference(step, *each) for each in differences(*results)):
+                    if (subject := permission(found) or self._outdated(found)) is None:
+                        return found
+                    self.counts[subject] += 1
+                    diverged |= _changes_state(found)
+                if diverged:
+                    self.counts["ended early"] += 1
+                    return None
+        finally:
+            await asyncio.gather(*(session.close() for session in sessions))
+
+    def _outdated(self, found):
+        step = found.step
+        current = step.version >= FIRST_IN_KAFKA_4.get(step.api, 0) and step.api not in (STORED.api, "ApiVersions")
+        return "left to Kafka 4" if self.kafka_3 and (current or found.path.endswith("member_assignment")) else None
+
+    async def check(self, seed, shrink=True):
+        """Return a report if the servers differ."""
+        steps = generate(seed, self.versions)
+        if (found := await self.run(steps)) is None:
+            return None
+        steps = steps[: next((at + 1 for at, step in enumerate(steps) if step is found.step), None)]
+        size = len(steps) if shrink and found.path != "/timeout" else 0
+        while size := size // 2:
+            for start in reversed(range(0, len(steps), size)):
+                fewer = steps[:start] + steps[start + size :]
+                if (again := await self.run(fewer)) is not None and again.kind == found.kind:
+                    steps, found = fewer, again
+        title = f"seed {seed}: {found.step.api} {found.path} is {found.ours!r:.300}, in Kafka {found.kafkas!r:.300}"
+        return "\n  ".join([title, *(f"{tuple(step)!r:.600}" for step in (steps if shrink else [found.step]))])
+
+
+def _changes_state(found):
+    """Return whether only one server has made a change, after which they cannot be compared."""
+    reads = found.step.api.startswith(("Fetch", "List", "Describe", "OffsetF", "Metadata"))
+    return not reads and found.path.endswith("error_code") and 0 in (found.ours, found.kafkas)

@@ -1,0 +1,100 @@
+"""The broker beside Apache Kafka: the differential test, and the manual's recipe for MirrorMaker 2."""
+
+import asyncio
+import re
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+
+import confluent_kafka as ck
+import pytest
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
+
+from bookkeeper.testing import EmbeddedCluster
+from tests.support.waiting import wait_until
+
+from . import java
+from .differential.compare import KAFKA_SETTINGS, OUR_SETTINGS, Comparison
+from .differential.permitted import PERMITTED
+from .java.server import kafka_server
+
+DOCS = Path(__file__).parents[2] / "docs"
+
+
+def test_the_manual_lists_every_permitted_difference():
+    section = (DOCS / "broker.md").read_text().partition("## Differences from Kafka")[2].partition("\n## ")[0]
+    assert {row for row, *_ in PERMITTED} <= set(re.findall(r"^\| (.+?) \|", section, re.MULTILINE))
+
+
+@pytest.mark.interop
+@pytest.mark.parametrize(("version", "sequences"), [(java.VERSION, 40), ("3.9.1", 20)])
+def test_the_broker_responds_as_kafka_does(tmp_path, version, sequences):
+    async def compare(comparison):
+        await comparison.prepare()
+        for seed in range(sequences):
+            assert not (report := await comparison.check(seed)), report
+        assert comparison.counts["ended early"] < sequences / 2
+
+    with (
+        kafka_server(tmp_path, KAFKA_SETTINGS, version) as kafka,
+        EmbeddedCluster(1, brokers=1, broker_settings=OUR_SETTINGS) as ours,
+    ):
+        asyncio.run(compare(Comparison(ours.bootstrap_servers, kafka)))
+
+
+def eventually(condition, what):
+    """librdkafka does not retry every call while a coordinator is loading."""
+
+    def holds():
+        with suppress(ck.KafkaException):
+            return condition()
+
+    wait_until(holds, what, 300)
+
+
+def mirror_maker(directory, kafka, servers):
+    """Start it with the manual's file, and shorter intervals."""
+    recipe = re.search(r"```properties\n(clusters=.*?)```", (DOCS / "migration.md").read_text(), re.DOTALL)[1]
+    recipe = recipe.replace("kafka1:9092", kafka).replace("broker1:9092", servers)
+    for task in ("sync.topic.configs", "sync.group.offsets", "emit.checkpoints", "refresh.groups", "refresh.topics"):
+        recipe += f"kafka->bookkeeper.{task}.interval.seconds=2\n"
+    (directory / "mm2.properties").write_text(recipe + "offset-syncs.topic.replication.factor=1\n")
+    return subprocess.Popen(java.command("org.apache.kafka.connect.mirror.MirrorMaker", directory / "mm2.properties"))
+
+
+@pytest.mark.interop
+def test_mirror_maker_copies_topics_configurations_and_offsets(tmp_path, servers):
+    def retention():
+        [described] = target.describe_configs([ConfigResource("topic", "orders")]).values()
+        return described.result()["retention.ms"].value
+
+    def offset():
+        [listed] = target.list_consumer_group_offsets([ck.ConsumerGroupTopicPartitions("billing")]).values()
+        return sum(each.offset for each in listed.result().topic_partitions)
+
+    values = [bytes(1_045_000), *(b"%d" % number for number in range(299))]
+    with kafka_server(tmp_path) as kafka:
+        source, target = (AdminClient({"bootstrap.servers": each}) for each in (kafka, servers))
+        source.create_topics([NewTopic("orders", 3, config={"retention.ms": "86400000"})])["orders"].result()
+        producer = ck.Producer({"bootstrap.servers": kafka, "message.max.bytes": 1_048_000, "enable.idempotence": True})
+        for value in values:
+            producer.produce("orders", value, partition=0)
+        assert producer.flush(300) == 0
+        billing = ck.Consumer({"bootstrap.servers": kafka, "group.id": "billing"})
+        end = [ck.TopicPartition("orders", 0, 300)]
+        eventually(lambda: billing.commit(offsets=end, asynchronous=False), "the commit")
+        billing.close()
+        with mirror_maker(tmp_path, kafka, servers) as process:
+            try:
+                eventually(lambda: "orders" in target.list_topics().topics, "the topic")
+                reader = ck.Consumer({"bootstrap.servers": servers, "group.id": "check"})
+                reader.assign([ck.TopicPartition("orders", 0, 0)])
+                assert [message.value() for message in reader.consume(len(values), 300)] == values
+                reader.close()
+                assert (len(target.list_topics().topics["orders"].partitions), retention()) == (3, "86400000")
+                longer = [ConfigEntry("retention.ms", "2592000000", incremental_operation=AlterConfigOpType.SET)]
+                source.incremental_alter_configs([ConfigResource("topic", "orders", incremental_configs=longer)])
+                eventually(lambda: retention() == "2592000000", "the new retention")
+                eventually(lambda: 0 < offset() <= 300, "the group's offset")
+            finally:
+                process.kill()
