@@ -203,6 +203,7 @@ class Cluster:
         }
         for what, step in steps.items():
             self._tasks.spawn(repeat(what, step, 0.01), name=what)
+        await self.await_leaders(list(self.topics))  # at a new address, the only broker has a new id
 
     async def stop(self) -> None:
         """Leave the cluster, so that the controller moves the partitions at once."""

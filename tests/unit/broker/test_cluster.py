@@ -170,3 +170,11 @@ async def test_no_epoch_is_announced_for_an_old_broker_and_its_own_is_accepted(k
     assert (led[9]["leader_epoch"], led[1]["leader_epoch"] > 1) == (-1, True)
     wanted = [{"topic": "t", "partitions": [{"partition": led[1]["partition_index"], "current_leader_epoch": 0}]}]
     assert not (await k.call("Fetch", topics=wanted))["responses"][0]["partitions"][0]["error_code"]
+
+
+@simulated()
+async def test_a_broker_at_a_new_address_leads_the_partitions_once_it_has_started(k):
+    await k.create()
+    await k.brokers.stop("k1")
+    await k.brokers.start("k2")
+    assert k.brokers.running["k2"].cluster.topics["t"].leaders == (2,)
