@@ -22,7 +22,7 @@ from ...protocol.entry import HEADER_SIZE
 from ...protocol.messages import BatchReadRequest, BatchReadResponse, Packed, Response
 from ...quorum.reading import EntryRead
 from ..entry import LedgerEntry, ledger_entries
-from ..wire.results import CLIENT_CLOSED, DIGEST_MISMATCH, OK
+from ..wire.results import CLIENT_CLOSED, DIGEST_MISMATCH, OK, TIMEOUT
 from .entries import RangeRead
 from .fetch import LedgerReads, SpeculationTimer, read_order, send_batch_read, slower_replicas, stripe_servers
 from .striped import MIN_STRIPED_ENTRIES, StripedRead, covering_orders
@@ -187,7 +187,7 @@ def _limits(reads: LedgerReads, first: int, max_count: int, max_size: int) -> tu
 
 async def _read_striped(reads: LedgerReads, first: int, max_count: int, max_size: int, decode: Decoder[T]) -> T | None:
     """Read a batch of a striped ledger. Returns None if single reads must take over: for few entries, a preferred
-    replica without striped reads, many holes, or a damaged first entry."""
+    replica without striped reads, many holes, a damaged first entry, or errors from all its replicas."""
     first, count = operator.index(first), reads.expected_count(max_count, max_size)
     if count < MIN_STRIPED_ENTRIES:
         return None
@@ -200,7 +200,13 @@ async def _read_striped(reads: LedgerReads, first: int, max_count: int, max_size
     if any(order[0] not in servers for order in orders.values()):
         return None
     read = StripedRead(context, reads.ledger_id, ensemble, orders, range(first, first + int(max_count)), max_size)
-    if not (entries := await read.run(reads.speculation)):
+    try:
+        entries = await read.run(reads.speculation)
+    except BKError as error:
+        if error.code == TIMEOUT:  # single reads would wait as long again
+            raise
+        return None  # the error may be about a later entry, or hide a replica without batch reads
+    if not entries:
         return None
     decoded, damaged = decode(first, join_entries(entries))
     if damaged is not None:

@@ -133,6 +133,23 @@ async def test_a_cluster_of_older_bookies_is_read_singly(cluster, ledger, has_ba
     assert len(batches(cluster)) <= 6
 
 
+@pytest.mark.parametrize("read", [iterate, read_range, read_arrow])
+async def test_a_bookie_without_batch_reads_replaces_a_failing_one(cluster, ledger, read):
+    for failing, older in (ledger.replicas(0), ledger.replicas(0)[::-1]):
+        reader = await ledger.open(await cluster.connect())
+        stop_reads(failing, Status.EIO)
+        older.on_request = refuse(CLOSE, BatchReadRequest)
+        assert await read(reader) == PAYLOADS
+        failing.on_request = older.on_request = None
+
+
+async def test_single_reads_take_over_if_every_replica_fails_the_batch(cluster, ledger):
+    """Each replica may have a bad sector at a different entry of the range."""
+    for bookie in ledger.bookies:
+        bookie.on_request = refuse(Status.EIO, BatchReadRequest)
+    assert await iterate(await ledger.open(await cluster.connect())) == PAYLOADS
+
+
 async def test_a_scrub_reads_every_replica_in_batches(cluster, ledger):
     ledger.corrupt(ledger.replicas(50)[1], 50)
     del ledger.replicas(190)[0].ledger(ledger.id).entries[190]
