@@ -292,3 +292,15 @@ def test_autorecovery_brings_back_a_ledger_whose_replicas_all_moved_after_the_ba
         await assert_complete(s, ledger)
 
     run(scenario, 2 * shape[0])
+
+
+def test_ledgers_that_waited_for_their_locks_are_still_copied_one_at_a_time():
+    async def scenario(s):
+        await s.cluster.stop_bookie("b2")
+        ledgers = await closed_ledgers(s, 4, entries=ENTRIES, ensemble=1, write=1, ack=1)
+        await s.start("b2")
+        recovery = await recovery_of(s, "b1")
+        outcomes = await asyncio.gather(*(s.on("o", recovery.recover(each.id)) for each in ledgers))
+        assert [outcome.moves[0].copies for outcome in outcomes] == [ENTRIES] * 4
+
+    play(scenario, bookies=2)

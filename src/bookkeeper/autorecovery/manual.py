@@ -125,6 +125,7 @@ class Recovery:
         self._dry_run = dry_run
         self._lock_seconds = lock_seconds
         self._runtime = client.context.runtime
+        self._copying = asyncio.Lock()  # many ledgers may wait for their locks, and get them together
 
     async def recover_all(self, ledger_ids: AsyncIterable[int]) -> AsyncGenerator[LedgerOutcome, None]:
         """Recover these ledgers, and yield the outcomes of those concerned, in order. Raises `MetadataError`."""
@@ -206,6 +207,12 @@ class Recovery:
 
     async def _move_all(self, outcome: LedgerOutcome, idle: Callable[[], None], mover: Mover | None) -> None:
         """Without a `mover`, only choose the targets."""
+        async with self._copying:
+            await self._move_fragments(outcome, mover)
+        if mover is not None and mover.unstable_seconds:
+            idle()
+
+    async def _move_fragments(self, outcome: LedgerOutcome, mover: Mover | None) -> None:
         record, last_confirmed = await self._repair.read(outcome.ledger_id)
         for fragment in fragments_of(record, last_confirmed):
             damage = self._damage(fragment)
@@ -228,8 +235,6 @@ class Recovery:
                 outcome.error = outcome.error or str(error)
             copies, size = stats.NUM_ENTRIES_WRITTEN - copies, stats.NUM_BYTES_WRITTEN.total - size
             outcome.moves.append(Move(fragment.first, fragment.last, fragment.ensemble, new, copies, int(size)))
-        if mover is not None and mover.unstable_seconds:
-            idle()
 
 
 def stores_entries(metadata: LedgerMetadata, bookie: BookieId) -> bool:

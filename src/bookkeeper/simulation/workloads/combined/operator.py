@@ -37,11 +37,14 @@ class BookieOperator:
         }
         repair = repair_with(runtime, ServerConfiguration.from_mapping(settings), driver, bk)
         recovery = Recovery(bk, repair, sources, skip_open=rng.random() < 0.3, dry_run=False)
+        ledger_ids = (metadata.ledger_id async for metadata in ledgers_of(driver, sources))
         try:
-            async with asyncio.timeout(rng.choice((2.0, 12.0, 12.0))), aclosing(ledgers_of(driver, sources)) as ledgers:
-                async for metadata in ledgers:
-                    outcome = await recovery.recover(metadata.ledger_id)
-                    if outcome is not None and any(move.new for move in outcome.moves):
+            async with (
+                asyncio.timeout(rng.choice((2.0, 12.0, 12.0))),
+                aclosing(recovery.recover_all(ledger_ids)) as outcomes,
+            ):
+                async for outcome in outcomes:
+                    if any(move.new for move in outcome.moves):
                         cluster.world.feature("shell recover")
                     if self._programs.stopped:
                         return
