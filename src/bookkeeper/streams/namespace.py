@@ -77,7 +77,7 @@ from .retention.choice import RetentionMode, RetentionPolicy
 from .retention.maintenance import Maintained, lead, maintain
 from .retention.mark import load_mark, read_mark
 from .retention.offloaded import Offloaded, OffloadIndex
-from .retention.policies import CODEC, StreamPolicy, decode_policy, encode_policy
+from .retention.policies import CODEC, INHERITING, StreamPolicy, decode_policy, encode_policy
 from .retention.truncation import Retained, Truncation
 from .rows.ddl import parse_columns
 from .rows.schema import SCHEMA, StreamSchema
@@ -653,12 +653,18 @@ class Namespace:
         It applies to writers opened later and to the next `purge`. Raises `StreamNotFoundError`; `StreamMetadataError`
         for an invalid policy; `StreamConflictError` on a concurrent change.
         """
+        await self._set_policy(policy, name, sets_retention=True)
+
+    async def _set_policy(self, policy: StreamPolicy, name: str | None, *, sets_retention: bool) -> None:
+        """With `sets_retention`, a topic's partition stops inheriting limits, even if its stored group is the same."""
         logs = self._changeable()
         if name is not None:
             name = (await logs.load(name)).paths.name
         guard = [] if name is None else await self._identity_guard(name)
         found = await self._settings.for_update(name)
         encoded = encode_policy(policy, found.value)
+        if sets_retention:
+            encoded.pop(INHERITING, None)
         decode_policy(encoded, name or self.path)  # an invalid stored policy would keep every writer out
         await self._settings.put(encoded, stream=name, expected=found.version, guard=guard)
 
@@ -845,7 +851,7 @@ class Namespace:
             return
         if not (await self.info(name)).segments:
             with suppress(StreamConflictError):  # a standby may do the same
-                await self.set_policy(replace(await self.policy(name), codec=Codec.KV1), name)
+                await self._set_policy(replace(await self.policy(name), codec=Codec.KV1), name, sets_retention=False)
         if await self.codec(name) is not Codec.KV1:
             command = f"bookkeeper stream policy {shlex.quote(name)} --codec kv1"
             raise IncorrectParameterError(f"stream {name} is not keyed; convert it with `{command}`")

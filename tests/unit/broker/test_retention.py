@@ -107,3 +107,16 @@ async def test_an_idle_partition_costs_no_request_but_native_changes_are_noticed
     async with k.ns.open_writer("idle/1") as writer:
         await writer.append(b"b")
     assert await start_after(k, 10, topic="idle", partition=1) == 2
+
+
+@simulated(log_retention_check_interval_ms=1000)
+async def test_a_retention_that_is_set_natively_inherits_no_limit(k):
+    await k.ns.set_policy(StreamPolicy(auto(max_age=5)))
+    await k.create(partitions=2, retention_bytes=-1)
+    unlimited = StreamPolicy(RetentionPolicy(), codec=Codec.KV1)
+    await k.ns.set_policy(unlimited, "t/0")
+    await k.send(b"a")
+    assert await start_after(k, 30) == 0
+    await k.ns._set_policy(unlimited, "t/1", sets_retention=False)
+    await k.send(b"a", partition=1)
+    assert await start_after(k, 30, partition=1) == 1

@@ -135,7 +135,8 @@ def policy(
         if target is not None:
             await _check_groups(namespace, [*values.get("primary", ()), *values.get("secondary", ())])
             own = _changed(StreamPolicy(codec=own.codec) if reset else own, inherited, values)
-            await namespace.set_policy(own, name)
+            sets_retention = any(each.name in values for each in fields(RetentionPolicy))
+            await namespace._set_policy(own, name, sets_retention=sets_retention)
             remark(f"changed the policy of {target}")
         return _over(own, inherited)
 

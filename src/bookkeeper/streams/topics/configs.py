@@ -10,7 +10,7 @@ from typing import Any
 from ..policy import WritePolicy
 from ..retention import policies
 from ..retention.choice import RetentionMode, RetentionPolicy
-from ..retention.policies import MIN_ROLL_AGE, StreamPolicy, decode_policy, encode_policy
+from ..retention.policies import INHERITING, MIN_ROLL_AGE, StreamPolicy, decode_policy, encode_policy
 from .errors import InvalidTopicConfigError
 from .topic import Configs, Topic
 
@@ -73,9 +73,6 @@ KAFKA_3 = frozenset({"message.downconversion.enable", "message.format.version", 
 
 RETENTION = frozenset({"retention.ms", "retention.bytes", "cleanup.policy"})
 ROLLING = frozenset({"segment.ms", "segment.bytes"})
-
-INHERITING = "inheriting_retention"
-"""In a stream's settings, a copy of its retention group. While the two are equal, unset limits are the namespace's."""
 
 Settings = Mapping[str, Any]
 
