@@ -120,3 +120,14 @@ async def test_a_retention_that_is_set_natively_inherits_no_limit(k):
     await k.ns._set_policy(unlimited, "t/1", sets_retention=False)
     await k.send(b"a", partition=1)
     assert await start_after(k, 30, partition=1) == 1
+
+
+@simulated(log_retention_check_interval_ms=1000)
+async def test_a_renamed_stream_keeps_the_limits_of_its_former_topic(k):
+    await k.ns.set_policy(StreamPolicy(auto(max_age=5)))
+    await k.ns.create("old")
+    await k.configure("old", retention_ms=600_000)
+    await k.ns.rename("old", "t")
+    await k.configure(cleanup_policy="delete")
+    await k.send(b"a")
+    assert await start_after(k, 30) == 0

@@ -37,7 +37,7 @@ WRITING: dict[str, Callable[[Any], Any]] = {
 """How the values of these groups are read; they have the names of `WritePolicy`."""
 
 INHERITING = "inheriting_retention"
-"""In a partition's settings, a copy of its retention group. While both are equal, unset limits are the namespace's."""
+"""A partition's topic id and a copy of its retention group. While both match, unset limits are the namespace's."""
 
 MIN_ROLL_AGE = 1.0
 CODEC = "codec"

@@ -122,18 +122,22 @@ def configured_settings(topic: Topic, own: Settings, model: Settings, default: S
     """
     configs, policy, inherits = topic.configs, decode_policy(own, topic.name), False
     if RETENTION & configs.keys():
-        before = None if _inherits(model) else decode_policy(model, topic.name).retention
+        before = None if _inherits(topic, model) else decode_policy(model, topic.name).retention
         policy, inherits = replace(policy, retention=_retention(topic, before)), before is None
     if ROLLING & configs.keys():
         roll_age = max(number(configs, "segment.ms") / 1000, MIN_ROLL_AGE)
         write = policy.write or default.write or WritePolicy()
         policy = replace(policy, write=replace(write, roll_age=roll_age, roll_bytes=number(configs, "segment.bytes")))
     settings = encode_policy(policy, {key: value for key, value in own.items() if key != INHERITING})
-    return settings | {INHERITING: settings[policies.RETENTION]} if inherits and policy.retention else settings
+    return (
+        settings | {INHERITING: [topic.id, settings[policies.RETENTION]]} if inherits and policy.retention else settings
+    )
 
 
-def _inherits(settings: Settings) -> bool:
-    return settings.get(policies.RETENTION) in (None, settings.get(INHERITING))
+def _inherits(topic: Topic, settings: Settings) -> bool:
+    """A renamed stream keeps its settings, but becomes another topic, without the configurations behind them."""
+    group = settings.get(policies.RETENTION)
+    return group is None or settings.get(INHERITING) == [topic.id, group]
 
 
 def _retention(topic: Topic, before: RetentionPolicy | None) -> RetentionPolicy | None:
@@ -172,7 +176,7 @@ def effective_policy(topic: Topic, own: Settings, default: Settings) -> StreamPo
     retention, size = policy.retention, number(configs, "retention.bytes")
     if size >= 0 and retention.max_bytes == size + number(configs, "segment.bytes"):  # as release 0.2.0 stored it
         retention = replace(retention, keep_bytes=size)
-    if _inherits(own):
+    if _inherits(topic, own):
         age, sizes = _limits(retention)
         default_age, default_sizes = _limits(inherited := decode_policy(default, "the namespace").retention)
         retention = replace(retention, min_segments=inherited.min_segments if inherited else 0)
