@@ -20,10 +20,12 @@ from ..metadata.walking import gather_bounded
 from ..runtime import TaskScope
 from ..runtime.tasks import first_completed
 from ..streams.formats.keyed import Codec
-from ..streams.formats.segment import PRODUCER_STATE
+from ..streams.formats.segment import PRODUCER_STATE, SegmentMetadata
+from ..streams.formats.segment import Truncation as Marking
 from ..streams.namespace import Namespace
 from ..streams.policy import WritePolicy
 from ..streams.retention.policies import StreamPolicy
+from ..streams.retention.truncation import Truncation
 from ..streams.topics import Topic
 from ..streams.topics.catalog import LOCK_SECONDS
 from ..streams.topics.topic import OFFSETS_TOPIC, State
@@ -111,6 +113,8 @@ class Partition:
         self._reconfigured = asyncio.Event()
         self._settings_wanted = asyncio.Event()
         self._settings_expiry = 0.0
+        self._spared: tuple[Truncation, SegmentMetadata] | None = None
+        """A segment without records left, whose ledger stays until a later one holds the producer state."""
         self._tasks = TaskScope(shared.namespace._runtime, f"partition {self.log.stream}")
         self._tasks.spawn(repeat(f"reading the segments of {self.log.stream}", self._follow, 0.1), name="follow")
         self._tasks.spawn(repeat(f"opening {self.log.stream} for writing", self._write), name="write")
@@ -144,6 +148,9 @@ class Partition:
             self._retire(self, Code.NOT_LEADER_OR_FOLLOWER)
         if self.appender is None and self.log.has_open_broker_segment:
             self._writer_wanted.set()
+        if self._spared is not None and self.stopped is None and self._has_snapshot_after(self._spared[1]):
+            self._tasks.spawn(self._delete_spared(*self._spared), name="delete")
+            self._spared = None
         for waiter in self.waiters:
             waiter.set()
 
@@ -365,9 +372,30 @@ class Partition:
                 raise KafkaError(Code.POLICY_VIOLATION)
             await truncation.truncate(await self.log.position_of(max(offset, self.log.start)))
         if offset >= self.log.start:  # also for a repeated request, whose first attempt may have ended here
-            await truncation.delete_truncated_ledgers()
+            await truncation.delete_truncated()
             await self.log.refresh()
+            if (left := self.log.ledger_segments) and left[0].truncation is Marking.TRUNCATED:
+                if await self._may_hold_producers(left[0]) and not self._has_snapshot_after(left[0]):
+                    self._spared = truncation, left[0]
+                else:
+                    await truncation._delete_ledger_of(left[0])
         return self.log.start
+
+    async def _may_hold_producers(self, segment: SegmentMetadata) -> bool:
+        if not segment.status & PRODUCER_STATE:
+            return False
+        if self.log.has_open_broker_segment:
+            return True
+        return len(await load_producers(self.log, self._shared.namespace._runtime.wall_ms(), self._forgotten)) > 0
+
+    def _has_snapshot_after(self, segment: SegmentMetadata) -> bool:
+        return self.appender is not None and self.appender.written[0] > segment.number
+
+    async def _delete_spared(self, truncation: Truncation, segment: SegmentMetadata) -> None:
+        try:
+            await truncation._delete_ledger_of(segment)
+        except BookKeeperError as error:
+            log.warning("cannot free the deleted records of %s; delete them again: %s", self.log.stream, error)
 
     def _in_open_segment(self, offset: int) -> bool:
         last = self.log.segments[-1]

@@ -453,3 +453,20 @@ async def test_reads_from_the_bookies_fill_a_response_fairly_and_within_its_limi
     assert await fetch(500, 16 << 20) == [1, 0, 1]
     assert await fetch(500, 500) == [1, 0, 0]
     assert await k.values(size=2500) == [bytes(1000)] * 9
+
+
+@simulated()
+async def test_deleting_all_records_keeps_the_producer_state_until_a_later_segment_has_it(k):
+    await k.create()
+    producer = await k.producer_id()
+    await k.send(b"a", producer=(producer, 0, 0))
+    [segment] = (await k.ns.info("t/0")).segments
+    for _ in range(2):  # with and without a writer
+        assert await delete_records(k, 1) == 1
+        await k.restart()
+    assert await k.send(b"a", producer=(producer, 0, 0)) == 0
+    assert (await delete_records(k, 1), await k.send(b"b")) == (1, 1)
+    await asyncio.sleep(1)
+    assert await k.ns._ledgers.size(segment.ledger_id) == 0
+    await k.restart()
+    assert (await k.send(b"a", producer=(producer, 0, 0)), await k.values()) == (0, [b"b"])

@@ -222,13 +222,6 @@ class Truncation:
                 return gone
         raise self._too_busy()
 
-    async def delete_truncated_ledgers(self) -> list[SegmentMetadata]:
-        """Run `delete_truncated`, and also delete the newest completed segment's ledger if that is truncated."""
-        deleted = await self.delete_truncated()
-        if segments := await self._list.refresh():
-            await self._delete_ledger_of(segments[0])
-        return deleted
-
     async def _delete_ledger_of(self, newest: SegmentMetadata) -> None:
         """Delete a truncated segment's ledger, but keep its record, which numbers the next segment."""
         for segment in await self._list.refresh():
