@@ -195,9 +195,13 @@ class AdminApis:
             count, factor = _shape(wanted)
             count = self._config.num_partitions if count == -1 else count
             configs = {each["name"]: each["value"] for each in wanted["configs"] if each["value"] is not None}
-            topic = await self._catalog.create(wanted["name"], count, configs, dry_run=request.body["validate_only"])
-            if factor > 0 and not request.body["validate_only"]:
-                await self._declare(topic, factor)
+            topic = await self._catalog.create(
+                name,
+                count,
+                configs,
+                dry_run=request.body["validate_only"],
+                replication_factor=factor if factor > 0 else None,
+            )
             _warn(topic)
             await self._cluster.await_leaders([topic.name])
             return {

@@ -151,6 +151,8 @@ class Cluster:
                 return
             self._refreshes_started += 1
             topics, brokers = await self.catalog.stored(), await read_brokers(self._namespace, self.brokers)
+            if topics is not self.topics and any(topic.id not in self.names for topic in topics.values()):
+                await self.refresh_factors()  # their watch may lag behind
             self._refreshes_done = self._refreshes_started
             if topics is not self.topics or brokers != self.brokers:
                 self.topics, self.brokers = topics, brokers

@@ -6,6 +6,7 @@ import pytest
 
 from bookkeeper import Codec, RetentionMode, RetentionPolicy, StreamPolicy
 from bookkeeper.broker.errors import Code
+from bookkeeper.errors import StreamConflictError
 from bookkeeper.simulation.workloads.simulation import Died
 from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.streams.topics import TopicExistsError, Topics, catalog, partition_offsets
@@ -253,3 +254,21 @@ async def test_changing_a_topic_needs_no_new_segment(k):
     await k.topics.add_partitions("t", 2)
     await asyncio.sleep(3)
     assert await k.send(b"b") == 1
+
+
+@simulated()
+async def test_an_interrupted_creation_keeps_the_replication_factor(k, monkeypatch):
+    async def fail(*_):
+        raise StreamConflictError("interrupted")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Topics, "finish", fail)
+        await k.call("CreateTopics", topics=[{"name": "t", "num_partitions": 1, "replication_factor": 3}])
+    await asyncio.sleep(30)
+    assert len((await k.metadata())["partitions"][0]["replica_nodes"]) == 3
+
+
+@simulated()
+async def test_concurrent_creations_keep_all_replication_factors(k):
+    topics = await asyncio.gather(*(Topics(k.ns).create(f"t{n}", replication_factor=3) for n in range(16)))
+    assert await k.topics.factors.read() == {topic.id: 3 for topic in topics}

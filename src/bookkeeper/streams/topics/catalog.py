@@ -19,7 +19,7 @@ from functools import partial
 from itertools import compress, count, takewhile
 
 from ...errors import NoSuchRecord, RecordChanged, RecordExists, StreamConflictError, StreamNotFoundError
-from ...metadata.tree import Node
+from ...metadata.tree import Check, Node, Write
 from ...metadata.walking import gather_bounded
 from ..formats.keyed import Codec
 from ..namespace import Namespace
@@ -160,6 +160,10 @@ class Topics:
 
         Raises what `change` raises, `TopicLimitError` and `StreamConflictError`.
         """
+        return await self._update(change, dry_run, {})
+
+    async def _update(self, change: Change, dry_run: bool, factors: Rows) -> Mapping[str, Topic]:
+        """`factors` are stored first, and the change commits only while they are still there."""
         async with self._updating:
             for _ in range(MAX_ATTEMPTS):
                 node = await self._tree.get(self.path, fresh=True)
@@ -173,8 +177,15 @@ class Topics:
                 if node is None:
                     await self._tree.make(self.path)
                     continue
+                guard = []
+                if factors:
+                    await self._store_factors(factors)
+                    table = await self._tree.get(self.factors.path, fresh=True)
+                    if table is None or not factors.items() <= self.factors.decode(table).items():
+                        continue  # another process pruned them, because their topic is not listed yet
+                    guard = [Check(self.factors.path, table.version)]
                 with suppress(RecordChanged, NoSuchRecord):
-                    await self._tree.write(self.path, data := encode_topics(new), node.version)
+                    await self._tree.commit([*guard, Write(self.path, data := encode_topics(new), node.version)])
                     self._decoded = data, new
                     return new
         raise StreamConflictError("the topic list has too many concurrent changes; try again")
@@ -204,15 +215,24 @@ class Topics:
     # --- operations ---
 
     async def create(
-        self, name: str, partitions: int = 1, configs: Configs | None = None, *, dry_run: bool = False
+        self,
+        name: str,
+        partitions: int = 1,
+        configs: Configs | None = None,
+        *,
+        dry_run: bool = False,
+        replication_factor: int | None = None,
     ) -> Topic:
         """Create a topic and its keyed streams. With `dry_run`, only check that this is possible.
+
+        - `replication_factor`: as in `declare_replication_factor`. The topic is never visible without it.
 
         Raises `InvalidTopicError`, `InvalidPartitionsError`, `InvalidTopicConfigError`, `TopicExistsError`,
         `TopicLimitError`.
         """
         check_topic_name(name)
         topic = self._new(name, partitions, checked_configs(configs or {}))
+        factors = {} if replication_factor is None else {topic.id: _checked_factor(replication_factor)}
         stale, found = await self._survey(stored := await self.stored(), [name])
         if found:
             raise TopicExistsError(f"topic {name} already exists as a stream")
@@ -227,7 +247,7 @@ class Topics:
 
         _check_limits(stored, {**stored, **change(stored)})
         await self._check_unused(topic)
-        return await self._run(name, change, dry_run)
+        return await self._run(name, change, dry_run, factors)
 
     async def create_offsets_topic(self, partitions: int) -> None:
         """Create the internal topic of the consumer groups unless it exists."""
@@ -262,14 +282,19 @@ class Topics:
 
     async def declare_replication_factor(self, topic: Topic, factor: int) -> None:
         """Set the number of replicas that brokers report. No quorum changes. Raises `InvalidTopicConfigError`."""
-        if not 1 <= factor <= MAX_REPLICAS:
-            raise InvalidTopicConfigError(f"the replication factor {factor} is invalid: expected 1 to {MAX_REPLICAS}")
+        await self._store_factors({topic.id: _checked_factor(factor)})
+
+    async def _store_factors(self, declared: Rows) -> None:
+        """Also prune the rows of unlisted topics. That commits only if no topic has been listed meanwhile."""
+        guard: builtins.list[Check] = []
 
         async def change(factors: Rows) -> Rows:
-            ids = {each.id for each in (await self.stored()).values()}  # read last, so it has all that still exist
-            return {key: value for key, value in {**factors, topic.id: factor}.items() if key in ids}
+            node = await self._tree.get(self.path, fresh=True)
+            ids = {each.id for each in self._decode(node).values()}
+            guard[:] = [Check(self.path, node.version)] if node is not None and factors.keys() - ids else []
+            return {**{key: value for key, value in factors.items() if key in ids}, **declared}
 
-        await self.factors.update(change)
+        await self.factors.update(change, guard)
 
     async def configure(self, name: str, changes: Callable[[Configs], Configs], *, dry_run: bool = False) -> Topic:
         """Set configurations. `changes` gets the topic's own and returns those to set or, with None, to reset.
@@ -307,8 +332,8 @@ class Topics:
         )
         await self.finish(name)
 
-    async def _run(self, name: str, change: Change, dry_run: bool) -> Topic:
-        topic = (await self.update(change, dry_run=dry_run))[name]
+    async def _run(self, name: str, change: Change, dry_run: bool, factors: Rows | None = None) -> Topic:
+        topic = (await self._update(change, dry_run, factors or {}))[name]
         if not dry_run:
             await self.finish(name)
         return replace(topic, partitions=len(topic.leaders), state=State.READY)
@@ -400,6 +425,12 @@ class Topics:
 def _adopted_id(name: str, marker: bytes) -> str:
     """The name counts too, because a renamed stream keeps its marker."""
     return hashlib.sha256(name.encode() + marker).hexdigest()[:32]
+
+
+def _checked_factor(factor: int) -> int:
+    if not 1 <= factor <= MAX_REPLICAS:
+        raise InvalidTopicConfigError(f"the replication factor {factor} is invalid: expected 1 to {MAX_REPLICAS}")
+    return factor
 
 
 def _unassigned(partitions: int) -> tuple[int, ...]:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 
 from ...errors import NoSuchRecord, RecordChanged, StreamConflictError, StreamMetadataError
-from ...metadata.tree import Node, RecordTree
+from ...metadata.tree import Check, Node, RecordTree, Write
 
 MAX_ATTEMPTS = 100
 
@@ -31,8 +31,11 @@ class Table:
         except (ValueError, KeyError, TypeError, AttributeError) as error:
             raise StreamMetadataError(f"cannot read the record {self.path}: {error!r}") from None
 
-    async def update(self, change: Callable[[Rows], Awaitable[Rows]]) -> Rows:
-        """Replace the rows by compare-and-set, and return the result. Raises `StreamConflictError`."""
+    async def update(self, change: Callable[[Rows], Awaitable[Rows]], guard: Sequence[Check] = ()) -> Rows:
+        """Replace the rows by compare-and-set, and return the result. Raises `StreamConflictError`.
+
+        - `guard`: further conditions of the write, which `change` may renew at each attempt.
+        """
         for _ in range(MAX_ATTEMPTS):
             old = self.decode(node := await self._tree.get(self.path, fresh=True))
             if (new := await change(old)) == old:
@@ -41,6 +44,7 @@ class Table:
                 await self._tree.make(self.path)
                 continue
             with suppress(RecordChanged, NoSuchRecord):
-                await self._tree.write(self.path, json.dumps({"v": 1, "rows": new}).encode(), node.version)
+                data = json.dumps({"v": 1, "rows": new}).encode()
+                await self._tree.commit([*guard, Write(self.path, data, node.version)])
                 return new
         raise StreamConflictError(f"the record {self.path} has too many concurrent changes; try again")
