@@ -4,8 +4,12 @@ import asyncio
 from dataclasses import replace
 
 import pytest
+from typer.testing import CliRunner
 
 from bookkeeper import Codec, RetentionMode, RetentionPolicy, StreamPolicy
+from bookkeeper.cli.app import app
+from bookkeeper.cli.stream.common import NamespaceOptions
+from bookkeeper.cli.stream.policy import DEFAULTS
 from bookkeeper.client.store import Calls
 
 from .rig import simulated
@@ -131,3 +135,24 @@ async def test_a_renamed_stream_keeps_the_limits_of_its_former_topic(k):
     await k.configure(cleanup_policy="delete")
     await k.send(b"a")
     assert await start_after(k, 30) == 0
+
+
+@pytest.mark.parametrize(
+    ("options", "shown", "later"),
+    [("", 5, 9), ("--roll-age 1h", 5, 9), ("--max-age none", None, None), ("--max-bytes 1GiB", 5, 5)],
+)
+def test_stream_policy_shows_inherited_limits_and_only_retention_options_end_that(monkeypatch, options, shown, later):
+    works = []
+    monkeypatch.setattr(NamespaceOptions, "run", lambda _, work: works.append(work) or DEFAULTS)
+    monkeypatch.setattr(NamespaceOptions, "target", lambda _: "the simulator")
+    assert CliRunner().invoke(app, ["stream", "policy", "t/0", *options.split()]).exit_code == 0
+
+    @simulated()
+    async def run(k):
+        await k.ns.set_policy(StreamPolicy(auto(max_age=5)))
+        await k.create(retention_bytes=-1)
+        assert (await works[0](k.ns, k.ns._runtime)).retention.age_limit == shown
+        await k.ns.set_policy(StreamPolicy(auto(max_age=9)))
+        assert (await k.topics.policy(await k.topics.get("t"), 0)).retention.age_limit == later
+
+    run()

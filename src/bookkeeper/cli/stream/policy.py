@@ -20,6 +20,7 @@ from ...streams.namespace import Namespace
 from ...streams.policy import Visibility, WritePolicy
 from ...streams.retention.choice import RetentionMode, RetentionPolicy
 from ...streams.retention.policies import StreamPolicy, encode_policy
+from ...streams.topics import Topics
 from ..options import JsonOption, grouped
 from ..output import EXIT_USAGE, fail, print_json, print_table, remark
 from .common import NamespaceOptions
@@ -134,11 +135,12 @@ def policy(
         own = await namespace.policy(name)
         if target is not None:
             await _check_groups(namespace, [*values.get("primary", ()), *values.get("secondary", ())])
+            if sets_retention := any(each.name in values for each in fields(RetentionPolicy)):
+                own = await _with_topic_limits(namespace, name, own)
             own = _changed(StreamPolicy(codec=own.codec) if reset else own, inherited, values)
-            sets_retention = any(each.name in values for each in fields(RetentionPolicy))
             await namespace._set_policy(own, name, sets_retention=sets_retention)
             remark(f"changed the policy of {target}")
-        return _over(own, inherited)
+        return _over(await _with_topic_limits(namespace, name, own), inherited)
 
     effective = at.run(work)
     shown = encode_policy(effective, {})
@@ -150,6 +152,17 @@ def policy(
     rows = [("codec", shown.pop("codec"))]
     rows += [(f"{group}.{key}", _text(value)) for group, each in shown.items() for key, value in each.items()]
     print_table(None, ("setting", "value"), rows)
+
+
+async def _with_topic_limits(namespace: Namespace, name: str | None, own: StreamPolicy) -> StreamPolicy:
+    """Give a partition the retention that its broker applies, which can include limits of the namespace."""
+    if name is None or own.retention is None:
+        return own
+    topics, stream = Topics(namespace), namespace._logs.paths(name).name
+    topic = await topics.get(stream.partition("/")[0])
+    if topic is None or stream not in topic.streams:
+        return own
+    return replace(own, retention=(await topics.policy(topic, topic.streams.index(stream))).retention)
 
 
 def _text(value: object) -> str:
