@@ -34,7 +34,7 @@ def test_seeds_reach_every_kind_of_read():
 
 
 def test_seeds_reach_contended_scheduling():
-    assert any(is_contended(seed, seconds=3.0, fault_count=0, quorums=(2, 2, 2)) for seed in range(10))
+    assert any(is_contended(seed, seconds=3.0, fault_count=0, quorums=(2, 2, 2)) for seed in range(SEEDS))
 
 
 @pytest.mark.long

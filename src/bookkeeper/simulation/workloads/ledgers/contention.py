@@ -45,6 +45,7 @@ class Contention:
         async with self._ledger(bk) as (writer, ledger):
             self._start = asyncio.get_running_loop().time() + 0.1
             await asyncio.sleep(0.1)
+            asyncio.get_running_loop().call_later(BURSTS * BURST_INTERVAL / 2, self._programs.spared.clear)
             count = rng.choice((2, 4))
             await self._pipeline(writer, ledger, BURSTS, BURST_INTERVAL, count, BURST_BYTES // count)
             async with time_limit("reading single entries"):
@@ -83,6 +84,7 @@ class Contention:
         async with time_limit("creating a ledger"):
             writer = await self._programs.create_ledger(bk)
         ledger = self._programs.track(writer.id)
+        self._programs.spared.add(writer.id)  # if it were fenced before the bursts, the clients would never compete
         try:
             await self._pipeline(writer, ledger, 1, 0.0, configuration.quorums[0], 0)  # connects to the whole ensemble
             await asyncio.sleep(0.3)

@@ -86,6 +86,8 @@ class Programs:
             "digest": configuration.digest,
         }
         self.stopped = False
+        self.spared: set[int] = set()
+        """The ledgers that no client recovers or deletes for now."""
         self._sent = 0
         self._started = cluster.world.loop.time()
 
@@ -236,6 +238,7 @@ class Programs:
     def _choose_ledger(self, rng: random.Random) -> LedgerHistory | None:
         """Choose a random ledger of this run, preferring recent and open ones. Returns None if no ledger exists."""
         candidates = [ledger for ledger in self.history.ledgers.values() if not ledger.delete_started]
+        candidates = [ledger for ledger in candidates if ledger.ledger_id not in self.spared]
         if rng.random() < 0.6:
             candidates = [ledger for ledger in candidates if ledger.closed is None] or candidates
         if not candidates:
