@@ -65,7 +65,7 @@ class PlannedFaults:
         cluster, now = self._cluster, self._world.loop.time
         deadline = now() + RECOVERY_SECONDS
         for name in cluster.names:
-            if cluster.is_serving(name) and cluster.bookies[name].state.failed_journals:  # it needs a restart
+            if cluster.is_serving(name) and self._needs_restart(name):
                 cluster.machine(name).kill()
             while cluster.is_up(name) and cluster.machine(name).disk.failed and not self._has_settled(name):
                 if now() > deadline:
@@ -91,6 +91,11 @@ class PlannedFaults:
                 if now() > deadline:
                     raise Violation(f"{name} is unregistered, read-only or in limbo after {RECOVERY_SECONDS:.0f} s")
                 await asyncio.sleep(0.2)
+
+    def _needs_restart(self, name: str) -> bool:
+        """Whether a running bookie has a fault that only a restart ends: a failed journal, or a lost mount."""
+        bookie, disk = self._cluster.bookies[name], self._cluster.machine(name).disk
+        return bool(bookie.state.failed_journals) or not all(map(disk.is_mounted, bookie.directories.all))
 
     def _has_settled(self, name: str) -> bool:
         return self._cluster.is_serving(name) and not self._cluster.uses_failed_disk(name)
