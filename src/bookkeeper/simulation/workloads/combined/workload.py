@@ -19,7 +19,7 @@ from typing import Any
 from ....bookie.node.exit_code import ExitCode
 from ....client.client import BookKeeper
 from ....client.recovery import LENGTH_UNKNOWN
-from ....errors import BookKeeperError
+from ....errors import BookieUnavailableError, BookKeeperError
 from ....metadata.ledger_metadata import LedgerMetadata
 from ...checkers.history import LedgerHistory, Violation
 from ...checkers.isolation import IsolationChecker
@@ -281,12 +281,17 @@ class CombinedWorkload:
     async def _check_ledger(self, bk: BookKeeper, ledger: LedgerHistory) -> None:
         failure = f"ledger {ledger.ledger_id} cannot be recovered and read"
         await eventually(failure, partial(recover_and_verify, bk, self.history, ledger))
+        await eventually(f"ledger {ledger.ledger_id} cannot be listed", partial(self._count_replicas, bk, ledger))
+
+    async def _count_replicas(self, bk: BookKeeper, ledger: LedgerHistory) -> None:
         metadata = await bk.get_ledger_metadata(ledger.ledger_id)
         held: dict[str, set[int]] = {}
         for bookie in {bookie: None for ensemble in metadata.ensembles.values() for bookie in ensemble}:
             try:
                 held[bookie] = set(await bk.list_entries_of(ledger.ledger_id, bookie))
-            except BookKeeperError:
+            except BookKeeperError as error:
+                if isinstance(error, BookieUnavailableError) and bookie not in self._lost_bookies():
+                    raise  # a request that stalled during the faults can still end its session
                 held[bookie] = set()
         displaced = self._restorer.displaced.get(ledger.ledger_id, ()) if self._restorer else ()
         self.sim.report.under_replicated += check_replicas(metadata, held, [*self._lost_bookies(), *displaced])
