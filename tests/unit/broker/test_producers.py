@@ -173,6 +173,8 @@ async def test_a_new_producer_starts_at_zero_in_a_topic_that_was_created_again(k
     await k.send(b"deleted")
     await k.call("DeleteTopics", topic_names=["t"])
     await k.create()
+    first, second = (broker.cluster for broker in k.brokers.running.values())
+    await k.sim.until(lambda: first.topics == second.topics, 1)  # either broker may be asked for the leader
     leader = await k.leader()
     name = leader if issuer == "leader" else next(each for each in k.brokers.running if each != leader)
     old = await issue(name)
