@@ -19,6 +19,8 @@ from bookkeeper.spark.jobs.ingestion.inference import Observed
 from bookkeeper.spark.jobs.ingestion.listing import Listing
 from bookkeeper.spark.jobs.ingestion.matching import FileColumns, Matcher, positional_names
 from bookkeeper.spark.jobs.ingestion.reader_options import ReaderOptions
+from bookkeeper.streams.rows.types import DataType
+from bookkeeper.streams.rows.vectors import exact_cast
 from tests.support.scale import scaled
 
 NEW_YORK, INSTANT, LOCAL = ZoneInfo("America/New_York"), pa.timestamp("us", "UTC"), pa.timestamp("us")
@@ -210,3 +212,24 @@ def test_optional_json_keys_are_no_rename():
 )
 def test_fields_without_a_header_keep_their_names(declared, earlier, names):
     assert positional_names(declared.split(), earlier.split(), 3) == names.split()
+
+
+def test_no_cast_between_exact_numbers_alters_a_value():
+    rng = random.Random(0)
+    decimals = [pa.decimal128(*each) for each in [(38, 0), (38, 18), (38, 37), (20, 0), (19, 4), (5, 2)]]
+    for _ in range(scaled(3000, 100_000)):
+        source, kind = rng.sample([*decimals, pa.int8(), pa.int64()], 2)
+        if source in decimals:
+            value = Decimal(f"{rng.randint(-9, 9)}e{rng.randrange(source.precision) - source.scale}")
+        else:
+            value = rng.choice([-1, 1]) * rng.getrandbits(rng.randrange(source.bit_width))
+        found, problems = convert(pa.array([value], source), kind, UTC)
+        assert found.to_pylist() == [None if problems else value], (source, kind)
+
+
+def test_a_decimal_does_not_wrap_when_its_scale_grows():
+    values = pa.array([4 * 10**20, 4], pa.decimal128(38, 0))
+    found, problems = convert(values, pa.decimal128(38, 18), UTC)
+    assert (found.to_pylist(), list(problems)) == ([None, 4], [0])
+    with pytest.raises(ValueError, match=r"loss|fit"):
+        exact_cast(values, DataType("decimal", (), 38, 18))

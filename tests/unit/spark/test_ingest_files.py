@@ -22,6 +22,7 @@ import pyarrow.parquet as pq
 from bookkeeper.spark.errors import JobError, OptionError
 from bookkeeper.spark.jobs.ingestion import csv_dialect, json_rows, scanning, survey
 from bookkeeper.spark.jobs.ingestion.conversion import converter
+from bookkeeper.spark.jobs.ingestion.csv_rows import CsvLayout
 from bookkeeper.spark.jobs.ingestion.listing import Listing
 from bookkeeper.spark.jobs.ingestion.reader_options import ReaderOptions
 from bookkeeper.spark.jobs.ingestion.scanning import FILE, LINE, PROBLEM, TEXT, Scanner
@@ -34,7 +35,7 @@ ROWS = [{"id": "1", "name": "crème", "price": "12.50"}, {"id": "2", "name": "te
 def read(tmp_path):
     """Returns the columns of each row, or its text if there are none. Raises the first problem."""
 
-    def run(format, *contents, typed=False, declared=None, **given):
+    def run(format, *contents, typed=False, declared=None, usual=None, **given):
         for number, content in enumerate(contents):
             if isinstance(content, dict):
                 pq.write_table(pa.table(content), tmp_path / f"f{number}")
@@ -43,7 +44,8 @@ def read(tmp_path):
         options, run.warnings = ReaderOptions.parse(format, given), []
         assert not options.spark_only()
         files = Listing(str(tmp_path), options, "/state").files
-        scanner = Scanner(options, declared or {}, parse_json=typed, require_utf8=typed)
+        scanner = Scanner(options, declared or {}, parse_json=typed, require_utf8=typed, delimiter=usual)
+        scanner = scanner.with_delimiter(files) if format == "csv" else scanner
         scanner = scanner.deciding([scanner.survey(file) for file in files])
         schema = scanner.inspect(files).schema(scanner.declared, {}, json=format == "json", typed=typed)
         batches = [batch for file in files for batch in scanner.batches(file, schema, run.warnings.append)]
@@ -215,7 +217,7 @@ def test_inferred_types_hold_every_value(read):
         {"zip": None, "n": 2.5, "x": Decimal("12345678901234567.89"), "day": None},
     ]
     rows = read("json", '{"n":9007199254740993,"o":{}}', '{"n":0.5}', typed=True)
-    assert rows == [{"n": 9007199254740993, "o": "{}"}, {"n": Decimal("0.5"), "o": None}]
+    assert rows == [{"n": 9007199254740993}, {"n": Decimal("0.5")}]
 
 
 @pytest.mark.parametrize("second", ['{"n":"n/a"}', '{"N":2}', '{"n":1,"n":2}', "[1]", '{"s":"\\ud800"}'])
@@ -329,3 +331,68 @@ def test_parquet_row_groups_are_separate_parts(read, tmp_path, monkeypatch):
     assert [row["n"] for row in read("parquet")] == [1, 2, 3, 4, 300]
     with pytest.raises(JobError, match="line 5: n: '300' is not an integer of 8 bits"):
         read("parquet", declared={"n": pa.int8()})
+
+
+def test_the_delimiter_of_the_source_decides(read):
+    agent = "Browser/5.0 (Linux; U; Mobile; en; Tablet)"
+    row = {"_c0": "3", "_c1": agent}
+    with pytest.raises(JobError, match="could be ',' or ';'; set the option sep"):
+        read("csv", f"3,{agent}\n")
+    assert read("csv", f"3,{agent}\n", usual=",") == read("csv", f'3;"{agent}"\n', usual=",") == [row]
+    for disagreeing in "1,5;2,5\n", "1,a;b\n2,c;d,extra\n":
+        with pytest.raises(JobError, match="set the option sep"):
+            read("csv", disagreeing, usual=",")
+    assert read("csv", f"3,{agent}\n", "4,curl\n")[0] == row
+
+
+@pytest.mark.parametrize("header", [True, False])
+def test_generated_csv_with_lists_in_its_values(header):
+    rng, options = random.Random(2), ReaderOptions.parse("csv", {"header": header})
+    for _ in range(260):
+        names, delimiter = ["Item name", "Size", "Tags", "Shop"][: rng.randint(2, 4)], rng.choice(",;\t|")
+        marks = rng.choices([*",;\t|", ", "], k=len(names))
+        rows = [
+            [mark.join(rng.choices(["red", "dark oak", "7"], k=rng.choice([1, 3, 3]))) for mark in marks]
+            for _ in range(rng.randint(1, 5))
+        ]
+        csv.writer(out := io.StringIO(), delimiter=delimiter).writerows([names] * header + rows)
+        text = out.getvalue()
+        layout = CsvLayout.read([text.encode()], options, None if header else delimiter)
+        assert [row.fields for row in layout.dialect.rows(text[layout.offset :].splitlines(), 1)] == rows, text
+
+
+@pytest.mark.parametrize("header", ["id,town", '"id","town"'])
+def test_the_bom_of_a_concatenated_file_is_no_data(read, header):
+    with pytest.raises(JobError, match="line 3: the header is repeated"):
+        read("csv", f"\ufeff{header}\n1,Bern\n" * 2, header=True)
+    assert read("csv", "\ufeff1,Bern\n" * 2) == [{"_c0": "1", "_c1": "Bern"}] * 2
+
+
+@pytest.mark.parametrize("format", ["csv", "json", "text"])
+@pytest.mark.parametrize(("actual", "named"), [("utf-8", "cp1252"), ("utf-16-le", "cp1252"), ("utf-8", "utf-16-le")])
+def test_a_file_in_another_encoding_is_refused(read, small_chunks, format, actual, named):
+    text = '["Köln"]\n' * 2
+    expected = read(format, text)
+    for right in named, "utf-8-sig":
+        assert read(format, text.encode(right), encoding=named) == expected
+    with pytest.raises(JobError, match=f"f0: the text looks like {actual}, not {named}"):
+        read(format, text.encode(actual), encoding=named)
+
+
+def test_empty_arrays_and_objects_fix_no_type(tmp_path):
+    def run(line, earlier):
+        (tmp_path / "f").write_text(json.dumps(line))
+        scanner = Scanner(ReaderOptions.parse("json", {}), parse_json=True)
+        files = Listing(str(tmp_path), scanner.options, "/state").files
+        columns = scanner.inspect(files)
+        schema = columns.schema({}, {each.name: each.type for each in earlier}, json=True, typed=True)
+        (batch,) = scanner.scan(files, schema, pytest.fail)
+        return schema, batch.select(schema.names).to_pylist(), [each.split()[0] for each in columns.warnings]
+
+    empty = {"a": [], "o": {}, "deep": [{"n": 1, "a": [[]]}]}
+    full = {"a": [{"n": 7}], "o": {"n": 1}, "deep": [{"n": 1, "a": [[2]]}]}
+    schema, rows, warned = run(empty, [])
+    assert (rows, warned) == ([{"deep": [{"n": 1}]}], ["a", "o", "deep.a"])
+    schema, rows, warned = run(full, schema)
+    assert (rows, warned) == ([full], [])
+    assert run(empty, schema) == (schema, [empty | {"o": {"n": None}}], [])

@@ -395,7 +395,7 @@ class Run:
         if not names and shape.typed and options.format == "csv":
             partitions = {name.lower() for file in self._listing.files for name, _ in file.partition}
             names = [name for name in self._stored_columns.names if name.lower() not in partitions]
-        return Scanner(
+        scanner = Scanner(
             options,
             self._declared,
             zones.zone_named(self._spark.conf.get(zones.SETTING) or "UTC"),
@@ -405,7 +405,9 @@ class Run:
             names=names,
             escape=before.escape,
             array_lines=before.array_lines,
+            delimiter=options.delimiter or before.delimiter,
         )
+        return scanner.with_delimiter(self._listing.files) if options.format == "csv" else scanner
 
     def _sort_out(self, checkpoint: Checkpoint) -> Scanner:
         """Find the new rows. Empty files are not recorded, so they are read once they have content."""
@@ -454,7 +456,7 @@ class Run:
             self._call(lambda namespace: namespace._add_schema(self._plan.stream, converted, convert=True))
             self._stored = self._call(lambda namespace: namespace.schema(self._plan.stream))
         if direct is not None:
-            return direct.write(self._spark, self._writing | identity), 0
+            return direct.write(self._spark, self._writing | identity)
         counts = Observation()
         records, options = self.shape.for_sink(rows, self._plan.stream, counts)
         records.write.format("bookkeeper").options(**self._writing | options | identity).mode("append").save()

@@ -75,6 +75,7 @@ def exact_cast(array: pa.Array, kind: DataType) -> pa.Array:
         return array
     converted = array.cast(target)
     unchecked = array.type == pa.string() or (array.type, target) == (pa.float64(), pa.float32())
+    unchecked |= pa.types.is_decimal(array.type) and pa.types.is_decimal(target)  # rescaling wraps at 128 bits
     if unchecked and not converted.cast(array.type).equals(array):
         raise ValueError(f"a value does not fit {kind}")
     return converted

@@ -48,11 +48,9 @@ def convert(values: pa.Array, kind: pa.DataType, zone: tzinfo, *, declared: bool
     if kind == pa.string():
         return values.cast(kind), {}
     if _is_number(source) and _is_number(kind):
-        if not pa.types.is_floating(source) and not pa.types.is_floating(kind):
+        if _is_checked(source, kind):
             with suppress(pa.ArrowInvalid):
                 return values.cast(kind), {}
-        if (source, kind) == (pa.float32(), pa.float64()):
-            return values.cast(kind), {}
         return _from_text(_number_text(values, kind), kind, zone, declared)
     if pa.types.is_temporal(source) != pa.types.is_temporal(kind):
         raise ValueError(f"a {source} is not a {kind}, because its unit is unknown; keep its type")
@@ -134,6 +132,13 @@ def _plain(texts: pa.Array, kind: pa.DataType, declared: bool) -> Iterator[tuple
 
 def _is_number(kind: pa.DataType) -> bool:
     return bool(pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind))
+
+
+def _is_checked(source: pa.DataType, kind: pa.DataType) -> bool:
+    """Whether Arrow's cast between these numeric types is exact or fails."""
+    if pa.types.is_decimal(source) and pa.types.is_decimal(kind):
+        return bool(source.precision + max(0, kind.scale - source.scale) <= 38)  # rescaling wraps at 128 bits
+    return (source, kind) == (pa.float32(), pa.float64()) or not any(map(pa.types.is_floating, (source, kind)))
 
 
 def _number_text(values: pa.Array, kind: pa.DataType) -> pa.Array:

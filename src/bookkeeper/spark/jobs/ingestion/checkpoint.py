@@ -54,6 +54,7 @@ class Decisions:
     seen: Sequence[str] = ()
     expected: Sequence[str] | None = None
     """As in `matching.Matcher`; None before the first comparison."""
+    delimiter: str | None = None
 
 
 @dataclass(frozen=True)

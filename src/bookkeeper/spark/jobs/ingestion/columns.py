@@ -65,9 +65,13 @@ class Columns:
                     self.warnings.append(f"no new file has the schema's column {name}, so it is null")
             elif not seen:
                 fields[name] = earlier[name]
-            elif not (typed and json) or name in earlier or self.observed[name].kinds:
+            elif not (typed and json) or name in earlier or not self.observed[name].is_empty:
                 fields[name] = self._type(
                     seen, earlier.get(name) if typed else None, strict=typed and json, widen=name.lower() in inferred
+                )
+            for path in self.observed[name].omitted(name, fields.get(name)) if json and seen else ():
+                self.warnings.append(
+                    f"{path} is always empty, so it is null until a value or the schema gives its type"
                 )
         if typed:
             self._refuse_case_clash(fields)

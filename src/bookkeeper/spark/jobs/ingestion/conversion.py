@@ -84,7 +84,7 @@ def convert_object(fields: dict[str, Converter], value: Any) -> dict[str, Any] |
         return None
     converted = {}
     for name, each in _members(value).items():
-        if each is None:
+        if each is None or (name not in fields and _is_empty(each)):
             continue
         if name not in fields:
             raise ValueError(f"the schema has no field {name!r}")
@@ -129,6 +129,11 @@ def _parser(kind: pa.DataType, zone: tzinfo, rounding: bool) -> tuple[Callable[[
     if pa.types.is_binary(kind):
         return partial(base64.b64decode, validate=True), "Base64"
     raise OptionError(f"ingest cannot convert text to {kind}: use string for this column")
+
+
+def _is_empty(value: Any) -> bool:
+    items = _members(value).values() if isinstance(value, dict) else value
+    return all(map(_is_empty, items)) if isinstance(value, dict | list) else value is None
 
 
 def _require(condition: object) -> None:

@@ -54,7 +54,7 @@ def regular_quotes(block: bytes, dialect: Dialect, *, inside: bool = False) -> b
 
 def split(block: bytes, dialect: Dialect, width: int) -> Split | None:
     """Return None unless the block is UTF-8 and all its rows have `width` fields."""
-    if not _is_plain(block, dialect) or (quotes := regular_quotes(block, dialect)) is None:
+    if not width or not _is_plain(block, dialect) or (quotes := regular_quotes(block, dialect)) is None:
         return None
     data = np.frombuffer(block, np.uint8)
     breaks = np.flatnonzero(data == _LF)
@@ -80,7 +80,7 @@ def _is_plain(block: bytes, dialect: Dialect) -> bool:
         or (dialect.backslash and b"\\" in block)
         or (b"\r" in block and block.count(b"\r") != block.count(b"\r\n"))
         or b"\0" in block  # Arrow's vectorised search for delimiters can stop at it
-        or block.startswith(codecs.BOM_UTF8)  # Arrow would drop it
+        or (not block.isascii() and codecs.BOM_UTF8 in block)
         or _has_comment(block, dialect)
     )
 

@@ -23,6 +23,7 @@ MAX_TITLE_ROWS = 30
 MAX_COLUMNS, MAX_ROW_LINES = 20_480, 1 << 20
 """They bound memory, because each field and line is a Python object."""
 _TOO_WIDE = f"the row has more than {MAX_COLUMNS:,} fields; check the line ends, or ingest the file as text"
+_MALFORMED = "malformed quoting ({}); correct the row, or set the option sep, quote or escape"
 _NUMERIC = re.compile(r"\s*[-+$€£]?\d[\d\s.,:/TZeE+%-]*")
 """A number, date or time."""
 
@@ -36,11 +37,7 @@ class Row(NamedTuple):
     @property
     def width(self) -> int:
         """The number of fields up to the last non-empty one."""
-        fields = self.fields
-        width = len(fields)
-        while width and not fields[width - 1].strip():
-            width -= 1
-        return width
+        return next((at for at in range(len(self.fields), 0, -1) if self.fields[at - 1].strip()), 0)
 
 
 @dataclass(frozen=True)
@@ -73,10 +70,7 @@ class Dialect:
             except StopIteration:
                 return
             except csv.Error as failure:
-                fields, error = (
-                    [],
-                    f"malformed quoting ({failure}); correct the row, or set the option sep, quote or escape",
-                )
+                fields, error = [], _MALFORMED.format(failure)
             except _TooWideError:
                 fields, error = [], _TOO_WIDE
             if len(fields) > MAX_COLUMNS:
@@ -121,6 +115,7 @@ class _Feed:
         self._size += len(line)
         if self._size > MAX_ROW_BYTES or len(self._taken) > MAX_ROW_LINES:
             raise long_row(self._line)
+        line = line if in_quotes else line.removeprefix("\ufeff")  # the BOM of a concatenated file
         if dialect.comment and not in_quotes and line.startswith(dialect.comment):
             return ""
         if dialect.backslash and dialect.quote and "\\" in line:
@@ -177,8 +172,10 @@ class Table:
         return sum(fitting) / len(self.rows)
 
 
-def detect(sample: Sequence[str], first_line: int, options: ReaderOptions, declared: str | None = None) -> Table:
-    """`declared` is the delimiter of a `sep=` line. Raises `InputError` if several delimiters fit equally well."""
+def detect(
+    sample: Sequence[str], first_line: int, options: ReaderOptions, declared: str | None, usual: str | None
+) -> Table:
+    """`declared` is the delimiter of a `sep=` line, `usual` that of the source. Raises `InputError` if several fit."""
     text, candidates = "".join(sample), options.delimiter or declared or DELIMITERS
     found = {each: _table(sample, first_line, options, each) for each in candidates if each in text}
     tables = list(found.values())
@@ -190,20 +187,25 @@ def detect(sample: Sequence[str], first_line: int, options: ReaderOptions, decla
     if options.skip_rows is None and not any(table.regularity and table.rows[0].width > 1 for table in tables):
         for table in tables:
             _refuse_possible_title(table, options.flag("header"))
-    best = max(map(_rank, tables))
+    best, header = max(map(_rank, tables)), options.flag("header")
     tied = [table for table in tables if _rank(table) == best]
-    if len(tied) == 1 or not tied[0].regularity:
+    if not tied[0].regularity:
         return tied[0]
-    first, second, *others = tied
-    if first.dialect.delimiter == "," and not others:
-        with_comma = (value for row in second.rows for value in row.fields if "," in value)
-        decimal_commas = all(re.fullmatch(r"\s*-?[\d.\s]+,\d+\s*", value) for value in with_comma)
-        if decimal_commas or len(second.rows[0].fields) > 2 * len(first.rows[0].fields):
-            return second
-        if len(first.rows[0].fields) > 2 * len(second.rows[0].fields):
-            return first
-    names = " or ".join(repr(table.dialect.delimiter) for table in tied)
-    raise InputError(f"the delimiter could be {names}; set the option sep", first.rows[0].line)
+    if len(tied) == 2 and tied[0].dialect.delimiter == ",":
+        with_comma = (value for row in tied[1].rows for value in row.fields if "," in value)
+        narrow, wide = sorted(tied, key=lambda table: len(table.rows[0].fields))
+        if all(re.fullmatch(r"\s*-?[\d.\s]+,\d+\s*", value) for value in with_comma):  # decimal commas
+            tied = tied[1:]
+        elif header and len(wide.rows[0].fields) > 2 * len(narrow.rows[0].fields):  # names hold no lists
+            tied = [wide]
+    if (expected := found.get(usual or "")) in tied:
+        return expected
+    if expected and expected.regularity and not header:  # no names would reveal a wrong choice
+        tied.append(expected)
+    if len(tied) > 1:
+        names = " or ".join(repr(table.dialect.delimiter) for table in tied)
+        raise InputError(f"the delimiter could be {names}; set the option sep", tied[0].rows[0].line)
+    return tied[0]
 
 
 def has_quoted_backslashes(block: bytes, quote: str) -> bool:
@@ -262,7 +264,8 @@ def _table(sample: Sequence[str], first_line: int, options: ReaderOptions, delim
     rows = list(dialect.rows(sample, first_line))
     if escape is None and any(row.error and f"\\{quote}" in row.text for row in rows):
         escaped = list(replace(dialect, backslash=True).rows(sample, first_line))
-        if not any(row.error for row in escaped[:-1]) and _errors(escaped) < _errors(rows):
+        before, after = (sum(bool(row.error) for row in each) for each in (rows, escaped))
+        if after < before and not any(row.error for row in escaped[:-1]):
             dialect, rows = replace(dialect, backslash=True), escaped
     if options.get("ignoreLeadingWhiteSpace") is None and _spaced(rows, delimiter):
         dialect = replace(dialect, skip_spaces=True)
@@ -270,10 +273,6 @@ def _table(sample: Sequence[str], first_line: int, options: ReaderOptions, delim
     plain = options.skip_rows is not None or not options.flag("header", True)
     titles = 0 if plain else _count_titles(rows, options.flag("header"), dialect.skip_spaces)
     return Table(dialect, rows[:titles], rows[titles:])
-
-
-def _errors(rows: Iterable[Row]) -> int:
-    return sum(row.error is not None for row in rows)
 
 
 def _spaced(rows: Sequence[Row], delimiter: str) -> bool:
@@ -297,7 +296,7 @@ def _count_titles(rows: Sequence[Row], header: bool, spaced: bool) -> int:
     if looks_like_header(table):
         return count
     separated = table[0].line > titles[-1].line + 1 and titles[-1].width < width
-    single = all(row.width == 1 for row in titles) and len(table) > 1 and not spaced
+    single = all(row.width == 1 for row in titles) and len(table) > 1 and not spaced and not table[0].error
     if header and single and (separated or (width > 2 and (" " in titles[0].text or len(titles[0].fields) > 1))):
         return 0 if _NUMERIC.fullmatch(table[0].fields[0]) else count  # later names may be numbers, such as years
     return count if header and has_only_names(table[0]) and separated else 0

@@ -17,7 +17,7 @@ from ....streams.formats import buffers
 from . import csv_blocks
 from .csv_dialect import Dialect, Row, Table, detect, has_only_names, looks_like_data, looks_like_header
 from .reader_options import ReaderOptions
-from .text import NOT_UTF8, InputError, count_lines, lines
+from .text import NOT_UTF8, InputError, count_lines, lines, take
 
 SAMPLE_LINES, SAMPLE_CHARACTERS = 200, 4 << 20
 BATCH_CELLS = 1 << 19
@@ -44,8 +44,8 @@ class CsvLayout:
     warnings: list[str] = field(default_factory=list)
 
     @classmethod
-    def read(cls, text: Iterable[bytes], options: ReaderOptions) -> CsvLayout:
-        """Raises `InputError`."""
+    def read(cls, text: Iterable[bytes], options: ReaderOptions, delimiter: str | None = None) -> CsvLayout:
+        """`delimiter` is that of the source. Raises `InputError`."""
         rest = (line for some in lines(text, keep_ends=True) for line in some)
         offset, first = sum(map(len, islice(rest, options.skip_rows or 0))), 1 + (options.skip_rows or 0)
         head = _sample(rest)
@@ -54,7 +54,7 @@ class CsvLayout:
         start = first + bool(declared)
         if "".join(sample[start - first :][:1]).startswith("```"):
             raise InputError("the file starts with a Markdown code fence; remove the fences", start)
-        table = detect(sample[start - first :], start, options, declared[1] if declared else None)
+        table = detect(sample[start - first :], start, options, declared[1] if declared else None, delimiter)
         row, header = table.rows[0] if table.rows else Row(first + len(head), "", []), options.flag("header")
         if row.error:
             raise InputError(row.error, row.line)
@@ -90,9 +90,7 @@ class CsvReader:
     def batches(self) -> Iterator[CsvBatch]:
         rest = b""
         while block := rest + next(self._blocks, b""):
-            found = (
-                csv_blocks.split(block, self._layout.dialect, len(self._layout.names)) if self._layout.names else None
-            )
+            found = csv_blocks.split(block, self._layout.dialect, len(self._layout.names))
             if found is None or not self._has_only_data(found.columns):
                 rest = b""
                 yield from map(self._trimmed, self._by_rows(block))
@@ -131,7 +129,7 @@ class CsvReader:
 
         width, first = len(self._layout.names), self._line
         rows = self._layout.dialect.rows(decoded(block), first, lambda: decoded(next(self._blocks, b"")))
-        while some := _limited(rows, BATCH_CELLS // max(1, width) + 1):
+        while some := take(rows, BATCH_CELLS // max(1, width) + 1, SAMPLE_CHARACTERS, lambda row: len(row.text)):
             self.last_row = some[-1].line, some[-1].text
             problems = {at: problem for at, row in enumerate(some) if (problem := self._problem(row))}
             padding = [""] * width
@@ -167,16 +165,6 @@ class CsvReader:
             nulls, none = pa.array(["", null or ""]), pa.scalar(None, pa.string())
             columns = [pc.if_else(pc.is_in(column, nulls), none, column) for column in columns]
         return batch._replace(columns=columns)
-
-
-def _limited(rows: Iterator[Row], count: int) -> list[Row]:
-    some, size = [], 0
-    for row in islice(rows, count):
-        some.append(row)
-        size += len(row.text)
-        if size >= SAMPLE_CHARACTERS:
-            break
-    return some
 
 
 def _raw(text: str) -> bytes:

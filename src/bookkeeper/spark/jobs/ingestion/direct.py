@@ -6,6 +6,9 @@ and so its exactly-once commit, is the same in both cases.
 
 from __future__ import annotations
 
+import base64
+import json
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -19,12 +22,14 @@ from ....errors import BookKeeperError
 from ....streams.formats import buffers
 from ....streams.formats.records import LARGEST_PAYLOAD
 from ...errors import JobError, plain_errors
+from ...streaming.record_columns import LATEST_MS
 from ...writing.sink_options import SinkOptions
 from ...writing.writers import RecordWriter, plan
 from ...zones import INSTANT
-from .records import MISSING_TIME, TOO_LARGE, RecordShape
-from .scanning import FILE, LINE, PROBLEM, TEXT
+from .records import DEAD_LETTER_BYTES, MISSING_TIME, PAYLOAD, STREAM, TIME_RANGE, TOO_LARGE, RecordShape
+from .scanning import FILE, LINE, ORIGIN, PROBLEM, TEXT
 from .survey import Part
+from .text import is_utf8
 
 Scan = Callable[[Sequence[Part]], Iterable[pa.RecordBatch]]
 
@@ -44,7 +49,7 @@ class DirectWrite:
     @staticmethod
     def supports(format: str, schema: pa.Schema, shape: RecordShape) -> bool:
         """Whether records are the scanned lines, or typed rows whose key and time are plain columns."""
-        if shape.payload or shape.dead_letters:
+        if shape.payload or (shape.dead_letters and format == "parquet"):  # SQL renders the rows that have no text
             return False
         if not shape.typed:
             return format in ("text", "json") and not shape.expressions
@@ -52,18 +57,22 @@ class DirectWrite:
         roles = (shape.key, _KEY_TYPES), (shape.event_time, (INSTANT,))
         return format != "text" and all(not name or (name in types and types[name] in kinds) for name, kinds in roles)
 
-    def write(self, spark: SparkSession, given: Mapping[str, str]) -> int:
-        """Store the rows in one commit, and return their number."""
+    def write(self, spark: SparkSession, given: Mapping[str, str]) -> tuple[int, int]:
+        """Store the rows in one commit. Return their number, and that of the bad ones among them."""
         shape, scan, unit = self.shape, self.scan, self.unit
         roles = {"rowMode": "typed", "keyColumn": shape.key, "timestampColumn": shape.event_time} if shape.typed else {}
-        options = SinkOptions.parse({**given, **{key: name for key, name in roles.items() if name}}, streaming=False)
         schema = self.schema if shape.typed else pa.schema({"payload": pa.binary()})
+        if shape.dead_letters:
+            roles |= {"rawColumn": PAYLOAD, "streamColumn": STREAM} if shape.typed else {}
+            added = {PAYLOAD: pa.binary(), STREAM: pa.string()} if shape.typed else {"stream": pa.string()}
+            schema = pa.schema([*schema, *pa.schema(added)])
+        options = SinkOptions.parse({**given, **{key: name for key, name in roles.items() if name}}, streaming=False)
         writer = RecordWriter(options, plan(options, from_arrow_schema(schema, prefer_timestamp_ntz=True)))
 
-        def task(parts: Sequence[Part]) -> tuple[Any, int]:
-            counts: list[int] = []
+        def task(parts: Sequence[Part]) -> tuple[Any, Counter[str]]:
+            counts = Counter[str]()
             with plain_errors():
-                return writer.write(_records(scan(parts), schema, shape, unit, counts)), sum(counts)
+                return writer.write(_records(scan(parts), schema, shape, unit, counts)), counts
 
         messages: list[Any] = []
         try:
@@ -75,22 +84,48 @@ class DirectWrite:
             if isinstance(error, BookKeeperError):
                 raise JobError(str(error)) from error  # as when Spark reports it
             raise
-        return sum(rows for _, rows in results)
+        return sum(counts["rows"] for _, counts in results), sum(counts["bad"] for _, counts in results)
 
 
 def _records(
-    batches: Iterable[pa.RecordBatch], schema: pa.Schema, shape: RecordShape, unit: str, counts: list[int]
+    batches: Iterable[pa.RecordBatch], schema: pa.Schema, shape: RecordShape, unit: str, counts: Counter[str]
 ) -> Iterator[pa.RecordBatch]:
-    """Raises `JobError` for the first bad row, as `RecordShape.checked` does."""
+    """Does the work of `RecordShape.checked` and `for_sink`. Raises `JobError` for a bad row without dead letters."""
     for batch in batches:
-        records = batch.select(schema.names) if shape.typed else batch.select([TEXT]).rename_columns(schema.names)
-        sizes = np.zeros(batch.num_rows, np.int64)
-        for column in records.columns:
-            if column.type in (pa.string(), pa.binary()):
-                sizes += np.diff(buffers.bounds_of(column))
-        timeless = ~buffers.validity(batch[shape.event_time]) if shape.event_time else np.zeros(len(sizes), np.bool_)
-        for row in np.flatnonzero(buffers.validity(batch[PROBLEM]) | timeless | (sizes > LARGEST_PAYLOAD))[:1].tolist():
-            cause = batch[PROBLEM][row].as_py() or (MISSING_TIME if timeless[row] else f"{TOO_LARGE}: {sizes[row]}")
-            raise JobError(f"{batch[FILE][row]}, {unit} {batch[LINE][row]}: {cause}")
-        counts.append(batch.num_rows)
-        yield records
+        columns = batch.columns[: -len(ORIGIN)] if shape.typed else [batch[TEXT]]
+        bad, letters = np.zeros(batch.num_rows, np.bool_), []
+        for row, cause in _bad_rows(batch, columns, shape):
+            file, line, text = (batch[name][row].as_py() for name in (FILE, LINE, TEXT))
+            if not shape.dead_letters:
+                raise JobError(f"{file}, {unit} {line}: {cause}")
+            bad[row] = True
+            letters.append(_dead_letter(file, line, cause, text))
+        if shape.dead_letters:
+            raw = buffers.spread(pa.array(letters, pa.binary()), bad)
+            stream = buffers.spread(pa.array([shape.dead_letters] * len(letters), pa.string()), bad)
+            columns = [*columns, raw, stream] if shape.typed else [raw.fill_null(batch[TEXT]), stream]
+        counts.update(rows=batch.num_rows, bad=len(letters))
+        yield pa.RecordBatch.from_arrays(columns, schema=schema)
+
+
+def _bad_rows(batch: pa.RecordBatch, stored: list[pa.Array], shape: RecordShape) -> Iterator[tuple[int, str]]:
+    sizes = np.zeros(batch.num_rows, np.int64)
+    for column in [*stored, batch[shape.key]] if shape.key else stored:
+        if column.type in (pa.string(), pa.binary()):
+            sizes += np.diff(buffers.bounds_of(column))
+    missing = outside = np.zeros(batch.num_rows, np.bool_)
+    if shape.event_time:
+        millis = buffers.unwrap(batch[shape.event_time], np.int64) // 1000
+        missing, outside = ~buffers.validity(batch[shape.event_time]), (millis < 0) | (millis > LATEST_MS)
+    for row in np.flatnonzero(
+        buffers.validity(batch[PROBLEM]) | missing | outside | (sizes > LARGEST_PAYLOAD)
+    ).tolist():
+        cause = MISSING_TIME if missing[row] else TIME_RANGE if outside[row] else f"{TOO_LARGE}: {sizes[row]}"
+        yield row, batch[PROBLEM][row].as_py() or cause
+
+
+def _dead_letter(file: str, line: int, cause: str, text: bytes) -> bytes:
+    kept, letter = text[:DEAD_LETTER_BYTES], {"file": file, "line": line, "cause": cause}
+    letter |= {"text": kept.decode()} if is_utf8(kept) else {"base64": base64.b64encode(kept).decode()}
+    letter |= {"truncated": True} if kept != text else {}
+    return json.dumps(letter, ensure_ascii=False, separators=(",", ":")).encode()

@@ -27,7 +27,7 @@ from .identity import Delivery, Inventory
 from .listing import S, SourceFile, grouped, natural_key
 from .matching import FileColumns, Matcher, refuse_header_as_data
 from .reader_options import TIME_FORMATS, ReaderOptions
-from .records import RecordShape, column, flagged
+from .records import RecordShape, with_parsed_time
 from .scanning import HADOOP_CODECS, ORIGIN, PROBLEM, TEXT, Scanner
 from .survey import Part, Survey
 
@@ -160,6 +160,7 @@ class FileFrames:
             sorted((matcher.known - columns - declared).union(before.inferred)) if self._shape.typed else [],
             sorted(matcher.known),
             matcher.expected,
+            scanner.delimiter,
         )
         return self._before
 
@@ -177,11 +178,7 @@ class FileFrames:
         texts = pa.schema([each.with_type(pa.string()) if each.name in patterns else each for each in self.schema])
         rows = self._scan(_parts(batch), texts)
         for name, (kind, option) in patterns.items():
-            given, pattern = column(name), options.given[option.lower()]
-            parsing = {option: pattern, "enableDateTimeParsingFallback": "false"}
-            value = F.from_json(F.to_json(F.struct(given.alias("v"))), f"v {kind}", parsing)["v"]
-            rows = flagged(rows, given.isNotNull() & value.isNull(), f"{name} does not match {pattern}", given)
-            rows = rows.withColumn(name, value)
+            rows = with_parsed_time(rows, name, kind, option, options.given[option.lower()])
         if options.format == "text":
             rows = rows.withColumn("value", F.when(F.isnull(PROBLEM), F.col(TEXT).cast("string")))
         return shape.evaluate(rows, verbatim=options.format in ("text", "json"))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterator
 from contextlib import suppress
 from decimal import Decimal
 from typing import Any
@@ -20,13 +21,7 @@ MAX_PRECISION = 38
 MAX_FIELDS = 10_000
 """Bounds memory where keys are data. Such an object is kept as JSON text."""
 
-_TYPES = {
-    "boolean": pa.bool_(),
-    "date": pa.date32(),
-    "time": pa.timestamp("us", "UTC"),
-    "text": pa.string(),
-}
-
+_TYPES = {"boolean": pa.bool_(), "date": pa.date32(), "time": pa.timestamp("us", "UTC"), "text": pa.string()}
 _PLAIN = (
     ("number", casting.FRACTION, None),
     ("date", casting.DATE, pa.date32()),
@@ -48,6 +43,21 @@ class Observed:
         """The members of objects; the elements of arrays are under the empty name."""
         self._digits = self._scale = 0
         self._long = self._double = True
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether there were only nulls, and arrays and objects without other values. They determine no type."""
+        nested = self.kinds.keys() <= {"array", "object"} and len(self.fields) <= MAX_FIELDS
+        return nested and all(each.is_empty for each in self.fields.values())
+
+    def omitted(self, path: str, kind: pa.DataType | None) -> Iterator[str]:
+        """Yield the paths of the empty arrays and objects that have no field in the chosen type."""
+        if kind is None:
+            yield from [path] if self.kinds and self.is_empty else ()
+        elif pa.types.is_struct(kind) or pa.types.is_list(kind):
+            types = {"": kind.value_type} if pa.types.is_list(kind) else {each.name: each.type for each in kind}
+            for name, each in self.fields.items():
+                yield from each.omitted(f"{path}.{name}" if name else path, types.get(name))
 
     def add_json(self, value: Any, origin: Origin) -> None:
         if value is None:
@@ -112,7 +122,7 @@ class Observed:
     ) -> pa.DataType:
         """Return the type. A `stored` type only gains fields, or with `widen`, also fractions.
 
-        Mixed kinds become text; with `strict` they raise `ValueError`, and fields that were always null are left out.
+        Mixed kinds become text; with `strict` they raise `ValueError`, and empty fields are left out.
         """
         if stored is not None:
             kind = "object" if pa.types.is_struct(stored) else "array" if pa.types.is_list(stored) else None
@@ -130,7 +140,7 @@ class Observed:
         if kind == "object":
             fields = {field.name: field.type for field in stored or ()}
             for name, each in self.fields.items() if len(self.fields) <= MAX_FIELDS else ():
-                if each.kinds or not strict:
+                if not (strict and each.is_empty):
                     fields[name] = each.type(f"{path}.{name}", fields.get(name), strict=strict, widen=widen)
             return pa.struct(fields) if fields else pa.string()
         return self._number_type() if kind == "number" else _TYPES[kind]

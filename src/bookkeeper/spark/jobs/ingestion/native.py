@@ -12,15 +12,7 @@ import pyarrow as pa
 from pyspark.sql import DataFrame, DataFrameReader, SparkSession
 from pyspark.sql import functions as F  # noqa: N812
 from pyspark.sql.pandas.types import from_arrow_type
-from pyspark.sql.types import (
-    ArrayType,
-    DataType,
-    MapType,
-    StringType,
-    StructField,
-    StructType,
-    TimestampType,
-)
+from pyspark.sql.types import ArrayType, DataType, MapType, StringType, StructField, StructType, TimestampType
 
 from ....streams.rows.vectors import arrow_type
 from ...errors import JobError, OptionError, plain_errors
@@ -195,9 +187,9 @@ def _detected(file: SourceFile, scanner: Scanner) -> tuple[dict[str, str], Struc
         wide = wide_encoding_of(stream.read(4096))
         if wide and (options.format == "text" or not options.encoding):
             raise JobError(f"{file.name} is {wide}, which Spark's own reader does not detect; convert it to UTF-8")
-        if options.format == "text" or {"sep", "delimiter", "quote", "linesep"} & set(options.spark_only()):
+        if options.format == "text" or scanner.has_spark_dialect:
             return {}, None
-        table = CsvLayout.read(decoded(chunks_of(stream, 0, file.size), options.encoding), options)
+        table = CsvLayout.read(decoded(chunks_of(stream, 0, file.size), options.encoding), options, scanner.delimiter)
     if table.has_preamble:
         raise JobError(f"{file.name}, line 1: Spark's own reader cannot skip a title or sep= line; remove it")
     dialect = {"sep": table.dialect.delimiter, "escape": scanner.escape_of(table, file)}

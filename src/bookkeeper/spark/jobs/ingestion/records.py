@@ -12,6 +12,7 @@ from pyspark.sql.types import BinaryType, NumericType, StringType
 
 from ....streams.formats.records import LARGEST_PAYLOAD
 from ...errors import JobError, OptionError
+from ...streaming.record_columns import LATEST_MS
 from .scanning import FILE, LINE, ORIGIN, PROBLEM, TEXT
 
 PAYLOAD, KEY, TIME, STREAM = "__ingest_payload", "__ingest_key", "__ingest_time", "__ingest_stream"
@@ -19,6 +20,7 @@ DEAD_LETTER_BYTES = 100_000
 """Of a bad row's text. Even if every byte is escaped, the dead letter fits into a record."""
 
 MISSING_TIME = "the event time is missing; give a default with coalesce(column, ...)"
+TIME_RANGE = "the event time is outside the years 1970 to 9999, which a record can hold; choose another event time"
 TOO_LARGE = f"a record has at most {LARGEST_PAYLOAD:,} bytes; this one has"
 
 _JSON_OPTIONS = {
@@ -46,6 +48,20 @@ def flagged(rows: DataFrame, condition: Column, cause: str, value: Column | None
     """Give the matching rows a problem, unless they have one."""
     text = F.lit(cause) if value is None else F.concat(F.lit(f"{cause}: "), F.substring(value.cast("string"), 1, 60))
     return rows.withColumn(PROBLEM, F.coalesce(F.col(PROBLEM), F.when(condition, text)))
+
+
+def with_parsed_time(rows: DataFrame, name: str, kind: str, option: str, pattern: str) -> DataFrame:
+    """Parse a column of text with one of Spark's date patterns."""
+    given, parsing = column(name), {option: pattern, "enableDateTimeParsingFallback": "false"}
+    value, in_utc, elsewhere = (
+        F.from_json(F.to_json(F.struct(given.alias("v"))), f"v {kind}", parsing | zone)["v"]
+        for zone in ({}, {"timeZone": "UTC"}, {"timeZone": "+01:00"})
+    )
+    rows = flagged(rows, given.isNotNull() & value.isNull(), f"{name} does not match {pattern}", given)
+    if kind == "timestamp":  # Spark moves a skipped local time. Text with an offset is the same instant in every zone.
+        moved = (F.from_utc_timestamp(value, F.current_timezone()) != in_utc) & (in_utc != elsewhere)
+        rows = flagged(rows, moved, f"{name} does not exist in spark.sql.session.timeZone; correct the zone", given)
+    return rows.withColumn(name, value)
 
 
 @dataclass(frozen=True)
@@ -150,6 +166,7 @@ def _with_timestamps(rows: DataFrame) -> DataFrame:
     time = F.when(given.cast("string").rlike(r"^\s*\d{4}-\d\d?-\d"), given.try_cast("timestamp"))
     cause = "the event time is not like 2024-01-31T12:00:00; convert it with try_to_timestamp(column, format)"
     rows = flagged(rows, given.isNull(), MISSING_TIME)
+    rows = flagged(rows, ~F.unix_millis(time).between(0, LATEST_MS), TIME_RANGE)
     return flagged(rows, time.isNull(), cause, given).withColumn(TIME, time)
 
 

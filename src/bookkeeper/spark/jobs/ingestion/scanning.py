@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, tzinfo
-from itertools import tee
+from itertools import groupby, tee
 from typing import Any
 
 import google_crc32c
@@ -33,17 +33,19 @@ from .listing import SourceFile, is_number, modified_ms
 from .matching import positional_names
 from .reader_options import ReaderOptions
 from .survey import CUT_BYTES, LineSurvey, Mark, Part, Probes, Survey, line_checksums, whole_content
-from .text import MAX_ROW_BYTES, NOT_UTF8, InputError, blocks, decoded, is_utf8, lines, peek, utf8_offset
+from .text import MAX_ROW_BYTES, NOT_UTF8, InputError, blocks, decoded, is_utf8, lines, peek, take, utf8_offset
 
 FILE, LINE, TEXT, PROBLEM = "__ingest_file", "__ingest_line", "__ingest_text", "__ingest_problem"
 ORIGIN = pa.schema({FILE: pa.string(), LINE: pa.int64(), TEXT: pa.binary(), PROBLEM: pa.string()})
 CHUNK_BYTES = 1 << 20
 BATCH_ROWS, BATCH_BYTES, BATCH_CELLS = 4096, 1 << 20, 1 << 20
 HADOOP_CODECS = (".deflate", ".lz4", ".snappy", ".zst", ".zstd")
+DELIMITER_FILES = 20
 CHANGED = "changed during the ingest"
 
 Warn = Callable[[str], None]
 _Arrays = dict[str, Any]
+_TOTALS = re.compile(r"\W*(grand )?(totals?|sum)\b", re.IGNORECASE)
 _SPARK_PART = re.compile(r".*/part-\d{5,}-[0-9a-f-]{36}[-.]c\d+\.csv(\.\w+)?")
 
 
@@ -101,6 +103,22 @@ class Scanner:
     """The escape character that other CSV files of the source have proved."""
     array_lines: bool = False
     """Whether other JSON files of the source have an array on each line."""
+    delimiter: str | None = None
+    """That of the source. It decides for a CSV file that several delimiters fit."""
+
+    @property
+    def has_spark_dialect(self) -> bool:
+        """Whether only Spark's own reader can split the rows."""
+        return bool({"sep", "delimiter", "quote", "linesep"} & set(self.options.spark_only()))
+
+    def with_delimiter(self, files: Sequence[SourceFile]) -> Scanner:
+        """Unless the source has a delimiter, adopt that of its first unambiguous CSV file."""
+        for file in () if self.delimiter or self.has_spark_dialect else files[:DELIMITER_FILES]:
+            with suppress(JobError), opened(file) as stream:  # the survey reports errors
+                layout = CsvLayout.read(decoded(chunks_of(stream, 0, file.size), self.options.encoding), self.options)
+                if layout.used > 1 and not file.name.endswith(HADOOP_CODECS):
+                    return replace(self, delimiter=layout.dialect.delimiter)
+        return self
 
     def survey(self, file: SourceFile, probes: Probes | None = None, lengths: Collection[int] = ()) -> Survey:
         """Read all of a file, up to its listed size. Content that cannot be parsed is noted in the result."""
@@ -229,9 +247,9 @@ class Scanner:
         head, raw = peek(chunks_of(stream, 0, file.size), 4096)
         found.seek = utf8_offset(head, options.encoding)
         sample, text = tee(decoded(raw, options.encoding))
-        custom = bool({"sep", "delimiter", "quote", "linesep"} & set(options.spark_only()))
+        custom = self.has_spark_dialect
         if options.format == "csv" and not custom:
-            found.layout = CsvLayout.read(sample, options)
+            found.layout = CsvLayout.read(sample, options, self.delimiter)
         elif options.format == "json":
             found.layout = json_layout(sample, options, file.name)
         del sample  # or it would keep every chunk
@@ -252,7 +270,7 @@ class Scanner:
         """Yield the text of a part, and verify that it is the text that was surveyed."""
         start, end, at, crc = part.start.offset, part.end.offset, 0, part.start.crc
         if part.seek is None:
-            chunks = decoded(chunks_of(stream, 0, part.file.size), self.options.encoding)
+            chunks = decoded(chunks_of(stream, 0, part.file.size), self.options.encoding, verify=True)
         else:
             at, chunks = start, chunks_of(stream, part.seek + start, part.seek + end)
         for chunk in chunks:
@@ -303,10 +321,8 @@ class Scanner:
 
     def _read(self, part: Part, schema: pa.Schema, warn: Warn) -> Iterator[pa.RecordBatch]:
         """Yield batches with all columns. Those of CSV and of partitions are still text."""
-        read = {"text": self._lines, "csv": self._csv, "json": self._json, "parquet": self._parquet}[
-            self.options.format
-        ]
-        file, fields = part.file, [*schema, *ORIGIN]
+        readers = {"text": self._lines, "csv": self._csv, "json": self._json, "parquet": self._parquet}
+        read, file, fields = readers[self.options.format], part.file, [*schema, *ORIGIN]
         constants = {FILE: file.name} | {
             column.name: value for name, value in file.partition for column in _columns(schema, [name])
         }
@@ -360,11 +376,7 @@ class Scanner:
             text = text if self.escape else _doubted(text, layout, warn)
         reader = CsvReader(text, layout, self.options, part.start.line)
         yield from reader.batches()
-        if (
-            part.last
-            and reader.last_row
-            and re.match(r"\W*(grand )?(totals?|sum)\b", reader.last_row[1], re.IGNORECASE)
-        ):
+        if part.last and reader.last_row and _TOTALS.match(reader.last_row[1]):
             warn(f"line {reader.last_row[0]} looks like a totals row, and is treated as data")
 
     def _csv(self, part: Part, stream: pa.NativeFile, schema: pa.Schema, warn: Warn) -> Iterator[_Arrays]:
@@ -387,17 +399,21 @@ class Scanner:
     def _json(self, part: Part, stream: pa.NativeFile, schema: pa.Schema, warn: Warn) -> Iterator[_Arrays]:
         if part.layout is JsonLayout.VALUE_ARRAY and not self.array_lines:
             warn("its one line is an array, and each element is stored as a row; multiLine=false stores the line")
-        rows: Iterable[JsonRow] = self._json_rows(part, stream)
+        rows = self._json_rows(part, stream)
         if part.file.partition:
             rows = (_with_partition(row, part.file) for row in rows)
-        if not self.parse_json:
-            yield from (arrays for arrays, _ in _batched(rows, None))
-            return
-        converters = {
-            each.name: converter(each.type, self.zone, declared=self.is_declared(each.name)) for each in schema
-        }
-        for arrays, objects in _batched(rows, lambda value: convert_object(converters, value)):
-            yield arrays | dict(zip(schema.names, pa.array(objects, pa.struct(schema)).flatten(), strict=True))
+        if self.parse_json:
+            fields = {
+                each.name: converter(each.type, self.zone, declared=self.is_declared(each.name)) for each in schema
+            }
+            rows = (_converted(row, fields) for row in rows)
+        while batch := take(rows, BATCH_ROWS, BATCH_BYTES, lambda row: len(row[1])):
+            numbers, texts, values, problems = zip(*batch, strict=True)
+            origin = {LINE: numbers, TEXT: texts, PROBLEM: problems}
+            arrays = {name: pa.array(column, ORIGIN.field(name).type) for name, column in origin.items()}
+            if self.parse_json:
+                arrays.update(zip(schema.names, pa.array(values, pa.struct(schema)).flatten(), strict=True))
+            yield arrays
 
     def _parquet(self, part: Part, stream: pa.NativeFile, schema: pa.Schema, _warn: Warn) -> Iterator[_Arrays]:
         row, own = part.start.line, parquet_rows.spark_types(stream)
@@ -450,44 +466,17 @@ def _columns(schema: pa.Schema, names: Iterable[str]) -> list[pa.Field]:
 
 def _gathered(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
     """Join small batches of one schema."""
-    waiting: list[pa.RecordBatch] = []
-    size = 0
-    for batch in batches:
-        if waiting and batch.schema != waiting[0].schema:
-            yield _joined(waiting)
-            waiting, size = [], 0
-        waiting.append(batch)
-        size += batch.get_total_buffer_size()
-        if size >= BATCH_BYTES:
-            yield _joined(waiting)
-            waiting, size = [], 0
-    if waiting:
-        yield _joined(waiting)
+    for _, alike in groupby(batches, lambda batch: batch.schema):
+        while some := take(alike, BATCH_ROWS, BATCH_BYTES, pa.RecordBatch.get_total_buffer_size):
+            yield from some if len(some) == 1 else pa.Table.from_batches(some).combine_chunks().to_batches()
 
 
-def _joined(batches: list[pa.RecordBatch]) -> pa.RecordBatch:
-    return batches[0] if len(batches) == 1 else pa.Table.from_batches(batches).combine_chunks().to_batches()[0]
-
-
-def _batched(rows: Iterable[JsonRow], convert: Converter | None) -> Iterator[tuple[_Arrays, Sequence[Any]]]:
-    """Yield the origin columns and the converted values of each batch."""
-    source = iter(rows)
-    while True:
-        batch, size = [], 0
-        for row in source:
-            line, text, value, problem = row
-            try:
-                batch.append(row if convert is None or problem else (line, text, convert(value), None))
-            except ValueError as error:
-                batch.append((line, text, None, str(error)))
-            size += len(text)
-            if size >= BATCH_BYTES or len(batch) >= BATCH_ROWS:
-                break
-        if not batch:
-            return
-        numbers, texts, values, problems = zip(*batch, strict=True)
-        origin = {LINE: numbers, TEXT: texts, PROBLEM: problems}
-        yield {name: pa.array(column, ORIGIN.field(name).type) for name, column in origin.items()}, values
+def _converted(row: JsonRow, converters: dict[str, Converter]) -> JsonRow:
+    line, text, value, problem = row
+    try:
+        return row if problem else (line, text, convert_object(converters, value), None)
+    except ValueError as error:
+        return line, text, None, str(error)
 
 
 def _with_partition(row: JsonRow, file: SourceFile) -> JsonRow:

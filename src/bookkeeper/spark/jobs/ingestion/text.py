@@ -10,8 +10,10 @@ import lzma
 import re
 import zlib
 from collections.abc import Callable, Iterable, Iterator
-from itertools import chain
-from typing import Any
+from itertools import chain, islice
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 CHUNK_BYTES = 256 << 10
 MAX_ROW_BYTES = 64 << 20
@@ -98,10 +100,20 @@ def peek(chunks: Iterable[bytes], size: int, *, or_line: bool = False) -> tuple[
     return head, chain([head] if head else [], rest)
 
 
-def decoded(chunks: Iterable[bytes], encoding: str | None = None) -> Iterator[bytes]:
+def take(items: Iterator[T], count: int, size: int, size_of: Callable[[T], int]) -> list[T]:
+    """Return the next items, until they reach the count or the total size."""
+    taken = []
+    for item in islice(items, count):
+        taken.append(item)
+        if (size := size - size_of(item)) <= 0:
+            break
+    return taken
+
+
+def decoded(chunks: Iterable[bytes], encoding: str | None = None, *, verify: bool = False) -> Iterator[bytes]:
     """Yield the text as UTF-8 without a BOM. Input with no named or detected encoding is not validated.
 
-    Raises `InputError`.
+    Raises `InputError`; with `verify`, also after the last chunk if the text is evidently in another encoding.
     """
     head, chunks = peek(chunks, 265, or_line=True)
     if compression := compression_of(head):
@@ -113,7 +125,7 @@ def decoded(chunks: Iterable[bytes], encoding: str | None = None) -> Iterator[by
         raise InputError("this is a tar archive, not text; unpack it")
     name = _encoding_of(head, encoding)
     if name and name != "utf-8":
-        chunks = _transcoded(chunks, name)
+        chunks = _transcoded(_verified(chunks, head, name) if verify and name != "utf-8-sig" else chunks, name)
     yield next(chunks, b"").removeprefix(codecs.BOM_UTF8)
     yield from chunks
 
@@ -174,6 +186,21 @@ def _encoding_of(head: bytes, encoding: str | None) -> str | None:
     if head.startswith((codecs.BOM_UTF8, *_BOMS)) or name in ("utf-16", "utf-32"):
         return detected or f"{name}-be"  # a BOM is certain, so one option serves a folder of mixed files
     return name
+
+
+def _verified(chunks: Iterable[bytes], head: bytes, encoding: str) -> Iterator[bytes]:
+    """Legacy text is hardly ever valid UTF-8 unless it is ASCII, and the line ends of UTF-16 and UTF-32 have NULs."""
+    wide, decoder = encoding.startswith(("utf-16", "utf-32")), codecs.getincrementaldecoder("utf-8")()
+    valid, differs = True, False
+    for chunk in chunks:
+        try:
+            text = decoder.decode(chunk) if valid else ""
+            valid, differs = valid and "\0" not in text, differs or ("\n" in text if wide else not text.isascii())
+        except UnicodeDecodeError:
+            valid = False
+        yield chunk
+    if actual := "utf-8" if valid and differs else not wide and wide_encoding_of(head):
+        raise InputError(f"the text looks like {actual}, not {encoding}; correct the option, or save it with a BOM")
 
 
 def _transcoded(chunks: Iterable[bytes], encoding: str) -> Iterator[bytes]:
