@@ -25,6 +25,7 @@ from .options import DiskOptions
 SECTOR = 512
 CAPACITY = 1 << 34
 DEFAULT_OPTIONS = DiskOptions()
+_ZEROS = memoryview(bytes(4 << 20))
 
 
 class MachineCrashed(BaseException):
@@ -50,7 +51,7 @@ class Inode:
 
     def sync(self) -> None:
         if len(self.durable) < len(self.seen):
-            self.durable.extend(bytes(len(self.seen) - len(self.durable)))
+            _grow(self.durable, len(self.seen))
         elif len(self.durable) > len(self.seen):
             del self.durable[len(self.seen) :]
         for sector in self.touched:
@@ -62,7 +63,7 @@ class Inode:
         """Choose one of the contents that the file may have after a power loss."""
         image = bytearray(self.durable)
         size = rng.choice((len(self.durable), len(self.seen), rng.randint(*sorted((len(image), len(self.seen))))))
-        image.extend(bytes(max(0, size - len(image))))
+        _grow(image, size)
         keep = rng.choice(options.kept_shares)
         for sector in self.touched:
             if rng.random() < keep:
@@ -315,12 +316,13 @@ class SimulatedDisk:
 
     def sync_directory(self, path: str) -> None:
         prefix = path.rstrip("/") + "/"
-        for name in [name for name in self._durable_names if _parent(name) + "/" == prefix]:
-            if self.names.get(name) is not self._durable_names[name]:
-                del self._durable_names[name]
-        for name, inode in self.names.items():
+        names, durable = self.names, self._durable_names
+        for name in [name for name, inode in durable.items() if names.get(name) is not inode]:
             if _parent(name) + "/" == prefix:
-                self._durable_names[name] = inode
+                del durable[name]
+        for name, inode in names.items():
+            if name not in durable and _parent(name) + "/" == prefix:
+                durable[name] = inode
 
     def created_and_synced(self, path: str, inode: Inode) -> None:
         """Make a synced file's directory entry durable too, as ext4 does for a new file."""
@@ -330,6 +332,12 @@ class SimulatedDisk:
 
 _Mount = tuple[dict[str, Any], ...]
 """The content of a mount point: its files, synced directory entries, directories and key-value stores."""
+
+
+def _grow(content: bytearray, size: int) -> None:
+    """Pad `content` with zeros to at least `size` bytes, without a temporary copy."""
+    while len(content) < size:
+        content += _ZEROS[: size - len(content)]
 
 
 def _parent(path: str) -> str:
@@ -349,7 +357,7 @@ class SimulatedFile(File):
         self._disk.call(f"pread {self.path}", self._epoch, self.path, writes=False)
         if self._disk.faults.fail_reads_of is not None and self._disk.faults.fail_reads_of in self.path:
             raise OSError(errno.EIO, f"Input/output error (simulated read of {self.path})")
-        return bytes(self._inode.seen[offset : offset + size])
+        return bytes(memoryview(self._inode.seen)[offset : offset + size])
 
     def pwrite(self, data: Buffer, offset: int) -> None:
         self._disk.call(f"pwrite {self.path}", self._epoch, self.path)
@@ -384,8 +392,7 @@ class SimulatedFile(File):
     def allocate(self, offset: int, size: int) -> None:
         self._disk.call(f"allocate {self.path}", self._epoch, self.path)
         self._disk.check_space(offset + size - len(self._inode.seen), self.path)
-        if offset + size > len(self._inode.seen):
-            self._inode.seen.extend(bytes(offset + size - len(self._inode.seen)))
+        _grow(self._inode.seen, offset + size)
 
     def drop_cache(self, offset: int, size: int) -> None:
         """Do nothing: the page cache is not modelled."""

@@ -24,6 +24,7 @@ import logging
 import random
 import sys
 import warnings
+import zlib
 from asyncio import base_events, events
 from collections import deque
 from collections.abc import Callable
@@ -86,7 +87,7 @@ class SimulatedLoop(base_events.BaseEventLoop):
         self._virtual_now = 0.0
         self._order = order
         self._hash = hashlib.blake2b(digest_size=16)
-        self._notes: list[str | bytes] = []  # not hashed yet
+        self._notes: list[str] = []  # not hashed yet
         self._timers: list[tuple[float, int, events.TimerHandle]] = []  # a heap; equal times fire in creation order
         self._timers_made = 0
         self._dropped: list[events.Handle] = []
@@ -97,6 +98,9 @@ class SimulatedLoop(base_events.BaseEventLoop):
         self.steps_per_second = sys.maxsize
         """The limit on callbacks per virtual second. Exceeding it, or the total `step_limit`, raises `Runaway`."""
 
+    get_debug = staticmethod(bool)
+    """Always False. Every future and handle asks, and a builtin costs less than a method."""
+
     # --- time ---
 
     def time(self) -> float:
@@ -105,26 +109,38 @@ class SimulatedLoop(base_events.BaseEventLoop):
     def call_at(  # type: ignore[override]
         self, when: float, callback: Callable[..., object], *args: Any, context: contextvars.Context | None = None
     ) -> events.TimerHandle:
+        return self._add_timer(when, callback, args, context)
+
+    def call_later(  # type: ignore[override]
+        self, delay: float, callback: Callable[..., object], *args: Any, context: contextvars.Context | None = None
+    ) -> events.TimerHandle:
+        return self._add_timer(self._virtual_now + delay, callback, args, context)
+
+    def _add_timer(
+        self, when: float, callback: Callable[..., object], args: tuple[Any, ...], context: contextvars.Context | None
+    ) -> events.TimerHandle:
         when = -(-when // QUANTUM) * QUANTUM  # up, so that a timer never fires early
         timer = events.TimerHandle(when, callback, args, self, context)
         self._timers_made += 1
         heapq.heappush(self._timers, (when, self._timers_made, timer))
         return timer
 
-    def call_later(  # type: ignore[override]
-        self, delay: float, callback: Callable[..., object], *args: Any, context: contextvars.Context | None = None
-    ) -> events.TimerHandle:
-        return self.call_at(self._virtual_now + delay, callback, *args, context=context)
-
     def _timer_handle_cancelled(self, handle: events.TimerHandle) -> None:
         """Do nothing: `_run_once` skips cancelled timers."""
 
     # --- scheduling ---
 
+    def call_soon(  # type: ignore[override]
+        self, callback: Callable[..., object], *args: Any, context: contextvars.Context | None = None
+    ) -> events.Handle:
+        handle = events.Handle(callback, args, self, context)
+        self._ready.append(handle)  # type: ignore[attr-defined]
+        return handle
+
     def _run_once(self) -> None:
         ready: deque[events.Handle] = self._ready  # type: ignore[attr-defined]
         timers = self._timers
-        while timers and timers[0][2].cancelled():
+        while timers and timers[0][2]._cancelled:
             heapq.heappop(timers)
         if not ready:
             if not timers:
@@ -135,7 +151,7 @@ class SimulatedLoop(base_events.BaseEventLoop):
                 self._virtual_now = timers[0][0]
                 if self._virtual_now >= self._window[0]:
                     self._window = (self._virtual_now + 1.0, self.steps)
-                self._notes.append(f"@{self._virtual_now:.4f}\n")
+                self._notes.append(self._virtual_now.hex())
         now = self._virtual_now
         while timers and timers[0][0] <= now:
             ready.append(heapq.heappop(timers)[2])
@@ -147,27 +163,25 @@ class SimulatedLoop(base_events.BaseEventLoop):
             handle = ready.popleft()
             self._execute(handle, handle._context.get(MACHINE))  # type: ignore[attr-defined]
         else:
-            batch = [(handle._context.get(MACHINE), handle) for handle in ready]  # type: ignore[attr-defined]
-            ready.clear()
-            for machine, handle in self._shuffle_machines(batch):
-                self._execute(handle, machine)
+            self._run_shuffled(ready)
         if len(self._notes) >= HASH_BATCH:
             self._hash_notes()
 
-    def _shuffle_machines(
-        self, batch: list[tuple[Process | None, events.Handle]]
-    ) -> list[tuple[Process | None, events.Handle]]:
-        by_machine: dict[str, list[tuple[Process | None, events.Handle]]] = {}
-        for item in batch:
-            by_machine.setdefault(item[0].name if item[0] else "", []).append(item)
-        if len(by_machine) == 1:
-            return batch
-        names = list(by_machine)
-        self._order.shuffle(names)
-        return [item for name in names for item in by_machine[name]]
+    def _run_shuffled(self, ready: deque[events.Handle]) -> None:
+        by_machine: dict[str, list[tuple[events.Handle, Process | None]]] = {}
+        for handle in ready:
+            machine = handle._context.get(MACHINE)  # type: ignore[attr-defined]
+            by_machine.setdefault(machine.name if machine else "", []).append((handle, machine))
+        ready.clear()
+        batches = list(by_machine.values())
+        if len(batches) > 1:
+            self._order.shuffle(batches)
+        for batch in batches:
+            for handle, machine in batch:
+                self._execute(handle, machine)
 
     def _execute(self, handle: events.Handle, machine: Process | None) -> None:
-        if handle.cancelled():
+        if handle._cancelled:
             return
         if machine is not None:
             if not machine.alive:
@@ -177,7 +191,7 @@ class SimulatedLoop(base_events.BaseEventLoop):
                 self._hold(machine, handle)
                 return
         self.steps += 1
-        self._notes.append(f"{machine.name if machine else '-'} {_label(handle)}\n")
+        self._notes += (machine.name if machine else "-", _label(handle))
         handle._run()
 
     def _hold(self, machine: Process, handle: events.Handle) -> None:
@@ -206,13 +220,13 @@ class SimulatedLoop(base_events.BaseEventLoop):
 
     def note(self, who: str, what: str, data: bytes = b"") -> None:
         """Add an event to the trace hash."""
-        self._notes.append(f"{who}: {what} {len(data)}\n")
+        self._notes += (who, what)
         if data:
-            self._notes.append(data)
+            self._notes.append(f"{len(data)} {zlib.crc32(data)}")
 
     def _hash_notes(self) -> None:
         notes, self._notes = self._notes, []
-        self._hash.update(b"".join([note.encode() if isinstance(note, str) else note for note in notes]))
+        self._hash.update("\n".join([*notes, ""]).encode())
 
     def trace_hash(self) -> str:
         """A hash of everything that has happened so far."""
@@ -277,4 +291,4 @@ def _label(handle: events.Handle) -> str:
     if isinstance(owner, asyncio.Task):
         name = owner.get_name()
         return "task" if name.startswith("Task-") else name  # asyncio numbers tasks over the whole process
-    return getattr(callback, "__qualname__", type(callback).__name__)
+    return getattr(callback, "__qualname__", None) or type(callback).__name__
