@@ -89,7 +89,7 @@ $(VENV)/.quick: $(VENV)/.ready tests/support/java_classes.py tests/support/compi
 	@touch $@
 
 .PHONY: setup
-setup: $(VENV)/.ready compile ## create .venv with the package and the test dependencies
+setup: $(VENV)/.ready compile ## create .venv with the package and the test dependencies (about 5 minutes)
 
 .PHONY: lock
 lock: python ### update constraints.txt to the newest versions that pyproject.toml allows
@@ -132,14 +132,14 @@ try-out: java compile $(VENV)/.spark ## run local bookies and a Spark cluster un
 # --- Tests ---
 
 .PHONY: test
-test: java setup lint $(VENV)/.quick ## lint, types and quick tests of every layer (about 5 minutes; JDK)
+test: java setup lint $(VENV)/.quick ## lint, types and quick tests of every layer (3 to 5 minutes; JDK)
 	$(PARALLEL) -m '$(TESTS)' --stage quick --durations 10 -rfEs
 
 .PHONY: test-all
-test-all: test test-standard ## all tests but the long and interop ones (about 20 minutes; JDK)
+test-all: test test-standard ## all tests but the long and interop ones (about 15 minutes; JDK)
 
 .PHONY: test-standard
-test-standard: java setup $(VENV)/.quick ### the part of test-all that make test leaves out (JDK)
+test-standard: java setup $(VENV)/.quick ### the part of test-all that make test leaves out (about 11 minutes; JDK)
 	$(PARALLEL) -m '$(TESTS)' --stage standard --durations 20 -rfEs $(addprefix --ignore ,$(KILL_TESTS))
 	$(COMPILED) $(PARALLEL) -m '$(TESTS)' -rfEs $(KILL_TESTS) $(BOTH_BUILDS) || [ $$? = 5 ] # 5: none selected
 
@@ -163,7 +163,7 @@ test-fast: setup ## unit tests that need no JDK
 	$(BIN)/pytest tests/unit tests/test_architecture.py tests/test_links.py tests/test_docs_site.py -m 'not slow and not long and not zookeeper'
 
 .PHONY: test-interop
-test-interop: jdk setup ## test against Apache BookKeeper (PEER_VERSION=4.17.3; JDK, Maven)
+test-interop: jdk setup ## test against Apache BookKeeper (about 13 minutes; PEER_VERSION=4.17.3; JDK, Maven)
 	$(COMPILED) $(PARALLEL) tests/interop tests/broker -m interop --stage interop
 
 .PHONY: test-interop-history
@@ -180,7 +180,7 @@ compatibility: jdk setup ### test against 4.17.3 and 4.18.0 and regenerate docs/
 ci-setup: jdk setup $(VENV)/.quick $(VENV)/.docs $(VENV)/.kafka
 
 .PHONY: ci
-ci: ci-setup ## test-all, site, test-interop, then long tests until the time is up (CI_MINUTES=65; JDK, Maven)
+ci: ci-setup ## test-all, site, test-interop, then long tests until the time is up (about 68 minutes; CI_MINUTES=65; JDK, Maven)
 	$(BIN)/python -m tests.ci
 
 # --- Fault campaigns ---

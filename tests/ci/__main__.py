@@ -25,11 +25,13 @@ def parse_arguments():
     stages = [*TARGETS, "long"]
     parser.add_argument("--stages", nargs="+", choices=stages, default=stages)
     parser.add_argument("--paths", nargs="+", default=[], help="limit the long stage to these files and directories")
+    parser.add_argument("--plan", action="store_true", help="print the order of the long stage, and run no test")
     for name, kind, default, meaning in (
         ("minutes", float, 65, "start no test after this time"),
         ("grace", float, 15, "stop running tests this many minutes later"),
         ("started", float, time.time(), "when set-up began, in seconds since 1970"),
         ("workers", int, 2, "processes in the long stage"),
+        ("slice", float, 3, "minutes after which a file of long tests yields to the others"),
         ("base", str, None, "the commit since which packages count as changed"),
         ("seed", str, order.git(ROOT, "log", "-1", "--format=%cs"), "shuffles the long tests"),
     ):
@@ -38,8 +40,8 @@ def parse_arguments():
             f"--{name}", type=kind, default=os.getenv(variable) or default, help=f"{meaning} ({variable})"
         )
     options = parser.parse_args()
-    if not (options.minutes > 0 and options.grace >= 0 and options.workers > 0):
-        parser.error("CI_MINUTES and CI_WORKERS must be positive, and CI_GRACE must not be negative")
+    if not (options.minutes > 0 and min(options.grace, options.slice) >= 0 and options.workers > 0):
+        parser.error("CI_MINUTES and CI_WORKERS must be positive, and CI_GRACE and CI_SLICE must not be negative")
     try:
         options.base = order.find_base(ROOT, options.base)
     except ValueError as error:
@@ -58,28 +60,42 @@ def run_target(stage, options, scratch):
     return [job]
 
 
-def run_long(options, scratch):
-    """Run each file in a process of its own."""
+def plan_long(options, scratch):
+    """Return the finished job that listed the long tests, and a job for each of their files, in order."""
     progress = scratch / "long"
     command = [*LONG, "--collect-only", "-q", f"--progress={progress}", *options.paths]
     listing = Job("listing the long tests", command, progress)
     run_jobs([listing], 1, options.cutoff, options.cutoff)
-    if listing.state == "failed" or not listing.tests:
-        return [listing]
+    if listing.state == "failed":
+        return listing, []
     changed = order.changed_paths(ROOT, options.base)
     print(f"CI_BASE={options.base} CI_SEED={options.seed}; changed packages:", *sorted(order.packages_of(changed)))
+    schedule = [f"--deadline={options.deadline}", f"--slice={60 * options.slice}", f"--shuffle-cases={options.seed}"]
+    compiled = {"BOOKKEEPER_COMPILED": os.getenv("BOOKKEEPER_COMPILED", "auto")}
     files, jobs = by_file(listing.tests), []
     for index, path in enumerate(order.ordered(ROOT, files, changed, options.seed)):
         progress = scratch / f"long-{index}"
-        command = [*LONG, f"--deadline={options.deadline}", f"--progress={progress}", f"--basetemp={progress}.d", path]
-        build = (
-            {"BOOKKEEPER_COMPILED": os.getenv("BOOKKEEPER_COMPILED", "auto")}
-            if path.startswith("tests/interop/")
-            else {}
-        )
-        jobs.append(Job(path, command, progress, build, progress.with_suffix(".log"), files[path]))
+        command = [*LONG, *schedule, f"--progress={progress}", f"--basetemp={progress}.d", path]
+        build = compiled if path.startswith("tests/interop/") else {}
+        priority = order.priority(ROOT, path, changed)
+        jobs.append(Job(path, command, progress, build, progress.with_suffix(".log"), files[path], priority))
+    return listing, jobs
+
+
+def run_long(options, scratch):
+    """Run each file in a process of its own."""
+    listing, jobs = plan_long(options, scratch)
     run_jobs(jobs, options.workers, options.deadline, options.cutoff)
-    return jobs
+    return jobs or [listing]
+
+
+def print_plan(options):
+    with tempfile.TemporaryDirectory(prefix="ci-") as scratch:
+        _, jobs = plan_long(options, Path(scratch))
+    print("\norder  tests  reason    file")
+    for number, job in enumerate(jobs, 1):
+        print(f"{number:5}  {len(job.tests):5}  {'rotation' if job.priority else 'change':8}  {job.name}")
+    return 0 if jobs else 1
 
 
 def by_file(tests):
@@ -118,6 +134,8 @@ def main():
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)  # as in the Makefile
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.default_int_handler)
+    if options.plan:
+        return print_plan(options)
     jobs, times = [], [("set-up", time.time() - options.started, {})]
     scratch = Path(tempfile.mkdtemp(prefix="ci-"))
     for stage in dict.fromkeys(options.stages):

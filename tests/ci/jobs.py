@@ -4,6 +4,7 @@ import os
 import signal
 import subprocess
 import time
+from bisect import insort
 from collections import defaultdict
 from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import dataclass, field
@@ -28,6 +29,8 @@ class Job:
     """Holds the output until the job ends. Without it, the output is passed through."""
     tests: dict = field(default_factory=dict)
     """The state of each test."""
+    priority: int = 0
+    """Lower runs first. A job that has used up its time slice waits behind the others of its priority."""
     state: str = NOT_REACHED
     seconds: float = 0
 
@@ -49,20 +52,24 @@ class Job:
         elif status == 0 and ("--collect-only" in self.command or NOT_REACHED not in self.tests.values()):
             self.state = "passed"
 
+    def can_resume(self):
+        """Check if the job ended without a failure, and left tests for another time slice."""
+        sliced = any(word.startswith("--slice=") for word in self.command)
+        return sliced and self.state == NOT_FINISHED
+
     def print_result(self):
         output = self.log.read_text(errors="replace") if self.log else ""
         print(f"{output}=== {self.name}: {self.state} after {self.seconds:.0f} s", flush=True)
 
 
+def may_start_spark(job):
+    return "spark" in job.name or job.name.startswith("tests/long/")
+
+
 def next_job(waiting, running):
-    """Return the job that may start now, if any. tests/long needs an idle machine, and only one Spark runs at once."""
-    for job in waiting:
-        names = [each.name for each in (job, *running)]
-        if running and any(name.startswith("tests/long/") for name in names):
-            return None
-        if sum("spark" in name for name in names) <= 1:
-            return job
-    return None
+    """Return the first job that may start now, if any. Only one Spark runs at once."""
+    spark_runs = any(map(may_start_spark, running))
+    return next((job for job in waiting if not (spark_runs and may_start_spark(job))), None)
 
 
 def run_jobs(jobs, workers, deadline, cutoff, clock=time.monotonic):
@@ -83,6 +90,8 @@ def run_jobs(jobs, workers, deadline, cutoff, clock=time.monotonic):
                     del running[ports]
                     job.conclude()
                     job.print_result()
+                    if job.can_resume():
+                        insort(waiting, job, key=lambda each: each.priority)
     finally:
         for job in running.values():
             job.conclude()

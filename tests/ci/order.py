@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 LONGEST = {f"tests/long/test_{name}.py" for name in ("benchmarks", "churn", "installs", "spark_versions")}
-"""Each of these can use up the time limit, so a changed package does not move them forward."""
+"""Each of these can occupy a worker for the whole stage, so a changed package does not move them forward."""
 
 
 def git(root, *words):
@@ -40,12 +40,16 @@ def is_affected(path, source, packages):
     return bool(packages & (used | set(re.split(r"[/_.]", path))) if used else packages)
 
 
+def priority(root, path, changed):
+    """Return 0 for a changed file or one that tests a changed package, else 1."""
+    affected = path not in LONGEST and is_affected(path, Path(root, path).read_text(), packages_of(changed))
+    return 0 if affected or path in changed else 1
+
+
+def shuffle_key(seed, name):
+    return hashlib.sha256(f"{seed} {name}".encode()).digest()
+
+
 def ordered(root, files, changed, seed):
-    """Sort `files` by priority. Those of equal priority are shuffled by `seed`."""
-    packages = packages_of(changed)
-
-    def key(path):
-        affected = path not in LONGEST and is_affected(path, Path(root, path).read_text(), packages)
-        return path not in changed, not affected, hashlib.sha256(f"{seed} {path}".encode()).digest()
-
-    return sorted(files, key=key)
+    """Sort `files` by priority, with the changed ones first. Ties are shuffled by `seed`."""
+    return sorted(files, key=lambda path: (path not in changed, priority(root, path, changed), shuffle_key(seed, path)))

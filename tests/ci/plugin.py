@@ -1,12 +1,14 @@
-"""The pytest options `--stage`, `--deadline` and `--progress`."""
+"""The pytest options `--stage`, `--deadline`, `--progress`, `--slice` and `--shuffle-cases`."""
 
 import json
 import os
 import time
+from itertools import groupby
 from pathlib import Path
 
 import pytest
 
+from .order import shuffle_key
 from .stages import STAGES, may_hold_quick_tests, stage_of
 
 NOT_REACHED, NOT_FINISHED = "not reached", "not finished"
@@ -17,11 +19,17 @@ def pytest_addoption(parser):
     parser.addoption("--stage", choices=STAGES, help="of the tests that -m selects, run only those of this stage")
     parser.addoption("--deadline", type=float, help="start no test after this value of time.monotonic()")
     parser.addoption("--progress", type=Path, help="append each change of a test's state to this file")
+    parser.addoption("--slice", type=float, help="resume the tests in --progress, and start none after so many seconds")
+    parser.addoption("--shuffle-cases", metavar="SEED", help="shuffle the cases of each parametrized test")
 
 
 def pytest_configure(config):
     if config.option.progress and not hasattr(config, "workerinput"):
         config.pluginmanager.register(Progress(config.option.progress))
+    if config.option.slice is not None:
+        if not config.option.progress:
+            raise pytest.UsageError("--slice needs --progress, which records where to resume")
+        config.pluginmanager.register(TimeSlice(config.option.slice, read_progress(config.option.progress)))
 
 
 def pytest_ignore_collect(collection_path, config):
@@ -38,8 +46,15 @@ def pytest_collection_modifyitems(config, items):
         return stage_of(item.nodeid, marks, (*item.fixturenames, store)) == config.option.stage
 
     if config.option.stage:
-        config.hook.pytest_deselected(items=[item for item in items if not is_selected(item)])
-        items[:] = filter(is_selected, items)
+        select(config, items, is_selected)
+    if seed := config.option.shuffle_cases:
+        tests = (cases for _, cases in groupby(items, lambda item: item.nodeid.partition("[")[0]))
+        items[:] = [item for cases in tests for item in sorted(cases, key=lambda item: shuffle_key(seed, item.nodeid))]
+
+
+def select(config, items, is_selected):
+    config.hook.pytest_deselected(items=[item for item in items if not is_selected(item)])
+    items[:] = filter(is_selected, items)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -47,6 +62,24 @@ def pytest_runtest_setup(item):
     deadline = item.config.option.deadline
     if deadline is not None and time.monotonic() >= deadline:
         pytest.skip(TOO_LATE)
+
+
+class TimeSlice:
+    """Runs the tests that earlier slices have not reached: at least one, and more until the time is up."""
+
+    def __init__(self, seconds, states):
+        self.seconds, self.end = seconds, None
+        self.started = {test_id for test_id, state in states.items() if state != NOT_REACHED}
+
+    def pytest_collection_modifyitems(self, config, items):
+        select(config, items, lambda item: item.nodeid not in self.started)
+
+    @pytest.hookimpl(tryfirst=True)
+    def pytest_runtest_setup(self):
+        if self.end is None:
+            self.end = time.monotonic() + self.seconds
+        elif time.monotonic() >= self.end:
+            pytest.skip(TOO_LATE)
 
 
 class Progress:

@@ -1,6 +1,7 @@
 """The time limit, with real pytest processes and a clock that the sample tests advance."""
 
 import fcntl
+import subprocess
 import sys
 from pathlib import Path
 
@@ -18,6 +19,14 @@ def test_first(request):
     Path("tick-1").touch()
 def test_late(): assert False
 """
+RECORDS_ITS_CASES = """
+import pytest
+@pytest.mark.parametrize("case", {cases})
+def test_case(case):
+    with open("order", "a") as file:
+        print(case, file=file)
+    assert case != "fails"
+"""
 HANGS = """
 import fcntl, signal, subprocess
 from pathlib import Path
@@ -34,6 +43,12 @@ def test_late(): pass
 """
 
 
+def pytest_job(name, *options):
+    command = [sys.executable, "-m", "pytest", "-p", "tests.ci.plugin", "--progress=progress", "--basetemp=tmp"]
+    environ = {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
+    return Job(name, [*command, *options], Path("progress"), environ, Path("log"))
+
+
 @pytest.fixture
 def run(tmp_path, monkeypatch):
     """Runs a test file and then a failing command. Returns the verdict and the listed omissions."""
@@ -42,25 +57,16 @@ def run(tmp_path, monkeypatch):
 
     def run(source, *options, name="sample"):
         Path("test_it.py").write_text(source)
-        command = [
-            sys.executable,
-            "-m",
-            "pytest",
-            "-p",
-            "tests.ci.plugin",
-            "--progress=progress",
-            "--basetemp=tmp",
-            *options,
-        ]
-        environ = {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_ADDOPTS": ""}
-        both = [Job(name, command, Path("progress"), environ, Path("log")), Job("next", ["false"], Path("none"))]
+        both = [pytest_job(name, *options), Job("next", ["false"], Path("none"))]
         run_jobs(both, 1, DEADLINE, CUTOFF, clock=lambda: len(list(tmp_path.glob("tick-*"))))
         return has_passed(both), [line for job in both for line in omissions(job)]
 
     return run
 
 
-@pytest.mark.parametrize("options", [(), ("-p", "xdist.plugin", "-n1")], ids=["serial", "xdist"])
+@pytest.mark.parametrize(
+    "options", [(), ("-p", "xdist.plugin", "-n1"), ("--slice=3600",)], ids=["serial", "xdist", "sliced"]
+)
 def test_nothing_starts_after_the_deadline(run, options):
     listed = ["not finished: sample", "not reached: test_it.py::test_late", "not reached: next"]
     assert run(PASSES_THE_DEADLINE, *options) == (True, listed)
@@ -84,13 +90,45 @@ def test_a_command_that_fails_outside_a_test_fails_the_run(run):
 
 
 @pytest.mark.parametrize(
+    ("cases", "expected", "state"),
+    [("a b c", "a equal b c lower", "passed"), ("a fails c", "a equal fails lower", "failed")],
+)
+def test_a_file_yields_after_its_slice_and_repeats_no_test(cases, expected, state, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("test_it.py").write_text(RECORDS_ITS_CASES.format(cases=cases.split()))
+    queue = [pytest_job("sliced", "--slice=0")]
+    for priority, name in enumerate(("equal", "lower")):
+        queue.append(Job(name, ["sh", "-c", f"echo {name} >> order"], Path("none"), priority=priority))
+    run_jobs(queue, 1, DEADLINE, CUTOFF, clock=lambda: 0)
+    assert (Path("order").read_text().split(), queue[0].state) == (expected.split(), state)
+
+
+def test_the_seed_decides_which_cases_come_first(run):
+    for seed in (1, 1, 2):
+        run(RECORDS_ITS_CASES.format(cases="range(8)"), f"--shuffle-cases={seed}")
+    order = Path("order").read_text().split()
+    assert order[:8] == order[8:16] != order[16:]
+    assert sorted(order[16:]) == list("01234567")
+
+
+def test_the_plan_lists_files_without_running_them():
+    path = "tests/long/test_demos.py"
+    command = [sys.executable, "-m", "tests.ci", "--plan", "--paths", path]
+    output = subprocess.check_output(command, cwd=ROOT, text=True)
+    assert output.split()[-1] == path
+    assert f"=== {path}" not in output
+
+
+@pytest.mark.parametrize(
     ("waiting", "running", "expected"),
     [
         ("unit model", "spark", "unit"),
         ("spark unit", "spark", "unit"),
         ("long unit", "", "long"),
-        ("long unit", "model", None),
-        ("unit", "long", None),
+        ("long unit", "model", "long"),
+        ("long unit", "spark", "unit"),
+        ("spark long unit", "long", "unit"),
+        ("spark", "long", None),
     ],
 )
 def test_which_files_run_concurrently(waiting, running, expected):
