@@ -246,11 +246,16 @@ async def test_a_cookie_older_than_the_directories_is_refused_with_a_command_tha
     with pytest.raises(InvalidCookieError) as misconfigured:
         async with start("ba"):
             pass
-    assert "cookie_update" not in str(misconfigured.value)
-    with pytest.raises(InvalidCookieError, match="cookie_update") as refusal:
+    assert "restored" not in str(misconfigured.value)
+    with pytest.raises(InvalidCookieError, match=r"restored.*repair-cookie"):
         async with start("ab"):
             pass
-    await command(*str(refusal.value).split("`")[1].split()[1:], "-u", uri)
+    conf = tmp_path / "bk.conf"
+    conf.write_text(
+        f"metadataServiceUri={uri}\nbookieId={bookie.bookie_id}\nadvertisedAddress=127.0.0.1\nallowLoopback=true\n"
+        f"journalDirectories={tmp_path}/journal\nledgerDirectories={tmp_path}/a,{tmp_path}/b\n"
+    )
+    await command("shell", "repair-cookie", "--conf", conf)
     async with start("ab"):
         assert await read(uri, ledger_id) == [b"entry"]
 

@@ -270,6 +270,6 @@ def test_entries_that_no_bookie_has_any_more_are_a_danger():
         assert "bookie-refilling" not in found
         verdict = judge(await s.on("w", look_into(s.cluster.driver("w"), bk, writer.id, 0)))
         assert "has lost data" in verdict.summary
-        assert f"dataIntegrityAcceptLossOfLedgers={writer.id}" in verdict.advice
+        assert f"bookkeeper losses {writer.id}" in verdict.advice
 
     play(scenario, bookies=2)

@@ -58,11 +58,11 @@ class Blockers:
         if beyond_recovery(record, lost):
             yield (
                 "too few of its bookies are left to recover it; restart one, or accept the loss of its end with "
-                f"`bookkeeper shell recover {','.join(lost)} --ledger {record.ledger_id} --closeUnrecoverable`"
+                f"`bookkeeper losses {record.ledger_id} --gone {','.join(lost)} --apply`"
             )
         for damage in self._damages(record):
             if not damage.fragment.fewest_copies(available):
-                yield "some entries have no copy on a running bookie; restart one of its bookies, or delete the ledger"
+                yield "some entries have no copy on a running bookie; restart one, or see `bookkeeper losses`"
             if not self._repair.replaceable(record, damage):
                 yield "no spare bookie can take its copies; add a writable bookie"
         if not record.closed and self._bookie in lost:

@@ -16,10 +16,9 @@ from ..client.reads.replicas import Copy, CopyStatus, Replicas
 from ..errors import BKError, DataUnknownError
 from ..metadata.api import MetadataDriver
 from ..metadata.ledger_metadata import LedgerMetadata
+from ..metadata.lost_entries import lost_entries
 from ..types import BookieId
 from .checker import digest_of
-
-RESTORE = "restore it from a backup"
 
 LOST = "has lost data, and has not got this entry back"
 
@@ -141,6 +140,13 @@ def judge(findings: Findings) -> Verdict:
     bad = [each for each in findings.witnesses if each.status is not None]
     if good:
         return _readable(findings, entry_id, good, bad)
+    return _unreadable(metadata, entry_id, bad)
+
+
+def _unreadable(metadata: LedgerMetadata, entry_id: int, bad: Sequence[Witness]) -> Verdict:
+    search = f"`bookkeeper losses {metadata.ledger_id}` shows whether another disk or bookie may still hold it"
+    if entry_id in (lost_entries(metadata) or ()):
+        return Verdict(False, f"entry {entry_id} is lost, and an operator has accepted that")
     if any("nettyMaxFrameSizeBytes" in each.detail for each in bad):
         return Verdict(
             False,
@@ -158,17 +164,12 @@ def judge(findings: Findings) -> Verdict:
         causes = "; ".join(f"{each.bookie} {each.detail}" for each in failing)
         advice = "see the logs of these bookies, and check their disks"
         if all(each.detail == LOST for each in failing):
-            advice = (
-                f"{RESTORE}. To give it up, delete the ledger, or restart these bookies with "
-                f"dataIntegrityAcceptLossOfLedgers={metadata.ledger_id}"
-            )
+            advice = search
         return Verdict(False, f"no bookie has a good copy of entry {entry_id}: {causes}", advice)
     if any(each.status is CopyStatus.DAMAGED for each in bad):
-        return Verdict(
-            False, f"entry {entry_id} is lost: every copy that is left is damaged", "restore it from a backup"
-        )
+        return Verdict(False, f"entry {entry_id} is lost: every copy that is left is damaged", search)
     if metadata.closed:
-        return Verdict(False, f"entry {entry_id} is lost: none of its bookies has it", "restore it from a backup")
+        return Verdict(False, f"entry {entry_id} is lost: none of its bookies has it", search)
     return Verdict(False, f"entry {entry_id} is on none of its bookies: it was not written yet")
 
 

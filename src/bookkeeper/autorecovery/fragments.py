@@ -13,9 +13,11 @@ Theory of operation
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from ..metadata.ledger_metadata import LedgerMetadata
+from ..metadata.lost_entries import first_surviving, lost_entries
+from ..protocol.availability import Availability
 from ..runtime.api import Random
 from ..types import BookieId, LedgerState, Quorums
 
@@ -33,15 +35,21 @@ class Fragment:
     quorums: Quorums
     settled: bool
     """Whether nothing is added to it any more."""
+    lost: Availability | None = field(default=None, compare=False)
+    """The entries whose loss an operator has accepted. No bookie must have them."""
 
     def needs(self, index: int, entry_id: int) -> bool:
         """Whether the bookie at an index of the ensemble must have the entry."""
+        if self.lost is not None and entry_id in self.lost:
+            return False
         size = self.quorums.ensemble_size
         return self.first <= entry_id <= self.last and (index - entry_id) % size < self.quorums.write_quorum
 
     def holds(self, index: int) -> Iterator[int]:
         """The entries that the bookie at an index of the ensemble must have, ascending."""
         entries = range(self.first, self.last + 1)
+        if self.lost is not None:
+            return (entry for entry in entries if self.needs(index, entry))
         size, quorum = self.quorums.ensemble_size, self.quorums.write_quorum
         return iter(entries) if size == quorum else (entry for entry in entries if (index - entry) % size < quorum)
 
@@ -56,20 +64,18 @@ class Fragment:
     def fewest_copies(self, available: Collection[BookieId]) -> int:
         """The number of available bookies in the worst write set, among those that hold or may hold entries."""
         size, quorum = self.quorums.ensemble_size, self.quorums.write_quorum
-        count = min(size, self.last + 1 - self.first) if self.settled else size
+        entries = range(self.first, self.last + 1 if self.settled else self.first + size)
         present = [bookie in available for bookie in self.ensemble] * 2
-        starts = ((self.first + offset) % size for offset in range(count))
+        starts = (entry % size for entry in first_surviving(entries, size, self.lost))
         return min((sum(present[start : start + quorum]) for start in starts), default=quorum)
 
     def ends(self, index: int) -> tuple[int, int] | None:
         """The first and the last of them; None if there are none."""
-        size = self.quorums.ensemble_size
-        near = range(self.first, min(self.last + 1, self.first + size))
-        first = next((entry for entry in near if self.needs(index, entry)), None)
+        entries = range(self.first, self.last + 1)
+        first = next((entry for entry in entries if self.needs(index, entry)), None)
         if first is None:
             return None
-        far = range(self.last, max(self.first, self.last + 1 - size) - 1, -1)
-        return first, next(entry for entry in far if self.needs(index, entry))
+        return first, next(entry for entry in reversed(entries) if self.needs(index, entry))
 
     def sample(self, index: int, percentage: int, random: Random) -> Iterator[int]:
         """Entries of an index to look at, ascending: its first, its last, and one out of each of equal stretches
@@ -104,7 +110,7 @@ def fragments_of(metadata: LedgerMetadata, last_confirmed: int) -> list[Fragment
 
     `last_confirmed`: the last entry known to be confirmed; of a closed ledger its end.
     """
-    keys = [*metadata.ensembles]
+    keys, lost = [*metadata.ensembles], lost_entries(metadata)
     end = metadata.last_entry_id if metadata.closed else last_confirmed
     return [
         Fragment(
@@ -114,6 +120,7 @@ def fragments_of(metadata: LedgerMetadata, last_confirmed: int) -> list[Fragment
             metadata.ensembles[first],
             metadata.quorums,
             _settled(metadata, first, last_confirmed),
+            lost,
         )
         for position, first in enumerate(keys)
     ]

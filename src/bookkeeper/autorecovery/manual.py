@@ -94,14 +94,25 @@ class LedgerOutcome:
     seconds: float = 0.0
 
 
-async def ledgers_of(driver: MetadataDriver, sources: Collection[BookieId]) -> AsyncGenerator[LedgerMetadata, None]:
-    """The ledgers that name one of these bookies, by id. Raises `MetadataError`."""
+async def ledgers_of(
+    driver: MetadataDriver, sources: Collection[BookieId], unreadable: list[int] | None = None
+) -> AsyncGenerator[LedgerMetadata, None]:
+    """Yield the ledgers that name one of these bookies, by id. Raises `MetadataError`.
+
+    A record that cannot be parsed raises only after all others, or else is added to `unreadable`.
+    """
+    corrupt = [] if unreadable is None else unreadable
     async with aclosing(records(driver.ledgers)) as found:
-        async for _, record in found:
+        async for ledger_id, record in found:
             if isinstance(record, CorruptMetadata):
-                raise record
-            if bookies_of(record).intersection(sources):
+                corrupt.append(ledger_id)
+            elif bookies_of(record).intersection(sources):
                 yield record
+    if corrupt and unreadable is None:
+        raise CorruptMetadata(
+            f"the metadata of ledger {corrupt[0]} cannot be parsed, and may name {', '.join(sources)}; restore or "
+            "delete it as `bookkeeper doctor` advises"
+        )
 
 
 class Recovery:
@@ -131,17 +142,23 @@ class Recovery:
         """Recover these ledgers, and yield the outcomes of those concerned, in order. Raises `MetadataError`."""
         tasks = TaskScope(self._runtime, "recovery", lambda *_: None)  # each task's error is awaited
         started: deque[asyncio.Task[LedgerOutcome | None]] = deque()
+        unreadable = None
         try:
-            async for ledger_id in ledger_ids:
-                idle = asyncio.Event()
-                started.append(tasks.spawn(self.recover(ledger_id, idle.set), name=f"ledger {ledger_id}"))
-                await idle.wait()
-                while started and (started[0].done() or len(started) >= MAX_WAITING):
-                    if outcome := await started.popleft():
-                        yield outcome
+            try:
+                async for ledger_id in ledger_ids:
+                    idle = asyncio.Event()
+                    started.append(tasks.spawn(self.recover(ledger_id, idle.set), name=f"ledger {ledger_id}"))
+                    await idle.wait()
+                    while started and (started[0].done() or len(started) >= MAX_WAITING):
+                        if outcome := await started.popleft():
+                            yield outcome
+            except CorruptMetadata as error:  # it must not cancel the other ledgers
+                unreadable = error
             for task in started:
                 if outcome := await task:
                     yield outcome
+            if unreadable is not None:
+                raise unreadable
         finally:
             await tasks.close()
 

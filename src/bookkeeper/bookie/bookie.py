@@ -209,6 +209,7 @@ class Bookie:
             unrestored_count=len(self._unrestored),
             unrestored=self._unrestored[:LISTED_LEDGERS],
             changed_settings=self.settings.changed,
+            read_only_by="setting" if self._config.forceReadOnlyBookie else "operator" if parts.state.manual else "",
         )
 
     # --- available at any time ---

@@ -87,7 +87,7 @@ def build(
     ledgers = LedgerTable(runtime, storage, config.ledgerHandleCacheSize)
     own, paths = identity.bookie_id, [current(root) for root in directories.ledger]
     guard = StoreGuard(runtime, driver, own, paths, storage.ledger_set, ledgers.fence_orphan, storage.has_entries)
-    storage.use_metadata(driver, identity.bookie_id, guard.allows_deletion)
+    storage.use_metadata(driver, identity.bookie_id, guard.allows_deletion, guard.keeps)
     context = Context(runtime, config, storage, journals, ledgers, state, stats, failed)
     service = RequestService(context, disks, checkpointer.flush)
     scope = TaskScope(runtime, "bookie", lambda _, error: failed(error))

@@ -60,6 +60,7 @@ COMMANDS = {
     ),
     "config": CommandPlace("configuration.command", "app", "Check a bookie's settings, or change them while it runs."),
     "doctor": CommandPlace("doctor.command", "doctor", "Diagnose a cluster and suggest remedies. Read-only."),
+    "losses": CommandPlace("losses", "losses", "List the ledgers that cannot be recovered, and accept their losses."),
     "rebalance": CommandPlace(
         "rebalance", "rebalance", "Move data from full bookies to empty ones, or drain a bookie."
     ),

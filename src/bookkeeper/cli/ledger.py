@@ -466,7 +466,8 @@ def delete(
         async with client_of(cluster, runtime) as bk, store_of(cluster, runtime) as driver:
             await target.verify(driver)
             for ledger_id in ledger_ids:  # an unknown id suggests the wrong cluster: delete none
-                await bk.get_ledger_metadata(ledger_id)
+                if await driver.restores.export_ledger(ledger_id) is None:  # an unreadable record may be deleted
+                    await bk.get_ledger_metadata(ledger_id)
             await ledgers.delete(driver)
 
     execute(main)

@@ -6,6 +6,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from ..metadata.ledger_metadata import LedgerMetadata
+from ..metadata.lost_entries import first_surviving, lost_entries
 from ..quorum.distribution import Distribution, quorum_coverage
 from ..types import BookieId
 
@@ -23,14 +24,14 @@ def copies_left(metadata: LedgerMetadata, there: Collection[BookieId]) -> Copies
     """What a ledger has left. Bookies are taken at the record's word: that they have what they should."""
     distribution = Distribution(*metadata.quorums)
     starts = sorted(metadata.ensembles)
-    fewest = metadata.write_quorum
+    fewest, lost = metadata.write_quorum, lost_entries(metadata)
     for start, following in zip(starts, [*starts[1:], None], strict=True):
         alive = [bookie in there for bookie in metadata.ensembles[start]]
         if following is not None:
             end = following
         else:
             end = metadata.last_entry_id + 1 if metadata.closed else start + metadata.ensemble_size
-        for entry in range(start, min(end, start + metadata.ensemble_size)):
+        for entry in first_surviving(range(start, end), metadata.ensemble_size, lost):
             fewest = min(fewest, sum(alive[index] for index in distribution.write_set(entry)))
     return Copies(fewest, metadata.closed or _can_be_recovered(metadata, distribution, there))
 

@@ -1,6 +1,7 @@
 """What follows from what was seen: one function for each thing that can be wrong. No I/O.
 
-The commands that are named are those of this program; each finding is explained in the operations page.
+The commands that are named are those of this program; each finding is explained in the operations page. Advice lists
+its steps in order, and one that gives up data comes last. `tests/integration/advice` follows it.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ from enum import IntEnum
 
 from ..bookie.node.disk_report import OTHER, DiskReport
 from ..client.placement.usage import capacities
-from ..metadata.restores import UNREPORTED_REMEDY
+from ..metadata.restores import UNREPORTED_REMEDY, HoldStatus
 from ..types import is_loopback
 from .picture import EXAMPLES, Kind, Picture
 
@@ -26,6 +27,8 @@ CERTIFICATE_WARNING_SECONDS = 14 * 24 * 3600
 
 UNBALANCED = 0.2
 """The difference in usage between two bookies that is reported, as a fraction of their capacity."""
+
+LIST_LOSSES = "If that is impossible, `bookkeeper losses` shows what would be lost"
 
 NEEDED = 3
 """Bookies that a new ledger wants by default."""
@@ -67,25 +70,43 @@ def examine(picture: Picture) -> list[Finding]:
 
 def restored(picture: Picture) -> Finding | None:
     status = picture.restore
-    if status is None:
+    if status is None or status.suspected:
         return None
     what = f"garbage collection is suspended because the metadata store was restored ({status.hold.value.reason})"
     if status.unreported:
         what += "; no ledger can be recovered until all bookies have reported"
     at_risk = any(report.orphan_count or report.unlisted_count for report in status.reports.values())
-    if at_risk:
+    if status.unreported:
+        advice = UNREPORTED_REMEDY
+    elif any(report.orphan_count or report.diverged for report in status.reports.values()):
         advice = (
             "restore a newer backup if there is one. Otherwise save what you need (see docs/backup.md), then run "
             "`bookkeeper metadata resume-gc --force`, which lets the bookies delete these copies"
         )
-    elif status.unreported:
-        advice = UNREPORTED_REMEDY
+    elif at_risk:
+        advice = "this ends by itself once autorecovery has verified these ledgers"
     else:
-        advice = "every ledger on the bookies has metadata; run `bookkeeper metadata resume-gc`"
+        advice = "no ledger is at risk, so this ends by itself; `bookkeeper metadata resume-gc` ends it now"
     if status.id_warning:
         advice += f". Note that {status.id_warning}"
     severity = Severity.DANGER if at_risk or status.unreported else Severity.WARNING
     return Finding("metadata-restored", severity, "; ".join([what, *status.risks()]), advice)
+
+
+def restore_suspected(picture: Picture) -> Finding | None:
+    status = picture.restore
+    if status is None or not status.suspected:
+        return None
+    what = ["the metadata store may have been restored", *HoldStatus(status.hold, status.reports, []).risks()]
+    diverged = any(report.diverged for report in status.reports.values())
+    what.append("only these are kept" + (", and the open ones cannot be recovered" if diverged else ""))
+    return Finding(
+        "restore-suspected",
+        Severity.DANGER if diverged else Severity.NOTE,
+        "; ".join(what),
+        "if it was, start all bookies and save these ledgers (see docs/backup.md). Then, or if an application chose "
+        "those ids and deleted them, `bookkeeper metadata resume-gc --force` lets the bookies delete them",
+    )
 
 
 def refilling(picture: Picture) -> Finding | None:
@@ -104,6 +125,12 @@ def unrestored(picture: Picture) -> Finding | None:
     stuck = {bookie: health for bookie, health in sorted(picture.health.items()) if health.unrestored}
     if not stuck:
         return None
+    steps = [_return_of(picture)] if picture.ledgers.bookies - picture.writable - picture.read_only else []
+    if disks := _failed_disks(picture):
+        steps.append(
+            f"the failed disks of {disks} may still hold them: make each readable at its old path, and the bookie "
+            "copies from it. If this stays, stop the bookie and run `bookkeeper shell restore-disk DIRECTORY`"
+        )
     return Finding(
         "entries-lost",
         Severity.DANGER,
@@ -113,8 +140,10 @@ def unrestored(picture: Picture) -> Finding | None:
             "and finds no copy"
             for bookie, health in stuck.items()
         ),
-        "start the other bookies of these ledgers. If no copy is left (`bookkeeper shell why LEDGER ENTRY`), delete "
-        "the ledgers, or list them in `dataIntegrityAcceptLossOfLedgers` and restart the bookies named here",
+        f"{'; '.join(steps)}. {LIST_LOSSES}"
+        if steps
+        else "`bookkeeper losses` shows what is lost. Unless you have another copy of the disks, `bookkeeper losses "
+        "--all --apply` gives that up and keeps the rest",
     )
 
 
@@ -135,7 +164,8 @@ def outside_groups(picture: Picture) -> Finding | None:
         Severity.WARNING,
         "outside-groups",
         "with replicas outside their bookie groups",
-        "move them with `bookkeeper rebalance --apply`, or correct the groups with `bookkeeper bookies assign`",
+        "move them with `bookkeeper rebalance --apply`, or correct the groups with `bookkeeper bookies assign BOOKIE "
+        "--group GROUP`",
     )
 
 
@@ -151,7 +181,7 @@ def small_groups(picture: Picture) -> Finding | None:
         "small-groups",
         Severity.WARNING,
         f"bookie groups are too small to create or repair their ledgers: {'; '.join(found[:EXAMPLES])}",
-        "restart their bookies, or add bookies with `bookkeeper bookies assign`",
+        "restart their bookies, or add bookies with `bookkeeper bookies assign BOOKIE --group GROUP`",
     )
 
 
@@ -161,7 +191,7 @@ def unreadable(picture: Picture) -> Finding | None:
         Severity.DANGER,
         "unreadable",
         "with entries whose bookies are all down",
-        _return_of(picture) + "; `bookkeeper shell why LEDGER ENTRY` explains a single entry",
+        f"{_return_of(picture)}. {LIST_LOSSES}",
     )
 
 
@@ -171,7 +201,7 @@ def unrecoverable(picture: Picture) -> Finding | None:
         Severity.DANGER,
         "unrecoverable",
         "still open, with too few bookies up for recovery",
-        _return_of(picture),
+        f"{_return_of(picture)}. {LIST_LOSSES}",
     )
 
 
@@ -181,7 +211,8 @@ def corrupt(picture: Picture) -> Finding | None:
         Severity.DANGER,
         "corrupt-metadata",
         "with metadata that cannot be parsed",
-        "inspect them with `bookkeeper shell ledgermetadata -ledgerid LEDGER`; restore them from a backup of the store",
+        "put a saved record back with `bookkeeper shell ledgermetadata -l LEDGER -restorefromfile FILE -update` (see "
+        "docs/backup.md). Without one, `bookkeeper ledger delete LEDGER` gives the ledger up",
     )
 
 
@@ -261,12 +292,15 @@ def gone(picture: Picture) -> Finding | None:
     if not picture.gone:
         return None
     empty = picture.gone - picture.ledgers.bookies if picture.ledgers.count else ()
+    if picture.auditor is not None and picture.repair_enabled:
+        removal = "`bookkeeper shell decommissionbookie -bookieid BOOKIE`"
+    else:
+        removal = "`bookkeeper shell recover BOOKIE --deleteCookie`"
     return Finding(
         "lost-bookies",
         Severity.WARNING,
         f"bookies down: {_listed(picture.gone)}" + (f"; no ledger needs {_listed(empty)}" if empty else ""),
-        "restart them; remove a permanently lost bookie with `bookkeeper shell decommissionbookie "
-        "-bookieid BOOKIE` once its ledgers are re-replicated",
+        f"restart them; remove a permanently lost bookie with {removal}",
     )
 
 
@@ -278,8 +312,7 @@ def strangers(picture: Picture) -> Finding | None:
         "no-cookie",
         Severity.WARNING,
         f"registered, but without a cookie: {_listed(found)}",
-        "these bookies cannot restart until the cookie is restored: run `bookkeeper shell cookie_create "
-        "BOOKIE -cf FILE`, with current/VERSION of any of the bookie's directories",
+        "these bookies cannot restart until the cookie is restored: run `bookkeeper shell repair-cookie` on each",
     )
 
 
@@ -328,8 +361,8 @@ def disk_stalled(picture: Picture) -> Finding | None:
         "disk-stalled",
         Severity.DANGER,
         f"a disk hangs on {', '.join(found)}: its syncs do not return",
-        "check the disk and the kernel's log. The bookie is read-only until the disk responds; if it does not, kill "
-        "the bookie. With other ledger disks it can restart without this one; otherwise autorecovery replaces it",
+        "check the disk and the kernel's log. The bookie continues by itself when the disk responds; if it does not, "
+        "kill the bookie. With other ledger disks it can restart without this one; otherwise autorecovery replaces it",
     )
 
 
@@ -342,21 +375,29 @@ def journal_failed(picture: Picture) -> Finding | None:
         "journal-failed",
         Severity.DANGER,
         f"the journal of {', '.join(found)} has failed: the bookie only serves reads, and cannot be fenced",
-        "stop the bookie cleanly, repair or replace the disk, and start it: see 'Failing disks' in docs/operations.md",
+        "the bookie continues by itself when the disk works again. Otherwise stop it cleanly, and follow 'Replace a "
+        "disk' in docs/operations.md",
     )
 
 
-def disk_failed(picture: Picture) -> Finding | None:
+def _failed_disks(picture: Picture) -> str:
     reports = sorted(picture.health.items())
-    found = [f"{bookie} ({', '.join(each.substitutes)})" for bookie, each in reports if each.substitutes]
-    if not found:
+    return ", ".join(f"{bookie} ({', '.join(each.substitutes)})" for bookie, each in reports if each.substitutes)
+
+
+def disk_failed(picture: Picture) -> Finding | None:
+    if not (disks := _failed_disks(picture)):
         return None
+    advice = "stop the bookie, and run `bookkeeper shell restore-disk DIRECTORY` with the repaired disk mounted there"
+    if picture.refilling:
+        advice += ". Keep its files: they may have the only copy of some entries"
+    else:
+        advice += ", or a new one. To do without it, run `bookkeeper shell remove-disk DIRECTORY`"
     return Finding(
         "disk-failed",
         Severity.WARNING,
-        f"running without a disk: {', '.join(found)}",
-        "pause repair (`bookkeeper shell autorecovery -disable`), stop the bookie, and run `bookkeeper shell "
-        "restore-disk DIRECTORY` with a new disk mounted there, or `remove-disk DIRECTORY` to do without it",
+        f"running without a disk: {disks}",
+        advice,
     )
 
 
@@ -422,7 +463,7 @@ def _disk_remedy(disk: DiskReport) -> str:
         return "remove files that are not the bookie's"
     if disk.kinds == ["journal"]:
         return "never delete journal files: they go once the ledger disks have space for their entries"
-    return "delete ledgers, or add a disk with `bookkeeper shell expand-storage`"
+    return "add a disk with `bookkeeper shell expand-storage`, or delete ledgers"
 
 
 def read_only(picture: Picture) -> Finding | None:
@@ -439,12 +480,17 @@ def read_only(picture: Picture) -> Finding | None:
         else bookie
         for bookie in sorted(picture.read_only - explained)
     )
-    return Finding(
-        "read-only",
-        Severity.WARNING,
-        f"read-only: {used}",
-        "free or add disk space; a bookie becomes writable again when usage falls below `diskUsageLwmThreshold`",
-    )
+    remedies = {
+        "setting": "restart {} without `--readOnly` and `forceReadOnlyBookie`",
+        "operator": "an operator has stopped the writes to {}: `bookkeeper bookies readonly BOOKIE --off` undoes that",
+        "": "free or add disk space on {}; a bookie becomes writable when usage falls below `diskUsageLwmThreshold`",
+    }
+    groups: dict[str, list[str]] = {}
+    for bookie in sorted(picture.read_only - explained):
+        cause = picture.health[bookie].read_only_by if bookie in picture.health else ""
+        groups.setdefault(remedies.get(cause, remedies[""]), []).append(bookie)
+    advice = "; ".join(remedy.format(_listed(bookies)) for remedy, bookies in groups.items())
+    return Finding("read-only", Severity.WARNING, f"read-only: {used}", advice)
 
 
 def full(picture: Picture) -> Finding | None:
@@ -457,7 +503,7 @@ def full(picture: Picture) -> Finding | None:
         "nearly-full",
         Severity.WARNING,
         f"disks nearly full: {used}",
-        "delete ledgers, add bookies or disks; at `diskUsageThreshold` they become read-only",
+        "add bookies or disks, or delete ledgers; at `diskUsageThreshold` they become read-only",
     )
 
 
@@ -474,7 +520,7 @@ def unbalanced(picture: Picture) -> Finding | None:
         "unbalanced",
         Severity.NOTE,
         f"ledgers take {usage[fullest]:.0%} of the capacity of {fullest}, but {usage[emptiest]:.0%} of {emptiest}",
-        "`bookkeeper rebalance` shows what can be moved",
+        "`bookkeeper rebalance` shows what can be moved, and `bookkeeper rebalance --apply` moves it",
     )
 
 
@@ -487,11 +533,12 @@ def rebalancing(picture: Picture) -> Finding | None:
         paused = ", paused for repair" if status.paused else ""
         return Finding("rebalancing", Severity.NOTE, f"rebalancing runs on {status.host}: {progress}{paused}")
     age = max(0, picture.now_ms - status.time_ms) / 1000
+    drain = "".join(f" --drain {bookie}" for bookie in status.drain if bookie in picture.bookies)
     return Finding(
         "rebalance-interrupted",
         Severity.NOTE,
         f"rebalancing on {status.host} was interrupted {_duration(age)} ago: {progress}",
-        "no data is at risk; repeat `bookkeeper rebalance --apply` to finish",
+        f"no data is at risk; repeat `bookkeeper rebalance{drain} --apply` to finish",
     )
 
 
@@ -507,7 +554,7 @@ def changed_settings(picture: Picture) -> Finding | None:
         "settings-changed",
         Severity.NOTE,
         f"a restart undoes settings that were changed at run time: {changes}",
-        "put them into the settings files, or undo them with `bookkeeper config reset`",
+        "put them into the settings files, or undo them with `bookkeeper config reset KEY --all`",
     )
 
 
@@ -536,11 +583,12 @@ def unauthenticated_http(picture: Picture) -> Finding | None:
 def nobody_repairs(picture: Picture) -> Finding | None:
     if picture.auditor is not None:
         return None
-    wanted = bool(picture.gone or picture.marked.count)
+    wanted = bool(picture.gone & picture.ledgers.bookies or picture.marked.count)
     return Finding(
         "no-auditor",
         Severity.WARNING if wanted else Severity.NOTE,
-        "no auditor: lost bookies are not detected" + (", and ledgers need repair" if wanted else ""),
+        "no auditor: autorecovery is off, so missing replicas are not restored"
+        + (", and ledgers need repair" if wanted else ""),
         "run `bookkeeper autorecovery`, or bookies with autoRecoveryDaemonEnabled=true",
     )
 
@@ -590,6 +638,7 @@ def no_health_check(picture: Picture) -> Finding | None:
 CHECKS: tuple[Callable[[Picture], Finding | None], ...] = (
     not_initialised,
     restored,
+    restore_suspected,
     unreadable,
     unrecoverable,
     corrupt,
@@ -640,7 +689,8 @@ def _ledgers(kind: Kind, severity: Severity, name: str, what: str, advice: str) 
 
 
 def _return_of(picture: Picture) -> str:
-    return f"start {_listed(picture.gone)} again" if picture.gone else "start bookies"
+    absent = (picture.ledgers.bookies - picture.writable - picture.read_only) or picture.gone
+    return f"start {_listed(absent)} again" if absent else "start bookies"
 
 
 def _repair(picture: Picture) -> str:

@@ -11,6 +11,9 @@ from ..types import BookieId, DigestType, LedgerState, Quorums
 
 CURRENT_FORMAT_VERSION = 3
 
+LOST_ENTRIES = "bookkeeper.lost-entries"
+"""The only key of the custom metadata that changes after a ledger's creation (`lost_entries`)."""
+
 
 @dataclass(frozen=True, slots=True)
 class LedgerMetadata:
@@ -120,7 +123,9 @@ def same_ledger(one: LedgerMetadata, other: LedgerMetadata) -> bool:
 
     Versions cannot tell, because ZooKeeper starts them at 0 again. So this compares all that never changes.
     """
-    fixed = ("ledger_id", "ctime", "quorums", "digest_type", "password", "custom_metadata")
+    fixed = ("ledger_id", "ctime", "quorums", "digest_type", "password")
+    if {**one.custom_metadata, LOST_ENTRIES: b""} != {**other.custom_metadata, LOST_ENTRIES: b""}:
+        return False
     same_token = one.ctoken == other.ctoken or not (one.ctoken and other.ctoken)
     same_end = not (one.closed and other.closed) or (one.last_entry_id, one.length) == (
         other.last_entry_id,

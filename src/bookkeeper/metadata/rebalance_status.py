@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
-from dataclasses import asdict, dataclass, fields
+from dataclasses import asdict, dataclass, field, fields
 
 from .api import MetadataDriver
 from .restores import cluster_directory
@@ -31,6 +31,8 @@ class RebalanceStatus:
     paused: bool = False
     """Whether it waits for repair."""
     finished: bool = False
+    drain: list[str] = field(default_factory=list)
+    """The bookies that it empties."""
 
     def encode(self) -> bytes:
         return json.dumps({"v": FORMAT, **asdict(self)}).encode()
@@ -49,6 +51,7 @@ async def read_status(driver: MetadataDriver) -> tuple[RebalanceStatus | None, b
     with suppress(ValueError, KeyError, TypeError):
         values = json.loads(node.data)
         if values["v"] == FORMAT:
+            values.setdefault("drain", [])
             status = RebalanceStatus(**{each.name: values[each.name] for each in fields(RebalanceStatus)})
             return status, bool(listing and listing.names)
     return None, False

@@ -188,6 +188,8 @@ class GetBookieInfoRequest(V3Request):
 @dataclass(slots=True)
 class GetListOfEntriesRequest(V3Request):
     ledger_id: int
+    partial: int | None = None
+    """Not in Java. If 1, a ledger in limbo is listed too, although the bookie may have lost other entries of it."""
 
 
 @dataclass(slots=True)

@@ -109,7 +109,7 @@ _MESSAGES: dict[str, list[tuple[int, str, str, str]]] = {
     "ForceLedgerRequest": [(1, "ledgerId", "int64", _REQUIRED)],
     "ReadLacRequest": [(1, "ledgerId", "int64", _REQUIRED)],
     "GetBookieInfoRequest": [(1, "requested", "int64", _OPTIONAL)],
-    "GetListOfEntriesOfLedgerRequest": [(1, "ledgerId", "int64", _REQUIRED)],
+    "GetListOfEntriesOfLedgerRequest": [(1, "ledgerId", "int64", _REQUIRED), (1000, "partial", "int64", _OPTIONAL)],
     "Response": [
         (1, "header", "BKPacketHeader", _REQUIRED),
         (2, "status", "StatusCode", _REQUIRED),

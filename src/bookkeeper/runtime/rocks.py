@@ -538,6 +538,8 @@ class _as_os_error:  # noqa: N801 - used like a function
 
 def _raise_as_os_error(path: str, error: BaseException, corrupt: bool = False) -> None:
     """Return if it is none of the binding's."""
+    if isinstance(error, PermissionError) and error.errno is None:  # the binding gives neither a code nor a path
+        raise PermissionError(errno.EACCES, "Permission denied: run as the user who owns these files", path) from error
     if type(error) in (Exception, DbClosedError) or (type(error) is OSError and error.errno is None):
         text = str(error)
         if corrupt and "Corruption" in text:

@@ -111,6 +111,7 @@ SLOW = SOUND.bookies | {B: BookieSeen(2.0, 100, 60)}
 CASES: dict[str, tuple[Picture, Severity]] = {
     "not-initialised": (Picture(initialised=False), Severity.DANGER),
     "metadata-restored": (replace(SOUND, restore=HoldStatus(Versioned(Hold("test", 1), 0), {}, [])), Severity.WARNING),
+    "restore-suspected": (replace(SOUND, restore=HoldStatus(Versioned(Hold("a", 1, [0]), 0), {}, [D])), Severity.NOTE),
     "unreadable": (replace(SOUND, ledgers=Ledgers(unreadable=kind(4))), Severity.DANGER),
     "unrecoverable": (replace(SOUND, ledgers=Ledgers(unrecoverable=kind(4))), Severity.DANGER),
     "corrupt-metadata": (replace(SOUND, ledgers=Ledgers(corrupt=kind(4))), Severity.DANGER),

@@ -320,3 +320,13 @@ def test_a_failed_open_releases_the_lock(tmp_path, monkeypatch):
             opened(tmp_path / "db")
     opened(tmp_path / "db").close()
     assert held.value.errno == errno.EIO
+
+
+def test_a_permission_error_of_the_binding_names_the_database(tmp_path: Path, monkeypatch) -> None:
+    def denied(*_, **__):
+        raise PermissionError("Permission denied (os error 13)")
+
+    monkeypatch.setattr("bookkeeper.runtime.rocks.Rdict", denied)
+    with pytest.raises(PermissionError) as raised:
+        opened(tmp_path / "db")
+    assert (raised.value.errno, raised.value.filename) == (errno.EACCES, str(tmp_path / "db"))

@@ -83,7 +83,7 @@ class Rebalancer:
         self._expected_bytes = 0
         self.failed: dict[int, str] = {}
         """The ledgers whose last attempt failed, with the error."""
-        self.status = RebalanceStatus(runtime.hostname())
+        self.status = RebalanceStatus(runtime.hostname(), drain=[*goal.drain])
 
     async def plan(self, *, resume: bool = False) -> Plan:
         """Changes nothing. Raises `IllegalOpError` if a bookie to drain is down; `BKError`, `MetadataError`."""

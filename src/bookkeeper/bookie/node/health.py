@@ -36,6 +36,8 @@ class Health:
     """Ids of ledgers that keep failing to be restored from other bookies; at most `LISTED_LEDGERS`."""
     changed_settings: dict[str, str] = field(default_factory=dict)
     """The settings whose values were changed at run time."""
+    read_only_by: str = ""
+    """Who made the bookie read-only on purpose: "setting", "operator" or nobody."""
 
     def encode(self) -> bytes:
         return json.dumps({"v": FORMAT, **asdict(self)}).encode()

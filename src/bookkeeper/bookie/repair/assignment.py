@@ -10,6 +10,7 @@ from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 
 from ...metadata.ledger_metadata import LedgerMetadata
+from ...metadata.lost_entries import lost_entries
 from ...quorum.distribution import Distribution
 from ...types import BookieId
 
@@ -42,7 +43,8 @@ def assigned(metadata: LedgerMetadata, bookie: BookieId, first: int, stop: int) 
 def missing(metadata: LedgerMetadata, bookie: BookieId, held: Sequence[int], first: int, stop: int) -> list[int]:
     """The entry ids in `range(first, stop)` that the bookie must store but that are not in the sorted `held`."""
     here = frozenset(held[bisect_left(held, first) : bisect_left(held, stop)])
-    return [entry_id for entry_id in assigned(metadata, bookie, first, stop) if entry_id not in here]
+    given_up = lost_entries(metadata) or ()
+    return [each for each in assigned(metadata, bookie, first, stop) if each not in here and each not in given_up]
 
 
 def stripes(metadata: LedgerMetadata, bookie: BookieId) -> Iterator[range]:

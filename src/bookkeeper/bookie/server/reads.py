@@ -344,7 +344,8 @@ class ReadPath:
 
     async def _list_entries(self, call: Call[m.GetListOfEntriesRequest]) -> bytes:
         ledger_id = call.request.ledger_id
-        encoded = await self._encoder.submit(encode_availability, await self._storage.list_entries(ledger_id))
+        entries = self._storage.held_entries if call.request.partial else self._storage.list_entries
+        encoded = await self._encoder.submit(encode_availability, await entries(ledger_id))
         return call.response(m.GetListOfEntriesResponse(Status.EOK, ledger_id, encoded))
 
     async def _bookie_info(self, call: Call[m.GetBookieInfoRequest]) -> bytes:

@@ -106,7 +106,11 @@ class LedgerStorage:
             raise
 
     def use_metadata(
-        self, metadata: MetadataDriver, bookie_id: BookieId, may_delete: Callable[[], Awaitable[bool]] | None = None
+        self,
+        metadata: MetadataDriver,
+        bookie_id: BookieId,
+        may_delete: Callable[[], Awaitable[bool]] | None = None,
+        keeps: Callable[[int], bool] = lambda _: False,
     ) -> None:
         """Enable garbage collection of ledgers that were deleted from `metadata`. Call before `start`."""
         self._ledger_collector = LedgerCollector(
@@ -118,6 +122,7 @@ class LedgerStorage:
             self,
             may_delete,
             is_registered=metadata.registration.is_registered,
+            keeps=keeps,
         )
 
     def start(self) -> None:

@@ -25,7 +25,7 @@ async def orphan_findings(namespace: Namespace) -> list[Finding]:
     maintain = f"`bookkeeper stream maintain --namespace {shlex.quote(namespace.path)}`"
     if kept.count:
         what = f"{_ledgers(kept)} with entries, which no stream of {namespace.path} references"
-        advice = f"restore a newer backup, or save the entries, run `bookkeeper ledger delete` and then {maintain}"
+        advice = f"restore a newer backup, or save the entries, run `bookkeeper ledger delete LEDGER` and {maintain}"
         found.append(Finding("orphan-entries", Severity.WARNING, f"the cluster has {what}", advice))
     if unused.count:
         what = f"crashed writers of {namespace.path} left up to {_ledgers(unused)} unused"

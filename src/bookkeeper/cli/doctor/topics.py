@@ -112,8 +112,8 @@ async def _missing(namespace: Namespace, catalog: Topics, topics: Collection[Top
             "partitions-missing",
             Severity.DANGER,
             f"the streams of {counted(len(gone), 'partition')} in {namespace.path} were deleted: {examples(gone)}",
-            f"delete the topic, or create an empty partition with {_command('stream create STREAM', namespace.path)} "
-            f"and {_command('stream policy STREAM --codec kv1', namespace.path)}",
+            f"create an empty partition with {_command('stream create STREAM', namespace.path)} "
+            f"and {_command('stream policy STREAM --codec kv1', namespace.path)}, or delete the topic",
         )
     ]
 

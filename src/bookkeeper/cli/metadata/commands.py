@@ -86,8 +86,8 @@ def restore_command(file: FileArgument, cluster: ClusterOptions) -> None:
             )
     _print(f"restored to {uri}: {_describe(contents)}")
     _print(
-        "Garbage collection is suspended. Start the bookies and run `bookkeeper doctor` before you start clients; "
-        "then run `bookkeeper metadata resume-gc`."
+        "Garbage collection is suspended. Start the bookies and run `bookkeeper doctor` before you start clients. "
+        "It resumes by itself if no ledger is at risk."
     )
 
 

@@ -25,7 +25,7 @@ from . import (
     trials,
     why,
 )
-from .offline import begin, checks, engines, looks, mending
+from .offline import begin, checks, engines, looks, mending, repair_cookie
 from .offline import renames as cookie_renames
 
 app = typer.Typer(
@@ -67,6 +67,7 @@ SUBJECTS: dict[str, dict[str, Any]] = {
         "decommissionbookie": recovery.decommissionbookie,
     },
     "Cookies and bookie ids": {
+        "repair-cookie": repair_cookie.repair_cookie,
         "cookie_get": cookies.cookie_get,
         "cookie_create": cookies.cookie_create,
         "cookie_update": cookies.cookie_update,

@@ -13,7 +13,7 @@ from ...bookie.file_names import current
 from ...bookie.node import dirty, substitutes
 from ...bookie.node.directories import Directories
 from ...bookie.offline import relocation
-from ...bookie.offline.salvage import salvage
+from ...bookie.offline.salvage import Salvaged, salvage
 from ...config import ServerConfiguration
 from ...runtime import Runtime
 from ..directory_lock import exclusive
@@ -32,12 +32,12 @@ def restore_disk(directory: DirectoryArgument, conf: ConfOption = None, as_json:
     """Put a failed directory of a stopped bookie back into use, on a new or repaired disk.
 
     Mount the disk first. The directory's substitute is moved to it. If the disk still has its old files, they are set
-    aside, and entries that the bookie could not copy from other bookies are recovered from them. Safe to repeat.
+    aside, and all entries that the bookie lacks are recovered from them. Safe to repeat.
     """
     config = required(Sources(conf)).load()
     root = _as_configured(config, directory)
 
-    async def work(runtime: Runtime) -> tuple[int | None, list[str], int | None, list[str]]:
+    async def work(runtime: Runtime) -> tuple[int | None, list[str], Salvaged | None, list[str]]:
         files = runtime.files
         async with _stopped(runtime, config, root) as place, telling("reading") as show:
             copied = await relocation.restore_disk(runtime, config, place.driver, place.identity.bookie_id, root, show)
@@ -45,14 +45,16 @@ def restore_disk(directory: DirectoryArgument, conf: ConfOption = None, as_json:
             old = relocation.set_aside(files, root, unused)
             left = [path for path in unused if current(path) not in old]
             in_use = substitutes.applied(config, substitutes.on_disk(files, config))
-            if old and dirty.FILES in dirty.may_be_lost(files, in_use.ledgerDirectories):
+            if not old:
+                return copied, old, Salvaged(0, []), left
+            if dirty.FILES in dirty.may_be_lost(files, in_use.ledgerDirectories):
                 return copied, old, None, left
-            return copied, old, await salvage(runtime, in_use, place.driver.ledgers, old, show) if old else 0, left
+            return copied, old, await salvage(runtime, in_use, place.driver, place.identity.bookie_id, old, show), left
 
     copied, old, salvaged, left = execute(work)
     if as_json:
-        result = {"restored": copied is not None, "copied_bytes": copied or 0, "set_aside": old, "entries": salvaged}
-        print_json(result | {"leftovers": left})
+        result = {"restored": copied is not None, "copied_bytes": copied or 0, "set_aside": old, "leftovers": left}
+        print_json(result | {"entries": salvaged and salvaged.entries, "left_ledgers": salvaged and salvaged.left})
         return
     _print_leftovers(left)
     print(
@@ -60,14 +62,20 @@ def restore_disk(directory: DirectoryArgument, conf: ConfOption = None, as_json:
         if copied is None
         else f"copied {copied / (1 << 20):,.1f} MB; {root} is in use again"
     )
+    if old:
+        print(_salvage_result(salvaged, ", ".join(old)))
+
+
+def _salvage_result(salvaged: Salvaged | None, paths: str) -> str:
     if salvaged is None:
-        print(
-            f"to recover entries from its old files in {', '.join(old)}, start and stop the bookie, and run this again"
-        )
-    elif old:
-        print(
-            f"recovered {salvaged:,} entries from {', '.join(old)}; delete that once `bookkeeper doctor` exits with 0"
-        )
+        return f"to recover entries from its old files in {paths}, start and stop the bookie, and run this again"
+    done = f"recovered {salvaged.entries:,} entries from {paths}"
+    if not salvaged.left:
+        return f"{done}; delete that once `bookkeeper doctor` exits with 0"
+    return (
+        f"{done}. That also has entries of ledgers {', '.join(map(str, salvaged.left))}, which were closed without "
+        "them or have unreadable metadata: save them with `bookkeeper shell readlog` before you delete it"
+    )
 
 
 def remove_disk(directory: DirectoryArgument, conf: ConfOption = None, as_json: JsonOption = False) -> None:

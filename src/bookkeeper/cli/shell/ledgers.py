@@ -19,7 +19,7 @@ from ...autorecovery.manual import stores_entries
 from ...client.client import BookKeeper
 from ...client.reads.replicas import Copy, CopyStatus, Replicas
 from ...errors import CorruptMetadata, NoSuchLedger
-from ...metadata.api import MetadataDriver
+from ...metadata.api import ANY, MetadataDriver
 from ...metadata.formats.ledger import parse, serialize
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...metadata.walking import records
@@ -129,6 +129,9 @@ async def _restored(driver: MetadataDriver, record: LedgerMetadata, update: bool
             stored = await driver.ledgers.read(record.ledger_id)
             remark(f"replacing {metadata_line(stored.value)}")
             return (await driver.ledgers.write(record.ledger_id, record, stored.version)).value
+        except CorruptMetadata as error:
+            remark(f"replacing a record that cannot be parsed: {error}")
+            return (await driver.ledgers.write(record.ledger_id, record, ANY)).value
         except NoSuchLedger:
             pass
     return (await driver.ledgers.create(record.ledger_id, record)).value

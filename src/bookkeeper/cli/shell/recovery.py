@@ -96,7 +96,7 @@ class RecoverOptions:
         typer.Option(
             "--closeUnrecoverable",
             help="With --ledger: if too few bookies are left to recover it, close it at its last surviving entry. "
-            "Entries that only the named bookies held are lost.",
+            "Entries that only the named bookies held are lost. Deprecated: use `bookkeeper losses`.",
         ),
     ] = False
 
@@ -168,10 +168,15 @@ class _Job:
                     return [LedgerOutcome(self.ledger_id, fenced=True)]
         recovery = Recovery(client, repair, self.sources, skip_open=self.skip_open, dry_run=self.dry_run)
         outcomes = []
-        ids = (record.ledger_id async for record in ledgers_of(driver, self.sources))
+        unreadable: list[int] = []
+        ids = (record.ledger_id async for record in ledgers_of(driver, self.sources, unreadable))
         async for outcome in recovery.recover_all(each async for each in ids if self.ledger_id in (None, each)):
             outcomes.append(outcome)
             self.said(outcome)
+        for each in unreadable:
+            if self.ledger_id in (None, each):
+                outcomes.append(LedgerOutcome(each, error="its metadata cannot be parsed; see `bookkeeper doctor`"))
+                self.said(outcomes[-1])
         if self.delete_cookies and not self.dry_run and not any(outcome.error for outcome in outcomes):
             for bookie in self.sources:
                 await remove_cookie(driver, bookie)

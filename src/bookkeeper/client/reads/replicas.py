@@ -242,9 +242,11 @@ class Replicas:
         await collector.done
         return collector.replies
 
-    async def listed(self, bookie: BookieId) -> Availability | None:
-        """Ask a bookie which entry ids of this ledger are in its index. Returns None if the request fails."""
-        request = GetListOfEntriesRequest(self._ledger_id)
+    async def listed(self, bookie: BookieId, *, in_limbo: bool = False) -> Availability | None:
+        """Ask a bookie which entry ids of this ledger are in its index. Returns None if the request fails.
+
+        A bookie that may have lost entries refuses, unless `in_limbo` is set."""
+        request = GetListOfEntriesRequest(self._ledger_id, 1 if in_limbo else None)
         try:
             response = await self._context.bookies.request(bookie, request, timeout=LIST_SECONDS)
             assert isinstance(response, GetListOfEntriesResponse)

@@ -39,6 +39,8 @@ OLDEST_LAYOUT_VERSION = 3
 
 _VERSION = re.compile(r"[+-]?[0-9]{1,9}")
 
+_MOVED = "If a directory has moved with its data, run `bookkeeper shell repair-cookie`"
+
 
 @dataclass(frozen=True, slots=True)
 class Cookie:
@@ -149,7 +151,7 @@ def verify(master: Cookie, other: Cookie, *, superset: bool = False) -> None:
             f"the cookie has layout {other.layout_version}, too old: upgrade the directories with BookKeeper 4.1"
         )
     _same("bookie id", master.bookie_id, other.bookie_id)
-    _same("journal directories", master.journal_dir, other.journal_dir)
+    _same("journal directories", master.journal_dir, other.journal_dir, f". {_MOVED}")
     if superset:
         _covers("ledger directories", master.ledger_dir_names(), other.ledger_dir_names())
         _covers("index directories", master.index_dir_names(), other.index_dir_names())
@@ -182,9 +184,9 @@ def _index_directories(master: Cookie, other: Cookie) -> tuple[str, str]:
     return master.index_dirs or master.ledger_dirs, other.index_dirs or other.ledger_dirs
 
 
-def _same(what: str, configured: str | None, stored: str | None) -> None:
+def _same(what: str, configured: str | None, stored: str | None, remedy: str = "") -> None:
     if configured != stored:
-        raise InvalidCookieError(f"{what}: {configured!r} is configured, the cookie says {stored!r}")
+        raise InvalidCookieError(f"{what}: {configured!r} is configured, the cookie says {stored!r}{remedy}")
 
 
 def _same_cluster(in_store: str | None, in_cookie: str | None) -> None:
@@ -199,7 +201,8 @@ def _same_directories(what: str, configured: str, stored: str) -> None:
     if configured != stored:
         raise InvalidCookieError(
             f"{what}: {_readable(configured)} is configured, the cookie says {_readable(stored)}: configure what the "
-            "cookie says; only ledger and index directories can be added, with `bookkeeper shell expand-storage`"
+            "cookie says; only ledger and index directories can be added, with `bookkeeper shell expand-storage`. "
+            + _MOVED
         )
 
 
@@ -210,7 +213,9 @@ def _readable(directories: str) -> str:
 def _covers(what: str, configured: Sequence[str], stored: Sequence[str]) -> None:
     missing = [name for name in stored if name not in configured]
     if missing:
-        raise InvalidCookieError(f"{what}: the cookie has {', '.join(missing)}, which the configuration lacks")
+        raise InvalidCookieError(
+            f"{what}: the cookie has {', '.join(missing)}, which the configuration lacks. {_MOVED}"
+        )
 
 
 # --- the decision at start (§8.4) ------------------------------------------------------------------
@@ -255,8 +260,8 @@ class StartDecision:
 
 _NOT_A_MEMBER = (
     "the directories have cookies but the metadata store has none. If this bookie was decommissioned, start it on "
-    "empty directories; in Kubernetes, delete its volume claims and then its pod. Otherwise keep the data, and follow "
-    "'Repair a cookie' in docs/operations.md"
+    "empty directories; in Kubernetes, delete its volume claims and then its pod. Otherwise keep the data, and run "
+    "`bookkeeper shell repair-cookie`"
 )
 
 
@@ -338,7 +343,7 @@ def decide_data_integrity_start(
         where = ", ".join(different) or "the metadata store"
         raise InvalidCookieError(
             f"the cookie in {where} is missing or not that of the configuration; "
-            "with dataIntegrityStampMissingCookies the bookie would check its data and start"
+            f"with dataIntegrityStampMissingCookies the bookie would check its data and start. {_MOVED}"
         )
     return StartDecision(StartAction.CHECK_AND_STAMP, master, stored.version, store_first=True)
 
@@ -362,8 +367,8 @@ def explaining_outdated_store(
         raise InvalidCookieError(
             f"the cookie in the metadata store lists {_directory_list(old)}, but the configuration and all local "
             f"cookies list {_directory_list(master)}. If the metadata was restored from a backup taken before this "
-            f"bookie's directories changed, run `bookkeeper shell cookie_update {master.bookie_id} -cf "
-            f"{master.ledger_dir_names()[0]}/current/VERSION`. Otherwise check whether another bookie uses this id"
+            "bookie's directories changed, run `bookkeeper shell repair-cookie`. Otherwise check whether another "
+            "bookie uses this id"
         ) from None
 
 

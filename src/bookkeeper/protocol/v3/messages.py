@@ -86,6 +86,7 @@ _REQUESTS = (
         m.GetListOfEntriesRequest,
         "getListOfEntriesOfLedgerRequest",
         (_LEDGER,),
+        (("partial", "partial"),),
     ),
 )
 

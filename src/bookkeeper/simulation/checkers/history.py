@@ -42,6 +42,8 @@ class LedgerHistory:
     """Whether the ledger's length is only an estimate, because recovery could not read it from the last entry."""
     closed: tuple[int, int] | None = None
     """The last entry id and length from the first time that the ledger was seen closed, or None until then."""
+    given_up: frozenset[int] = frozenset()
+    """The entries that have no copy left, and whose loss the operator has accepted."""
     delete_started: bool = False
     offered: dict[bytes, None] | None = None
     """All payloads sent, if the workload cannot predict which gets which entry id. None if payloads are derived from

@@ -73,6 +73,8 @@ class QuorumChecker:
             if old == new:
                 continue
             for entry_id in range(first, last + 1):
+                if ledger is not None and entry_id in ledger.given_up:
+                    continue
                 if index in distribution.write_set(entry_id) and not self._tap.promises[_machine(new)].has(
                     metadata.ledger_id, entry_id
                 ):

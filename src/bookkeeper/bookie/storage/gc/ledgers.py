@@ -23,7 +23,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
-from itertools import compress
+from itertools import compress, filterfalse
 from typing import Any, NamedTuple, Protocol
 
 from ....config import ServerConfiguration
@@ -84,9 +84,11 @@ class LedgerCollector:
         allowed: Callable[[], Awaitable[bool]] | None = None,
         *,
         is_registered: Callable[[BookieId], Awaitable[bool]] | None = None,
+        keeps: Callable[[int], bool] = lambda _: False,
     ) -> None:
         """Create the collector. `allowed` returns False while deleting is unsafe because the metadata store was rolled
-        back, and `is_registered` says whether another bookie is up."""
+        back, and `keeps` names exceptions to it. `is_registered` says whether another bookie is up."""
+        self._keeps = keeps
         self._is_registered = is_registered
         self._allowed = allowed
         self._runtime = runtime
@@ -139,7 +141,7 @@ class LedgerCollector:
         if not await self._may_delete():
             return None
         changed = []
-        for ledger_id in gone:
+        for ledger_id in filterfalse(self._keeps, gone):
             if self._storage.revision(ledger_id) != revisions[ledger_id]:
                 changed.append(ledger_id)
                 continue
@@ -217,6 +219,7 @@ class LedgerCollector:
                 await self._end_if_surplus(ledger_id, fresh=True) == end
                 and await marks.info(ledger_id) is None
                 and await self._may_delete()
+                and not self._keeps(ledger_id)
                 and not lock.lost.is_set()
                 and self._storage.revision(ledger_id) == revision
             ):

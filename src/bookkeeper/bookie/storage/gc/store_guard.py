@@ -6,12 +6,15 @@ writes a higher sequence number to the store, and then saves that number and the
 shows a lower value of either, it was restored.
 
 That misses a backup taken since the latest check. So at start-up and after a reconnect, the bookie also looks for a
-local ledger that has no metadata and an id up to `NEAR_IDS` above the counter. Such a ledger reveals a restore, unless
-an application is known to have chosen its id.
+local ledger that has no metadata and an id up to `NEAR_IDS` above the counter. An application may also have chosen that
+id and deleted the ledger, so this raises only a suspicion. Nothing can have been deleted since such a backup, because
+that raises the sequence number. Bookies then keep those ledgers and any that have diverged, and collect all others.
 
 The response is ordered so that a crash repeats it: suspend garbage collection for the whole cluster, move the id
 counter past every local ledger, and only then raise the sequence number. While suspended, the bookie fences its ledgers
 that have no metadata, so that neither their old writer nor a new ledger with the same id can add to them.
+
+The bookie keeps checking the ledgers that it has reported, and ends the hold once no bookie has any at risk.
 """
 
 from __future__ import annotations
@@ -22,11 +25,12 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from enum import Enum, auto
+from itertools import islice
 
 from ....errors import BookieError, CorruptMetadata, MetadataError, NoSuchLedger, RecordRefused, ServiceUnavailable
 from ....metadata.api import MetadataDriver, SessionEvent
-from ....metadata.restores import Hold, RestoreRecords, Witness
-from ....metadata.walking import AT_ONCE, concurrently
+from ....metadata.restores import UNKNOWN, Hold, RestoreRecords, Witness
+from ....metadata.walking import AT_ONCE, concurrently, gather_bounded
 from ....runtime import Runtime
 from ....types import BookieId
 from ..ledger_set import LedgerSet
@@ -37,6 +41,12 @@ log = logging.getLogger(__name__)
 CHECK_SECONDS = 10.0
 RETRY_SECONDS = 1.0
 START_ATTEMPTS = 3
+
+REVIEW_SECONDS = 120.0
+"""The interval at which a hold is reviewed. It gives bookies that the restored store does not list time to report."""
+
+REVIEWED_LEDGERS = 10_000
+"""The most ledgers at risk whose metadata one review reads again."""
 
 NEAR_IDS = 10_000
 """How far above the metadata store's ledger id counter to look for local ledgers. The store has not issued those ids,
@@ -94,6 +104,8 @@ class StoreGuard:
         self._mark = self._saved = StoreMark("")
         self._witnessed: object = None  # the ledgers and counter that the mark covers
         self._report = Witness()
+        self._at_risk: dict[int, _Status] = {}  # least recently checked first
+        self._review_at = 0.0
         self._connections = 1
         self._connections_checked = 0
 
@@ -127,7 +139,8 @@ class StoreGuard:
                         await self._wake.wait()
                 self._wake.clear()
                 try:
-                    await self._check()
+                    if await self._check() is not None and self._runtime.now() >= self._review_at:
+                        await self._review()
                     failing = False
                 except MetadataError as error:
                     if not failing:
@@ -148,10 +161,14 @@ class StoreGuard:
         Checks for a rollback, and returns False while garbage collection is suspended. Otherwise raises the sequence
         number, so that the restore of any backup from before the deletion is noticed. Raises `MetadataError`.
         """
-        if self._records is None or await self._check(advance=True) is not None:
+        if self._records is None or _covers_all(await self._check(advance=True)):
             return False
         self._wake.set()  # to save the sequence number
         return True
+
+    def keeps(self, ledger_id: int) -> bool:
+        """Whether this ledger must be kept, although `allows_deletion` has just returned True."""
+        return ledger_id in self._at_risk
 
     def _on_session(self, _event: SessionEvent) -> None:
         self._connections += 1
@@ -168,71 +185,116 @@ class StoreGuard:
             next_id = await restores.next_id()
             stored = await records.witness(self._bookie_id)
             sequence = 0 if stored is None else stored.value.sequence
-            if reason := await self._sign_of_restore(sequence, next_id, local):
-                await records.suspend_gc(Hold(f"bookie {self._bookie_id} {reason}", self._runtime.wall_ms()))
+            if sign := await self._sign_of_restore(sequence, next_id, local):
+                self._report = Witness()
+                stored = await records.announce_survey(self._bookie_id, stored)
+                await records.suspend_gc(sign)
                 await restores.skip_ids(self._mark.next_id, local.all())
                 next_id = await restores.next_id()
-            hold = await records.hold()
-            if hold is not None and (reason or hold.value.time_ms != self._report.hold_ms):
-                self._report = await self._survey(hold.value, local)
+            found = await records.hold_or_suspicion()
+            hold = None if found is None else found.value
+            if hold is None:
+                self._at_risk, self._report = {}, Witness()
+            elif hold.time_ms != self._report.hold_ms:
+                await self._survey(hold, local, stored.value if stored else Witness())
             state = (local.version, next_id, self._report)
-            if reason or (advance and hold is None) or state != self._witnessed:
+            if sign or sequence == UNKNOWN or (advance and not _covers_all(hold)) or state != self._witnessed:
                 sequence = max(sequence + 1, self._mark.sequence + 1, self._runtime.wall_ms())
                 witness = replace(self._report, sequence=sequence)
                 await records.write_witness(self._bookie_id, witness, None if stored is None else stored.version)
                 self._mark = StoreMark(self._mark.owner, sequence, next_id, _just_ahead(local, next_id))
                 self._witnessed = state
             self._connections_checked = connections
-            return None if hold is None else hold.value
+            return hold
 
-    async def _sign_of_restore(self, sequence: int, next_id: int, local: LedgerSet) -> str | None:
-        if sequence < self._mark.sequence:
-            return "has seen a newer state of the metadata store"
+    async def _sign_of_restore(self, sequence: int, next_id: int, local: LedgerSet) -> Hold | None:
+        """Return the hold that the evidence calls for, if any."""
+        who, now = f"bookie {self._bookie_id}", self._runtime.wall_ms()
+        if UNKNOWN < sequence < self._mark.sequence:
+            return Hold(f"{who} has seen a newer state of the metadata store", now)
         if next_id < self._mark.next_id:
-            return f"saw the ledger id counter go back from {self._mark.next_id} to {next_id}"
+            return Hold(f"{who} saw the ledger id counter go back from {self._mark.next_id} to {next_id}", now)
         if self._connections != self._connections_checked:
             for ledger_id in sorted(set(_just_ahead(local, next_id)).difference(self._mark.chosen_ids)):
                 if await self._status(ledger_id) is _Status.ORPHAN:
-                    return f"holds ledger {ledger_id}, whose id the metadata store has not issued"
+                    reason = f"{who} holds ledger {ledger_id}, whose id the metadata store has not issued"
+                    return Hold(reason, now, [next_id])
         return None
 
-    async def _survey(self, hold: Hold, ledgers: LedgerSet) -> Witness:
-        """After a metadata store rollback, find the ledgers that garbage collection would delete, and return a report
-        of them. Those without metadata are fenced, so that nothing more can be added to them. Those that may have
-        moved to or from this bookie are marked as under-replicated."""
-        log.error(
-            "garbage collection is suspended because the metadata store was restored (%s); run `bookkeeper doctor`",
-            hold.reason,
-        )
+    async def _survey(self, hold: Hold, ledgers: LedgerSet, published: Witness) -> None:
+        """Find the ledgers that a rollback of the metadata store puts at risk, and prepare the report of them."""
+        local, suspects = ledgers.all(), None
+        if hold.suspect_from:
+            log.warning("the metadata store may have been restored (%s); run `bookkeeper doctor`", hold.reason)
+            suspects = {ledger_id for first in hold.suspect_from for ledger_id in _issued_from(ledgers, first)}
+            if published.hold_ms == hold.time_ms:  # what has happened since that report is no effect of a restore
+                local = sorted(suspects.union(published.diverged).intersection(local))
+        else:
+            log.error(
+                "garbage collection is suspended because the metadata store was restored (%s); run `bookkeeper doctor`",
+                hold.reason,
+            )
         if self._driver.restores.id_warning:
             log.warning("%s", self._driver.restores.id_warning)
-        orphans, unlisted, diverged = [], [], []
-        local = ledgers.all()
+        at_risk: dict[int, _Status] = {}
         for start in range(0, len(local), AT_ONCE):
-            ids = local[start : start + AT_ONCE]
-            moved = []
-            for ledger_id, status in zip(ids, await concurrently(map(self._status, ids)), strict=True):
-                if status is _Status.ORPHAN:
-                    log.warning("ledger %d is kept and fenced: it has no metadata", ledger_id)
-                    self._fence(ledger_id)
-                    orphans.append(ledger_id)
-                elif status is not _Status.LISTED and await self._holds_entries(ledger_id):
-                    log.warning("ledger %d is kept: its metadata does not list this bookie", ledger_id)
-                    unlisted.append(ledger_id)
-                    if status is _Status.UNLISTED_OPEN:
-                        diverged.append(ledger_id)
-                    moved.append(ledger_id)
-                elif status is _Status.LISTED and ledgers.closed_at(ledger_id) >= 0:
-                    moved.append(ledger_id)
-            await concurrently(map(self._mark_underreplicated, moved))
-        return Witness(
-            hold_ms=hold.time_ms,
-            orphan_count=len(orphans),
-            orphans=orphans[-REPORTED_IDS:],
-            unlisted_count=len(unlisted),
-            unlisted=unlisted[-REPORTED_IDS:],
-            diverged=diverged[-MAX_DIVERGED:],
-        )
+            at_risk |= await self._protect(local[start : start + AT_ONCE], ledgers, suspects)
+        self._at_risk, self._report = at_risk, _report_of(at_risk, hold.time_ms)
+        self._review_at = self._runtime.now() + REVIEW_SECONDS
+
+    async def _protect(self, ids: list[int], ledgers: LedgerSet, suspects: set[int] | None) -> dict[int, _Status]:
+        """Fence the ledgers without metadata, and mark those that may have moved to or from this bookie. Returns those
+        at risk. If there are `suspects`, only they and diverged ledgers are considered."""
+        at_risk: dict[int, _Status] = {}
+        moved = []
+        for ledger_id, status in zip(ids, await concurrently(map(self._status, ids)), strict=True):
+            if suspects is not None and status is not _Status.UNLISTED_OPEN and ledger_id not in suspects:
+                continue
+            if status is _Status.ORPHAN:
+                log.warning("ledger %d is kept and fenced: it has no metadata", ledger_id)
+                self._fence(ledger_id)
+                at_risk[ledger_id] = status
+            elif status is not _Status.LISTED and await self._holds_entries(ledger_id):
+                log.warning("ledger %d is kept: its metadata does not list this bookie", ledger_id)
+                at_risk[ledger_id] = status
+                moved.append(ledger_id)
+            elif status is _Status.LISTED and ledgers.closed_at(ledger_id) >= 0:
+                moved.append(ledger_id)
+        await concurrently(map(self._mark_underreplicated, moved))
+        return at_risk
+
+    async def _review(self) -> None:
+        """Drop the ledgers that are no longer at risk from the report, and end the hold if no bookie has any left."""
+        assert self._records is not None
+        self._review_at = self._runtime.now() + REVIEW_SECONDS
+        async with self._lock:
+            ids = list(islice(self._at_risk, REVIEWED_LEDGERS))
+            for ledger_id, still in zip(ids, await gather_bounded(self._is_at_risk, ids, AT_ONCE), strict=True):
+                status = self._at_risk.pop(ledger_id)
+                if still:
+                    self._at_risk[ledger_id] = status
+            self._report = _report_of(self._at_risk, self._report.hold_ms)
+        await self._check()  # publishes the report, unless the store was restored again during those reads
+        if not self._at_risk and await self._records.end_if_safe():
+            log.info("no bookie has a ledger at risk after the restore: garbage collection is resumed")
+
+    async def _is_at_risk(self, ledger_id: int) -> bool:
+        """Whether a reported ledger still depends on the hold."""
+        before = self._at_risk[ledger_id]
+        try:
+            metadata = (await self._driver.ledgers.read(ledger_id)).value
+        except NoSuchLedger:
+            return before is _Status.ORPHAN  # otherwise it was deleted after the restore
+        except CorruptMetadata:
+            return True
+        diverged = before is _Status.UNLISTED_OPEN
+        if diverged and metadata.closed and await self._holds_entries(ledger_id, metadata.last_entry_id + 1):
+            return True
+        if await self._status(ledger_id) is _Status.LISTED:
+            return False
+        if not metadata.closed or before is _Status.ORPHAN:
+            return True
+        return await self._driver.underreplication.info(ledger_id) is not None  # repair verifies the listed replicas
 
     async def _mark_underreplicated(self, ledger_id: int) -> None:
         """The listed bookies may have dropped their copies. The mark keeps this one, and names it as a source."""
@@ -260,6 +322,31 @@ class StoreGuard:
         if any(self._bookie_id in ensemble for ensemble in metadata.ensembles.values()):
             return _Status.LISTED
         return _Status.UNLISTED_CLOSED if metadata.closed else _Status.UNLISTED_OPEN
+
+
+def _covers_all(hold: Hold | None) -> bool:
+    return hold is not None and not hold.suspect_from
+
+
+def _report_of(at_risk: dict[int, _Status], hold_ms: int | None) -> Witness:
+    orphans = sorted(each for each, status in at_risk.items() if status is _Status.ORPHAN)
+    unlisted = sorted(at_risk.keys() - orphans)
+    return Witness(
+        hold_ms=hold_ms,
+        orphan_count=len(orphans),
+        orphans=orphans[-REPORTED_IDS:],
+        unlisted_count=len(unlisted),
+        unlisted=unlisted[-REPORTED_IDS:],
+        diverged=[each for each in unlisted if at_risk[each] is _Status.UNLISTED_OPEN][-MAX_DIVERGED:],
+    )
+
+
+def _issued_from(local: LedgerSet, next_id: int) -> list[int]:
+    """Return the local ledgers that a counter at `next_id` may have issued: all before a gap of `NEAR_IDS`."""
+    found: list[int] = []
+    while ahead := _just_ahead(local, found[-1] + 1 if found else next_id):
+        found += ahead
+    return found
 
 
 def _just_ahead(local: LedgerSet, next_id: int) -> list[int]:

@@ -1,0 +1,216 @@
+"""Finds the ledgers that no repair can complete, and accepts their losses (spec autorecovery-admin §7.8).
+
+Recovery cannot find a ledger's end once an ack quorum is absent or has lost data, and repair cannot copy an entry that
+has no replica. Accepting the loss closes the ledger at its highest surviving entry, and records the ids below that
+which have no copy. Refill and repair then complete it in their usual way.
+
+Nothing is given up that may still exist. Every bookie that the record or the mark names must respond and have all of
+its disks, unless the operator declares it or the disk gone. The survey that decides runs after the fence, reads every
+entry, and includes all other running bookies. The record is changed only if it is still the one that was surveyed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Collection, Iterator, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field
+
+from ..bookie.node.health import Health, read_health
+from ..bookie.repair.status import refilling_bookies
+from ..client.client import BookKeeper
+from ..client.reads.replicas import Replicas
+from ..client.wire.results import DATA_UNKNOWN, EXPLICIT_NEGATIVES, OK, READ, result_code
+from ..errors import BKError, CorruptMetadata, IllegalOpError, ReadError, from_code
+from ..metadata.api import MetadataDriver
+from ..metadata.ledger_metadata import LedgerMetadata
+from ..metadata.lost_entries import lost_entries, with_lost_entries
+from ..metadata.restores import RestoreRecords
+from ..metadata.walking import records
+from ..protocol.digest import master_key
+from ..protocol.messages import Flags, ReadRequest
+from ..types import LAST_ADD_CONFIRMED, BookieId, LedgerState
+from .checker import digest_of
+from .fragments import bookies_of, fragments_of
+from .repair import Repair
+from .salvage import beyond_recovery
+from .survivors import Survivors
+
+
+@dataclass(slots=True)
+class Loss:
+    """The state of a ledger that cannot be completed."""
+
+    ledger_id: int
+    last_entry_id: int = -1
+    """The ledger's end, or else its highest surviving entry."""
+    end_unknown: bool = False
+    """Whether it must be closed there, although later entries may have been acknowledged."""
+    entries: Sequence[int] = ()
+    """The ids up to `last_entry_id` that have no copy."""
+    outsiders: Sequence[BookieId] = ()
+    """The bookies outside the write sets from which surviving entries must be copied back."""
+    causes: list[str] = field(default_factory=list)
+    obstacles: list[str] = field(default_factory=list)
+    """The reasons not to accept the loss yet, each with its remedy."""
+
+
+class Unrecoverable:
+    """All calls raise `MetadataError`."""
+
+    def __init__(self, driver: MetadataDriver, client: BookKeeper, repair: Repair, gone: Collection[str] = ()) -> None:
+        """`gone` lists what will never return: bookie ids, and disks as `BOOKIE:DIRECTORY`."""
+        self._client = client
+        self._driver = driver
+        self._repair = repair
+        self._gone = {each.rstrip("/") for each in gone}
+
+    async def find(self) -> AsyncGenerator[Loss, None]:
+        """Yield the ledgers that cannot be completed. Bookies are asked only about those that give a reason for it."""
+        running = await self._repair.available()
+        sound = running.difference(await refilling_bookies(self._driver))
+        stuck = {each for health in (await read_health(self._driver, running)).values() for each in health.unrestored}
+        async with aclosing(self._driver.underreplication.list()) as marks:
+            marked = {mark.ledger_id async for mark in marks}
+        async with aclosing(records(self._driver.ledgers)) as found:
+            async for ledger_id, record in found:
+                if isinstance(record, CorruptMetadata):
+                    yield _unparsable(ledger_id)
+                    continue
+                fewest = min(each.fewest_copies(sound) for each in fragments_of(record, -1))
+                unexplained = ledger_id in marked and fewest == record.write_quorum
+                if unexplained or ledger_id in stuck or fewest <= record.write_quorum - record.ack_quorum:
+                    loss, _ = await self._survey(record, verify=ledger_id in stuck)
+                    if _needs_operator(record, loss):
+                        yield loss
+
+    async def examine(self, ledger_id: int) -> Loss | None:
+        """Read all entries of a ledger. Returns None if it needs no operator. Raises `NoSuchLedger`."""
+        try:
+            record = (await self._driver.ledgers.read(ledger_id, fresh=True)).value
+        except CorruptMetadata:
+            return _unparsable(ledger_id)
+        loss, _ = await self._survey(record, verify=True)
+        return loss if _needs_operator(record, loss) else None
+
+    async def accept(self, ledger_id: int) -> Loss | None:
+        """Examine a ledger again, and accept its loss unless the result has obstacles. May be interrupted and repeated.
+
+        Raises `BKError` if a bookie fails meanwhile, and `VersionConflict` if the ledger changes.
+        """
+        loss = await self.examine(ledger_id)
+        if loss is None or loss.obstacles:
+            return loss
+        if not loss.end_unknown:
+            with suppress(BKError):  # then it is closed below
+                async with self._client.open_ledger_as_admin(ledger_id, recover=True):
+                    pass
+        store = self._driver.ledgers
+        current = await store.read(ledger_id, fresh=True)
+        if not current.value.closed:
+            current = await store.write(ledger_id, current.value.in_recovery(), current.version)
+            await self._fence(current.value)
+        record = current.value
+        loss, survivors = await self._survey(record, verify=True, closing=not record.closed)
+        if loss.obstacles:
+            return loss
+        if not record.closed:
+            record = record.close(loss.last_entry_id, await _length(survivors, loss))
+        record = with_lost_entries(record, loss.entries)
+        # Marked first: no repair removes the mark of an incomplete ledger, and it makes outsiders keep their copies.
+        await self._driver.underreplication.mark(ledger_id, sorted(bookies_of(record).union(loss.outsiders)))
+        await store.write(ledger_id, record, current.version)
+        await self._repair.settle(ledger_id)
+        return loss
+
+    async def check_gone(self) -> None:
+        """Raise `IllegalOpError` if a bookie that was declared gone is registered."""
+        if running := self._gone & await self._repair.available():
+            raise IllegalOpError(f"{min(running)} is running, so it is not gone; name a disk as BOOKIE:DIRECTORY")
+
+    async def _fence(self, record: LedgerMetadata) -> None:
+        key = master_key(record.password or b"")
+        for bookie in record.last_ensemble[1]:
+            request = ReadRequest(record.ledger_id, LAST_ADD_CONFIRMED, int(Flags.DO_FENCING), key)
+            try:
+                code = result_code((await self._client.context.bookies.request(bookie, request)).status, READ)
+            except BKError as error:
+                if bookie in self._gone:
+                    continue
+                code = error.code
+            if code not in (OK, DATA_UNKNOWN, *EXPLICIT_NEGATIVES):
+                raise from_code(code, f"cannot fence {bookie}", ledger_id=record.ledger_id)
+
+    async def _survey(self, record: LedgerMetadata, *, verify: bool, closing: bool = False) -> tuple[Loss, Survivors]:
+        mark = await self._driver.underreplication.info(record.ledger_id)
+        named = bookies_of(record).union(map(BookieId, mark.replicas if mark else ()))
+        running = await self._repair.available()
+        survivors = Survivors(Replicas(self._client.context, record, digest_of(record)))
+        await survivors.ask(running | named if verify else running)  # an unregistered bookie may still serve
+        absent = named & survivors.silent if verify else named - (running - survivors.silent)
+        loss = Loss(record.ledger_id, record.last_entry_id)
+        if not record.closed:
+            loss.end_unknown = closing or beyond_recovery(record, absent | survivors.unsure)
+            ended = loss.end_unknown or record.state is LedgerState.IN_RECOVERY
+            loss.last_entry_id = max(record.last_ensemble[0] - 1, survivors.last_entry_id if ended else -1)
+        loss.entries = await survivors.lost(loss.last_entry_id, verify=verify)
+        loss.outsiders = sorted(survivors.outsiders)
+        loss.causes = [f"{bookie} is down" for bookie in sorted(absent)]
+        loss.causes += [f"{bookie} may have lost data" for bookie in sorted(named & survivors.unsure)]
+        if loss.end_unknown or _gives_up_more(record, loss):
+            loss.obstacles = await self._obstacles(named, absent | survivors.silent, survivors)
+        return loss, survivors
+
+    async def _obstacles(
+        self, named: Collection[BookieId], absent: Collection[BookieId], survivors: Survivors
+    ) -> list[str]:
+        """Call this after the survey, so that it sees a disk that was taken out of use meanwhile."""
+        found: list[str] = []
+        status = await RestoreRecords(self._driver, await self._driver.admin.instance_id()).status()
+        if status is not None and not status.suspected:
+            named = {*named, *status.unreported, *status.reports}  # the record may be outdated
+            absent = {*absent, *named - await self._repair.available()}
+        health = await read_health(self._driver, named)
+        for bookie in sorted(named):
+            if bookie not in absent:
+                found += self._doubts(bookie, health.get(bookie), survivors)
+            elif bookie not in self._gone:
+                found.append(f"{bookie} may hold entries: start it, or pass --gone {bookie}")
+        return found
+
+    def _doubts(self, bookie: BookieId, health: Health | None, survivors: Survivors) -> Iterator[str]:
+        for root in health.substitutes if health else ():
+            if f"{bookie}:{root}".rstrip("/") not in self._gone:
+                yield (
+                    f"the disk {root} of {bookie} may hold entries: run `bookkeeper shell restore-disk {root}` there, "
+                    f"or pass --gone {bookie}:{root}"
+                )
+        if bookie in survivors.unlisted or (bookie in survivors.unsure and health is None):
+            yield f"{bookie} does not report what it still has: wait until it has started, or upgrade it"
+        elif bookie in survivors.failing and not any(each.startswith(f"{bookie}:") for each in self._gone):
+            yield f"{bookie} fails to read entries: check its disks, or pass --gone {bookie}:DIRECTORY"
+
+
+def _unparsable(ledger_id: int) -> Loss:
+    remedy = "restore its metadata or delete it, as `bookkeeper doctor` advises"
+    return Loss(ledger_id, causes=["its metadata cannot be parsed"], obstacles=[remedy])
+
+
+def _gives_up_more(record: LedgerMetadata, loss: Loss) -> bool:
+    accepted = lost_entries(record) or ()
+    return any(each not in accepted for each in loss.entries)
+
+
+def _needs_operator(record: LedgerMetadata, loss: Loss) -> bool:
+    accepted = lost_entries(record)
+    returned = accepted is not None and accepted.count > len(loss.entries)
+    return loss.end_unknown or returned or _gives_up_more(record, loss) or (record.closed and bool(loss.outsiders))
+
+
+async def _length(survivors: Survivors, loss: Loss) -> int:
+    """Return the ledger's length up to its last surviving entry."""
+    last = loss.last_entry_id
+    for lost in reversed(loss.entries):
+        last -= lost == last
+    if (length := 0 if last < 0 else await survivors.length_at(last)) is None:
+        raise ReadError("the last entry has become unreadable; try again", ledger_id=loss.ledger_id, entry_id=last)
+    return length

@@ -1,0 +1,140 @@
+"""The command `losses`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import groupby, islice
+from typing import Annotated, Any
+
+import typer
+
+from ..autorecovery.daemon import connected, repair_with
+from ..autorecovery.unrecoverable import Loss, Unrecoverable
+from ..errors import BKError, MetadataError, NoSuchLedger, ServiceUnavailable
+from ..runtime import Runtime
+from ..types import MAX_LEDGER_ID
+from .options import JsonOption, grouped
+from .output import EXIT_ERROR, EXIT_USAGE, console, counted, entries_text, execute, fail, print_json, remark, text_of
+from .settings import ClusterOptions
+from .target import announce, require_cluster
+
+SHOWN_RANGES = 5
+
+LedgersArgument = Annotated[
+    list[int] | None,
+    typer.Argument(metavar="[LEDGER...]", help="Check only these ledgers, and read all of their entries."),
+]
+
+
+@dataclass(frozen=True)
+class LossOptions:
+    every: Annotated[bool, typer.Option("--all", help="With --apply: accept the losses of all ledgers.")] = False
+    gone: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--gone", metavar="BOOKIE[:DIRECTORY]", help="A bookie or disk that will never return. Repeatable."
+        ),
+    ] = None
+    apply: Annotated[bool, typer.Option("--apply", help="Accept the losses. Without it, only print the plan.")] = False
+
+
+@grouped
+def losses(
+    cluster: ClusterOptions, options: LossOptions, ledger_ids: LedgersArgument = None, as_json: JsonOption = False
+) -> None:
+    """List the ledgers that cannot be recovered, and accept their losses.
+
+    --apply checks each ledger again, fences and closes it, and keeps every surviving entry. It skips a ledger whose
+    entries an absent bookie or disk may hold, unless --gone names that. Exits with 1 if such ledgers remain.
+
+    Example: bookkeeper losses --all --gone bookie1:3181 --gone bookie2:3181:/disk2 --apply
+    """
+    if options.every == bool(ledger_ids) and (options.apply or options.every):
+        fail("pass either ledger ids or --all", EXIT_USAGE)
+    if not all(0 <= each <= MAX_LEDGER_ID for each in ledger_ids or ()):
+        fail(f"a ledger id is a number from 0 to {MAX_LEDGER_ID}", EXIT_USAGE)
+    gone = [each.strip() for some in options.gone or () for each in some.split(",")]
+    target = announce(cluster, "ledgers that cannot be recovered") if options.apply else None
+    config, address, results = cluster.settings(), cluster.address(), []
+
+    async def main(runtime: Runtime) -> None:
+        async with connected(runtime, config, address) as (driver, client):
+            await (target.verify(driver) if target else require_cluster(driver, address))
+            ledgers = Unrecoverable(driver, client, repair_with(runtime, config, driver, client), gone)
+            await ledgers.check_gone()
+            async for loss in _process(ledgers, ledger_ids, options.apply):
+                results.append(_as_json(loss, options.apply) | ({"lost": [*_ranges(loss.entries)]} if as_json else {}))
+                if not as_json:
+                    _show(loss, options.apply)
+
+    execute(main)
+    skipped = sum(bool(each["obstacles"]) for each in results)
+    if as_json:
+        print_json(results)
+    elif not results:
+        console.print("no ledger needs a decision")
+    elif options.apply:
+        remark(f"accepted the losses of {counted(len(results) - skipped, 'ledger')}, and skipped {skipped:,}")
+    else:
+        remark(
+            f"nothing was changed; add {'' if ledger_ids or options.every else '--all '}--apply to accept the losses"
+        )
+    if skipped or (results and not options.apply):
+        raise typer.Exit(EXIT_ERROR)
+
+
+async def _process(ledgers: Unrecoverable, ledger_ids: list[int] | None, apply: bool) -> AsyncIterator[Loss]:
+    if not (ledger_ids or apply):
+        async for found in ledgers.find():
+            yield found
+        return
+    for ledger_id in ledger_ids or [each.ledger_id async for each in ledgers.find()]:
+        try:
+            loss = await (ledgers.accept if apply else ledgers.examine)(ledger_id)
+        except NoSuchLedger:
+            loss = Loss(ledger_id, causes=["it does not exist"], obstacles=["check its id"]) if ledger_ids else None
+        except ServiceUnavailable:
+            raise
+        except (BKError, MetadataError) as error:
+            loss = Loss(ledger_id, causes=[text_of(error)], obstacles=["remove that cause, and try again"])
+        if loss is not None:
+            yield loss
+
+
+def _ranges(entry_ids: Sequence[int]) -> Iterator[tuple[int, int]]:
+    for _, run in groupby(enumerate(entry_ids), lambda pair: pair[1] - pair[0]):
+        ids = (entry_id for _, entry_id in run)
+        first = next(ids)
+        yield first, max(ids, default=first)
+
+
+def _as_json(loss: Loss, apply: bool) -> dict[str, Any]:
+    return {
+        "ledger": loss.ledger_id,
+        "last_entry": loss.last_entry_id,
+        "end_unknown": loss.end_unknown,
+        "copied_from": loss.outsiders,
+        "causes": loss.causes,
+        "obstacles": loss.obstacles,
+        "accepted": apply and not loss.obstacles,
+    }
+
+
+def _show(loss: Loss, apply: bool) -> None:
+    steps = []
+    if loss.end_unknown:
+        end = f"at entry {loss.last_entry_id}" if loss.last_entry_id >= 0 else "empty"
+        steps.append(f"close it {end}, and give up any later entries")
+    if loss.entries:
+        ranges = [f"{a}-{b}" if a < b else str(a) for a, b in islice(_ranges(loss.entries), SHOWN_RANGES + 1)]
+        shown = ", ".join(ranges[:SHOWN_RANGES]) + ", ..." * (len(ranges) > SHOWN_RANGES)
+        steps.append(f"give up {len(loss.entries):,} of {entries_text(loss.last_entry_id + 1)} ({shown})")
+    if loss.outsiders:
+        steps.append(f"copy entries back from {', '.join(loss.outsiders)}")
+    lines = [f"ledger {loss.ledger_id}: {'; '.join(loss.causes) or 'replicas are missing or damaged'}"]
+    if steps or not loss.obstacles:
+        lines.append(
+            f"  {'done' if apply and not loss.obstacles else 'plan'}: {'; '.join(steps) or 'keep all entries'}"
+        )
+    console.print("\n".join([*lines, *(f"  skipped: {each}" for each in loss.obstacles)]), soft_wrap=True)

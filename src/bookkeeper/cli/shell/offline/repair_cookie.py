@@ -1,0 +1,38 @@
+"""`shell repair-cookie`."""
+
+from __future__ import annotations
+
+from ....bookie.offline.cookie_repair import plan_repair
+from ....metadata import configured_service_uri
+from ....runtime import Runtime
+from ...options import JsonOption
+from ...output import console, print_json
+from ...settings import ConfOption, Sources
+from ...target import require_cluster
+from ..places import required
+from .place import announce_files, execute_exclusively, place_of
+
+
+def repair_cookie(conf: ConfOption = None, as_json: JsonOption = False) -> None:
+    """Rewrite a bookie's missing, damaged or outdated cookies, or adopt new paths of its directories.
+
+    Stop the bookie, unless only the metadata store lacks its cookie. To move a directory, first copy it and change
+    the settings. Empty, reordered and other bookies' directories are refused. Safe to repeat.
+    """
+    config = required(Sources(conf)).load()
+    announce_files(config, "the cookies")
+
+    async def work(runtime: Runtime) -> list[str]:
+        async with place_of(runtime, config, any_cluster=True) as place:
+            await require_cluster(place.driver, configured_service_uri(config))
+            repair = await plan_repair(runtime, config, place.driver, place.identity.bookie_id)
+            if repair.roots or (repair.stored and repair.in_store):
+                await place.check_stopped()
+            await repair.apply(runtime.files, place.driver)
+            return repair.roots + ["the metadata store"] * repair.in_store
+
+    written = execute_exclusively(config, work)
+    if as_json:
+        print_json({"written": written})
+    else:
+        console.print(f"wrote the cookie to {', '.join(written)}" if written else "all cookies match", soft_wrap=True)
