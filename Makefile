@@ -227,8 +227,8 @@ damage-sweep: setup ### damage each kind of bookie file in each way, on each sto
 
 .PHONY: chaos
 MINUTES ?= 10
-chaos: java setup ## inject random faults into a cluster of real processes (MINUTES=10 SEED=1 STORE=zookeeper|etcd)
-	$(BIN)/python -m tests.chaos --minutes $(MINUTES) --seed $(SEED) $(if $(STORE),--store $(STORE))
+chaos: java setup ## inject random faults into a cluster of real processes (MINUTES=10 SEED=1 STORE=zookeeper|etcd TRANSIENT=1)
+	$(BIN)/python -m tests.chaos $(if $(TRANSIENT),--transient) --minutes $(MINUTES) --seed $(SEED) $(if $(STORE),--store $(STORE))
 
 .PHONY: kills
 kills: ROUNDS = 50

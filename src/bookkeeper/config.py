@@ -463,12 +463,13 @@ class ServerConfiguration(StoreSettings):
     diskUsageLwmThreshold: float | None = None
     """Used fraction below which full directories become writable again. Default: `diskUsageThreshold`."""
     diskStallTimeoutSec: int = Field(20, ge=0)
-    """Seconds after which a sync that has not returned makes the bookie read-only; 0: never. Not a Java key."""
+    """Seconds after which a sync that has not returned makes the bookie read-only; 0: never. A ledger disk does so only
+    once the write cache is full. Not a Java key."""
     diskFailurePolicy: Literal["continue", "exit"] = "continue"
-    """`continue`: substitute a failed ledger or index directory, and become read-only if a journal fails. `exit`: exit
-    with code 5. Not a Java key."""
+    """`continue`: reopen a failed disk when it works again, or else substitute it; be read-only while a journal fails.
+    `exit`: exit with code 5. Not a Java key."""
     diskFailureTimeoutSec: int = Field(120, gt=0)
-    """Seconds after which a disk that hangs counts as failed. Not a Java key."""
+    """Seconds after which a disk that hangs or keeps returning errors counts as failed. Not a Java key."""
     diskCheckInterval: int = Field(10000, gt=0)
     """Interval between disk usage checks, in ms."""
     readOnlyModeEnabled: bool = True

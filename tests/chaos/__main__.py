@@ -33,7 +33,10 @@ def main():
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--revert", choices=reverts.REVERTS, help="disable a safeguard; the campaign must then fail")
     parser.add_argument("--store", choices=campaign.STORES, default="zookeeper")
+    parser.add_argument("--transient", action="store_true", help="only faults that end by themselves, and no operator")
     options = parser.parse_args()
+    if not options.transient and any(set(each) & set(campaign.OUTAGES) for each in options.steps):
+        parser.error("this scenario needs --transient")
     if options.store == "etcd" and not (shutil.which("etcd") and shutil.which("etcdctl")):
         parser.error("--store etcd needs etcd and etcdctl on PATH")
     if options.store != "etcd" and any(set(each) & set(campaign.ETCD_ONLY) for each in options.steps):
@@ -53,10 +56,10 @@ def main():
     print(f"seed {options.seed}, logs in {root} (kept on failure)", flush=True)
     if campaign.UNAVAILABLE:
         print(f"skipped without root and loop devices: {', '.join(campaign.UNAVAILABLE)}")
-    steps = options.steps or campaign.schedule(options.seed, options.store)
+    steps = options.steps or campaign.schedule(options.seed, options.store, options.transient)
     seconds = math.inf if options.steps else options.minutes * 60
     try:
-        print(uvloop.run(campaign.run(root, options.seed, steps, seconds, options.store)))
+        print(uvloop.run(campaign.run(root, options.seed, steps, seconds, options.store, options.transient)))
     except Violation as violation:
         print(f"DATA LOSS: {violation}")
         return 1

@@ -59,27 +59,49 @@ EXCLUSIVE = (
     procedures.wrong_commands,
 )
 
+OUTAGES = (faults.journal_outage, faults.storage_outage, faults.pause_ledger_disks, faults.fill_ledger_disks)
+"""These run only with `--transient`."""
+
+TRANSIENT = (
+    *OUTAGES,
+    *BACKGROUND,
+    faults.kill_bookies,
+    faults.kill_client,
+    faults.pause_bookie,
+    faults.partition,
+    faults.half_open_connections,
+    faults.slow_bookie,
+    faults.power_loss,
+    faults.store_outage,
+)
+"""Faults that end by themselves. Their scenarios run no command, and start only the processes that they killed."""
+
 ETCD_ONLY = (etcd.compact_behind_watchers,)
 
-SCENARIOS = {each.__name__: each for each in FIRST + BACKGROUND + COMBINABLE + EXCLUSIVE + ETCD_ONLY}
-UNAVAILABLE = {"ext4": (), "tmpfs": ("power_loss",), "directory": ("power_loss", "full_disk")}[disks.KIND]
+SCENARIOS = {each.__name__: each for each in FIRST + BACKGROUND + COMBINABLE + EXCLUSIVE + OUTAGES + ETCD_ONLY}
+UNAVAILABLE = {"ext4": (), "tmpfs": ("power_loss",), "directory": ("power_loss", "full_disk", "fill_ledger_disks")}[
+    disks.KIND
+]
 STEP_SECONDS = 900
 
 
-def schedule(seed, store="zookeeper"):
+def schedule(seed, store="zookeeper", transient=False):
     """Endless steps, each a list of scenarios that run concurrently. Every round has each scenario once."""
     rng = random.Random(seed)
-    rest = [each for name, each in SCENARIOS.items() if each not in FIRST + ETCD_ONLY and name not in UNAVAILABLE]
+    first, rest = ((), TRANSIENT) if transient else (FIRST, BACKGROUND + COMBINABLE + EXCLUSIVE)
+    rest = [each for each in rest if each.__name__ not in UNAVAILABLE]
     while True:
         if store == "etcd":
             yield list(ETCD_ONLY)
-        for scenario in rng.sample(FIRST, len(FIRST)) + rng.sample(rest, len(rest)):
+        for scenario in rng.sample(first, len(first)) + rng.sample(rest, len(rest)):
             yield [scenario, rng.choice(BACKGROUND)] if scenario in COMBINABLE and rng.random() < 0.6 else [scenario]
 
 
-async def run(root, seed, steps, seconds, store="zookeeper"):
+async def run(root, seed, steps, seconds, store="zookeeper", transient=False):
     """Returns a summary. Raises `Violation` if data is lost, and other errors if the cluster does not recover."""
     cluster, rng, count = Cluster(root, STORES[store]), random.Random(seed), 0
+    for bookie in cluster.bookies if transient else ():
+        bookie.usual_injection = "outages"
     try:
         await cluster.start(rng)
         started = time.monotonic()
@@ -93,6 +115,9 @@ async def run(root, seed, steps, seconds, store="zookeeper"):
                 await cluster.checker.check(rng)
             if time.monotonic() - started >= seconds:
                 break
+        if transient:
+            await cluster.repaired()
+            print("doctor finds the cluster healthy")
         await asyncio.gather(*(each.kill() for each in cluster.clients))
         await cluster.checker.check(rng, everything=True)
     finally:

@@ -50,7 +50,7 @@ class Bookie(Process):
         self.ledger_directories = self.ledgers.data / "1", self.ledgers.data / "2"
         self.proxy = Proxy(port, (BEHIND_PROXY, port))
         self.route, uri = ensemble.route()
-        self.engine = DB
+        self.engine, self.usual_injection = DB, ""
         self._settings = SETTINGS | {
             "metadataServiceUri": uri,
             "bookiePort": port,
@@ -60,7 +60,7 @@ class Bookie(Process):
 
     async def launch(self, inject="", **settings):
         """Start the process. Returns whether it came up; otherwise it has exited."""
-        settings["ledgerStorageClass"] = self.engine
+        settings["ledgerStorageClass"], inject = self.engine, inject or self.usual_injection
         self.conf.write_text("".join(f"{key}={value}\n" for key, value in (self._settings | settings).items()))
         await self.proxy.start()
         self.log.touch()

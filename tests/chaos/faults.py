@@ -294,7 +294,7 @@ async def sync_error(cluster, rng):
     else:
         reaction = "serving only reads" if suffix == ".txn" else "restarting in this process"
         await until(lambda: reaction in bookie.output()[logged:], reaction)
-        await cluster.progress()
+        await cluster.settle()
     await bookie.restart()
 
 
@@ -303,7 +303,7 @@ async def fail_disk(cluster, rng):
     await cluster.repaired()
     bookie = rng.choice(cluster.bookies)
     directory = rng.choice(bookie.ledger_directories)
-    await bookie.restart(f"disk-error {directory}")
+    await bookie.restart(f"disk-error {directory}", diskFailureTimeoutSec=5)
     await cluster.settle()
     bookie.trigger.touch()
 
@@ -332,6 +332,43 @@ async def sync_stall(cluster, rng):
         await writer.append(500)
         await asyncio.sleep(10)
         bookie.trigger.unlink()
+
+
+@contextlib.contextmanager
+def _outage(cluster, rng, action, root_of):
+    """Usually hits all bookies, as shared storage does. They must run with the injection `outages`."""
+    bookies = rng.sample(cluster.bookies, rng.choice([1, 4, 4]))
+    for each in bookies:
+        each.trigger.write_text(f"{action} {root_of(each)}")
+    yield
+    for each in bookies:
+        each.trigger.unlink()
+
+
+async def journal_outage(cluster, rng):
+    with _outage(cluster, rng, "error", lambda bookie: bookie.journal.data):
+        await asyncio.sleep(rng.choice([1, 25]))
+    await asyncio.sleep(2)
+
+
+async def storage_outage(cluster, rng):
+    """One ledger disk fails, or all disks."""
+    root_of = rng.choice([lambda bookie: bookie.ledger_directories[1], lambda bookie: bookie.conf.parent])
+    with _outage(cluster, rng, "error", root_of):
+        await asyncio.sleep(rng.choice([15, 40]))
+
+
+async def pause_ledger_disks(cluster, rng):
+    with _outage(cluster, rng, "hang", lambda bookie: bookie.ledgers.data):
+        await asyncio.sleep(45)
+        await cluster.progress()
+
+
+async def fill_ledger_disks(cluster, rng):
+    with contextlib.ExitStack() as stack:
+        for each in rng.sample(cluster.bookies, rng.choice([1, 4])):
+            stack.enter_context(each.ledgers.full())
+        await asyncio.sleep(15)
 
 
 # --- metadata store ---

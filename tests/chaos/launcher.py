@@ -5,6 +5,7 @@ import os
 import signal
 import sys
 import time
+from pathlib import Path
 
 from bookkeeper.cli.main import main
 from bookkeeper.runtime.disk.files import RealFile, RealFiles
@@ -63,6 +64,26 @@ def fail_below(root):
         before(RealFile, name, lambda file, *_: check(file.path))
 
 
+def follow_rule():
+    """While the trigger file reads `error PATH` or `hang PATH`, that happens to the syncs of the files below PATH."""
+
+    def obey(file):
+        while True:
+            try:
+                action, _, root = Path(os.environ["CHAOS_TRIGGER"]).read_text().partition(" ")
+            except FileNotFoundError:
+                return
+            if not root or not file.path.startswith(f"{root}/"):
+                return
+            if action == "error":
+                raise OSError(errno.EIO, "injected I/O error", file.path)
+            time.sleep(0.1)
+
+    RealRuntime.background_sync = lambda self: None
+    for name in ("fsync", "fdatasync"):
+        before(RealFile, name, obey)
+
+
 def inject(fault):
     from bookkeeper.bookie.journal.apply import RecordApplier
     from bookkeeper.bookie.storage.compaction import LogMover
@@ -74,6 +95,8 @@ def inject(fault):
             before_sync(suffix, fail_once)
         case ["disk-error", root]:
             fail_below(root)
+        case ["outages"]:
+            follow_rule()
         case ["sync-stall"]:
             before_sync("", lambda: time.sleep(5))
         case ["sync-hang"]:

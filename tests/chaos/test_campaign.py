@@ -56,6 +56,11 @@ def test_failing_and_slow_syncs():
     survives("sync_error", "sync_stall")
 
 
+def test_disk_outages_end_without_an_operator():
+    """LV-9."""
+    survives("--transient", "journal_outage", "storage_outage", "pause_ledger_disks")
+
+
 def test_emptied_bookies():
     """RT-17."""
     survives("replace_disks_under_idle_writer", "refill_disk", "format_without_decommission")

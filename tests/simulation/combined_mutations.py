@@ -1,4 +1,4 @@
-"""Mutations that lose data only where two features meet. Use one as `with MUTATIONS[name]():`."""
+"""Mutations that lose data where two features meet, or need an operator. Use one as `with MUTATIONS[name]():`."""
 
 from contextlib import contextmanager
 
@@ -7,6 +7,10 @@ import pytest
 from bookkeeper.autorecovery import manual
 from bookkeeper.autorecovery.gaps import GapFinder
 from bookkeeper.autorecovery.repair import Repair
+from bookkeeper.bookie.disk_failures import DiskFailures
+from bookkeeper.bookie.node import failures, substitutes
+from bookkeeper.bookie.repair.former_disks import FormerDisk
+from bookkeeper.bookie.repair.refill import Refill
 from bookkeeper.bookie.storage.gc.store_guard import StoreGuard, _Status
 from bookkeeper.bookie.storage.storage import LedgerStorage
 from bookkeeper.streams.namespace import Namespace
@@ -91,3 +95,26 @@ def purge_pins_the_stream_late(monkeypatch):
         return await retain(self, name, self._truncation(name), policy)
 
     monkeypatch.setattr(Namespace, "_retain", by_name)
+
+
+@mutation
+def disks_are_substituted_at_once(monkeypatch):
+    def one_probe(*arguments, were_mounted, retry):
+        return failures.find_failed(*arguments, were_mounted=were_mounted)
+
+    monkeypatch.setattr(substitutes, "find_failed", one_probe)
+
+
+@mutation
+def former_disks_are_ignored(monkeypatch):
+    monkeypatch.setattr(FormerDisk, "run", nothing)
+
+
+@mutation
+def failed_journals_stay_closed(monkeypatch):
+    monkeypatch.setattr(DiskFailures, "_await_journals", nothing)
+
+
+@mutation
+def every_ledger_in_limbo_counts_as_lost(monkeypatch):
+    monkeypatch.setattr(Refill, "_precautions", property(lambda _: set(), lambda *_: None), raising=False)

@@ -6,6 +6,7 @@ from itertools import count, islice
 import pytest
 
 from bookkeeper.simulation.faults.data_loss import FORMAT
+from bookkeeper.simulation.faults.outages import BRIEF_OUTAGE, FAIL_JOURNAL, LONG_OUTAGE
 from bookkeeper.simulation.faults.plan import KINDS
 from bookkeeper.simulation.runner import Summary, run_seed
 from bookkeeper.simulation.workloads.combined.configuration import FEATURES, draw_combined
@@ -31,7 +32,7 @@ def passes(seed):
 
 @pytest.mark.parametrize("seed", range(scaled(8, 300)))
 def test_nothing_is_lost(seed):
-    """PI-20, LC-4."""
+    """PI-20, LC-4, LV-9."""
     assert passes(seed).features <= set(FEATURES)
 
 
@@ -69,6 +70,10 @@ NEEDS = {
     "purge_pins_the_stream_late": lambda run: (
         {"maintainers", "stream operators"} <= run.programs.keys() and "maintainers" in run.slow_programs
     ),
+    "disks_are_substituted_at_once": lambda run: BRIEF_OUTAGE in run.kinds and "ledgerDirectories" in run.settings,
+    "former_disks_are_ignored": lambda run: LONG_OUTAGE in run.kinds,
+    "failed_journals_stay_closed": lambda run: FAIL_JOURNAL in run.kinds,
+    "every_ledger_in_limbo_counts_as_lost": lambda run: run.strands and FORMAT in run.kinds,
 }
 """Which runs can reach each mutation. Skipping the others, and those with brokers, only saves time."""
 

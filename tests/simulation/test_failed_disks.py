@@ -5,6 +5,7 @@ import errno
 
 import pytest
 
+from bookkeeper.bookie.disk_failures import MAX_RESTARTS
 from bookkeeper.bookie.node.exit_code import ExitCode
 from bookkeeper.bookie.storage.engines import DB, SORTED
 from bookkeeper.errors import BookKeeperError
@@ -15,7 +16,12 @@ from tests.support.scale import scaled
 
 from .scenario import play, refused
 
-SETTINGS = {"ledgerDirectories": "/d0,/d1,/d2", "diskFailurePolicy": "continue", "diskCheckInterval": 1000}
+SETTINGS = {
+    "ledgerDirectories": "/d0,/d1,/d2",
+    "diskFailurePolicy": "continue",
+    "diskCheckInterval": 1000,
+    "diskFailureTimeoutSec": 3,
+}
 
 
 async def eventually(condition):
@@ -141,7 +147,7 @@ def test_a_bookie_that_cannot_refill_asks_autorecovery():
 def test_a_passing_error_restarts_the_bookie_on_the_same_disks_but_not_for_ever():
     async def scenario(s):
         storage_failed = OSError(errno.EIO, "a bad sector")
-        for _ in range(3):
+        for _ in range(MAX_RESTARTS):
             before = s.cluster.bookies["b1"]
             s.cluster.machine("b1").incarnation.context.run(before.storage._has_failed, storage_failed)
             await eventually(lambda before=before: s.cluster.bookies["b1"] is not before and s.cluster.is_serving("b1"))
@@ -175,6 +181,7 @@ def test_a_failed_journal_leaves_reads_and_promises_nothing_more():
             await s.append(writers[1])
         await asyncio.sleep(30)
         assert (bookie.serving, bookie.state.read_only, bookie.health().failed_journals) == (True, True, ["/journal"])
+        assert not bookie.health().stalled
         await s.recover(reader, writers[0].id)
         with pytest.raises(BookKeeperError):
             await s.recover(reader, writers[2].id)

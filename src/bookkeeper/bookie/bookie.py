@@ -9,8 +9,8 @@ sent to a bookie that would reject it (spec item G20). If entries may have been 
 limbo before serving and refilled in the background (`repair`).
 
 A failure of the storage or a disk, or the loss of the bookie id to another process, stops the bookie. After a disk
-error it may be `restartable`: its successor replaces the failed directories (`node.substitutes`). A failed journal only
-makes it read-only.
+error it may be `restartable`: its successor waits for the disk, and replaces the directories that keep failing
+(`node.substitutes`). A failed journal makes it read-only until the disk works again, and `restartable` then.
 
 `wait_stopped` returns in bounded time even if a disk call hangs. In that case `hangs` is set and the caller must exit
 the process, which is as safe as a crash.
@@ -47,6 +47,7 @@ from .node.cookies import Stamp, check_cookies
 from .node.directories import Directories
 from .node.disk_report import publish_reports
 from .node.exit_code import ExitCode
+from .node.failures import DirectoryError
 from .node.health import LISTED_LEDGERS, Health
 from .node.identity import Identity, identify, registration
 from .node.mode import BookieState
@@ -57,6 +58,7 @@ from .parts import Parts, build
 from .reclaim import SpaceReclaimer
 from .reconfiguration import follow_settings
 from .repair.aliases import Aliases
+from .repair.former_disks import FormerDisk, forget_replacements, record_replacement
 from .repair.lost_files import damaged_indexes, emptied_directories, reconcile_indexes
 from .repair.peers import OpenPeers
 from .repair.protection import protect
@@ -124,6 +126,7 @@ class Bookie:
         self._restartable = False
         self._disk_failures: DiskFailures | None = None
         self.substitutes: Substitutes = {}
+        self._replaced: dict[str, str] = {}  # the substitutes of this start, each with the directory before it
         self._runtime = runtime
         self._config = config
         self._given_driver = driver
@@ -231,7 +234,7 @@ class Bookie:
 
     @property
     def restartable(self) -> bool:
-        """Whether a disk error stopped the bookie, and it may be restarted in this process on the remaining disks."""
+        """Whether a disk error stopped the bookie, and it may be restarted in this process."""
         return self._restartable and self._life.phase is Phase.ENDED and not self.hangs
 
     @property
@@ -272,13 +275,16 @@ class Bookie:
             await self._register(parts)
             self._life.enter(Phase.SERVING)
             parts.scope.spawn(self._report_health(parts), name="health report")
-            self._disk_failures = DiskFailures(self._runtime, self._config, parts, substituted=bool(self.substitutes))
+            self._disk_failures = DiskFailures(
+                self._runtime, self._config, parts, self._reopen_journals, substituted=bool(self.substitutes)
+            )
             self._disk_failures.start()
             self._start_refill(parts)
             self._start_repair(parts)
             follow_settings(self._runtime, self.settings, parts)
         except BaseException as error:
-            self._life.ends_with(self._life.exit_code_of(error))
+            disk_is_gone = bool(self._restarts) and isinstance(error, DirectoryError)
+            self._life.ends_with(ExitCode.BOOKIE_EXCEPTION if disk_is_gone else self._life.exit_code_of(error))
             if self._life.phase not in ENDS:
                 self._begin_end(Phase.FAILING)
             await asyncio.shield(self._ended)
@@ -299,7 +305,7 @@ class Bookie:
         identity = await identify(runtime, config)
         self._introduce(identity)
         warn(config)
-        self.substitutes = await substitutes.resolve(
+        self.substitutes, self._replaced = await substitutes.resolve(
             runtime, config, driver, identity.bookie_id, were_mounted=bool(self._restarts)
         )
         for root, path in self.substitutes.items():
@@ -461,6 +467,12 @@ class Bookie:
             aliases = Aliases(self._runtime, parts.driver.discovery, parts.identity.host, self.port)
             only = ledgers_in(parts.storage, self._directories, confined) if confined else None
             await protect(parts.driver, parts.storage, self.bookie_id, fences_lost=fences, aliases=aliases, only=only)
+            forget_replacements(files, confined or ledger_dirs)
+            if confined and self._directories.index == ledger_dirs:
+                for substitute, former in self._replaced.items():
+                    record_replacement(files, substitute, former, parts.generations.settled)
+        if disk_lost or dirty.was_unclean(files, ledger_dirs):
+            parts.generations.outdate_copies()
         if self._stamp is not None or self._rolled_back:
             await parts.checkpointer.flush()  # the mark must no longer point into a replaced disk's journal
         if self._stamp is not None:
@@ -494,6 +506,9 @@ class Bookie:
         )
         repairer = Repairer(self._runtime, self._config, context, self._open_peers, parts.scope)
         parts.storage.set_damage_listener(repairer.report)
+        for root, substitute in self.substitutes.items():
+            former = FormerDisk(self._runtime, context, root, substitute)
+            parts.scope.spawn(former.run(lambda: self._unrestored), name="former disk")
         if scrubbing_enabled(self._config):
             scrubber = Scrubber(self._runtime, self._config, context, repairer)
             self.settings.follow(scrubber.reconfigure)
@@ -564,6 +579,15 @@ class Bookie:
             what = "restarting after a disk error" if self._restartable else "shutting down after a fatal error"
             log.critical("%s: %s", what, error, exc_info=None if is_explained(error) else error)
         self._end_with(code, orderly=False)
+
+    def _reopen_journals(self, error: DirectoryError) -> None:
+        """Stop cleanly, so that a successor replays the journals and starts new files."""
+        assert self._disk_failures is not None
+        if self._life.exit_code is None:
+            log.warning("the journal's disk works again: stopping to reopen it")
+            self._restartable = self._disk_failures.allows_restart(error, self._restarts)
+            self._life.failure = error
+            self._end_with(ExitCode.BOOKIE_EXCEPTION, orderly=True)
 
     def _end_with(self, code: ExitCode, *, orderly: bool) -> None:
         """Record the exit code and begin to shut down, cleanly if `orderly`. A startup in progress aborts at its next

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from ..config import ServerConfiguration
 from ..runtime import Runtime
 from .file_names import current
 from .node import stalls
 from .node.directories import Directories
-from .node.failures import DirectoryError, is_disk_error
+from .node.failures import DirectoryError, find_failed, is_disk_error
 from .parts import Parts
 from .repair.handover import Selection, hand_over
 from .storage.engines import DB
 from .storage.storage import LedgerStorage
 
-MAX_RESTARTS = 3
+MAX_RESTARTS = 10
 RESTART_WINDOW_SECONDS = 3600.0
 """The window in which a bookie may restart `MAX_RESTARTS` times after disk errors. Beyond that, it exits."""
 
@@ -29,12 +29,24 @@ def ledgers_in(storage: LedgerStorage, directories: Directories, roots: Sequence
 
 
 class DiskFailures:
-    """Keeps a bookie running on its remaining disks when one fails or hangs, if `diskFailurePolicy` allows."""
+    """Keeps a bookie running on its remaining disks when one fails or hangs, if `diskFailurePolicy` allows.
 
-    def __init__(self, runtime: Runtime, config: ServerConfiguration, parts: Parts, *, substituted: bool) -> None:
+    `reopen` is called with a journal's error once its disk works again.
+    """
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        config: ServerConfiguration,
+        parts: Parts,
+        reopen: Callable[[DirectoryError], None],
+        *,
+        substituted: bool,
+    ) -> None:
         self._runtime = runtime
         self._config = config
         self._parts = parts
+        self._reopen = reopen
         self._directories = Directories.of(config)
         self._substituted = substituted
         self._has_other_disks = config.diskFailurePolicy == "continue" and len(self._directories.data) > 1
@@ -49,12 +61,10 @@ class DiskFailures:
     def allows_restart(self, error: BaseException, restarts: Sequence[float]) -> bool:
         """Whether the bookie may restart in-process after `error`, given the times of its earlier `restarts`.
 
-        Only a disk error qualifies, at most `MAX_RESTARTS` times per hour. The bookie must have another ledger or index
-        directory, and no failed journal.
+        Only a disk error qualifies, at most `MAX_RESTARTS` times per hour.
         """
         recent = sum(self._runtime.now() - time < RESTART_WINDOW_SECONDS for time in restarts)
-        usable = self._has_other_disks and not self._parts.state.failed_journals
-        return usable and is_disk_error(error) and recent < MAX_RESTARTS
+        return self._config.diskFailurePolicy == "continue" and is_disk_error(error) and recent < MAX_RESTARTS
 
     def absorb(self, error: BaseException) -> bool:
         """Switch the bookie to read-only if only journal disks have failed and `diskFailurePolicy` allows it.
@@ -66,12 +76,19 @@ class DiskFailures:
             return False
         if config.diskFailurePolicy != "continue" or not config.readOnlyModeEnabled:
             return False
+        if not parts.state.failed_journals:
+            parts.scope.spawn(self._await_journals(error), name="journal probe")
         if new := sorted(error.roots.difference(parts.state.failed_journals)):
             parts.state.on_journal_failure(new, str(error))
             for connection in parts.service.connections():
                 connection.abort()  # its adds in flight will get no response
             parts.checkpointer.request()  # the write cache now has the only safe copy
         return True
+
+    async def _await_journals(self, error: DirectoryError) -> None:
+        await asyncio.sleep(stalls.CHECK_SECONDS)
+        await find_failed(self._runtime, self._directories.journal, None, were_mounted=True, retry=True)
+        self._reopen(error)
 
     def _ledgers_to_hand_over(self) -> Selection | None:
         """Select the ledger ids that autorecovery should re-replicate to other bookies; None if there is no need.

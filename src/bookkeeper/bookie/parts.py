@@ -93,7 +93,7 @@ def build(
     scope = TaskScope(runtime, "bookie", lambda _, error: failed(error))
     generations = Generations(runtime, driver, own, directories, storage.name)
     pending = {root: journal.pending_io for root, journal in zip(directories.journal, journals, strict=True)}
-    stalls = StallWatch(runtime, config, directories, pending, state.on_stall, failed)
+    stalls = StallWatch(runtime, config, directories, pending, storage.cache_is_full, state.on_stall, failed)
     return Parts(
         driver, identity, stats, scope, disks, state, storage, journals, checkpointer, ledgers, service, guard,
         generations, stalls,

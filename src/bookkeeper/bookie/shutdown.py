@@ -144,7 +144,7 @@ async def _advance_generation(parts: Parts) -> None:
     later restored from a snapshot, their older number reveals the rollback."""
     try:
         async with asyncio.timeout(UNREGISTER_SECONDS):
-            await parts.generations.advance()
+            await parts.generations.advance(unchanged=not parts.storage.changed)
     except (TimeoutError, MetadataError):
         log.warning("cannot record the stop in the metadata store; a rollback of the last seconds would go unnoticed")
 

@@ -216,7 +216,7 @@ async def _serve(runtime: Runtime, config: ServerConfiguration) -> ExitCode:
                 code = await _run(runtime, server, config, told, stop)
             if stop.is_set() or not server.restartable:
                 break
-            log.warning("restarting in this process, without the disks that have failed")
+            log.warning("restarting in this process after a disk error")
             server = Bookie(runtime, config, open_peers=_open_peers, predecessor=server)
     except (BookKeeperError, OSError) as error:
         code = server.exit_code_of(error)

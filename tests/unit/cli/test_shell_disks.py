@@ -39,7 +39,7 @@ class Host:
         self.conf.write_text(
             f"metadataServiceUri={self.uri}\nbookiePort={free_port()}\nallowLoopback=true\nadvertisedAddress=127.0.0.1\n"
             f"journalDirectories={root}/journal\nledgerDirectories={','.join(map(str, self.disks))}\n"
-            "diskCheckInterval=50\n"
+            "diskCheckInterval=50\ndiskFailureTimeoutSec=3\n"
             "journalPreAllocSizeMB=1\ndbStorage_reservedSpaceMb=1\nlogSizeLimit=5000\n"
         )
 

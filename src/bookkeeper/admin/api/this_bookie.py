@@ -62,8 +62,8 @@ class ThisBookieEndpoints:
             return text("Only support GET method to retrieve bookie is ready.", 404)
         if not self._bookie.serving:
             return NOT_READY
-        if stalled := self._bookie.parts.stalls.stalled:
-            return text(f"a disk hangs: {', '.join(stalled)}", 503)
+        if self._bookie.state.stalled:
+            return text(f"a disk hangs: {', '.join(self._bookie.parts.stalls.stalled)}", 503)
         return text("OK")
 
     async def space(self, request: Request) -> Reply:

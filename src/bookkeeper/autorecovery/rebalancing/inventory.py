@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 
+from ...bookie.node.health import read_health
 from ...bookie.repair.status import refilling_bookies
 from ...client.client import BookKeeper
 from ...client.placement.usage import capacities, replica_sizes
@@ -78,6 +79,7 @@ async def read_bookies(driver: MetadataDriver, client: BookKeeper, max_usage: fl
     """`max_usage` is the fraction of a disk that moves may fill. Raises `BKError`, `MetadataError`."""
     space = {bookie: info for bookie, info in (await client.bookie_info()).items() if info.total > 0}
     writable, refilling = (await driver.discovery.list(Mode.WRITABLE)).value, await refilling_bookies(driver)
+    stuck = {bookie for bookie, health in (await read_health(driver, refilling)).items() if health.unrestored_count}
     services: dict[BookieId, BookieServiceInfo] = {}
     for bookie in space:
         with suppress(NoSuchBookie, CorruptMetadata):
@@ -88,7 +90,7 @@ async def read_bookies(driver: MetadataDriver, client: BookKeeper, max_usage: fl
             capacity=max(shares[bookie], 1),
             headroom=max(0, round((info.free / info.total - (1 - max_usage)) * shares[bookie])),
             writable=bookie in writable,
-            refilling=bookie in refilling,
+            refilling=bookie in refilling and bookie not in stuck,  # such a refill has copied all that it can
         )
         for bookie, info in space.items()
     }

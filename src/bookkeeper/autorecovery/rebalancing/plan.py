@@ -186,6 +186,9 @@ class _Planner:
             else:
                 best = best or target
         if best is None:
+            for bookie, each in self.plan.bookies.items():
+                if bookie not in (*self._targets, *self._drain, *ledger.ensembles[fragment]):
+                    refusals.add("is restoring lost entries" if each.writable else Obstacle.NOT_WRITABLE.value)
             return f"every other bookie {' or '.join(sorted(refusals) or [Obstacle.NOT_WRITABLE.value])}"
         self._move(ledger, fragment, source, best, required=True)
         return ""

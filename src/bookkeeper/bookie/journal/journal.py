@@ -472,6 +472,8 @@ class Journal:
 
     def pending_io(self) -> tuple[str, int] | None:
         """The kind and sequence number of the oldest I/O in flight, for stall detection; None if there is none."""
+        if self._error is not None:
+            return None
         if self.unsynced_batches:
             return "sync", self._syncs
         return ("write", self.stats.batches + self.stats.files) if self._writing else None

@@ -4,10 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import logging
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 
 from ...runtime import NO_SPACE, Files, Runtime
 from ..file_names import LABEL_FILE, NEXT_VERSION_FILE, VERSION_FILE, current
+
+log = logging.getLogger(__name__)
+
+RETRY_SECONDS = 0.5
+GOOD_PROBES = 3
 
 NOT_DEVICE_ERRORS = frozenset(
     {
@@ -49,23 +56,39 @@ def probe(files: Files, root: str) -> None:
             raise
 
 
-async def find_failed(runtime: Runtime, roots: Sequence[str], timeout: float, *, were_mounted: bool) -> dict[str, str]:
+async def find_failed(
+    runtime: Runtime, roots: Sequence[str], timeout: float | None, *, were_mounted: bool, retry: bool = False
+) -> dict[str, str]:
     """Test the disks of the directories `roots` in parallel. Returns the reason for each directory that has failed.
+
+    With `retry`, a disk that fails is tested until it has passed `GOOD_PROBES` times in a row, or until `timeout`.
 
     A missing cookie counts as a failure only if the disks `were_mounted` a moment ago, as in a restart after a disk
     error. Otherwise the disk may simply not be mounted yet, which the cookie check at startup reports.
     """
-    workers = {root: runtime.workers("disk-probe") for root in roots}
-    probes = {root: workers[root].submit(_diagnose, runtime.files, root, were_mounted) for root in roots}
-    try:
-        await asyncio.wait(probes.values(), timeout=timeout)
-    finally:
-        hanging = [root for root, future in probes.items() if future.cancel()]
-        for root in roots:
-            if root not in hanging:  # closing would wait for the disk
-                await workers[root].close()
-    reasons = {root: f"no response in {timeout:g} s" if root in hanging else probes[root].result() for root in roots}
-    return {root: reason for root, reason in reasons.items() if reason is not None}
+    reasons: dict[str, str] = {}
+
+    async def test(root: str) -> None:
+        needed = 1
+        while needed:
+            worker = runtime.workers("disk-probe")
+            reason = await worker.submit(_diagnose, runtime.files, root, were_mounted or root in reasons)
+            await worker.close()  # not after a timeout, because closing waits for the disk
+            if reason is not None:
+                if retry and root not in reasons:
+                    log.warning("waiting for the disk of %s: %s", root, reason)
+                reasons[root] = reason
+                if not retry:
+                    return
+            if needed := needed - 1 if reason is None else GOOD_PROBES:
+                await asyncio.sleep(RETRY_SECONDS)
+        working.add(root)
+
+    working: set[str] = set()
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout):
+            await asyncio.gather(*map(test, roots))
+    return {root: reasons.get(root, f"no response in {timeout} s") for root in roots if root not in working}
 
 
 def _diagnose(files: Files, root: str, was_mounted: bool) -> str | None:

@@ -10,7 +10,12 @@ A rollback to a snapshot taken since the last increment cannot be detected. Such
 `ADVANCE_SECONDS` before a crash, or what was written while the store was unreachable.
 
 The metadata record `<RestoreStore.directory>/<instance id>/generation-<bookie id>` is a JSON object with `"v": 1`,
-`"generation"` and `"paths"`. It is not part of a backup, and a store that is behind the disks proves nothing.
+`"generation"`, `"latest"` and `"paths"`. It is not part of a backup, and a store that is behind the disks proves
+nothing.
+
+A copy of a stopped bookie lacks nothing until the data changes. After a run without changes, `"generation"` therefore
+returns to its earlier value, and only `"latest"` advances. The labels advance too, so that the directories of
+different runs are not mixed.
 """
 
 from __future__ import annotations
@@ -51,7 +56,9 @@ class Generations:
         self._thread = runtime.workers("labels")
         self._directory = ""
         self._generation = 0  # the highest in any label or in the store
-        self._settled = 0
+        self.settled = 0
+        """The last generation that has reached all directories."""
+        self._unchanged_since: int | None = None  # the oldest generation with the data that this run started with
         self._failing = False
 
     @property
@@ -63,40 +70,51 @@ class Generations:
         written to all directories. Blocks. Raises `MetadataError`, `OSError`."""
         self._directory = await cluster_directory(self._driver)
         labels = read_labels(self._runtime.files, self._directories)
-        claims = [await self._stored(), *((label.settled, label.paths) for label in labels.values() if label)]
-        self._settled, paths = max(claims)
-        self._generation = max([self._settled, *(label.generation for label in labels.values() if label)])
+        required, latest, paths = await self._stored()
+        claims = [(required, paths), *((label.settled, label.paths) for label in labels.values() if label)]
+        self.settled, paths = max(claims)
+        self._generation = max([self.settled, latest, *(label.generation for label in labels.values() if label)])
+        if all(label and required <= label.generation <= latest for label in labels.values()):
+            self._unchanged_since = required
         return [
             root
             for root, label in labels.items()
-            if (label.generation < self._settled if label else self._settled > 0 and root in paths)
+            if (label.generation < self.settled if label else self.settled > 0 and root in paths)
         ]
 
-    async def _stored(self) -> tuple[int, list[str]]:
+    async def _stored(self) -> tuple[int, int, list[str]]:
         node = await self._driver.tree.get(self._path, fresh=True)
         if node is None:
-            return 0, []
+            return 0, 0, []
         try:
             values = json.loads(node.data)
-            return int(values["generation"]), list(map(str, values["paths"]))
+            required = int(values["generation"])
+            return required, int(values.get("latest", required)), list(map(str, values["paths"]))
         except (ValueError, KeyError, TypeError) as error:
             log.warning("ignoring the damaged record %s: %r", self._path, error)
-            return 0, []
+            return 0, 0, []
 
-    async def advance(self) -> bool:
+    def outdate_copies(self) -> None:
+        """Note that the data may differ from that of the last clean shutdown."""
+        self._unchanged_since = None
+
+    async def advance(self, *, unchanged: bool = False) -> bool:
         """Write the next generation number to every directory and then to the metadata store, so that older snapshots
-        can be recognized. Returns False if writing a directory fails. Raises `MetadataError`."""
+        can be recognized. Returns False if writing a directory fails. Raises `MetadataError`.
+
+        Pass `unchanged` at a clean shutdown if this run has changed no data.
+        """
         self._generation += 1
         generation, files = self._generation, self._runtime.files
         try:
-            await self._thread.submit(write_labels, files, self._directories, self._engine, generation, self._settled)
+            await self._thread.submit(write_labels, files, self._directories, self._engine, generation, self.settled)
         except OSError as error:
             self._report(error)
             return False
-        self._settled = generation
+        self.settled = generation
         for attempts_left in reversed(range(PUBLISH_ATTEMPTS)):
             try:
-                await self._publish(generation)
+                await self._publish((unchanged and self._unchanged_since) or generation, generation)
                 break
             except (ServiceUnavailable, RecordRefused):  # an earlier write may still have been in flight
                 if not attempts_left:
@@ -104,9 +122,10 @@ class Generations:
         self._failing = False
         return True
 
-    async def _publish(self, generation: int) -> None:
+    async def _publish(self, required: int, latest: int) -> None:
         tree = self._driver.tree
-        data = json.dumps({"v": FORMAT, "generation": generation, "paths": list(self._directories.all)}).encode()
+        values = {"v": FORMAT, "generation": required, "latest": latest, "paths": list(self._directories.all)}
+        data = json.dumps(values).encode()
         if (node := await tree.get(self._path, fresh=True)) is not None:
             await tree.write(self._path, data, node.version)
         else:

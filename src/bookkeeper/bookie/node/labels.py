@@ -43,10 +43,11 @@ Labels = dict[str, Label | None]
 
 def read_labels(files: Files, directories: Directories) -> Labels:
     """Read each directory's `LABEL` file. A missing or damaged file gives None. Raises `OSError`."""
-    return {root: _read(files, f"{current(root)}/{LABEL_FILE}") for root in directories.all}
+    return {root: read_label(files, root) for root in directories.all}
 
 
-def _read(files: Files, path: str) -> Label | None:
+def read_label(files: Files, root: str) -> Label | None:
+    path = f"{current(root)}/{LABEL_FILE}"
     if not files.exists(path):
         return None
     try:

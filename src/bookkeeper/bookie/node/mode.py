@@ -22,6 +22,7 @@ from . import status_file as bookie_status
 from .disks import DiskVerdict
 from .exit_code import ExitCode
 from .failures import DirectoryError
+from .stalls import Stall
 from .status_file import StoredStatus
 
 log = logging.getLogger(__name__)
@@ -66,7 +67,8 @@ class BookieState:
         self.high_priority_available = True
         """Whether the disks have enough space left to accept recovery adds while the bookie is read-only."""
         self.stalled = False
-        """Whether a disk hangs. If so, all adds are rejected, including recovery adds."""
+        """Whether a hung disk blocks adds. If so, all are rejected, including recovery adds."""
+        self._disk_hangs = False
         self._writable_after_stall = False
         self.failed_journals: list[str] = []
         """The journal directories that have failed. If there are any, all requests that need a journal are refused."""
@@ -180,7 +182,7 @@ class BookieState:
     async def settled(self) -> None:
         """Wait until any switch to read-only or writable has reached the BOOKIE_STATUS file and the metadata store."""
         await asyncio.sleep(0)  # let newly spawned transition tasks queue for the locks
-        if not self.stalled:
+        if not self._disk_hangs:
             async with self._persisting:
                 pass
         async with self._serial:
@@ -203,15 +205,18 @@ class BookieState:
     def on_journal_failure(self, roots: Sequence[str], reason: str) -> None:
         """Record that the journal directories in `roots` have failed, and stay read-only until a restart."""
         self.failed_journals += roots
-        log.error("%s; serving only reads until the disk is repaired and the bookie is restarted", reason)
+        log.error("%s; serving only reads until the disk works again", reason)
         self.to_read_only("a journal has failed")
         self.forced_read_only = True
 
-    def on_stall(self, reason: str | None) -> None:
-        """Become read-only because a disk hangs, or undo that if `reason` is None."""
-        self.stalled = reason is not None
-        if reason is not None:
-            log.error("%s", reason)
+    def on_stall(self, stall: Stall | None) -> None:
+        """Be read-only for as long as a hung disk blocks adds."""
+        self._disk_hangs, self.stalled = stall is not None, stall is not None and stall.blocks_adds
+        if stall is not None:
+            log.error("%s", stall.reason)
+        elif self.read_only and not self.shutting_down:
+            self._follow()  # a mode that was set during the stall is not persisted yet
+        if self.stalled:
             self._writable_after_stall |= not self.read_only
             self.to_read_only("a disk hangs")
         elif self._writable_after_stall:
@@ -225,7 +230,7 @@ class BookieState:
         self._scope.spawn(self._bring_up_to_date(), name="transition")
 
     async def _bring_up_to_date(self) -> None:
-        if not self.stalled:  # waiting for a hung disk would leave the bookie registered as writable
+        if not self._disk_hangs:  # waiting for a hung disk would leave the bookie registered as writable
             async with self._persisting:
                 await self._persist()
         async with self._serial:

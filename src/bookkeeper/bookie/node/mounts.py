@@ -36,7 +36,7 @@ from ..storage.entry_log.format import log_of, offset_of
 from ..storage.index_files.catalog import CATALOG
 from ..storage.index_files.format import buckets
 from .directories import Directories
-from .labels import Labels, read_labels
+from .labels import Labels, read_label, read_labels
 
 log = logging.getLogger(__name__)
 
@@ -78,6 +78,17 @@ def check_mounts(runtime: Runtime, config: ServerConfiguration) -> list[str]:
     return mixed
 
 
+def check_places(files: Files, directories: Directories, roots: Sequence[str]) -> None:
+    """Raise `InvalidCookieError` unless each of `roots` is exactly where its label says, on any engine."""
+    for root in roots:
+        if (label := read_label(files, root)) is not None and label.places != directories.places(root):
+            _refuse(_misplaced(root, directories.places(root), label.places))
+
+
+def _misplaced(root: str, configured: Mapping[str, int], labelled: Mapping[str, int]) -> str:
+    return f"{root} is configured as {_role(configured)}, but its {LABEL_FILE} says {_role(labelled)}"
+
+
 def _refuse(problem: str) -> NoReturn:
     raise InvalidCookieError(
         f"{problem}: have disks changed their mount points? Mount each one at its own directory, by UUID rather than "
@@ -98,7 +109,7 @@ def _check_labels(directories: Directories, labels: Labels, engine: str) -> None
         shared = [kind for kind in places if kind in label.places]
         ordered = [kind for kind in shared if kind == "journal" or engine == label.engine == DB]
         if not shared or any(places[kind] != label.places[kind] for kind in ordered):
-            problems.append(f"{root} is configured as {_role(places)}, but its {LABEL_FILE} says {_role(label.places)}")
+            problems.append(_misplaced(root, places, label.places))
     if problems:
         _refuse("; ".join(problems))
 

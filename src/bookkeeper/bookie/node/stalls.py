@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
 from ...config import ServerConfiguration
 from ...runtime import Runtime
@@ -22,9 +23,16 @@ Pending = Callable[[], object]
 """Returns an id of a journal's current write or sync, or None if it is idle. An id that never changes is a stall."""
 
 
+class Stall(NamedTuple):
+    reason: str
+    blocks_adds: bool
+
+
 class StallWatch:
-    """Watches for disk operations that hang. It calls `on_change` with a description of the stalls, or with None when
-    they end, and calls `on_failure` when a test write to a directory fails.
+    """Watches for disk operations that hang. It calls `on_change` when a stall begins or ends, or starts to block adds,
+    and `on_failure` when a test write to a directory fails.
+
+    Adds need only the journal and the write cache, so a ledger or index disk blocks them only once `cache_full`.
     """
 
     def __init__(
@@ -33,13 +41,17 @@ class StallWatch:
         config: ServerConfiguration,
         directories: Directories,
         journals: Mapping[str, Pending],
-        on_change: Callable[[str | None], None],
+        cache_full: Callable[[], bool],
+        on_change: Callable[[Stall | None], None],
         on_failure: Callable[[DirectoryError], None],
     ) -> None:
         self._runtime = runtime
         self._timeout = config.diskStallTimeoutSec
         self._checks_per_probe = math.ceil(config.diskCheckInterval / 1000 / CHECK_SECONDS)
         self._journals = journals
+        self._cache_full = cache_full
+        self._journals_entries = config.journalWriteData
+        self._stall: Stall | None = None
         self._on_change = on_change
         self._on_failure = on_failure
         self._threads = {
@@ -85,11 +97,15 @@ class StallWatch:
             checks = checks + 1 if earlier == operation else 0
             self._waits[root, kind] = operation, checks
             self.seconds[root] = max(self.seconds[root], checks * CHECK_SECONDS)
-        stalled = [root for root, seconds in self.seconds.items() if seconds >= self._timeout]
-        if stalled != self.stalled:
-            self.stalled = stalled
-            why = f"a sync in {', '.join(stalled)} has not returned for {self._timeout} s (diskStallTimeoutSec)"
-            self._on_change(why if stalled else None)
+        self.stalled = [root for root, seconds in self.seconds.items() if seconds >= self._timeout]
+        if (stall := self._describe() if self.stalled else None) != self._stall:
+            self._stall = stall
+            self._on_change(stall)
+
+    def _describe(self) -> Stall:
+        journaled = self._journals_entries and self._journals.keys().isdisjoint(self.stalled)
+        reason = f"a sync in {', '.join(self.stalled)} has not returned for {self._timeout} s (diskStallTimeoutSec)"
+        return Stall(reason, not journaled or self._cache_full())
 
     async def close(self) -> None:
         for thread in self._threads.values():

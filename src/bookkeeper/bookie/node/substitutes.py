@@ -20,6 +20,7 @@ from contextlib import suppress
 from dataclasses import replace
 from itertools import count
 from posixpath import basename
+from typing import NamedTuple
 
 from ...config import ServerConfiguration
 from ...errors import CookieNotFound, CorruptMetadata, NotInitialized
@@ -31,6 +32,7 @@ from ..file_names import NEXT_VERSION_FILE, SUBSTITUTE_PREFIX, VERSION_FILE, cur
 from . import dirty
 from .directories import Directories
 from .failures import DirectoryError, find_failed
+from .mounts import check_places
 
 log = logging.getLogger(__name__)
 
@@ -78,29 +80,44 @@ async def stored_cookie(driver: MetadataDriver, bookie_id: BookieId) -> Versione
         return None
 
 
+class Resolved(NamedTuple):
+    substitutes: Substitutes
+    """All substitutes in use, including earlier ones."""
+    replaced: dict[str, str]
+    """Maps each substitute that is new to the path that was in use before it."""
+
+
 async def resolve(
     runtime: Runtime, config: ServerConfiguration, driver: MetadataDriver, bookie_id: BookieId, *, were_mounted: bool
-) -> Substitutes:
-    """At startup, replace each newly failed ledger or index directory with an empty directory on a healthy disk.
-    Returns all replacements in use, including earlier ones.
+) -> Resolved:
+    """At startup, wait up to `diskFailureTimeoutSec` for failed disks. Then replace each ledger or index directory that
+    still fails with an empty directory on a healthy disk.
 
-    Raises `DirectoryError` if a failed directory cannot be substituted; `MetadataError`, `OSError`.
+    Raises `DirectoryError` if a failed directory cannot be substituted; `InvalidCookieError`, `MetadataError`,
+    `OSError`.
     """
     files, configured = runtime.files, Directories.of(config).data
-    stored = await stored_cookie(driver, bookie_id) if len(configured) > 1 else None
+    stored = await stored_cookie(driver, bookie_id) if len(configured) > 1 or were_mounted else None
     if stored is None:
-        return {}
+        return Resolved({}, {})
     substitutes = named_in(stored.value, config)
     before = applied(config, substitutes)
     directories = Directories.of(before)
     if config.diskFailurePolicy == "continue" and cookie_for(stored.value, before) == stored.value:
-        failed = await find_failed(runtime, directories.data, config.diskFailureTimeoutSec, were_mounted=were_mounted)
-        cookies = [_local_cookie(files, root) for root in directories.data if root not in failed] if failed else []
+        timeout = config.diskFailureTimeoutSec
+        failed = await find_failed(runtime, directories.all, timeout, were_mounted=were_mounted, retry=True)
+        for root in failed:
+            if root not in directories.data:
+                raise DirectoryError([root], f"journal directory {root} has failed ({failed[root]}): replace its disk")
+        working = [root for root in directories.all if root not in failed]
+        cookies = (_local_cookie(files, root) for root in working)
         if failed and all(each is None or _same_bookie(each, stored.value) for each in cookies):
-            reasons = {root: failed[path] for root in configured if (path := substitutes.get(root, root)) in failed}
-            return await substitute(files, config, driver, stored, reasons)
+            check_places(files, directories, working)  # or the wrong disk would count as failed
+            paths = {root: path for root in configured if (path := substitutes.get(root, root)) in failed}
+            after = await substitute(files, config, driver, stored, {root: failed[paths[root]] for root in paths})
+            return Resolved(after, {after[root]: path for root, path in paths.items()})
     finish_switch(files, directories, stored.value)
-    return substitutes
+    return Resolved(substitutes, {})
 
 
 async def substitute(
@@ -189,6 +206,12 @@ def finish_switch(files: Files, directories: Directories, cookie: Cookie) -> Non
 
 def stem(root: str) -> str:
     return f"{SUBSTITUTE_PREFIX}{zlib.crc32(root.encode()):08x}-"
+
+
+def have_one_owner(files: Files, one: str, other: str) -> bool:
+    """Whether two directories have readable cookies of the same bookie. Blocks."""
+    first, second = _local_cookie(files, one), _local_cookie(files, other)
+    return first is not None and second is not None and _same_bookie(first, second)
 
 
 def _local_cookie(files: Files, root: str, name: str = VERSION_FILE) -> Cookie | None:

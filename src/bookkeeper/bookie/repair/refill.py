@@ -4,6 +4,9 @@ The refill runs while the bookie serves, and visits its ledgers newest first. A 
 example because a peer is down, stays in limbo and is retried in the next round. A deleted ledger stays in limbo until
 garbage collection removes it.
 
+A ledger that does not name this bookie, or whose record is unreadable, is in limbo only as a precaution (see
+`protection`). It is retried like the others, but the bookie does not count as refilling because of it.
+
 The copies bypass the journal, so a ledger leaves limbo only after a flush. That change is flushed in turn before the
 storage's `needs_integrity_check` flag is cleared. These are steps 7 to 10 in the `repair` package's docstring.
 """
@@ -20,6 +23,7 @@ from ...errors import (
     BKError,
     BookKeeperError,
     ConfigurationError,
+    CorruptMetadata,
     FatalBookieError,
     MetadataError,
     NoLedgerError,
@@ -35,7 +39,7 @@ from . import assignment
 from .peers import OpenPeers, Peers
 from .protection import LISTING_SECONDS
 from .restore import COPIES, Restorer
-from .status import withdraw_refill
+from .status import announce_refill, withdraw_refill
 
 log = logging.getLogger(__name__)
 
@@ -72,9 +76,12 @@ async def run_refill(
             if await storage.needs_integrity_check():
                 async with open_peers(runtime, config, bookie_id) as peers:
                     refill = Refill(config, driver.ledgers, storage, bookie_id, peers, may_write)
-                    pause = ROUND_SECONDS
+                    pause, announced = ROUND_SECONDS, None
                     while not (may_write() and await refill.round()):
                         report(refill.unrestored)
+                        if announced != refill.lacks_entries:
+                            await (announce_refill if refill.lacks_entries else withdraw_refill)(driver, bookie_id)
+                            announced = refill.lacks_entries
                         await asyncio.sleep(pause)
                         pause = min(2 * pause, MAX_ROUND_SECONDS)
             report([])
@@ -110,7 +117,10 @@ class Refill:
         self._restorer = Restorer(storage)
         self._left: dict[int, None] | None = None  # unfinished ledgers; None before the listing
         self._deleted: set[int] = set()  # since the listing; they stay in limbo
+        self._precautions: set[int] = set()  # those of `_left` that are not known to name this bookie
         self._failed_before = False
+        self.lacks_entries = True
+        """Whether a ledger that names this bookie may be incomplete."""
         self.unrestored: list[int] = []
         """The ids of the ledgers still incomplete after two or more attempts to copy their lost entries from other
         bookies."""
@@ -135,17 +145,20 @@ class Refill:
             for ledger_id in repaired:
                 self._end_limbo(ledger_id)
                 del self._left[ledger_id]
-        self.unrestored = sorted(self._left) if self._failed_before else []
+                self._precautions.discard(ledger_id)
+        lacking = sorted(self._left.keys() - self._precautions)
+        self.lacks_entries, self.unrestored = bool(lacking), lacking if self._failed_before else []
         self._failed_before = True
-        if self._left:
+        await self._storage.flush()
+        if lacking:
             log.warning(
                 "%d ledgers are still to be repaired: start the other bookies that store them; if no other copy "
                 "exists, delete the ledgers or list them in %s",
-                len(self._left),
+                len(lacking),
                 ACCEPT_LOSS,
             )
+        if self._left:
             return False
-        await self._storage.flush()
         await self._storage.set_needs_integrity_check(False)
         log.info("restored all missing entries on this bookie; it copied %d, and autorecovery any others", self.copied)
         return True
@@ -166,7 +179,7 @@ class Refill:
                     raise result
                 if ledger_id in self._accepted_losses:
                     log.error("ledger %d leaves limbo incomplete (%s): %s", ledger_id, ACCEPT_LOSS, result)
-                else:
+                elif ledger_id not in self._precautions:
                     log.warning("ledger %d cannot be repaired yet: %s", ledger_id, result)
             done.append(result is None or ledger_id in self._accepted_losses)
         return done
@@ -179,13 +192,21 @@ class Refill:
         except NoSuchLedger:
             self._deleted.add(ledger_id)
             return
+        except CorruptMetadata:
+            self._precautions.add(ledger_id)
+            raise
         metadata = found.value
+        if assignment.has_bookie(metadata, self._bookie_id):
+            self._precautions.discard(ledger_id)
+        else:
+            self._precautions.add(ledger_id)
         if not metadata.closed and self._storage.is_limbo(ledger_id) and self._storage.is_fenced(ledger_id):
             metadata = await self._peers.recover(found)
         if metadata.closed and self._storage.is_limbo(ledger_id):
             self._storage.set_closed_at(ledger_id, metadata.last_entry_id)
         if not assignment.has_bookie(metadata, self._bookie_id):
             return
+        self._precautions.discard(ledger_id)
         try:
             held = await self._storage.held_entries(ledger_id)
         except NoLedgerError:

@@ -29,11 +29,14 @@ class Restorer:
         The copy bypasses the journal, so it is durable only after the next flush. Returns False if the ledger was
         deleted meanwhile. Raises `BookKeeperError`, `OSError`.
         """
-        ledger_id = metadata.ledger_id
         if entry is None:
             entry = await peers.fetch(metadata, entry_id)
             if (flaw := verifier_for(metadata)(entry_id, entry)) is not None:
                 raise RejectedError(f"the fetched copy is invalid: {flaw}")
+        return await self.store(metadata.ledger_id, entry_id, entry)
+
+    async def store(self, ledger_id: int, entry_id: int, entry: bytes) -> bool:
+        """Store a verified entry. Returns and raises as `restore`."""
         await self._storage.restore_rate.take(len(entry))
         if not await self._storage.wait_for_capacity(ledger_id, len(entry), 1, CACHE_WAIT_SECONDS):
             raise RejectedError(f"no write cache space to restore entry {entry_id} of ledger {ledger_id}: timed out")

@@ -88,6 +88,7 @@ class Partition:
         self.caches = Caches(options.write_cache, options.read_cache, past_cache, Aging(runtime).ledger_begins)
         self._deleted: dict[int, object] = {}  # ledgers whose locations are to be dropped; a token for each deletion
         self.completed_flushes = 0
+        self.cache_is_full = False
         self.deletions = 0
         """A counter that increases when a ledger is deleted, and again when the deletion is flushed. A change tells
         garbage collection that more entry logs may have become unused."""
@@ -194,6 +195,7 @@ class Partition:
         if self.caches.active.has_capacity(size, count) and not self._runtime.buggify("write cache is full", 0.02):
             return True
         if self.caches.flushing is not None or self._failure is not None:
+            self.cache_is_full = True
             return False
         self.caches.swap()
         self._scope.spawn(self._flush_swapped(), name="flush of a full cache")
@@ -336,6 +338,7 @@ class Partition:
         assert cache is self.caches.flushing, "entries stay cached until they are indexed"
         self.caches.flushed()
         self.completed_flushes += 1
+        self.cache_is_full = False
         self._forget_deletions(deleted)
         self._capacity_waiters.serve()
         cache.ledgers.clear()

@@ -296,6 +296,10 @@ class LedgerStorage:
         one and flushed, so False means that an earlier flush is still running or has failed."""
         return self._of(ledger_id).has_capacity(size, count)
 
+    def cache_is_full(self) -> bool:
+        """Whether a write cache has refused entries, and has not been flushed since."""
+        return any(directory.cache_is_full for directory in self._directories)
+
     async def wait_for_capacity(self, ledger_id: int, size: int, count: int, timeout: float) -> bool:
         """Wait until `count` entries totalling `size` bytes fit in the write cache. Returns False if `timeout` seconds
         pass first. Raises `FatalBookieError`."""
@@ -412,6 +416,11 @@ class LedgerStorage:
         return await read()
 
     # --- durability ---
+
+    @property
+    def changed(self) -> bool:
+        """Whether any entry or ledger attribute was added, changed or deleted since `open`."""
+        return any(directory.completed_flushes or directory.dirty for directory in self._directories)
 
     async def flush(self) -> None:
         """Write all entries and ledger attributes that were added or changed before this call durably to disk.

@@ -22,7 +22,6 @@ BIT_ROT = "an entry log rots"
 FORMAT = "format a bookie"
 ROLL_BACK = "roll back disks"
 FAIL_DISK = "a ledger disk fails"
-FAIL_JOURNAL = "a journal disk fails"
 DELETE_FILE = "delete a file"
 TRUNCATE_FILE = "truncate a file"
 
@@ -138,23 +137,6 @@ def fail_disk(nemesis: Nemesis, fault: Fault) -> bool:
     machine.disk.failed[root] = rng.choice((errno.EIO, errno.EIO, errno.EROFS))
     if rng.random() < 0.4:  # in the middle of the failure, the substitution or the refill
         machine.disk.faults.crash_after_calls = rng.randint(1, 400)
-    return True
-
-
-@fault(FAIL_JOURNAL, Group.ON_REQUEST)
-def fail_journal(nemesis: Nemesis, fault: Fault) -> bool:
-    """Make a journal disk fail for a while, and then restart its bookie as an operator would (`--failing-disks`)."""
-    cluster, name = nemesis.cluster, fault.target
-    if not _may_lose(nemesis):
-        return False
-    machine, root = cluster.machine(name), cluster.bookies[name].directories.journal[0]
-    machine.disk.failed[root] = errno.EIO
-
-    def repair() -> None:
-        machine.disk.failed.pop(root, None)
-        machine.kill()
-
-    nemesis.undo_later(f"journal of {name}", 2 * fault.duration, repair)
     return True
 
 

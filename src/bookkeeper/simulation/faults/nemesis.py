@@ -130,7 +130,9 @@ class Nemesis:
         """Whether a bookie is running, and knows of no entries that it must restore."""
         cluster = self.cluster
         return cluster.is_serving(name) and not (
-            cluster.in_limbo(name, self.is_deleted) or cluster.uses_failed_disk(name)
+            cluster.in_limbo(name, self.is_deleted)
+            or cluster.uses_failed_disk(name)
+            or f"disks of {name}" in self.pending_undo
         )
 
     def later(self, delay: float, call: Callable[..., object], *args: object) -> None:

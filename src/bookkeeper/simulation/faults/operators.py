@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 
 from .nemesis import Nemesis
+from .outages import BRIEF_SECONDS
 from .plan import Fault, Group, fault
 
 
@@ -50,11 +51,12 @@ def swap_mounts(nemesis: Nemesis, fault: Fault) -> bool:
 
 @fault("lose a mount", Group.HARDENING, fatal=True)
 def unmount(nemesis: Nemesis, fault: Fault) -> bool:
-    """Unmount one ledger directory of a running bookie, until its machine restarts."""
+    """Unmount one ledger directory of a running bookie, for a moment or until its machine restarts."""
     if not nemesis.cluster.is_serving(fault.target):
         return False
     directories = nemesis.cluster.setting(fault.target, "ledgerDirectories").split(",")
     disk, root = nemesis.cluster.machine(fault.target).disk, directories[fault.amount % len(directories)]
-    if mounted := disk.is_mounted(root):
+    if mounted := (key := f"disks of {fault.target}") not in nemesis.pending_undo:
         disk.unmount(root)
+        nemesis.undo_later(key, BRIEF_SECONDS, disk.mount)
     return mounted

@@ -61,41 +61,36 @@ class PlannedFaults:
             self._sim.tap.promises[name].lose(self._sim.tap.promises.values())
 
     async def restore_bookies(self) -> None:
-        """Start every bookie that is down, check its data, and wait until it is registered and writable."""
+        """Start the bookies that have exited, as a process supervisor does, until all are registered and writable.
+        Checks the data of each as soon as it serves. A running bookie must recover by itself."""
         cluster, now = self._cluster, self._world.loop.time
-        deadline = now() + RECOVERY_SECONDS
-        for name in cluster.names:
-            if cluster.is_serving(name) and self._needs_restart(name):
-                cluster.machine(name).kill()
-            while cluster.is_up(name) and cluster.machine(name).disk.failed and not self._has_settled(name):
-                if now() > deadline:
-                    raise Violation(f"{name} has not replaced its failed disk after {RECOVERY_SECONDS:.0f} s")
-                await asyncio.sleep(0.2)
-            while not cluster.is_serving(name):
-                cluster.machine(name).kill()
-                if await cluster.start_bookie(name):
-                    break
-                if name in self.nemesis.damaged:
-                    self._world.sometimes("damaged bookie refuses to start")
-                    break
-                if now() > deadline:
-                    raise Violation(
-                        f"{name} does not start on a healthy machine: exit code {cluster.exit_codes.get(name)}"
-                    )
-                await asyncio.sleep(1)
-        for name in self.live:
-            await self._check_bookie(name)
-        for name in self.live:
-            state = cluster.bookies[name].state
-            while not state.registered or state.read_only or cluster.in_limbo(name, self._sim.history.is_deleted):
-                if now() > deadline:
-                    raise Violation(f"{name} is unregistered, read-only or in limbo after {RECOVERY_SECONDS:.0f} s")
-                await asyncio.sleep(0.2)
+        deadline, waiting = now() + RECOVERY_SECONDS, list(cluster.names)
+        checked: dict[str, object] = {}
+        while waiting:
+            if now() > deadline:
+                raise Violation(f"{waiting[0]} {self._trouble(waiting[0])} after {RECOVERY_SECONDS:.0f} s")
+            for name in waiting:
+                if not cluster.is_up(name) and not await cluster.start_bookie(name):
+                    cluster.machine(name).kill()
+                    if name in self.nemesis.damaged:
+                        self._world.sometimes("damaged bookie refuses to start")
+            for name in filter(self._has_settled, waiting):
+                if checked.get(name) is not (bookie := cluster.bookies[name]):
+                    await self._check_bookie(name)
+                    checked[name] = bookie
+            if waiting := [n for n in self.live if self._trouble(n) or checked.get(n) is not cluster.bookies[n]]:
+                await asyncio.sleep(0.5)
 
-    def _needs_restart(self, name: str) -> bool:
-        """Whether a running bookie has a fault that only a restart ends: a failed journal, or a lost mount."""
-        bookie, disk = self._cluster.bookies[name], self._cluster.machine(name).disk
-        return bool(bookie.state.failed_journals) or not all(map(disk.is_mounted, bookie.directories.all))
+    def _trouble(self, name: str) -> str | None:
+        cluster = self._cluster
+        if not cluster.is_serving(name):
+            return f"does not start on a healthy machine (exit code {cluster.exit_codes.get(name)})"
+        if cluster.uses_failed_disk(name):
+            return "has not replaced its failed disk"
+        state = cluster.bookies[name].state
+        if not state.registered or state.read_only:
+            return "is unregistered or read-only"
+        return "has ledgers in limbo" if cluster.in_limbo(name, self._sim.history.is_deleted) else None
 
     def _has_settled(self, name: str) -> bool:
         return self._cluster.is_serving(name) and not self._cluster.uses_failed_disk(name)
@@ -119,7 +114,7 @@ class PlannedFaults:
         try:
             sim.report.compared += task.result()
         except Violation:
-            if machine.disk.faults.fail_reads_of is None:
+            if machine.disk.faults.fail_reads_of is None and f"disks of {name}" not in self.nemesis.pending_undo:
                 raise
         except Exception:
             if not bookie.ending:

@@ -89,6 +89,8 @@ class DiskFaults:
     """Seconds that a slow disk adds to each worker thread call."""
     hangs: bool = False
     """Whether the disk hangs. While it does, calls submitted to the machine's worker threads do not start."""
+    ledger_disks_hang: bool = False
+    """Like `hangs`, but only for the storage's threads and for calls that name a ledger directory."""
     index_full: bool = False
     """Writes to key-value stores fail with ENOSPC."""
     index_slowness: float = 0.0

@@ -381,9 +381,16 @@ class SimulatedWorkers(Workers):
         self._free_at[worker] = at
         loop.call_at(at, self._begin, worker, call, args, done, context=self._owner.context)
 
+    def _hangs(self, job: tuple[Any, ...]) -> bool:
+        faults = self._owner.machine.disk.faults
+        if faults.hangs or not faults.ledger_disks_hang:
+            return faults.hangs
+        paths = (argument for argument in job[2] if isinstance(argument, str))
+        return self.name.startswith("db-storage") or any(path.startswith("/ledgers") for path in paths)
+
     @io_callback
     def _begin(self, *job: Any) -> None:
-        if not self._hung and not self._owner.machine.disk.faults.hangs:
+        if not self._hung and not self._hangs(job):
             self._run(*job)
             return
         self._hung.append(job)
@@ -393,7 +400,7 @@ class SimulatedWorkers(Workers):
     @io_callback
     def _resume(self) -> None:
         """Run the oldest worker thread call that a hung disk delayed, once the disk works again."""
-        loop, hangs = self._world.loop, self._owner.machine.disk.faults.hangs
+        loop, hangs = self._world.loop, self._hangs(self._hung[0])
         if not hangs and max(self._busy_until) <= loop.time():
             self._run(*self._hung.popleft())
         if self._hung:

@@ -8,7 +8,7 @@ from typing import Any
 
 from ....bookie.storage.engines import DB, ENGINES
 from ...checkers.isolation import HOSTILE_SETTINGS
-from ...faults import data_loss
+from ...faults import data_loss, outages
 from ...faults.plan import KINDS, MORE_TRIGGERS, Target
 from ...faults.store import STALL
 from ..ledgers.configuration import (
@@ -21,13 +21,14 @@ from ..ledgers.configuration import (
     subset,
 )
 from ..options import Options
+from .liveness import STRANDED
 
 FAULTS = tuple(sorted(KINDS))
 WORKLOADS = ("ledgers", "streams", "sink", "brokers")
 PROCEDURES = ("rebalance", "drain", "shell recover", "restore", "replace disks", "reuse a name", "truncate")
 BACKGROUND = ("consumer group", "retention", "autorecovery", "surplus copies dropped", "stale reads")
 
-FEATURES = (*WORKLOADS, *PROCEDURES, *BACKGROUND, *ENGINES, "striped", "unstriped", *FAULTS)
+FEATURES = (*WORKLOADS, *PROCEDURES, *BACKGROUND, *ENGINES, "striped", "unstriped", STRANDED, *FAULTS)
 """Everything that a run can report with `World.feature`. Two features *meet* if both take effect in one run."""
 
 STREAM_QUORUMS = ((3, 3, 2), (3, 3, 2), (3, 2, 2), (2, 2, 2))
@@ -56,6 +57,11 @@ def draw_combined(rng: random.Random, options: Options) -> Configuration:
     engines = [rng.choice(list(ENGINES)) for _ in range(run.bookies)]
     journaled = run.settings.get("journalWriteData", True)  # only Db can run without a journal
     run.engines = tuple((options.engine or engine) if journaled else DB for engine in engines)
+    run.strands = rng.random() < 0.25 and not run.restores
+    if rng.random() < 0.3 and not run.acknowledges_early:
+        _add_outages(rng, run, options)
+    if "diskFailureTimeoutSec" in run.settings:  # a longer hang at startup would cost several bookies a disk
+        run.kinds = tuple(kind for kind in run.kinds if kind != outages.PAUSE)
     run.kinds = run.kinds or ("pause bookie",)
     run.override(options)
     run.settings |= options.settings
@@ -103,6 +109,21 @@ def _add_programs(rng: random.Random, run: Configuration, options: Options) -> N
         run.programs.pop("replacers", None)
 
 
+def _add_outages(rng: random.Random, run: Configuration, options: Options) -> None:
+    """Add disk faults that end by themselves, with the default `diskFailurePolicy`."""
+    run.settings |= {"diskFailurePolicy": "continue", "diskCheckInterval": 1000, "diskStallTimeoutSec": 3}
+    long = rng.random() < 0.15 and options.engine in (None, DB) and not run.restores
+    if long or rng.random() < 0.6:
+        run.settings["ledgerDirectories"] = "/ledgers1,/ledgers2"
+    if long:  # only without a second loss can the former disks prove where an open ledger ends
+        run.settings["diskFailureTimeoutSec"] = outages.FAILURE_TIMEOUT
+        run.engines, run.seconds = (DB,) * run.bookies, 16.0
+        run.kinds = (*[outages.LONG_OUTAGE] * 3, "kill client", "pause client")
+        run.programs.pop("replacers", None)
+    else:
+        run.kinds += (outages.BRIEF_OUTAGE, outages.FAIL_JOURNAL) * 2 + (outages.PAUSE,)
+
+
 def _add_losses(rng: random.Random, run: Configuration, options: Options) -> None:
     """Add faults that destroy data, with the settings under which a bookie is meant to survive them."""
     run.kinds += subset(rng, (data_loss.DELETE_FILE, data_loss.TRUNCATE_FILE, data_loss.LOSE_BOOKIE), 0.15)
@@ -114,10 +135,11 @@ def _add_losses(rng: random.Random, run: Configuration, options: Options) -> Non
     if rng.random() < 0.25 or options.failing_disks:
         run.settings |= {
             "diskFailurePolicy": "continue",
+            "diskFailureTimeoutSec": outages.FAILURE_TIMEOUT,
             "diskCheckInterval": rng.choice((500, 3000)),
             "ledgerDirectories": "/ledgers1,/ledgers2",
         }
-        run.kinds += (*[data_loss.FAIL_DISK] * 4, data_loss.FAIL_JOURNAL)
+        run.kinds += (*[data_loss.FAIL_DISK] * 4, outages.FAIL_JOURNAL)
     if rng.random() < 0.1 or options.losing:
         run.settings |= {"dataIntegrityChecking": True, "dataIntegrityStampMissingCookies": True}
         run.settings |= rng.choice((*EARLY_ACKS, {}))

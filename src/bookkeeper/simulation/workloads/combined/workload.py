@@ -5,7 +5,8 @@
 A run has three phases. First the client programs work while the nemesis injects faults, and the checkers observe every
 result, bookie response, metadata change and restart. Then the faults end, and every bookie must become writable again.
 Finally every ledger and stream must be recoverable, complete and sufficiently replicated, before any repair and after a
-power loss on all bookies, and a clean shutdown must leak nothing.
+power loss on all bookies. In between, the cluster must become healthy by itself (`liveness`). A clean shutdown must
+leak nothing.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from ..ledgers.programs import Programs, eventually, recover_and_verify, time_li
 from ..planned_faults import RECOVERY_SECONDS, PlannedFaults
 from ..simulation import Simulation
 from .configuration import draw_combined
+from .liveness import Liveness
 from .operator import BookieOperator
 from .restores import Restorer
 from .streams import StreamPrograms
@@ -75,6 +77,7 @@ class CombinedWorkload:
         self.faults = PlannedFaults(sim)
         self.faults.nemesis.longest_restart = configuration.longest_restart
         self._replicas = self.cluster.use_replicas() if configuration.stale_reads else None
+        self._liveness = Liveness(sim, self.faults)
         self._streams: StreamPrograms | None = None
         self._restorer: Restorer | None = None
         for name, engine in zip(self.cluster.names, configuration.engines, strict=False):
@@ -125,6 +128,9 @@ class CombinedWorkload:
     async def _prepare(self, programs: Programs) -> dict[str, tuple[str, Program]]:
         """Create the namespace if the run uses one, and return the programs besides those of ledger clients."""
         table = BookieOperator(programs, self.faults.nemesis).table
+        if self.configuration.strands:
+            await self.sim.on(VERIFIER, self._liveness.strand_a_ledger(bk := await self.sim.connect(VERIFIER)))
+            await self.sim.on(VERIFIER, bk.close())
         if STREAM_WRITERS.isdisjoint(self.configuration.programs):
             return table
         self._streams = StreamPrograms(self.sim, programs)
@@ -181,8 +187,8 @@ class CombinedWorkload:
         """Check that every ledger is complete, cut the bookies' power, and check again. Then check for leaks."""
         variant = self.configuration.variant
         await self._on_verifier(self._check_all())
-        if variant in ("healing", "failing"):
-            await self._await_rereplication()
+        if variant in ("healing", "failing", "combined"):
+            await self._await_health()
         if variant == "scrubbing":
             await self._await_scrubbing()
         for name in self.cluster.names:
@@ -210,27 +216,26 @@ class CombinedWorkload:
     def _lost_bookies(self) -> list[str]:
         return [self.cluster.bookie_id(name) for name in self.faults.lost]
 
-    async def _await_rereplication(self) -> None:
-        """Run autorecovery until every entry is on all bookies of its write set (spec safety PI-19). Raises `Violation`
-        after `REPAIR_SECONDS`."""
-        done, report = asyncio.Event(), self.sim.report
+    async def _await_health(self) -> None:
+        """Run autorecovery until `Liveness` finds no problem (spec safety PI-19). Raises `Violation` after
+        `REPAIR_SECONDS`."""
+        done, deadline = asyncio.Event(), self.world.loop.time() + REPAIR_SECONDS
 
         async def repair() -> None:
             async with self._client(HEALER) as bk:
                 await run_autorecovery(self.cluster, bk, FINAL_SETTINGS, done.is_set)
 
+        async def watch() -> None:
+            async with self._client(VERIFIER) as bk:
+                await eventually("no new ledger can be written", partial(self._liveness.write, bk))
+                while problem := await self._liveness.problem(bk):
+                    if self.world.loop.time() > deadline:
+                        raise Violation(f"{problem}, {REPAIR_SECONDS:.0f} s after the faults")
+                    await asyncio.sleep(1)
+
         repairing = self.world.spawn_on(self.cluster.client_runtime(HEALER).incarnation, repair(), HEALER)
-        deadline = self.world.loop.time() + REPAIR_SECONDS
-        while True:
-            report.under_replicated = 0
-            await self._on_verifier(self._check_ledgers())
-            if not report.under_replicated:
-                break
-            if self.world.loop.time() > deadline:
-                raise Violation(
-                    f"{report.under_replicated} entries lack replicas after {REPAIR_SECONDS:.0f} s of repair"
-                )
-            await asyncio.sleep(1)
+        await self._on_verifier(watch())
+        self.sim.report.under_replicated = 0
         done.set()
         await repairing
         await asyncio.sleep(CLOSE_SECONDS)

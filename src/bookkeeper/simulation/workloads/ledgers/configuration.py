@@ -18,13 +18,13 @@ from ...checkers.isolation import HOSTILE_SETTINGS
 from ...faults.data_loss import (
     BIT_ROT,
     FAIL_DISK,
-    FAIL_JOURNAL,
     FORMAT,
     LOSE_BOOKIE,
     LOSE_DISK,
     LOSE_UNSYNCED,
     ROLL_BACK,
 )
+from ...faults.outages import FAIL_JOURNAL, FAILURE_TIMEOUT
 from ...faults.plan import KINDS, TRIGGERS, Group, Target, kinds_where
 from ...world.options import NetworkOptions, WorldOptions
 from ..options import Options
@@ -100,6 +100,8 @@ class Configuration:
     """The kinds of clients whose metadata requests stall now and then."""
     restores: bool = False
     """Whether an operator backs up the metadata and restores it."""
+    strands: bool = False
+    """Whether the cluster has one ledger that can never be recovered."""
 
     def override(self, options: Options) -> None:
         """Replace the duration, programs and faults with those that `options` gives."""
@@ -231,6 +233,7 @@ def _add_failing_disks(rng: random.Random, run: Configuration) -> None:
         run.quorums = (3, 3, 2)
     run.settings |= {
         "diskFailurePolicy": "continue",
+        "diskFailureTimeoutSec": FAILURE_TIMEOUT,
         "diskCheckInterval": rng.choice((500, 3000)),
         "ledgerDirectories": "/ledgers1,/ledgers2,/ledgers3",
     }
