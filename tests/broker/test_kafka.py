@@ -16,6 +16,7 @@ from tests.support.waiting import wait_until
 from . import java
 from .differential.compare import KAFKA_SETTINGS, OUR_SETTINGS, Comparison
 from .differential.permitted import PERMITTED
+from .differential.steps import Step, generate
 from .java.server import kafka_server
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -40,6 +41,25 @@ def test_the_broker_responds_as_kafka_does(tmp_path, version, sequences):
         EmbeddedCluster(1, brokers=1, broker_settings=OUR_SETTINGS) as ours,
     ):
         asyncio.run(compare(Comparison(ours.bootstrap_servers, kafka)))
+
+
+async def test_a_sequence_is_shrunk_to_the_steps_that_cause_its_difference():
+    """A broker with a lower limit stands in for Kafka."""
+    stricter = OUR_SETTINGS | {"offset.metadata.max.bytes": 3}
+    topics = [{"name": "@t", "partitions": [{"committed_metadata": "note"}]}]
+    commit = Step("OffsetCommit", 8, {"group_id": "@h", "topics": topics})
+    with (
+        EmbeddedCluster(1, brokers=1, broker_settings=OUR_SETTINGS) as ours,
+        EmbeddedCluster(1, brokers=1, broker_settings=stricter) as other,
+    ):
+        comparison = Comparison(ours.bootstrap_servers, other.bootstrap_servers)
+        await comparison.prepare()
+        comparison.kafka_3 = False
+        [create], harmless = generate(0, comparison.versions, 0), Step("ListGroups", 4, {})
+        steps = [harmless, create, harmless, harmless, commit, harmless]
+        found = await comparison.run(steps)
+        assert found.kind == ("OffsetCommit", "request", "error_code", 0, 12)
+        assert await comparison.shrink(steps, found) == ([create, commit], found)
 
 
 def eventually(condition, what):

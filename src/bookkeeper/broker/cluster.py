@@ -23,11 +23,11 @@ from ..runtime.tasks import first_completed
 from ..runtime.waiting.backoff import Backoff, Pauses
 from ..streams.namespace import Namespace
 from ..streams.topics import Topic, Topics
-from ..streams.topics.catalog import DIRECTORY, MAX_ATTEMPTS
+from ..streams.topics.catalog import MAX_ATTEMPTS
 from ..streams.topics.configs import LARGEST_RECORD
 from ..streams.topics.members import Endpoint, Node, age_rank, read_brokers
 from ..streams.topics.tables import Rows, Table
-from ..streams.topics.topic import State
+from ..streams.topics.topic import DIRECTORY, State
 from .assignment import assign
 from .epochs import LeaderEpoch
 from .errors import Code, KafkaError

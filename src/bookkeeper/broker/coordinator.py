@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -34,7 +35,7 @@ from ..streams.writer import StreamWriter
 from .cluster import repeat
 from .errors import Code, KafkaError
 from .group import Group
-from .partition import Shared, close_writer, writer_policy
+from .partition import UNWRITABLE_SECONDS, Shared, close_writer, writer_policy
 
 log = logging.getLogger(__name__)
 
@@ -68,6 +69,7 @@ class Coordinator:
         self._bytes_to_snapshot = 0
         self._first_segment: int | None = None
         self._clock_offset_ms = 0
+        self._failed_at = -math.inf
         self._tasks = TaskScope(self._runtime, f"coordinator {index}")
         self._tasks.spawn(repeat(f"coordinating the groups in {self._stream}", self._run, 0.05), name="run")
 
@@ -77,6 +79,11 @@ class Coordinator:
     @property
     def is_loaded(self) -> bool:
         return self._writer is not None and self._writer.is_owner
+
+    @property
+    def is_unwritable(self) -> bool:
+        """Whether the latest change could not be stored, and that was lately."""
+        return self._runtime.now() - self._failed_at < UNWRITABLE_SECONDS
 
     async def loaded(self) -> None:
         """Wait briefly for the state. Raises `KafkaError`."""
@@ -138,7 +145,11 @@ class Coordinator:
         """Apply a change and queue it. The future fails if the change may not be durable."""
         apply_change(self.stored, change)
         self._latest = self._queue(encode_change(change))[-1]
+        self._latest.add_done_callback(self._written)
         return self._latest
+
+    def _written(self, write: asyncio.Future[DLSN]) -> None:
+        self._failed_at = self._runtime.now() if write.cancelled() or write.exception() else -math.inf
 
     def _queue(self, records: list[bytes]) -> list[asyncio.Future[DLSN]]:
         self._bytes_to_snapshot -= sum(map(len, records))

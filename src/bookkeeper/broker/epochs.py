@@ -8,15 +8,17 @@ from a newer block, and stores it for the others.
 from __future__ import annotations
 
 import asyncio
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 
+from ..errors import MetadataError
 from ..runtime.tasks import first_completed
 from ..streams.namespace import Namespace
-from ..streams.topics.catalog import DIRECTORY
 from ..streams.topics.offsets import epoch_of
 from ..streams.topics.tables import Rows, Table
+from ..streams.topics.topic import DIRECTORY
 
 CHECK_SECONDS = 10.0
+CATCH_UP_SECONDS = 2.0
 
 
 class LeaderEpoch:
@@ -27,6 +29,8 @@ class LeaderEpoch:
         self._namespace = namespace
         self._table = Table(namespace._tree, f"{namespace.path}/{DIRECTORY}/epoch")
         self._raised = asyncio.Event()
+        self._reading = asyncio.Lock()
+        self._reads_started = self._reads_done = 0
 
     def issued(self, ledger_id: int) -> int:
         """Take note of an id that the counter has issued, and return its epoch."""
@@ -34,6 +38,19 @@ class LeaderEpoch:
             self.value = epoch
             self._raised.set()
         return epoch
+
+    async def catch_up(self) -> None:
+        """Reach the epoch of every record that any broker has served. Concurrent callers share the reads.
+
+        This gives up if the metadata store does not respond, so that groups can commit during a short outage.
+        """
+        needed = self._reads_started + 1
+        with suppress(MetadataError, TimeoutError):
+            async with asyncio.timeout(CATCH_UP_SECONDS), self._reading:
+                if self._reads_done < needed:
+                    self._reads_started += 1
+                    self.issued(await self._namespace.client.context.driver.next_ledger_id())
+                    self._reads_done = self._reads_started
 
     async def synchronise(self) -> None:
         """Bring this broker and the stored record up to each other and to the id counter."""

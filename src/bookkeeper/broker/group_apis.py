@@ -167,10 +167,21 @@ class GroupApis:
             if any(each["committed_leader_epoch"] > self._cluster.epoch for each in wanted.values()):
                 await self._cluster.leader_epoch.synchronise()
             if known := {key: each for key, each in wanted.items() if key not in codes}:
+                if await self._moves_without_epoch(group_id, known):
+                    await self._cluster.leader_epoch.catch_up()
                 await self._commit(request, known, codes)
         except BookKeeperError as error:
             codes = dict.fromkeys(wanted, _code(error)) | codes
         return {"topics": await _by_topic(wanted, lambda key: {"error_code": codes.get(key, Code.NONE)})}
+
+    async def _moves_without_epoch(self, group_id: str, wanted: dict[TopicPartition, Message]) -> bool:
+        """Such an offset gets this broker's epoch, and would be set back if the records before it had a higher one."""
+        stored = (await self._coordinators.of(group_id)).stored.get(group_id, StoredGroup()).offsets
+        return any(
+            key not in stored or stored[key].offset != each["committed_offset"]
+            for key, each in wanted.items()
+            if each["committed_leader_epoch"] < 0
+        )
 
     async def _unknown(self, keys: Collection[TopicPartition]) -> dict[TopicPartition, Code]:
         topics = zip(keys, await paced(self._topic, keys), strict=True)

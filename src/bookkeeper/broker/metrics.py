@@ -84,6 +84,7 @@ def _partitions(broker: Broker, out: Exposition) -> None:
     partitions = broker.partitions.open.values()
     out.gauge("broker_open_partitions", len(partitions))
     out.gauge("broker_recovering_partitions", sum(not partition.end_is_known for partition in partitions))
+    out.gauge("broker_unwritable_partitions", sum(partition.is_unwritable for partition in partitions))
     out.gauge("broker_producers", sum(partition.appender.producers for partition in partitions if partition.appender))
     for partition in partitions:
         if partition.end_is_known:
@@ -95,6 +96,7 @@ def _partitions(broker: Broker, out: Exposition) -> None:
 def _groups(broker: Broker, out: Exposition) -> None:
     coordinators = broker.coordinators.open.values()
     out.gauge("broker_loading_coordinators", sum(not coordinator.is_loaded for coordinator in coordinators))
+    out.gauge("broker_unwritable_coordinators", sum(coordinator.is_unwritable for coordinator in coordinators))
     for coordinator in coordinators:
         for name, stored in coordinator.stored.items():
             group = coordinator.groups.get(name)

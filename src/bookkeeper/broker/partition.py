@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -25,7 +26,6 @@ from ..streams.formats.segment import Truncation as Marking
 from ..streams.namespace import Namespace
 from ..streams.policy import WritePolicy
 from ..streams.retention.policies import StreamPolicy
-from ..streams.retention.truncation import Truncation
 from ..streams.topics import Topic
 from ..streams.topics.catalog import LOCK_SECONDS
 from ..streams.topics.topic import OFFSETS_TOPIC, State
@@ -48,6 +48,12 @@ MAX_WAITING_BYTES = 32 << 20
 
 SETTINGS_SECONDS = 1.0
 """Refused batches cause at most one read of a stream's codec and schema in this time."""
+
+SPARED_LEDGER = "spared_ledger"
+"""In a stream's settings: a ledger without records left, which `retention` deletes once no producer needs its state."""
+
+UNWRITABLE_SECONDS = 60.0
+"""How long a failed write counts in the metrics if no other write follows."""
 
 READY_SECONDS = 10.0
 CLOSE_SECONDS = 10.0
@@ -113,8 +119,7 @@ class Partition:
         self._reconfigured = asyncio.Event()
         self._settings_wanted = asyncio.Event()
         self._settings_expiry = 0.0
-        self._spared: tuple[Truncation, SegmentMetadata] | None = None
-        """A segment without records left, whose ledger stays until a later one holds the producer state."""
+        self._failed_at = -math.inf
         self._tasks = TaskScope(shared.namespace._runtime, f"partition {self.log.stream}")
         self._tasks.spawn(repeat(f"reading the segments of {self.log.stream}", self._follow, 0.1), name="follow")
         self._tasks.spawn(repeat(f"opening {self.log.stream} for writing", self._write), name="write")
@@ -148,9 +153,6 @@ class Partition:
             self._retire(self, Code.NOT_LEADER_OR_FOLLOWER)
         if self.appender is None and self.log.has_open_broker_segment:
             self._writer_wanted.set()
-        if self._spared is not None and self.stopped is None and self._has_snapshot_after(self._spared[1]):
-            self._tasks.spawn(self._delete_spared(*self._spared), name="delete")
-            self._spared = None
         for waiter in self.waiters:
             waiter.set()
 
@@ -164,6 +166,12 @@ class Partition:
     def end_is_known(self) -> bool:
         """Whether `log.end` includes every record that a broker has acknowledged."""
         return self.log.loaded and (self.appender is not None or not self.log.has_open_broker_segment)
+
+    @property
+    def is_unwritable(self) -> bool:
+        """Whether a writer has failed lately, or could not be opened, and no batch was stored since."""
+        recent = self._shared.namespace._runtime.now() - self._failed_at < UNWRITABLE_SECONDS
+        return recent and not (self.appender and self.appender.written[0])
 
     async def ready(self) -> None:
         """Wait until the end of the log is known. Raises `KafkaError`."""
@@ -251,6 +259,7 @@ class Partition:
             writer = await self._open_writer()
             await self._serve(writer)
         except Exception as error:
+            self._failed_at = self._shared.namespace._runtime.now()
             self._refuse_waiting(kafka_error(error, Code.NOT_ENOUGH_REPLICAS))
             if not isinstance(error, KafkaError | StreamNotFoundError):
                 raise
@@ -288,6 +297,10 @@ class Partition:
         self._changed()
         outdated = self._follow_policy(writer), self._until_settings_differ(self.appender)
         await first_completed([writer.lock_requested(), writer.ownership_lost(in_doubt=True), *outdated])
+        if not writer.is_owner:
+            self._failed_at = runtime.now()
+        elif self.appender.written[0]:
+            self._failed_at = -math.inf
 
     async def _follow_policy(self, writer: StreamWriter) -> None:
         """Change the writer's rolling in place. A new writer would need a new segment, and so a whole ensemble."""
@@ -376,7 +389,8 @@ class Partition:
             await self.log.refresh()
             if (left := self.log.ledger_segments) and left[0].truncation is Marking.TRUNCATED:
                 if await self._may_hold_producers(left[0]) and not self._has_snapshot_after(left[0]):
-                    self._spared = truncation, left[0]
+                    spared = {SPARED_LEDGER: left[0].ledger_id}
+                    await self._shared.cluster.catalog._change_settings(self.log.stream, lambda own: {**own, **spared})
                 else:
                     await truncation._delete_ledger_of(left[0])
         return self.log.start
@@ -390,12 +404,6 @@ class Partition:
 
     def _has_snapshot_after(self, segment: SegmentMetadata) -> bool:
         return self.appender is not None and self.appender.written[0] > segment.number
-
-    async def _delete_spared(self, truncation: Truncation, segment: SegmentMetadata) -> None:
-        try:
-            await truncation._delete_ledger_of(segment)
-        except BookKeeperError as error:
-            log.warning("cannot free the deleted records of %s; delete them again: %s", self.log.stream, error)
 
     def _in_open_segment(self, offset: int) -> bool:
         last = self.log.segments[-1]

@@ -12,16 +12,18 @@ import math
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from dataclasses import replace
+from functools import partial
 
 from ..errors import BookKeeperError
 from ..metadata.walking import gather_bounded
 from ..runtime import TaskScope
-from ..streams.formats.segment import SegmentMetadata, Truncation
+from ..streams.formats.segment import PRODUCER_STATE, SegmentMetadata, Truncation
 from ..streams.retention.choice import RetentionMode, RetentionPolicy
 from ..streams.topics import Topic
+from ..streams.topics.configs import upgraded_settings
 from ..streams.topics.topic import State
 from .cluster import repeat
-from .partition import Partitions, Shared
+from .partition import SPARED_LEDGER, Partitions, Shared
 
 log = logging.getLogger(__name__)
 
@@ -48,6 +50,7 @@ class Retention:
         self._cluster = shared.cluster
         self._interval = shared.config.log_retention_check_interval_ms / 1000
         self._partitions = partitions
+        self._producer_expiration_ms = shared.config.producer_id_expiration_ms
         self._schedules: dict[tuple[str, int], _Schedule] = {}
         self._default: RetentionPolicy | None = None
         self._tasks = TaskScope(self._runtime, "retention")
@@ -64,7 +67,7 @@ class Retention:
             (topic.id, index): (topic, index)
             for topic in cluster.topics.values()
             for index in range(topic.partitions)
-            if cluster.leads(topic, index) and topic.state is State.READY and (topic.configs or not topic.adopted)
+            if cluster.leads(topic, index) and topic.state is State.READY
         }
         for key in [key for key in self._schedules if key not in led]:
             for watch in self._schedules.pop(key).watches.values():
@@ -79,12 +82,12 @@ class Retention:
         if (schedule := self._schedules.get((topic.id, index))) is None:
             schedule = self._schedules[topic.id, index] = _Schedule()
         written = self._written(topic, index)
-        inputs = self._default, topic, written if topic.configs.get("retention.bytes") else written is None
+        inputs = self._default, topic, written if topic.configs.get("retention.bytes") else written and written[0]
         changed = inputs != schedule.inputs or any(watch.done() for watch in schedule.watches.values())
         if changed or self._runtime.now() >= schedule.due:
             try:
                 schedule.due, schedule.inputs = -math.inf, inputs
-                schedule.due = self._runtime.now() + await self._purge(topic, index, schedule)
+                schedule.due = self._runtime.now() + await self._maintain(topic, index, schedule)
             except BookKeeperError as error:
                 if self._cluster.leads(topic, index):
                     log.warning("cannot apply the retention of %s: %s", topic.stream(index), error)
@@ -105,11 +108,38 @@ class Retention:
             task.add_done_callback(lambda _: started.set())
             await started.wait()
 
-    async def _purge(self, topic: Topic, index: int, schedule: _Schedule) -> float:
+    async def _maintain(self, topic: Topic, index: int, schedule: _Schedule) -> float:
         """Return the seconds for which nothing more can expire unless something changes."""
         namespace, stream = self._namespace, topic.stream(index)
         schedule.watches = {name: watch for name, watch in schedule.watches.items() if not watch.done()}
         await self._watch(schedule, "policy", namespace._settings.watch(stream))
+        own = found.value if (found := await namespace._settings.get(stream)) else {}
+        if upgraded_settings(topic, own) != own:  # for `stream maintain`, which knows no topics
+            await self._cluster.catalog._change_settings(stream, partial(upgraded_settings, topic))
+        seconds = await self._purge(topic, index, schedule) if topic.configs or not topic.adopted else math.inf
+        if SPARED_LEDGER in own:
+            seconds = min(seconds, await self._delete_spared(topic, index, own[SPARED_LEDGER]))
+        return seconds
+
+    async def _delete_spared(self, topic: Topic, index: int, ledger_id: int) -> float:
+        """Delete the ledger that DeleteRecords kept, or return the seconds until its producer state expires."""
+        stream = topic.stream(index)
+        segments = (await (await self._namespace._history(stream)).store.load()).segments
+        snapshots = [each.number for each in segments if each.completed and each.status & PRODUCER_STATE]
+        newest = max([*snapshots, (self._written(topic, index) or (0, 0))[0]])
+        if segment := next((each for each in segments if each.ledger_id == ledger_id), None):
+            left_ms = segment.completed_ms + self._producer_expiration_ms - self._runtime.wall_ms()
+            if newest <= segment.number and left_ms > 0:
+                return left_ms / 1000
+            await self._namespace._truncation(stream)._delete_ledger_of(segment)
+        await self._cluster.catalog._change_settings(
+            stream, lambda own: dict(item for item in own.items() if item != (SPARED_LEDGER, ledger_id))
+        )
+        return math.inf
+
+    async def _purge(self, topic: Topic, index: int, schedule: _Schedule) -> float:
+        """Apply the policy, and return the seconds until the next segment can expire."""
+        namespace, stream = self._namespace, topic.stream(index)
         truncation = namespace._truncation(stream)
         await truncation.pin()
         policy = (await self._cluster.catalog.policy(topic, index)).retention

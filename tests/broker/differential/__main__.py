@@ -2,9 +2,11 @@
 
 import argparse
 import asyncio
+import gc
 import logging
 import sys
 import tempfile
+from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -15,14 +17,19 @@ from ..java.server import kafka_server
 from .compare import KAFKA_SETTINGS, OUR_SETTINGS, Comparison
 
 
-async def compare(comparison, seeds, shrink):
-    await comparison.prepare()
-    for seed in seeds:
-        if report := await comparison.check(seed, shrink):
-            print(report, flush=True)
-        comparison.counts["differ" if report else "agree"] += 1
-    print(dict(comparison.counts))
-    return comparison.counts["differ"] > 0
+async def compare(comparisons, seeds, shrink):
+    """Concurrent sequences share the servers' syncs and wake-ups."""
+
+    async def work(comparison):
+        await comparison.prepare()
+        for seed in seeds:
+            if report := await comparison.check(seed, shrink):
+                print(report, flush=True)
+            comparison.counts["differ" if report else "agree"] += 1
+
+    await asyncio.gather(*map(work, comparisons))
+    print(dict(counts := sum((each.counts for each in comparisons), Counter())))
+    return counts["differ"] > 0
 
 
 if __name__ == "__main__":
@@ -32,6 +39,7 @@ if __name__ == "__main__":
     parser.add_argument("--kafka", default=VERSION, help="a release, or HOST:PORT of a server with KAFKA_SETTINGS")
     parser.add_argument("--broker", help="HOST:PORT of a broker with OUR_SETTINGS; by default one is started")
     parser.add_argument("--patience", type=float, default=60, help="seconds for one step")
+    parser.add_argument("--concurrent", type=int, default=8, help="sequences that run at once")
     parser.add_argument("--no-shrink", action="store_true")
     options = parser.parse_args()
     logging.disable(logging.WARNING)
@@ -41,5 +49,7 @@ if __name__ == "__main__":
             kafka = stack.enter_context(kafka_server(directory, KAFKA_SETTINGS, kafka))
         if not (ours := options.broker):
             ours = stack.enter_context(EmbeddedCluster(1, brokers=1, broker_settings=OUR_SETTINGS)).bootstrap_servers
-        seeds = range(options.first, options.first + options.seeds)
-        sys.exit(asyncio.run(compare(Comparison(ours, kafka, options.patience), seeds, not options.no_shrink)))
+        gc.freeze()
+        seeds = iter(range(options.first, options.first + options.seeds))
+        comparisons = [Comparison(ours, kafka, options.patience) for _ in range(options.concurrent)]
+        sys.exit(asyncio.run(compare(comparisons, seeds, not options.no_shrink)))

@@ -74,10 +74,11 @@ class Comparison:
 
     def __init__(self, ours, kafka, patience=300):
         self.addresses, self.patience, self.counts = (ours, kafka), patience, Counter()
+        self.barrier = f"barrier-{uuid.uuid4()}"
 
     def sessions(self):
         prefix = uuid.uuid4().hex[:8]
-        return [Session(each, prefix, bool(at), self.patience) for at, each in enumerate(self.addresses)]
+        return [Session(each, prefix, bool(at), self.patience, self.barrier) for at, each in enumerate(self.addresses)]
 
     async def prepare(self):
         offers = []
@@ -118,18 +119,24 @@ class Comparison:
         current = step.version >= FIRST_IN_KAFKA_4.get(step.api, 0) and step.api not in (STORED.api, "ApiVersions")
         return "left to Kafka 4" if self.kafka_3 and (current or found.path.endswith("member_assignment")) else None
 
-    async def check(self, seed, shrink=True):
-        """Return a report if the servers differ."""
-        steps = generate(seed, self.versions)
-        if (found := await self.run(steps)) is None:
-            return None
+    async def shrink(self, steps, found):
+        """Return fewer steps with the same kind of difference, and that difference."""
         steps = steps[: next((at + 1 for at, step in enumerate(steps) if step is found.step), None)]
-        size = len(steps) if shrink and found.path != "/timeout" else 0
+        size = len(steps) if found.path != "/timeout" else 0
         while size := size // 2:
             for start in reversed(range(0, len(steps), size)):
                 fewer = steps[:start] + steps[start + size :]
                 if (again := await self.run(fewer)) is not None and again.kind == found.kind:
                     steps, found = fewer, again
+        return steps, found
+
+    async def check(self, seed, shrink=True):
+        """Return a report if the servers differ."""
+        steps = generate(seed, self.versions)
+        if (found := await self.run(steps)) is None:
+            return None
+        if shrink:
+            steps, found = await self.shrink(steps, found)
         title = f"seed {seed}: {found.step.api} {found.path} is {found.ours!r:.300}, in Kafka {found.kafkas!r:.300}"
         return "\n  ".join([title, *(f"{tuple(step)!r:.600}" for step in (steps if shrink else [found.step]))])
 

@@ -18,7 +18,6 @@ from bookkeeper.simulation.workloads.broker.client import KafkaRecord, encode_ba
 
 from .steps import LARGE, LONG, TIME, Step
 
-BARRIER = "barrier"
 CODECS = (
     bytes,
     cramjam.gzip.compress,
@@ -64,9 +63,13 @@ def records_from(offset, data):
 
 
 class Session:
-    """`patience` is the time after which a result that should have come counts as missing."""
+    """`patience` is the time after which a result that should have come counts as missing.
 
-    def __init__(self, address, prefix, is_kafka, patience):
+    `barrier` names a topic and a group that no concurrent session uses.
+    """
+
+    def __init__(self, address, prefix, is_kafka, patience, barrier):
+        self.barrier = barrier
         self.address, self.prefix, self.is_kafka, self.patience = address, prefix, is_kafka, patience
         self.values = {"$a": "", "$b": "", "$generation": 1}
         self.joins, self.leader = {}, None
@@ -113,15 +116,18 @@ class Session:
             return {"error_code": type(error).__name__}
 
     async def poll(self, read, accept):
+        pause = 0.005
         while not accept(result := await read()):
-            await asyncio.sleep(0.005)
+            await asyncio.sleep(pause := min(1.5 * pause, 0.2))
         return result
 
     async def prepare(self):
         """Create the barrier's topic, and wait for producer ids and the group coordinator."""
-        await self.create(BARRIER)
+        await self.create(self.barrier)
         await self.poll(lambda: self.call("InitProducerId", 0, transactional_id=None), lambda r: not r["error_code"])
-        await self.poll(lambda: self.call("FindCoordinator", 3, key=BARRIER), lambda found: not found["error_code"])
+        await self.poll(
+            lambda: self.call("FindCoordinator", 3, key=self.barrier), lambda found: not found["error_code"]
+        )
         await self.settle_groups()
 
     async def close(self):
@@ -134,12 +140,14 @@ class Session:
     async def settle_topics(self):
         """Kafka applies changes in order after it has responded. It shows one before it has applied all of it."""
         for _ in range(2 * self.is_kafka):
-            await self.configure(BARRIER, {"flush.ms": (token := str(uuid.uuid4().int >> 70))})
-            await self.poll(lambda: self.configs(BARRIER, ["flush.ms"]), lambda found, token=token: token in str(found))
+            await self.configure(self.barrier, {"flush.ms": (token := str(uuid.uuid4().int >> 70))})
+            await self.poll(
+                lambda: self.configs(self.barrier, ["flush.ms"]), lambda found, token=token: token in str(found)
+            )
 
     async def settle_groups(self):
         """Once this commit is stored, so is each earlier change of a group."""
-        body = {"group_id": BARRIER, "topics": [{"name": BARRIER, "partitions": [{}]}]}
+        body = {"group_id": self.barrier, "topics": [{"name": self.barrier, "partitions": [{}]}]}
         await self.poll(lambda: self.call("OffsetCommit", 8, **body), lambda found: not _first(found)["error_code"])
 
     async def create(self, name, configs=()):

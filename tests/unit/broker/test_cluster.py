@@ -178,3 +178,23 @@ async def test_a_broker_at_a_new_address_leads_the_partitions_once_it_has_starte
     await k.brokers.stop("k1")
     await k.brokers.start("k2")
     assert k.brokers.running["k2"].cluster.topics["t"].leaders == (2,)
+
+
+@simulated(brokers=2)
+async def test_a_commit_without_an_epoch_is_not_set_back_if_its_coordinator_has_missed_a_rise(k):
+    await k.create(), await k.commit(0)
+    await move_id_counter(k)
+    async with k.ns.open_writer("t/0") as writer:  # no broker has opened the partition
+        await writer.append_batch([b"a", b"b"])
+    assert {broker.cluster.epoch for broker in k.brokers.running.values()} == {0}
+    await k.commit(2)
+    await k.restart()
+    assert await k.committed() == 2
+
+
+@simulated()
+async def test_a_commit_without_an_epoch_succeeds_during_a_short_outage_of_the_metadata_store(k, monkeypatch):
+    monkeypatch.setattr("bookkeeper.broker.epochs.CATCH_UP_SECONDS", 0.2)
+    await k.create(), await k.commit(0)
+    k.sim.cut("k1", STORE)
+    assert not (await k.client.commit("g", "t", 0, 1))["error_code"]

@@ -455,7 +455,7 @@ async def test_reads_from_the_bookies_fill_a_response_fairly_and_within_its_limi
     assert await k.values(size=2500) == [bytes(1000)] * 9
 
 
-@simulated()
+@simulated(log_retention_check_interval_ms=500)
 async def test_deleting_all_records_keeps_the_producer_state_until_a_later_segment_has_it(k):
     await k.create()
     producer = await k.producer_id()
@@ -470,3 +470,45 @@ async def test_deleting_all_records_keeps_the_producer_state_until_a_later_segme
     assert await k.ns._ledgers.size(segment.ledger_id) == 0
     await k.restart()
     assert (await k.send(b"a", producer=(producer, 0, 0)), await k.values()) == (0, [b"b"])
+
+
+@pytest.mark.parametrize("adopted", [False, True])
+@pytest.mark.parametrize("written", [False, True])
+@simulated(log_retention_check_interval_ms=1000, producer_id_expiration_ms=30_000)
+async def test_the_next_leader_deletes_a_ledger_that_was_kept_for_its_producer_state(k, written, adopted):
+    await (k.ns.create("t/0") if adopted else k.create())
+    await k.send(b"a", producer=(await k.producer_id(), 0, 0))
+    [segment] = (await k.ns.info("t/0")).segments
+    assert await delete_records(k, 1) == 1
+    await k.restart()
+    await asyncio.sleep(3)
+    assert await k.ns._ledgers.size(segment.ledger_id) > 0
+    await (k.send(b"b") if written else asyncio.sleep(30))
+    await asyncio.sleep(3)
+    assert await k.ns._ledgers.size(segment.ledger_id) == 0
+    assert await k.values() == [b"b"] * written
+
+
+@pytest.mark.parametrize("retried", [False, True])
+@simulated()
+async def test_partitions_and_coordinators_count_as_unwritable_while_their_writes_fail(k, retried):
+    async def unwritable():
+        await asyncio.sleep(1)
+        broker = k.brokers.running["k1"]
+        return [broker.partitions.open["t", 0].is_unwritable, broker.coordinators.open[0].is_unwritable]
+
+    await k.create(), await k.offset(), await k.committed()
+    assert await unwritable() == [False, False]
+    for name in ("b1", "b2"):
+        await k.sim.cluster.stop_bookie(name)
+    await asyncio.sleep(1)
+    assert (await k.client.produce("t", 0, batch_of(b"a")))["error_code"]
+    assert (await k.client.commit("g", "t", 0, 1))["error_code"]
+    assert await unwritable() == [True, True]
+    for name in ("b1", "b2"):
+        await k.sim.cluster.start_bookie(name)
+    if retried:
+        await k.send(b"a"), await k.commit(1)
+    else:
+        await asyncio.sleep(60)
+    assert await unwritable() == [False, False]

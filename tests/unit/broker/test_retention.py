@@ -43,6 +43,7 @@ async def test_a_large_segment_stays_until_the_later_ones_hold_retention_bytes(k
     await k.send(bytes(25_000))
     await k.restart()
     assert await start_after(k, 5) == 0
+    assert not (await k.ns.purge("t/0")).deleted
     await k.send(bytes(25_000))
     assert await start_after(k, 5) == 1
 

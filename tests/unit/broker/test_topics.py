@@ -272,3 +272,14 @@ async def test_an_interrupted_creation_keeps_the_replication_factor(k, monkeypat
 async def test_concurrent_creations_keep_all_replication_factors(k):
     topics = await asyncio.gather(*(Topics(k.ns).create(f"t{n}", replication_factor=3) for n in range(16)))
     assert await k.topics.factors.read() == {topic.id: 3 for topic in topics}
+
+
+@simulated()
+async def test_the_topic_list_gets_no_configuration_that_a_running_broker_lacks(k):
+    name, old = "remote.log.copy.disable", await k.register_old_broker()
+    await k.create(remote_log_copy_disable="false")
+    assert [await alter(k, 0, name, value) for value in ("FALSE", "true")] == [Code.NONE, Code.INVALID_CONFIG]
+    assert ((await k.topics.get("t")).configs, (await configs_of(k))[name]) == ({}, "false")
+    await old.leave()
+    assert (await alter(k, 0, name, "true"), (await configs_of(k))[name]) == (Code.NONE, "true")
+    assert (await alter(k, 1, name), (await k.topics.get("t")).configs) == (Code.NONE, {})

@@ -25,7 +25,15 @@ from ..formats.keyed import Codec
 from ..namespace import Namespace
 from ..retention.choice import RetentionMode, RetentionPolicy
 from ..retention.policies import StreamPolicy, decode_policy, encode_policy
-from .configs import checked_configs, configured_settings, effective_policy
+from .configs import (
+    NEWER_THAN_LEVEL_0,
+    Settings,
+    checked_configs,
+    configured_settings,
+    effective_policy,
+    for_level_0,
+    merged_configs,
+)
 from .errors import (
     InvalidPartitionsError,
     InvalidTopicConfigError,
@@ -33,7 +41,9 @@ from .errors import (
     TopicLimitError,
     TopicNotFoundError,
 )
+from .members import read_brokers
 from .tables import Rows, Table
+from .topic import DIRECTORY as DIRECTORY
 from .topic import (
     NO_LEADER,
     OFFSETS_TOPIC,
@@ -46,8 +56,6 @@ from .topic import (
     encode_topics,
     is_topic_name,
 )
-
-DIRECTORY = ".kafka"
 
 MAX_PARTITIONS = 20_000
 MAX_RECORD_BYTES = 700_000
@@ -231,7 +239,10 @@ class Topics:
         `TopicLimitError`.
         """
         check_topic_name(name)
-        topic = self._new(name, partitions, checked_configs(configs or {}))
+        configs = checked_configs(configs or {})
+        if NEWER_THAN_LEVEL_0 & configs.keys():
+            configs = merged_configs({}, for_level_0(configs) if await self._has_old_broker() else configs)
+        topic = self._new(name, partitions, configs)
         factors = {} if replication_factor is None else {topic.id: _checked_factor(replication_factor)}
         stale, found = await self._survey(stored := await self.stored(), [name])
         if found:
@@ -305,11 +316,15 @@ class Topics:
         def change(topics: Mapping[str, Topic]) -> dict[str, Topic]:
             topic = _existing(topics, name)
             wanted = checked_configs(changes(topic.configs))
-            configs = {**topic.configs, **{k: v for k, v in wanted.items() if v is not None or k in topic.configs}}
+            configs = merged_configs(topic.configs, for_level_0(wanted) if old_broker else wanted)
             return {name: replace(topic, configs=configs, state=State.CHANGING)}
 
         await self.adopt([name])
+        old_broker = await self._has_old_broker()
         return await self._run(name, change, dry_run)
+
+    async def _has_old_broker(self) -> bool:
+        return not all(node.level for node in (await read_brokers(self._namespace)).values())
 
     async def delete(self, name: str, *, topic_id: str | None = None) -> None:
         """Delete a topic with its streams, also if it was adopted. Raises `TopicNotFoundError`.
@@ -406,6 +421,13 @@ class Topics:
         await namespace._settings.put(
             encode_policy(policy, settings), stream=stream, expected=found.version, guard=guard
         )
+
+    async def _change_settings(self, stream: str, change: Callable[[Settings], Settings]) -> None:
+        """Change a stream's own settings by compare-and-set. Raises `StreamNotFoundError`, `StreamConflictError`."""
+        guard = await self._namespace._identity_guard(stream)
+        found = await self._namespace._settings.for_update(stream)
+        if (settings := change(found.value)) != found.value:
+            await self._namespace._settings.put(dict(settings), stream=stream, expected=found.version, guard=guard)
 
     async def _delete_stream(self, topic: Topic, partition: int) -> None:
         stream = topic.stream(partition)

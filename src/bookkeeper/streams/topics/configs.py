@@ -71,6 +71,9 @@ BOOLEANS = frozenset(name for name, kind in TEXTS.items() if kind is _BOOLEAN)
 KAFKA_3 = frozenset({"message.downconversion.enable", "message.format.version", "message.timestamp.difference.max.ms"})
 """Kafka 4 refuses these, so they are reported only where they are set."""
 
+NEWER_THAN_LEVEL_0 = frozenset({"remote.log.copy.disable", "remote.log.delete.on.disable"})
+"""A broker of release 0.2.0 refuses AlterConfigs for a topic whose record has one of these, even if it was reset."""
+
 RETENTION = frozenset({"retention.ms", "retention.bytes", "cleanup.policy"})
 ROLLING = frozenset({"segment.ms", "segment.bytes"})
 
@@ -101,6 +104,22 @@ def _checked(name: str, given: str) -> str:
         if re.fullmatch(pattern, value):
             return value.lower() if name in BOOLEANS else value
     raise InvalidTopicConfigError(f"{name}={ascii(value[:MAX_VALUE_LENGTH])[1:-1]} is invalid: expected {expected}")
+
+
+def for_level_0(configs: Configs) -> dict[str, str | None]:
+    """Reset the configurations that release 0.2.0 lacks. Raises `InvalidTopicConfigError` if that changes a value."""
+    for name in sorted(NEWER_THAN_LEVEL_0 & configs.keys()):
+        if configs[name] not in (None, TEXTS[name][1]):
+            raise InvalidTopicConfigError(
+                f"{name} cannot be set while a broker of release 0.2.0 runs: upgrade it first"
+            )
+    return {name: None if name in NEWER_THAN_LEVEL_0 else value for name, value in configs.items()}
+
+
+def merged_configs(old: Configs, changes: Configs) -> dict[str, str | None]:
+    """Return a topic's configurations after checked changes. One that is reset stays as None."""
+    resettable = old.keys() - NEWER_THAN_LEVEL_0
+    return {name: value for name, value in {**old, **changes}.items() if value is not None or name in resettable}
 
 
 def size_warning(topic: Topic) -> str | None:
@@ -168,14 +187,24 @@ def _limited(policy: RetentionPolicy, age: float | None, most: int | None, least
     return replace(policy, mode=RetentionMode.AUTO, max_age=age, max_bytes=most, keep_bytes=least)
 
 
+def upgraded_settings(topic: Topic, own: Settings) -> Settings:
+    """Add `keep_bytes` where release 0.2.0 stored only the sum of `retention.bytes` and `segment.bytes`."""
+    retention, size = decode_policy(own, topic.name).retention, number(topic.configs, "retention.bytes")
+    if retention is None or size in (-1, retention.keep_bytes) or topic.compacted:
+        return own
+    if retention.max_bytes != size + number(topic.configs, "segment.bytes"):
+        return own
+    others = {key: value for key, value in own.items() if key != INHERITING}
+    return others | {policies.RETENTION: own[policies.RETENTION] | {"keep_bytes": size}}
+
+
 def effective_policy(topic: Topic, own: Settings, default: Settings) -> StreamPolicy:
     """Return the policy of a partition, given its stream's settings and the namespace's."""
+    own = upgraded_settings(topic, own)
     policy, configs = decode_policy({**default, **own}, topic.name), topic.configs
     if policy.retention is None or policies.RETENTION not in own or topic.compacted:
         return policy
-    retention, size = policy.retention, number(configs, "retention.bytes")
-    if size >= 0 and retention.max_bytes == size + number(configs, "segment.bytes"):  # as release 0.2.0 stored it
-        retention = replace(retention, keep_bytes=size)
+    retention = policy.retention
     if _inherits(topic, own):
         age, sizes = _limits(retention)
         default_age, default_sizes = _limits(inherited := decode_policy(default, "the namespace").retention)

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from ...errors import StreamMetadataError
 from ..namespace import Namespace
-from .catalog import DIRECTORY
+from .topic import DIRECTORY
 
 SEQUENCE_DIGITS = 10
 

@@ -11,6 +11,7 @@ from enum import StrEnum
 from ...errors import StreamMetadataError
 from .errors import InvalidTopicError
 
+DIRECTORY = ".kafka"
 FORMAT = 1
 NO_LEADER = -1
 

@@ -1,0 +1,125 @@
+"""Brokers of release 0.2.0 are upgraded one at a time under a running producer and consumer."""
+
+import asyncio
+import subprocess
+from contextlib import AsyncExitStack
+
+import confluent_kafka as ck
+import pytest
+
+import bookkeeper
+from bookkeeper.broker.errors import Code
+from bookkeeper.runtime.ports import free_port
+from bookkeeper.runtime.real import RealRuntime
+from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch
+from bookkeeper.streams.topics import Topics, read_brokers
+from bookkeeper.testing import EmbeddedCluster
+from tests.chaos.process import until
+from tests.long.process import ROOT
+
+from .kills import COMMAND, Program
+
+PARTITIONS = 4
+GROUPS = "abcdefgh"
+"""One for each coordinator."""
+
+
+class Upgrade:
+    def __init__(self, stack, directory, uri, namespace):
+        self.stack, self.directory, self.uri, self.namespace = stack, directory, uri, namespace
+        self.addresses = [("127.0.0.1", free_port()) for _ in range(2)]
+        self.brokers, self.rounds = {}, 0
+        self.client = KafkaClient(RealRuntime(), self.addresses)
+        servers = {"bootstrap.servers": ",".join(f"{host}:{port}" for host, port in self.addresses), "log_level": 0}
+        servers["reconnect.backoff.max.ms"] = 500
+        self.producer = ck.Producer(servers | {"enable.idempotence": True})
+        self.consumer = ck.Consumer(servers | {"group.id": "reader", "enable.auto.commit": False})
+        stack.callback(self.consumer.close)
+        stack.callback(self.client.reset)
+
+    async def start(self, index, release):
+        if index in self.brokers:
+            await self.brokers[index].stop()
+        source = ["env", f"PYTHONPATH={self.directory / 'src'}"] * (release == "old")
+        command = *source, *COMMAND, "broker", "-u", self.uri, "--port", self.addresses[index][1]
+        command += "-X", "log.retention.check.interval.ms=1000"
+        self.brokers[index] = broker = Program(self.directory / f"{release}{index}.log", *command, ready="bootstrap.")
+        self.stack.push_async_callback(broker.kill)
+        await broker.start()
+
+    async def create(self, index, name, configs):
+        topic = {"name": name, "num_partitions": PARTITIONS, "replication_factor": 3, "configs": listed(configs)}
+        [result] = (await self.client.call(self.addresses[index], "CreateTopics", topics=[topic]))["topics"]
+        assert not result["error_code"], result
+
+    async def configure(self, index, name, configs):
+        resources = [{"resource_type": 2, "resource_name": name, "configs": listed(configs)}]
+        [result] = (await self.client.call(self.addresses[index], "AlterConfigs", resources=resources))["responses"]
+        assert not result["error_code"], result
+
+    async def send_large(self, partition):
+        batch = encode_batch([KafkaRecord(bytes(2_000_000))])
+        return (await self.client.retry(lambda: self.client.produce("new", partition, batch)))["error_code"]
+
+    async def check(self, levels):
+        """Each address has its node id, both brokers lead, and records and commits continue."""
+
+        async def balanced():
+            return set((await Topics(self.namespace).get("old")).leaders) == {1, 2}
+
+        nodes, client, number = await read_brokers(self.namespace), self.client, self.rounds
+        assert [(nodes[each].endpoints["PLAINTEXT"], nodes[each].level) for each in (1, 2)] == [
+            *zip(self.addresses, levels, strict=True)
+        ]
+        await until(balanced, "both brokers to lead")
+        for partition in range(PARTITIONS):
+            self.producer.produce("old", b"%d" % number, partition=partition)
+        assert await asyncio.to_thread(self.producer.flush, 300) == 0
+        messages = await asyncio.to_thread(self.consumer.consume, PARTITIONS, 300)
+        assert [(each.offset(), each.value()) for each in messages] == [(number, b"%d" % number)] * PARTITIONS
+        for group in GROUPS:
+            found = await client.retry(lambda group=group: client.committed(group, "old", 0))
+            assert found["committed_offset"] == number - 1
+            assert not (await client.retry(lambda group=group: client.commit(group, "old", 0, number)))["error_code"]
+        self.rounds += 1
+
+
+def listed(configs):
+    return [{"name": name, "value": str(value)} for name, value in configs.items()]
+
+
+@pytest.mark.long
+async def test_brokers_of_both_releases_share_topics_and_groups(tmp_path):
+    await asyncio.to_thread(
+        subprocess.run, f"git archive f29ce39a src | tar x -C '{tmp_path}'", shell=True, cwd=ROOT, check=True
+    )
+    async with AsyncExitStack() as stack:
+        uri = stack.enter_context(EmbeddedCluster(3)).uri
+        client = await stack.enter_async_context(bookkeeper.connect(uri))
+        namespace = await stack.enter_async_context(bookkeeper.open_namespace("/streams", client=client, create=True))
+        upgrade = Upgrade(stack, tmp_path, uri, namespace)
+        await upgrade.start(0, "old"), await upgrade.start(1, "old")
+        await upgrade.create(0, "old", {"retention.bytes": 10**6})
+        upgrade.consumer.assign([ck.TopicPartition("old", partition, 0) for partition in range(PARTITIONS)])
+        await upgrade.check([0, 0])
+
+        await upgrade.start(0, "new")  # the controller is old
+        await upgrade.check([1, 0])
+        await upgrade.create(0, "new", {"retention.bytes": 10**9, "remote.log.copy.disable": "false"})
+        await upgrade.configure(1, "new", {"max.message.bytes": 3_000_000})
+        await upgrade.start(1, "old")  # the controller is new
+        await upgrade.check([1, 0])
+        assert {await upgrade.send_large(partition) for partition in range(PARTITIONS)} == {Code.MESSAGE_TOO_LARGE}
+
+        await upgrade.start(1, "new")
+        await upgrade.check([1, 1])
+        assert {await upgrade.send_large(partition) for partition in range(PARTITIONS)} == {Code.NONE}
+        [topic] = (await upgrade.client.call(None, "Metadata", topics=[{"name": "new"}]))["topics"]
+        assert len(topic["partitions"][0]["replica_nodes"]) == 3
+
+        async def converted():
+            policies = [await namespace.policy(f"old/{partition}") for partition in range(PARTITIONS)]
+            return {policy.retention.keep_bytes for policy in policies} == {10**6}
+
+        await until(converted, "the stored size limit to follow Kafka's rule")
+    assert not [log.name for log in tmp_path.glob("*.log") if "Traceback" in log.read_text()]
