@@ -50,24 +50,28 @@ class LedgerMetadata:
     """Serialization format version, 1 to 3."""
 
     def __post_init__(self) -> None:
-        def must(ok: bool, what: str) -> None:
-            if not ok:
-                raise CorruptMetadata(f"metadata of ledger {self.ledger_id}: {what}")
+        if flaw := self._flaw():
+            raise CorruptMetadata(f"metadata of ledger {self.ledger_id}: {flaw}")
 
-        must(self.ledger_id >= 0, "negative ledger id")
-        must(
-            self.ensemble_size >= self.write_quorum >= self.ack_quorum,
-            f"quorums {self.quorums} violate ensemble size >= write quorum >= ack quorum",
-        )
-        must(bool(self.ensembles), "no ensemble")
+    def _flaw(self) -> str | None:
+        if self.ledger_id < 0:
+            return "negative ledger id"
+        if not self.ensemble_size >= self.write_quorum >= self.ack_quorum:
+            return f"quorums {self.quorums} violate ensemble size >= write quorum >= ack quorum"
+        if not self.ensembles:
+            return "no ensemble"
         previous = None
         for first, members in self.ensembles.items():
-            must(previous is None or first > previous, "ensembles are not in ascending order")
-            must(len(members) == self.ensemble_size, f"ensemble at {first} has {len(members)} members")
+            if previous is not None and first <= previous:
+                return "ensembles are not in ascending order"
+            if len(members) != self.ensemble_size:
+                return f"ensemble at {first} has {len(members)} members"
             previous = first
-        must((self.digest_type is None) == (self.password is None), "digest type and password must be set together")
-        if self.state is not LedgerState.CLOSED:
-            must(self.last_entry_id == -1 and self.length == 0, "not closed, but has a last entry or length")
+        if (self.digest_type is None) != (self.password is None):
+            return "digest type and password must be set together"
+        if self.state is not LedgerState.CLOSED and (self.last_entry_id != -1 or self.length != 0):
+            return "not closed, but has a last entry or length"
+        return None
 
     @property
     def quorums(self) -> Quorums:

@@ -70,6 +70,8 @@ class EnsemblePlacementPolicy(ABC):
         """Rate how well an ensemble satisfies the policy: the lowest rating of any of its write sets. Unavailable
         bookies are ignored."""
         places = [self.topology.rack(bookie) for bookie in ensemble]
+        if len(set(places)) == 1:  # all write sets are alike
+            return self.write_set_adherence(places[: quorums.write_quorum], quorums)
         return min(
             (self.write_set_adherence(write_set, quorums) for write_set in windows(places, quorums.write_quorum)),
             default=Adherence.FAIL,
