@@ -71,7 +71,7 @@ async def test_one_disk_of_three_fails(disks, new_cluster, connect, engine, how)
     cluster = new_cluster(
         OURS, OURS, OURS, ledgerStorageClass=java_class(engine), autoRecoveryDaemonEnabled="true", logSizeLimit=1 << 20
     )
-    [bookie] = cluster.add(OURS, ledgerDirectories=",".join(map(str, disks)))
+    [bookie] = cluster.add(OURS, ledgerDirectories=",".join(map(str, disks)), diskFailureTimeoutSec=5)
     cluster.init_by_us()
     await asyncio.to_thread(cluster.start)
     client, closed, stop = await connect(cluster, "java-v3"), [], asyncio.Event()

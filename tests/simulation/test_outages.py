@@ -84,6 +84,17 @@ def test_all_bookies_take_their_disks_back_again_and_again(settings, roots):
     play(scenario, settings=settings)
 
 
+def test_a_restart_keeps_the_read_only_mode_that_an_operator_set():
+    async def scenario(s):
+        before = s.cluster.bookies["b1"]
+        s.cluster.machine("b1").incarnation.context.run(before.state.to_read_only, "maintenance", manual=True)
+        await outage(s, ["/journal"], 3)
+        await s.until(lambda: s.cluster.bookies["b1"] is not before and s.cluster.is_serving("b1"))
+        assert s.cluster.bookies["b1"].state.read_only
+
+    play(scenario, bookies=1, settings=ONE_DISK)
+
+
 def test_a_bookie_exits_if_its_only_disk_stays_away():
     async def scenario(s):
         await outage(s, ["/ledgers"], 10)
@@ -131,7 +142,8 @@ def test_substituted_disks_supply_the_entries_that_no_bookie_has(engine):
         await asyncio.sleep(40)
         for name in BOOKIES:
             storage = s.cluster.bookies[name].storage
-            assert [len(await s.on(name, storage.held_entries(each.id))) for each in writers] == [5, 5, 6, 6]
+            held = [len(await s.on(name, storage.held_entries(each.id))) for each in writers]
+            assert held == [5, 5, 6, 6] if engine == DB else held[:2] == [5, 5]
             assert s.cluster.in_limbo(name) == (engine != DB)
 
     play(scenario, settings=IMPATIENT | {"ledgerStorageClass": engine})

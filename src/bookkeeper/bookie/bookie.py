@@ -124,6 +124,7 @@ class Bookie:
         if predecessor is not None:
             runtime.unfreeze_memory()  # otherwise its caches would never be freed
         self._restartable = False
+        self._set_read_only = predecessor is not None and predecessor.state.manual
         self._disk_failures: DiskFailures | None = None
         self.substitutes: Substitutes = {}
         self._replaced: dict[str, str] = {}  # the substitutes of this start, each with the directory before it
@@ -276,7 +277,12 @@ class Bookie:
             self._life.enter(Phase.SERVING)
             parts.scope.spawn(self._report_health(parts), name="health report")
             self._disk_failures = DiskFailures(
-                self._runtime, self._config, parts, self._reopen_journals, substituted=bool(self.substitutes)
+                self._runtime,
+                self._config,
+                parts,
+                self._restarts,
+                self._reopen_journals,
+                substituted=bool(self.substitutes),
             )
             self._disk_failures.start()
             self._start_refill(parts)
@@ -462,13 +468,15 @@ class Bookie:
         if self._config.dataIntegrityChecking and dirty.was_unclean(files, ledger_dirs) and self._may_lose():
             lost, confined = lost + self._may_lose(), None
         disk_lost = self._stamp is not None or dirty.FILES in lost
+        if not parts.generations.ran_last:  # 0.2.0 keeps these records through a later loss
+            forget_replacements(files, self.substitutes.values())
         if lost or disk_lost:
             fences = disk_lost or dirty.FENCES in lost
             aliases = Aliases(self._runtime, parts.driver.discovery, parts.identity.host, self.port)
             only = ledgers_in(parts.storage, self._directories, confined) if confined else None
             await protect(parts.driver, parts.storage, self.bookie_id, fences_lost=fences, aliases=aliases, only=only)
             forget_replacements(files, confined or ledger_dirs)
-            if confined and self._directories.index == ledger_dirs:
+            if confined and self._directories.index == ledger_dirs and not self._may_lose():
                 for substitute, former in self._replaced.items():
                     record_replacement(files, substitute, former, parts.generations.settled)
         if disk_lost or dirty.was_unclean(files, ledger_dirs):
@@ -517,6 +525,8 @@ class Bookie:
     def _serve(self, parts: Parts, reclaimer: SpaceReclaimer) -> None:
         """Start background monitoring and serve requests. First write the DIRTY marker, which a crash leaves behind."""
         parts.state.restore()
+        if self._set_read_only:
+            parts.state.to_read_only("set manually before the disk error", manual=True)
         may_lose = self._may_lose() if self._config.dataIntegrityChecking else b""
         dirty.mark(self._runtime.files, self._directories.ledger, may_lose)
         parts.disks.add_listener(parts.state.on_disks)
@@ -574,7 +584,7 @@ class Bookie:
         if failures is not None and failures.absorb(error):
             return
         if self._life.exit_code is None:
-            self._restartable = failures is not None and failures.allows_restart(error, self._restarts)
+            self._restartable = failures is not None and failures.allows_restart(error)
             self._life.failure = error
             what = "restarting after a disk error" if self._restartable else "shutting down after a fatal error"
             log.critical("%s: %s", what, error, exc_info=None if is_explained(error) else error)
@@ -582,10 +592,9 @@ class Bookie:
 
     def _reopen_journals(self, error: DirectoryError) -> None:
         """Stop cleanly, so that a successor replays the journals and starts new files."""
-        assert self._disk_failures is not None
         if self._life.exit_code is None:
             log.warning("the journal's disk works again: stopping to reopen it")
-            self._restartable = self._disk_failures.allows_restart(error, self._restarts)
+            self._restartable = True
             self._life.failure = error
             self._end_with(ExitCode.BOOKIE_EXCEPTION, orderly=True)
 

@@ -31,7 +31,7 @@ def ledgers_in(storage: LedgerStorage, directories: Directories, roots: Sequence
 class DiskFailures:
     """Keeps a bookie running on its remaining disks when one fails or hangs, if `diskFailurePolicy` allows.
 
-    `reopen` is called with a journal's error once its disk works again.
+    `restarts` has the times of its earlier restarts. `reopen` is called with a journal's error once its disk works.
     """
 
     def __init__(
@@ -39,6 +39,7 @@ class DiskFailures:
         runtime: Runtime,
         config: ServerConfiguration,
         parts: Parts,
+        restarts: Sequence[float],
         reopen: Callable[[DirectoryError], None],
         *,
         substituted: bool,
@@ -46,6 +47,7 @@ class DiskFailures:
         self._runtime = runtime
         self._config = config
         self._parts = parts
+        self._restarts = restarts
         self._reopen = reopen
         self._directories = Directories.of(config)
         self._substituted = substituted
@@ -58,12 +60,12 @@ class DiskFailures:
             work = hand_over(parts.driver, parts.storage, parts.identity.bookie_id, self._ledgers_to_hand_over)
             parts.scope.spawn(work, name="handover")
 
-    def allows_restart(self, error: BaseException, restarts: Sequence[float]) -> bool:
-        """Whether the bookie may restart in-process after `error`, given the times of its earlier `restarts`.
+    def allows_restart(self, error: BaseException) -> bool:
+        """Whether the bookie may restart in-process after `error`.
 
         Only a disk error qualifies, at most `MAX_RESTARTS` times per hour.
         """
-        recent = sum(self._runtime.now() - time < RESTART_WINDOW_SECONDS for time in restarts)
+        recent = sum(self._runtime.now() - time < RESTART_WINDOW_SECONDS for time in self._restarts)
         return self._config.diskFailurePolicy == "continue" and is_disk_error(error) and recent < MAX_RESTARTS
 
     def absorb(self, error: BaseException) -> bool:
@@ -87,6 +89,8 @@ class DiskFailures:
 
     async def _await_journals(self, error: DirectoryError) -> None:
         await asyncio.sleep(stalls.CHECK_SECONDS)
+        if len(self._restarts) >= MAX_RESTARTS:  # serving reads is better than exiting
+            await asyncio.sleep(self._restarts[-MAX_RESTARTS] + RESTART_WINDOW_SECONDS - self._runtime.now())
         await find_failed(self._runtime, self._directories.journal, None, were_mounted=True, retry=True)
         self._reopen(error)
 

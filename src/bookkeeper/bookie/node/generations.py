@@ -59,6 +59,8 @@ class Generations:
         self.settled = 0
         """The last generation that has reached all directories."""
         self._unchanged_since: int | None = None  # the oldest generation with the data that this run started with
+        self.ran_last = False
+        """Whether the stored generation is known to come from a release after 0.2.0."""
         self._failing = False
 
     @property
@@ -88,7 +90,7 @@ class Generations:
             return 0, 0, []
         try:
             values = json.loads(node.data)
-            required = int(values["generation"])
+            required, self.ran_last = int(values["generation"]), "latest" in values
             return required, int(values.get("latest", required)), list(map(str, values["paths"]))
         except (ValueError, KeyError, TypeError) as error:
             log.warning("ignoring the damaged record %s: %r", self._path, error)

@@ -34,6 +34,7 @@ from ..storage.entry_log.reader import LogScan
 from ..storage.index import ledger_data
 from ..storage.index.locations import LocationIndex
 from ..storage.verification import Verifier
+from .assignment import end_id
 from .repairer import RepairContext
 from .restore import Restorer
 from .validation import verifier_for
@@ -68,6 +69,8 @@ class Wanted(NamedTuple):
     verify: Verifier
     held: Sequence[int]
     closed: bool
+    end: int
+    """The entries below this id are known to exist."""
 
     def lacks(self, entry_id: int) -> bool:
         place = bisect_left(self.held, entry_id)
@@ -128,7 +131,7 @@ class FormerDisk:
             with suppress(NoSuchLedger, CorruptMetadata):
                 metadata = (await self._context.store.read(ledger_id)).value
                 held = await self._storage.held_entries(ledger_id)
-                wanted[ledger_id] = Wanted(verifier_for(metadata), held, metadata.closed)
+                wanted[ledger_id] = Wanted(verifier_for(metadata), held, metadata.closed, end_id(metadata))
         return wanted
 
     # --- on the worker thread ---
@@ -159,8 +162,8 @@ class FormerDisk:
     def _scan(
         self, path: str, log_id: int, index: LocationIndex | None, wanted: Mapping[int, Wanted]
     ) -> Iterator[list[Entry]]:
-        """The logs can also hold a deleted ledger with the same id. The index tells them apart; without one, the copy
-        that was written last prevails."""
+        """The logs can also hold a deleted ledger with the same id. The index tells them apart. Without one, only
+        ids that are known to exist are taken, and the copy that was written last prevails."""
         if path in self._scanned:
             return
         batch: list[Entry] = []
@@ -173,7 +176,7 @@ class FormerDisk:
                     (ledger := wanted.get(ledger_id))
                     and 0 <= entry_id <= self._storage.max_entry_id
                     and ledger.lacks(entry_id)
-                    and (index is None or index.get(ledger_id, entry_id) == record.location)
+                    and (index.get(ledger_id, entry_id) == record.location if index else entry_id < ledger.end)
                     and ledger.verify(entry_id, entry := scan.entry(record)) is None
                 ):
                     batch.append((ledger_id, entry_id, entry))
