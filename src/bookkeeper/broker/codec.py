@@ -6,6 +6,7 @@ checked before it is used, and the work is linear in the size of the request.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, Final, final
 
 from librt.strings import (
@@ -36,8 +37,15 @@ STRUCT: Final = 9
 MAX_ELEMENTS: Final = 100_000
 """Array elements and tagged fields in one request. Each takes far more memory than its bytes on the wire."""
 
+ELEMENTS_AT_ONCE: Final = 8192
+"""A connection decodes or encodes a message with more elements in turns, which is slower."""
+
 MAX_STRING_BYTES: Final = 32_767
 COPY_BELOW: Final = 8192
+
+
+class LargeMessage(Exception):
+    """A message has more elements than the caller will process at once."""
 
 
 @final
@@ -57,9 +65,13 @@ class Field:
 
 @final
 class Decoder:
-    """Reads `data[at:end]`. Its methods raise `ValueError` or `IndexError` for malformed input."""
+    """Reads `data[at:end]`. Its methods raise `ValueError` or `IndexError` for malformed input.
 
-    def __init__(self, data: bytes, at: int, end: int, flexible: bool) -> None:
+    They raise `LargeMessage` after `at_once` elements.
+    """
+
+    def __init__(self, data: bytes, at: int, end: int, flexible: bool, at_once: int = MAX_ELEMENTS) -> None:
+        self._at_once: i64 = at_once
         self._data = data
         self._at: i64 = at
         self._end: i64 = end
@@ -79,6 +91,25 @@ class Decoder:
             result[field.name] = self._array(field) if field.array else self._value(field, field.nullable)
         self._skip_tagged_fields()
         return result
+
+    def steps(self, layout: Field, result: dict[str, Any]) -> Iterator[None]:
+        """Like `struct`, but fill `result`, and yield after each inner struct."""
+        result.update(layout.absent)
+        for field in layout.fields:
+            if not field.array:
+                result[field.name] = self._value(field, field.nullable)
+            elif field.kind != STRUCT:
+                result[field.name] = self._array(field)
+            else:
+                count = int(self._length(False, field.nullable))
+                self._count(max(count, 0))
+                elements: list[dict[str, Any]] = []
+                result[field.name] = None if count < 0 else elements
+                for _ in range(count):
+                    elements.append({})
+                    yield from self.steps(field, elements[-1])
+        self._skip_tagged_fields()
+        yield None
 
     def _array(self, field: Field) -> object:
         count = self._length(False, field.nullable)
@@ -144,6 +175,8 @@ class Decoder:
         self._elements += elements
         if self._elements > MAX_ELEMENTS:
             raise ValueError(f"it has more than {MAX_ELEMENTS} array elements")
+        if self._elements > self._at_once:
+            raise LargeMessage
 
     def _skip(self, size: i64) -> i64:
         """Advance by `size` bytes and return the previous offset."""
@@ -159,25 +192,56 @@ class Decoder:
 
 
 @final
-class _Encoder:
-    def __init__(self, flexible: bool) -> None:
+class Encoder:
+    """Builds one frame. Missing fields get their defaults. Raises `LargeMessage` after `at_once` elements."""
+
+    def __init__(self, header: bytes, flexible: bool, at_once: int = 1 << 40) -> None:
         self.out = BytesWriter()
+        self.out.write(header)
         self.pieces: list[bytes] = []
         self._flexible = flexible
+        self._elements_left: i64 = at_once
 
     def struct(self, layout: Field, message: dict[str, Any]) -> None:
         for field in layout.fields:
-            value = message.get(field.name, field.default)
-            if not field.array:
-                self._value(field, value)
-            elif value is None:
-                self._length(-1, False)
-            else:
-                self._length(len(value), False)
-                for element in value:
-                    self._value(field, element)
+            self._field(field, message.get(field.name, field.default))
         if self._flexible:
             self.out.append(0)
+
+    def steps(self, layout: Field, message: dict[str, Any]) -> Iterator[None]:
+        """Like `struct`, but yield after each inner struct."""
+        for field in layout.fields:
+            value: Any = message.get(field.name, field.default)
+            if field.array and field.kind == STRUCT and value:
+                self._length(len(value), False)
+                for element in value:
+                    yield from self.steps(field, element)
+            else:
+                self._field(field, value)
+        if self._flexible:
+            self.out.append(0)
+        yield None
+
+    def finish(self) -> list[bytes]:
+        """Return the pieces of the frame: its size, the header and the message."""
+        pieces = self.pieces
+        if len(self.out) or not pieces:
+            pieces.append(self.out.getvalue())
+        pieces[0] = sum([len(piece) for piece in pieces]).to_bytes(4, "big") + pieces[0]
+        return pieces
+
+    def _field(self, field: Field, value: Any) -> None:
+        if not field.array:
+            self._value(field, value)
+        elif value is None:
+            self._length(-1, False)
+        else:
+            self._elements_left -= len(value)
+            if self._elements_left < 0:
+                raise LargeMessage
+            self._length(len(value), False)
+            for element in value:
+                self._value(field, element)
 
     def _value(self, field: Field, value: Any) -> None:
         kind, out = field.kind, self.out
@@ -228,13 +292,10 @@ def write_varint(out: BytesWriter, value: i64) -> None:
     out.append(value)
 
 
-def encode_frame(header: bytes, layout: Field, flexible: bool, message: dict[str, Any]) -> list[bytes]:
-    """Return the pieces of a frame: its size, `header` and the message. Missing fields get their defaults."""
-    encoder = _Encoder(flexible)
-    encoder.out.write(header)
+def encode_frame(
+    header: bytes, layout: Field, flexible: bool, message: dict[str, Any], at_once: int = 1 << 40
+) -> list[bytes]:
+    """Return the pieces of a frame. See `Encoder`."""
+    encoder = Encoder(header, flexible, at_once)
     encoder.struct(layout, message)
-    pieces = encoder.pieces
-    if len(encoder.out) or not pieces:
-        pieces.append(encoder.out.getvalue())
-    pieces[0] = sum([len(piece) for piece in pieces]).to_bytes(4, "big") + pieces[0]
-    return pieces
+    return encoder.finish()

@@ -22,11 +22,12 @@ from ..runtime import Runtime, TaskScope
 from ..security.handshake import printable
 from ..security.tls import TlsContext, describe
 from ..security.transport import TlsTransport
-from .codec import Decoder
+from .codec import ELEMENTS_AT_ONCE, Decoder, LargeMessage
 from .config import MIB, BrokerConfiguration, Listener
 from .errors import CloseConnection, Code, KafkaError
 from .memory import Pool
 from .messages import KEYS, VERSIONS, Api, Message, Request, find_api
+from .pacing import run_paced
 from .sasl import Authentication, Users
 
 log = logging.getLogger(__name__)
@@ -121,6 +122,10 @@ class Connection(asyncio.Protocol):
         """In `sending`."""
         self._pending: deque[_Pending] = deque()
         self._blocking: asyncio.Task[None] | None = None
+        self._decoded: tuple[Api, str, Message] | None = None
+        """The API, client id and body of the next request, if it was decoded in turns."""
+        self._coding = 0
+        """The messages that are being decoded or encoded in turns. No request starts meanwhile."""
         self._reading = self._writable = True
         self._closing = self._processing = self._lost = self._polling = False
         self._opened_at = self._active_at = service.runtime.now()
@@ -268,7 +273,7 @@ class Connection(asyncio.Protocol):
 
     def _start_next(self) -> bool:
         busy = self._closing or self._blocking is not None or len(self._pending) >= MAX_IN_FLIGHT
-        if busy or not self._writable:
+        if busy or self._coding or not self._writable:
             return False
         if self._bare_tokens and not self._authenticated:
             return self._next_token()
@@ -285,8 +290,12 @@ class Connection(asyncio.Protocol):
             service.producing.notify(self._process)
             return False
         data, start = self._contiguous(total), self._at
+        decoded = self._decoded or self._decode(key, version, data, start + _HEADER.size, start + total)
+        if decoded is None:
+            return False
+        self._decoded = None
         self._consume(total)
-        self._start(key, version, correlation_id, data, start + _HEADER.size, start + total)
+        self._start(key, version, correlation_id, *decoded)
         if self._reserved and (key != _PRODUCE or self._blocking is None):
             self._unreserve()
         return True
@@ -313,16 +322,43 @@ class Connection(asyncio.Protocol):
             self._chunks[:1] = [rest] if rest else []
         self._needed = 0
 
-    def _start(self, key: int, version: int, correlation_id: bytes, data: bytes, start: int, end: int) -> None:
-        self._active_at = now = self._service.runtime.now()
-        too_new = key == _API_VERSIONS and version > VERSIONS["ApiVersions"][1]
+    def _decode(self, key: int, version: int, data: bytes, start: int, end: int) -> tuple[Api, str, Message] | None:
+        """Return None for a request with many elements. It stays in the buffer until `_decoded` is set."""
         try:
-            api = find_api(key, 0 if too_new else version)
-            decoder = Decoder(data, start, end, api.flexible)
-            client_id = decoder.client_id()
-            body = {} if api.name == "ConsumerGroupHeartbeat" else decoder.struct(api.request)
+            api = find_api(key, 0 if key == _API_VERSIONS and version > VERSIONS["ApiVersions"][1] else version)
+            decoder = Decoder(data, start, end, api.flexible, ELEMENTS_AT_ONCE)
+            return api, decoder.client_id(), {} if api.name == "ConsumerGroupHeartbeat" else decoder.struct(api.request)
+        except LargeMessage:
+            self._in_turns(partial(self._decode_large, api, Decoder(data, start, end, api.flexible)))
+            return None
         except (ValueError, LookupError) as error:
             raise CloseConnection(f"cannot decode a request: {error}") from None
+
+    async def _decode_large(self, api: Api, decoder: Decoder) -> None:
+        try:
+            client_id, body = decoder.client_id(), Message()
+            await run_paced(decoder.steps(api.request, body))
+            self._decoded = api, client_id, body
+        except (ValueError, LookupError) as error:
+            self._note_rejection("protocol", f"cannot decode a request: {error}")
+            self.close()
+
+    def _in_turns(self, work: Callable[[], Awaitable[None]]) -> None:
+        async def run() -> None:
+            try:
+                await work()
+            except Exception:
+                log.exception("unexpected error in a large message of %s", self._host)
+                self._pending.clear()
+                self.abort()
+            self._coding -= 1
+            self._process()
+
+        self._coding += 1
+        self._service.tasks.spawn(run(), name="large message")
+
+    def _start(self, key: int, version: int, correlation_id: bytes, api: Api, client_id: str, body: Message) -> None:
+        self._active_at = now = self._service.runtime.now()
         if not self._authenticated and api.name not in ("ApiVersions", "SaslHandshake", "SaslAuthenticate"):
             raise CloseConnection(f"it sent {api.name} without authenticating: configure SASL in the client")
         self._pending.append(pending := _Pending(api, correlation_id, now))
@@ -332,7 +368,9 @@ class Connection(asyncio.Protocol):
             if (rest := self._service.produce(request, reply)) is not None:
                 self._blocking, self._polling = self._service.tasks.spawn(self._continue(rest), name=api.name), False
         elif key == _API_VERSIONS:
-            reply({"error_code": Code.UNSUPPORTED_VERSION if too_new else Code.NONE, "api_keys": _API_KEYS})
+            reply(
+                {"error_code": Code.UNSUPPORTED_VERSION if version > api.version else Code.NONE, "api_keys": _API_KEYS}
+            )
         elif api.name.startswith("Sasl"):
             self._authenticate(api.name == "SaslHandshake", request, reply)
         elif self._lost and api.name in _LONG_POLLS:
@@ -418,9 +456,17 @@ class Connection(asyncio.Protocol):
         else:
             stats.ok(now - pending.started)
             if outcome is not None and self._pending:
-                pending.response = pending.api.encode_response(pending.correlation_id, outcome)
+                try:
+                    pending.response = pending.api.encode_response(pending.correlation_id, outcome)
+                except LargeMessage:
+                    pending.response = None
+                    self._in_turns(partial(self._encode_large, pending, outcome))
         self._flush()
         self._process()
+
+    async def _encode_large(self, pending: _Pending, response: Message) -> None:
+        pending.response = await pending.api.encode_large_response(pending.correlation_id, response)
+        self._flush()
 
     def _flush(self) -> None:
         transport, pieces = self._transport, []

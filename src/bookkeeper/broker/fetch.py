@@ -34,6 +34,9 @@ FIRST_VERSION_WITH_TOPIC_IDS = 13
 MIN_READ = 1 << 20
 """Partitions share a response evenly, but in parts no smaller than this."""
 
+MAX_CACHED_BATCHES = 16_384
+"""A response is full after this many, which bounds the time that tiny batches take."""
+
 OPEN_SECONDS = 2.0
 """A fetch without records waits for a partition that was opened less than this ago, even beyond `max_wait_ms`."""
 
@@ -73,6 +76,7 @@ class _Fetch:
         self._size = self._reading = 0
         """The bytes in the response, and those reserved for this round's reads."""
         self._first_is_unread = False
+        self._cached_batches = 0
         self._now = shared.namespace._runtime.now
         self._failed = self._expired = False
         self._changed = asyncio.Event()
@@ -80,6 +84,7 @@ class _Fetch:
     async def run(self, cursors: list[_Cursor], seconds: float) -> None:
         watched = [cursor.partition for cursor in cursors if cursor.partition is not None]
         self._failed = len(watched) < len(cursors)
+        watched = list(dict.fromkeys(watched))
         for partition in watched:
             partition.waiters[self._changed] = None
         timer = asyncio.get_running_loop().call_later(seconds, self._expire)
@@ -165,6 +170,9 @@ class _Fetch:
                 break
             self._add(cursor, [cached[0]], cached[1])
             self._traffic.cached_bytes_out += len(cached[0])
+            self._cached_batches += 1
+            if self._cached_batches == MAX_CACHED_BATCHES:
+                self._capacity = 0
         return cursor.offset > records.end
 
     async def _read(self, share: int, cursor: _Cursor) -> None:
@@ -342,15 +350,20 @@ class ConsumerApis:
         cluster, wanted = self._shared.cluster, request.body["topics"]
         named = {each["topic"]: set(each["partitions"]) for each in wanted or ()}
 
-        async def describe(topic: Topic, index: int) -> Message:
-            return {"partition_index": index, "partition_size": await self._partitions.get(topic.name, index).size()}
+        async def describe(topic: Topic, index: int) -> Message | None:
+            with suppress(KafkaError):  # it has moved, or is still being recovered
+                return {
+                    "partition_index": index,
+                    "partition_size": await self._partitions.get(topic.name, index).size(),
+                }
+            return None
 
         topics = []
         for topic in cluster.topics.values():
             indexes = range(topic.partitions) if wanted is None else sorted(named.get(topic.name, ()))
             if is_topic_name(topic.name) and (led := [index for index in indexes if cluster.leads(topic, index)]):
                 partitions = await gather_paced(partial(describe, topic), led, CONCURRENT_PARTITIONS)
-                topics.append({"name": topic.name, "partitions": partitions})
+                topics.append({"name": topic.name, "partitions": [*filter(None, partitions)]})
         return {"results": [{"log_dir": self._shared.namespace.path, "topics": topics}]}
 
 

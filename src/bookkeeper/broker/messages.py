@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 from kafka.protocol import admin, consumer, metadata, producer, sasl
 
 from . import codec
+from .pacing import run_paced
 
 Message = dict[str, Any]
 """Keys are Kafka's field names in snake case."""
@@ -114,9 +115,17 @@ class Api(NamedTuple):
     response: codec.Field
 
     def encode_response(self, correlation_id: bytes, message: Message) -> list[bytes]:
-        tagged_header = self.flexible and self.name != "ApiVersions"
-        header = correlation_id + b"\0" if tagged_header else correlation_id
-        return codec.encode_frame(header, self.response, self.flexible, message)
+        """Return the pieces of a frame. Raises `codec.LargeMessage`."""
+        header = self._header(correlation_id)
+        return codec.encode_frame(header, self.response, self.flexible, message, codec.ELEMENTS_AT_ONCE)
+
+    async def encode_large_response(self, correlation_id: bytes, message: Message) -> list[bytes]:
+        encoder = codec.Encoder(self._header(correlation_id), self.flexible)
+        await run_paced(encoder.steps(self.response, message))
+        return encoder.finish()
+
+    def _header(self, correlation_id: bytes) -> bytes:
+        return correlation_id + b"\0" if self.flexible and self.name != "ApiVersions" else correlation_id
 
 
 @dataclass(frozen=True, slots=True)

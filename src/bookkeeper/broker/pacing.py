@@ -24,6 +24,13 @@ async def paced(call: Callable[[T], R], items: Iterable[T]) -> list[R]:
     return results
 
 
+async def run_paced(steps: Iterable[None]) -> None:
+    """Run a generator that yields after each element."""
+    for number, _ in enumerate(steps, 1):
+        if not number % ELEMENTS_PER_TURN:
+            await asyncio.sleep(0)
+
+
 async def gather_paced(call: Callable[[T], Awaitable[R]], items: Iterable[T], limit: int) -> list[R]:
     """Like `gather_bounded`, for calls that may finish without waiting."""
 

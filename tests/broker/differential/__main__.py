@@ -26,6 +26,8 @@ async def compare(comparisons, seeds, shrink):
             if report := await comparison.check(seed, shrink):
                 print(report, flush=True)
             comparison.counts["differ" if report else "agree"] += 1
+            if not (total := sum((each.counts for each in comparisons), Counter()))["agree"] % 100:
+                print(dict(total), flush=True)
 
     await asyncio.gather(*map(work, comparisons))
     print(dict(counts := sum((each.counts for each in comparisons), Counter())))

@@ -88,6 +88,10 @@ def test_every_version_agrees_with_kafka_python(name):
             data = encoded(layout, api.flexible, message)
             ours = codec.Decoder(data, 0, len(data), api.flexible).struct(layout)
             agrees(layout, ours, CLASSES[name + side].decode(data, version=version))
+            encoder, in_steps = codec.Encoder(b"", api.flexible), {}
+            list(encoder.steps(layout, message))
+            list(codec.Decoder(data, 0, len(data), api.flexible).steps(layout, in_steps))
+            assert (b"".join(encoder.finish())[4:], in_steps) == (data, ours)
 
 
 def test_unknown_tagged_fields_are_skipped():

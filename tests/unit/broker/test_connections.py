@@ -8,7 +8,9 @@ import cramjam
 import pytest
 from kafka.net.sasl.scram import ScramClient
 
+from bookkeeper.broker import pacing
 from bookkeeper.broker.batches import Decompressor
+from bookkeeper.broker.codec import ELEMENTS_AT_ONCE
 from bookkeeper.broker.errors import Code
 from bookkeeper.broker.messages import KEYS, VERSIONS, find_api
 from bookkeeper.simulation.workloads.broker.client import (
@@ -228,3 +230,37 @@ async def test_bare_tokens_follow_version_0_of_the_sasl_handshake(k, tmp_path, p
     verifier = await exchange(len(final := scram.final_message()).to_bytes(4) + final)
     served = await exchange(encode_request(find_api(KEYS["Metadata"], 1), {}))
     assert bool(served) == verifier.startswith(b"v=") == (password == "right")
+
+
+@simulated()
+async def test_messages_with_many_elements_are_decoded_and_encoded_in_turns_and_keep_their_order(k, monkeypatch):
+    runs = []
+    for module in ("connection", "messages"):
+        monkeypatch.setattr(
+            f"bookkeeper.broker.{module}.run_paced", lambda steps: runs.append(steps) or pacing.run_paced(steps)
+        )
+    await k.create()
+    wanted = [{"topic": "t", "partitions": [{"partition": index} for index in range(ELEMENTS_AT_ONCE)]}]
+    connection, produce = await k.client.new_connection(K1), produce_request("t", 0, batch_of(b"a"))
+    first, fetched, last = await asyncio.gather(
+        connection.send("Produce", **produce),
+        connection.send("Fetch", topics=wanted),
+        connection.send("Produce", **produce),
+    )
+    assert [each["partition_index"] for each in fetched["responses"][0]["partitions"]] == [*range(ELEMENTS_AT_ONCE)]
+    assert ([produce_result(each)["base_offset"] for each in (first, last)], len(runs)) == ([0, 1], 2)
+
+    fetch = encode_request(find_api(KEYS["Fetch"], 12), {"topics": wanted})
+    await (await raw(k, (999).to_bytes(4) + fetch[4:1003])).closed.wait()
+    (await raw(k, fetch + encode_request(find_api(KEYS["Produce"], 9), produce))).transport.close()
+    await asyncio.sleep(2)
+    assert (await k.offset(), pools(k)) == (3, (0, 0, 0))
+
+
+@simulated()
+async def test_a_response_has_a_limited_number_of_cached_batches(k, monkeypatch):
+    monkeypatch.setattr("bookkeeper.broker.fetch.MAX_CACHED_BATCHES", 2)
+    await k.create()
+    for _ in range(3):
+        await k.send(b"a")
+    assert [list((await k.fetch(offset))["records"]) for offset in (0, 2)] == [[0, 1], [2]]
