@@ -180,8 +180,12 @@ class Campaign:
         assert len(set(stored.values())) == len(stored), "a record is stored twice"
         acknowledged = [event for producer in self.producers for event in producer.events("producer_send_success")]
         consumed = [event for consumer in self.consumers for event in consumer.events("record_data")]
+        # With requests in flight to two leaders, a retry can be older than five batches. Its response has no offset.
+        found = {(partition, at, value) for (partition, offset), value in stored.items() for at in (offset, -1)}
         for event in acknowledged + consumed:
-            assert stored.get((event["partition"], event["offset"])) == event["value"], f"not in the log: {event}"
+            assert (event["partition"], event["offset"], event["value"]) in found, f"not in the log: {event}"
+        self.counts["without an offset"] = sum(event["offset"] < 0 for event in acknowledged)
+        assert self.counts["without an offset"] < len(acknowledged) / 10
         assert {event["value"] for event in consumed} == set(stored.values()), "the group has skipped records"
         assert not [broker.log for broker in self.brokers if "Traceback" in broker.output()]
         self.counts.update(acknowledged=len(acknowledged), stored=len(stored), consumed=len(consumed))

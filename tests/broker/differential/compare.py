@@ -5,6 +5,7 @@ import uuid
 from collections import Counter
 from typing import NamedTuple
 
+from bookkeeper.broker.errors import Code
 from bookkeeper.broker.messages import KEYS, VERSIONS
 
 from .permitted import permission
@@ -117,7 +118,14 @@ class Comparison:
     def _outdated(self, found):
         step = found.step
         current = step.version >= FIRST_IN_KAFKA_4.get(step.api, 0) and step.api not in (STORED.api, "ApiVersions")
-        return "left to Kafka 4" if self.kafka_3 and (current or found.path.endswith("member_assignment")) else None
+        # Kafka 3 drops a group without members or offsets after OffsetDelete, or when any topic is deleted.
+        dropped = (step.api, found.ours, found.kafkas) == (
+            "OffsetCommit",
+            Code.UNKNOWN_MEMBER_ID,
+            Code.ILLEGAL_GENERATION,
+        )
+        changed = current or dropped or found.path.endswith("member_assignment")
+        return "left to Kafka 4" if self.kafka_3 and changed else None
 
     async def shrink(self, steps, found):
         """Return fewer steps with the same kind of difference, and that difference."""
