@@ -6,6 +6,8 @@ import pytest
 
 from bookkeeper.bookie.storage.gc import store_guard
 from bookkeeper.errors import BookKeeperError
+from bookkeeper.metadata.api import ANY
+from bookkeeper.metadata.records.store import Topic
 from bookkeeper.metadata.restores import Hold, RestoreRecords, cluster_directory
 
 from .healing import closed_ledgers
@@ -95,9 +97,45 @@ def test_a_hold_does_not_end_under_a_bookie_without_a_cookie_that_has_just_notic
             return found
 
         for records.status in (outdated_status, status):
-            assert not await s.on("o", records.end_if_safe())
+            assert not await s.on("o", records.end_if_safe(Hold("restored", 1)))
 
     play(scenario, bookies=0)
+
+
+def test_a_hold_lasts_while_a_ledger_that_an_unknown_bookie_may_have_continued_is_open():
+    async def scenario(s):
+        bk, records = await s.connect("w"), await records_of(s)
+        older = await s.create(bk, 1, 1, 1)
+        await s.on("o", records.suspend_gc(Hold("restored", 1)))
+        await asyncio.sleep(11)
+        await s.create(bk, 1, 1, 1)
+        await asyncio.sleep(25)
+        assert await s.on("o", records.hold())
+        await s.recover(await s.connect("r"), older.id)
+        await asyncio.sleep(15)
+        assert await s.on("o", records.hold()) is None
+
+    play(scenario, bookies=1, settings=SETTINGS)
+
+
+@pytest.mark.parametrize("reported", [False, True])
+def test_entries_past_the_end_of_a_ledger_that_was_closed_too_early_stay_at_risk(reported):
+    async def scenario(s):
+        writer = await s.create(await s.connect("w"), 1, 1, 1)
+        await s.append(writer, 3)
+        records, driver = await records_of(s), s.cluster.driver("o")
+        outdated, s.cluster.store.on_change = s.stored(writer).with_ensemble(int(reported), ["other:3181"]), None
+        await s.on("o", driver.ledgers.write(writer.id, outdated, ANY))
+        await s.on("o", records.suspend_gc(Hold("restored", 1)))
+        await asyncio.sleep(11 * reported)
+        await s.cluster.stop_bookie("b1")
+        await s.on("o", driver.ledgers.write(writer.id, outdated.close(0, 0), ANY))
+        await s.start("b1")
+        s.cluster.store.transact(lambda tx: tx.clear(Topic.MARKS))
+        await asyncio.sleep(25)
+        assert (await s.on("o", records.status())).risks()
+
+    play(scenario, bookies=1, settings=SETTINGS)
 
 
 @pytest.mark.parametrize("name", ["hold", "bookie-b1:3181"])

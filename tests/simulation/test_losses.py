@@ -1,11 +1,14 @@
 """Accepting a loss keeps every surviving entry, and lets refill and repair finish."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
 from bookkeeper.autorecovery.daemon import repair_with
 from bookkeeper.autorecovery.unrecoverable import Unrecoverable
+from bookkeeper.client.reads.replicas import Replicas, Reply
+from bookkeeper.client.wire.results import READ
 from bookkeeper.config import ServerConfiguration
 from bookkeeper.doctor.findings import Severity, examine
 from bookkeeper.doctor.look import look
@@ -14,7 +17,7 @@ from bookkeeper.metadata.lost_entries import lost_entries
 from bookkeeper.metadata.records.store import Topic
 from bookkeeper.simulation.checkers.history import payload
 
-from .healing import close, healers, names_in
+from .healing import close, closed_ledgers, healers, names_in
 from .scenario import BOOKIES, play, refused
 
 
@@ -112,6 +115,31 @@ def test_a_ledger_with_holes_waits_for_its_bookies_and_is_repaired_ever_after():
         assert await readable(s, writer) == [1, 2, 4, 5, 7, 8]
 
     play(scenario, bookies=6)
+
+
+def test_read_errors_are_given_up_only_for_all_disks_and_never_while_one_hangs(monkeypatch):
+    async def failing(*_, **__):
+        yield 0, Reply(READ)
+
+    async def scenario(s):
+        async def obstacles(*roots):
+            ledgers = await operator(s, *(f"b1:3181:{root}" for root in roots))
+            await s.on("o", ledgers.check_gone())
+            return "".join((await s.on("o", ledgers.examine(writer.id))).obstacles)
+
+        (writer,) = await closed_ledgers(s, 1, entries=1, ensemble=1, write=1, ack=1)
+        monkeypatch.setattr(Replicas, "each", failing)
+        with pytest.raises(BookKeeperError, match="there is no disk"):
+            await obstacles("/typo")
+        assert "fails to read" in await obstacles("/d1")
+        assert not await obstacles("/d0", "/d1")
+        bookie = s.cluster.bookies["b1"]
+        hanging = replace(bookie.health(), stalled=["/d0"])
+        bookie.health = lambda: hanging
+        await asyncio.sleep(2)
+        assert "hangs" in await obstacles("/d0", "/d1")
+
+    play(scenario, bookies=1, settings={"ledgerDirectories": "/d0,/d1"})
 
 
 def test_a_ledger_whose_bookies_returned_since_the_plan_keeps_its_writer():

@@ -11,11 +11,12 @@ entry, and includes all other running bookies. The record is changed only if it 
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Collection, Iterator, Sequence
+from collections.abc import AsyncGenerator, Collection, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 
 from ..bookie.node.health import Health, read_health
+from ..bookie.node.substitutes import stored_cookie
 from ..bookie.repair.status import refilling_bookies
 from ..client.client import BookKeeper
 from ..client.reads.replicas import Replicas
@@ -123,9 +124,20 @@ class Unrecoverable:
         return loss
 
     async def check_gone(self) -> None:
-        """Raise `IllegalOpError` if a bookie that was declared gone is registered."""
-        if running := self._gone & await self._repair.available():
-            raise IllegalOpError(f"{min(running)} is running, so it is not gone; name a disk as BOOKIE:DIRECTORY")
+        """Raise `IllegalOpError` if a bookie that was declared gone is registered, or has no such directory."""
+        running = await self._repair.available()
+        health = await read_health(self._driver, running)
+        for bookie in sorted(running):
+            if bookie in self._gone:
+                raise IllegalOpError(f"{bookie} is running, so it is not gone; name a disk as BOOKIE:DIRECTORY")
+            if named := {each for each in self._gone if each.startswith(f"{bookie}:")}:
+                known = await self._disks_in_use(bookie) | _disks(bookie, health.get(bookie, Health()).substitutes)
+                if named - known:
+                    raise IllegalOpError(f"there is no disk {min(named - known)}, only {', '.join(sorted(known))}")
+
+    async def _disks_in_use(self, bookie: BookieId) -> set[str]:
+        cookie = await stored_cookie(self._driver, bookie)
+        return _disks(bookie, (*cookie.value.ledger_dir_names(), *cookie.value.index_dir_names()) if cookie else ())
 
     async def _fence(self, record: LedgerMetadata) -> None:
         key = master_key(record.password or b"")
@@ -172,12 +184,12 @@ class Unrecoverable:
         health = await read_health(self._driver, named)
         for bookie in sorted(named):
             if bookie not in absent:
-                found += self._doubts(bookie, health.get(bookie), survivors)
+                found += [each async for each in self._doubts(bookie, health.get(bookie), survivors)]
             elif bookie not in self._gone:
                 found.append(f"{bookie} may hold entries: start it, or pass --gone {bookie}")
         return found
 
-    def _doubts(self, bookie: BookieId, health: Health | None, survivors: Survivors) -> Iterator[str]:
+    async def _doubts(self, bookie: BookieId, health: Health | None, survivors: Survivors) -> AsyncGenerator[str, None]:
         for root in health.substitutes if health else ():
             if f"{bookie}:{root}".rstrip("/") not in self._gone:
                 yield (
@@ -186,8 +198,17 @@ class Unrecoverable:
                 )
         if bookie in survivors.unlisted or (bookie in survivors.unsure and health is None):
             yield f"{bookie} does not report what it still has: wait until it has started, or upgrade it"
-        elif bookie in survivors.failing and not any(each.startswith(f"{bookie}:") for each in self._gone):
-            yield f"{bookie} fails to read entries: check its disks, or pass --gone {bookie}:DIRECTORY"
+        elif health is not None and health.stalled:
+            yield f"{', '.join(health.stalled)} of {bookie} hangs: wait until it responds, or restart the bookie"
+        elif bookie in survivors.failing:
+            disks = await self._disks_in_use(bookie)  # an error does not say which of them has failed
+            if not disks or disks - self._gone:
+                waiver = f", or give those up with --gone {','.join(sorted(disks))}" if disks else ""
+                yield f"{bookie} fails to read entries: check its disks{waiver}"
+
+
+def _disks(bookie: BookieId, roots: Collection[str]) -> set[str]:
+    return {f"{bookie}:{root}".rstrip("/") for root in roots}
 
 
 def _unparsable(ledger_id: int) -> Loss:

@@ -84,9 +84,15 @@ def restored(picture: Picture) -> Finding | None:
             "`bookkeeper metadata resume-gc --force`, which lets the bookies delete these copies"
         )
     elif at_risk:
-        advice = "this ends by itself once autorecovery has verified these ledgers"
+        advice = (
+            "let autorecovery verify these ledgers. One that stays may have entries past its end: save them (see "
+            "docs/backup.md), then run `bookkeeper metadata resume-gc --force`"
+        )
     else:
-        advice = "no ledger is at risk, so this ends by itself; `bookkeeper metadata resume-gc` ends it now"
+        advice = (
+            "start any bookie that joined after the backup, then run `bookkeeper metadata resume-gc`. Otherwise this "
+            "ends by itself once the ledgers that were open are closed"
+        )
     if status.id_warning:
         advice += f". Note that {status.id_warning}"
     severity = Severity.DANGER if at_risk or status.unreported else Severity.WARNING
@@ -283,7 +289,8 @@ def too_few(picture: Picture) -> Finding | None:
     return Finding(
         "too-few-bookies",
         Severity.DANGER if len(picture.writable) < in_use else Severity.WARNING,
-        f"{what}: ledgers with ensemble size {needed} cannot be created, and failed bookies cannot be replaced",
+        f"{what}: ledgers with ensemble size {needed} cannot be created on running bookies alone, and failed bookies "
+        "cannot be replaced",
         "start more bookies, or use a smaller ensemble size",
     )
 
@@ -624,8 +631,8 @@ def marked(picture: Picture) -> Finding | None:
         Severity.WARNING if age > OLD_MARK_SECONDS else Severity.NOTE,
         f"{_counted(picture.marked.count, 'ledger')} marked for repair"
         + (f", the oldest for {_duration(age)}" if age else ""),
-        "`bookkeeper shell queryautorecoverystatus` shows the progress; if there is none, check that autorecovery "
-        "is running and has enough writable bookies",
+        "start any bookie that is down. `bookkeeper shell queryautorecoverystatus` shows the progress; if there is "
+        "none, check that autorecovery is running and has enough writable bookies",
     )
 
 

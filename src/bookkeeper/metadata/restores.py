@@ -138,10 +138,10 @@ class RestoreRecords:
         await self._tree.write(self._directory, b"")
         return Versioned(witness, version)
 
-    async def end_if_safe(self) -> bool:
-        """End the hold if every bookie has reported that nothing is at risk. Returns whether this call did."""
+    async def end_if_safe(self, hold: Hold) -> bool:
+        """End this hold if every bookie has reported that nothing is at risk. Returns whether this call did."""
         directory = await self._tree.get(self._directory, fresh=True)
-        if directory is None or (status := await self.status()) is None or status.risks():
+        if directory is None or (status := await self.status()) is None or status.hold.value != hold or status.risks():
             return False
         with suppress(RecordChanged, NoSuchRecord):
             no_new_survey = Check(self._directory, directory.version)

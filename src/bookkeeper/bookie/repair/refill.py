@@ -153,9 +153,8 @@ class Refill:
         if lacking:
             log.warning(
                 "%d ledgers are still to be repaired: start the other bookies that store them; if no other copy "
-                "exists, delete the ledgers or list them in %s",
+                "exists, see `bookkeeper losses`",
                 len(lacking),
-                ACCEPT_LOSS,
             )
         if self._left:
             return False

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Annotated, Any
 
 import typer
@@ -26,6 +27,7 @@ from ..output import (
     progress_bar,
     text_of,
 )
+from ..session import store_of
 from ..settings import ClusterOptions
 from .streams import stream_findings
 from .topics import MAX_LAG
@@ -92,9 +94,9 @@ def doctor(
                     seen = await look(runtime, driver, client, lambda count: progress.update(bar, completed=count))
                     of_streams.extend(await stream_findings(client, lag, open_ledgers=seen.ledgers.open.count > 0))
                     return seen
-        except NotInitialized:
-            return Picture(initialised=False)
         except (BookKeeperError, OSError) as error:
+            if _lacks_cluster(error) and await _is_empty(cluster, runtime):
+                return Picture(initialised=False)
             fail(f"cannot inspect the cluster: {text_of(error)}", EXIT_UNSEEN)
 
     picture = execute(main)
@@ -105,7 +107,19 @@ def doctor(
     else:
         _show(picture, findings)
     if any(finding.severity > Severity.NOTE for finding in findings):
-        raise typer.Exit(EXIT_ERROR)
+        raise typer.Exit(EXIT_ERROR if picture.initialised else EXIT_UNSEEN)
+
+
+def _lacks_cluster(error: BaseException | None) -> bool:
+    return error is not None and (isinstance(error, NotInitialized) or _lacks_cluster(error.__context__))
+
+
+async def _is_empty(cluster: ClusterOptions, runtime: Runtime) -> bool:
+    """Whether the store exists, and holds no cluster."""
+    with suppress(BookKeeperError, OSError):
+        async with store_of(cluster, runtime) as driver:
+            return not await driver.admin.exists()
+    return False
 
 
 def _show(picture: Picture, findings: list[Finding]) -> None:

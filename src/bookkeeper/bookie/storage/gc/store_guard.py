@@ -14,7 +14,8 @@ The response is ordered so that a crash repeats it: suspend garbage collection f
 counter past every local ledger, and only then raise the sequence number. While suspended, the bookie fences its ledgers
 that have no metadata, so that neither their old writer nor a new ledger with the same id can add to them.
 
-The bookie keeps checking the ledgers that it has reported, and ends the hold once no bookie has any at risk.
+The bookie keeps checking the ledgers that it has reported, and ends the hold once no bookie has any at risk. A bookie
+that joined after the backup may have newer entries of any open ledger, so those must have been closed too.
 """
 
 from __future__ import annotations
@@ -22,12 +23,13 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from enum import Enum, auto
 from itertools import islice
 
 from ....errors import BookieError, CorruptMetadata, MetadataError, NoSuchLedger, RecordRefused, ServiceUnavailable
+from ....metadata import walking
 from ....metadata.api import MetadataDriver, SessionEvent
 from ....metadata.restores import UNKNOWN, Hold, RestoreRecords, Witness
 from ....metadata.walking import AT_ONCE, concurrently, gather_bounded
@@ -106,6 +108,8 @@ class StoreGuard:
         self._report = Witness()
         self._at_risk: dict[int, _Status] = {}  # least recently checked first
         self._review_at = 0.0
+        self._first_new_id = 0  # the id counter at the last survey
+        self._left_open: list[int] | None = None  # the cluster's open ledgers from before that; None until listed
         self._connections = 1
         self._connections_checked = 0
 
@@ -139,7 +143,7 @@ class StoreGuard:
                         await self._wake.wait()
                 self._wake.clear()
                 try:
-                    if await self._check() is not None and self._runtime.now() >= self._review_at:
+                    if await self._check() and self._runtime.now() >= self._review_at:
                         await self._review()
                     failing = False
                 except MetadataError as error:
@@ -196,6 +200,7 @@ class StoreGuard:
             if hold is None:
                 self._at_risk, self._report = {}, Witness()
             elif hold.time_ms != self._report.hold_ms:
+                self._first_new_id, self._left_open = next_id, None
                 await self._survey(hold, local, stored.value if stored else Witness())
             state = (local.version, next_id, self._report)
             if sign or sequence == UNKNOWN or (advance and not _covers_all(hold)) or state != self._witnessed:
@@ -239,6 +244,8 @@ class StoreGuard:
         at_risk: dict[int, _Status] = {}
         for start in range(0, len(local), AT_ONCE):
             at_risk |= await self._protect(local[start : start + AT_ONCE], ledgers, suspects)
+        if published.hold_ms == hold.time_ms:  # a client that ignores the hold may have closed them too early
+            at_risk |= dict.fromkeys(published.diverged, _Status.UNLISTED_OPEN)
         self._at_risk, self._report = at_risk, _report_of(at_risk, hold.time_ms)
         self._review_at = self._runtime.now() + REVIEW_SECONDS
 
@@ -274,9 +281,30 @@ class StoreGuard:
                 if still:
                     self._at_risk[ledger_id] = status
             self._report = _report_of(self._at_risk, self._report.hold_ms)
-        await self._check()  # publishes the report, unless the store was restored again during those reads
-        if not self._at_risk and await self._records.end_if_safe():
+        settled = not self._at_risk and await self._open_ledgers_closed()
+        hold = await self._check()  # publishes the report, or starts a new survey after another restore
+        if hold and settled and self._left_open == [] and await self._records.end_if_safe(hold):
             log.info("no bookie has a ledger at risk after the restore: garbage collection is resumed")
+
+    async def _open_ledgers_closed(self) -> bool:
+        """Whether the ledgers that were open in the restored store have all been closed or deleted."""
+        store, report, left = self._driver.ledgers, self._report, self._left_open
+        if left is None:
+            new = range(self._first_new_id, await self._driver.restores.next_id())
+            async with aclosing(walking.records(store)) as found:
+                left = [
+                    ledger_id
+                    async for ledger_id, record in found
+                    if not (isinstance(record, CorruptMetadata) or record.closed or ledger_id in new)
+                ]
+        while left:
+            with suppress(NoSuchLedger, CorruptMetadata):
+                if not (await store.read(left[-1])).value.closed:
+                    break
+            left.pop()
+        if self._report is report:  # otherwise there was a new survey
+            self._left_open = left
+        return not left
 
     async def _is_at_risk(self, ledger_id: int) -> bool:
         """Whether a reported ledger still depends on the hold."""
@@ -287,8 +315,7 @@ class StoreGuard:
             return before is _Status.ORPHAN  # otherwise it was deleted after the restore
         except CorruptMetadata:
             return True
-        diverged = before is _Status.UNLISTED_OPEN
-        if diverged and metadata.closed and await self._holds_entries(ledger_id, metadata.last_entry_id + 1):
+        if metadata.closed and await self._holds_entries(ledger_id, metadata.last_entry_id + 1):
             return True
         if await self._status(ledger_id) is _Status.LISTED:
             return False
