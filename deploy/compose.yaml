@@ -66,6 +66,11 @@ services:
     environment: *environment
     ports: ["127.0.0.1:9092:9092"]
 
+  maintenance:
+    <<: *service
+    command: [bookkeeper, stream, maintain, --every=60, --create]
+    environment: *environment
+
   console:
     <<: *service
     command: [bookkeeper, console, --host, 0.0.0.0, --port, "8090"]

@@ -23,6 +23,7 @@ from tests.support.waiting import wait_until
 
 ROOT = Path(__file__).parent.parent
 DEPLOY = ROOT / "deploy"
+MAINTAIN = ["bookkeeper", "stream", "maintain", "--every=60", "--create"]
 
 
 def run(*words, **options):
@@ -42,8 +43,20 @@ def test_sample_configuration(caplog):
     assert not caplog.records
 
 
-def test_systemd_unit(tmp_path):
-    unit = tmp_path / "bookkeeper.service"
+def test_maintenance_starts_on_a_new_cluster(tmp_path):
+    assert yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]["maintenance"]["command"] == MAINTAIN
+    assert " ".join(MAINTAIN) in (DEPLOY / "bookkeeper-maintenance.service").read_text()
+    environ = os.environ | {
+        "BOOKIE_CONF": str(DEPLOY / "bk_server.conf"),
+        "BK_metadataServiceUri": f"sqlite://{tmp_path}/meta.db",
+    }
+    run(sys.executable, "-m", "bookkeeper", "shell", "initnewcluster", env=environ)
+    run(sys.executable, "-m", *(word for word in MAINTAIN if word != "--every=60"), env=environ)
+
+
+@pytest.mark.parametrize("name", ["bookkeeper.service", "bookkeeper-maintenance.service"])
+def test_systemd_unit(tmp_path, name):
+    unit = tmp_path / name
     unit.write_text((DEPLOY / unit.name).read_text().replace("/opt/bookkeeper/bin/bookkeeper", "/bin/true"))
     assert unit.name not in run(require("systemd-analyze"), "verify", unit).stderr
 
@@ -81,7 +94,10 @@ def test_helm_chart(tmp_path):
     objects = {
         item["kind"]: item for item in yaml.safe_load_all(run(helm, "template", "r", chart, "-f", values).stdout)
     }
-    assert objects.keys() == {"Service", "PodDisruptionBudget", "StatefulSet", "Job"}
+    assert objects.keys() == {"Service", "PodDisruptionBudget", "StatefulSet", "Job", "Deployment"}
+    maintenance = objects["Deployment"]["spec"]["template"]
+    assert maintenance["metadata"]["labels"] != objects["Service"]["spec"]["selector"]
+    assert [each["command"] for each in maintenance["spec"]["containers"]] == [[*MAINTAIN, "--namespace=/streams"]]
     (container,) = objects["StatefulSet"]["spec"]["template"]["spec"]["containers"]
     config = settings({variable["name"]: variable.get("value") for variable in container["env"]})
     assert config.model_dump(include=set(chosen)) == chosen

@@ -212,7 +212,7 @@ groups:
           description: "Recovery needs enough running bookies. Run `bookkeeper doctor`."
 
       - alert: BookKeeperBrokerStorageErrors
-        expr: sum by (job, instance, api) (rate(broker_partition_errors_total{error=~"KAFKA_STORAGE_ERROR|REQUEST_TIMED_OUT"}[2m])) > 0
+        expr: sum by (job, instance, api) (rate(broker_partition_errors_total{error=~"KAFKA_STORAGE_ERROR|REQUEST_TIMED_OUT|NOT_ENOUGH_REPLICAS"}[2m])) > 0
         for: 5m
         labels: {severity: critical}
         annotations:

@@ -26,6 +26,15 @@ resources:
   requests: {cpu: "1", memory: 2Gi}
   limits: {memory: 2Gi}
 
+# `bookkeeper stream maintain` applies retention policies. Each namespace gets a container, and is created if necessary.
+# Use an empty list if you have no streams.
+maintenance:
+  namespaces: [/streams]
+  intervalSeconds: 60
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+    limits: {memory: 1Gi}
+
 # Brokers for Kafka clients. They keep no data, and use the client settings among those above.
 broker:
   replicas: 0

@@ -104,6 +104,7 @@ def maintain(
             "--orphan-grace", min=0, help="Seconds to keep a crashed writer's unused ledger after finding it."
         ),
     ] = GRACE_SECONDS,
+    create: Annotated[bool, typer.Option("--create", help="Create the namespace if it does not exist.")] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Apply the retention policies of all streams, and clean up after dead writers and publishers."""
@@ -124,7 +125,7 @@ def maintain(
                 raise error
             return 0
 
-    done = at.run(work, doing="maintaining streams" if every is None else "")
+    done = at.run(work, create=create, doing="maintaining streams" if every is None else "")
     if isinstance(done, Maintained):
         _say(done, target, as_json)
 
