@@ -735,6 +735,9 @@ class ServerConfiguration(StoreSettings):
     lostBookieRecoveryDelay: int = Field(0, ge=0)
     """Seconds before a missing bookie's data is re-replicated. Initial value only: change it with `shell
     lostbookierecoverydelay`."""
+    bookieRestartGracePeriodSec: int = Field(60, ge=0)
+    """Seconds that autorecovery waits for a cleanly stopped bookie before it moves its data. The default does not apply
+    if `lostBookieRecoveryDelay` is set."""
     underreplicatedLedgerRecoveryGracePeriod: int = 0
     """Seconds after which the placement check reports an under-replicated ledger as overdue; 0 disables this."""
     repairedPlacementPolicyNotAdheringBookieEnabled: bool = False

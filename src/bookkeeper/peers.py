@@ -7,20 +7,21 @@ and then only an entry's ids are checked.
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
+from .autorecovery.catch_up import CatchUp
 from .autorecovery.copying.copy import BATCH_ENTRIES
 from .autorecovery.copying.sources import Sources
+from .autorecovery.daemon import connected, repair_with
 from .autorecovery.fragments import fragments_of
 from .bookie.repair.peers import Peers
-from .client.client import BookKeeper, connect
+from .client.client import BookKeeper
 from .client.reads.replicas import Copy, Replicas
 from .client.recovery import recover_ledger
 from .config import ServerConfiguration
 from .errors import LedgerRecoveryError, ReadError
-from .metadata import configured_service_uri
-from .metadata.api import Versioned
+from .metadata.api import MetadataDriver, Versioned
 from .metadata.ledger_metadata import LedgerMetadata
 from .protocol.digest import Digest, digest_for, master_key
 from .runtime import Runtime
@@ -37,11 +38,15 @@ AVOID_SECONDS = 60.0
 class ClientPeers(Peers):
     """Asks by way of `client`, which the caller opens and closes."""
 
-    def __init__(self, client: BookKeeper, runtime: Runtime, own: BookieId) -> None:
-        """`own`: the bookie that asks."""
+    def __init__(
+        self, client: BookKeeper, runtime: Runtime, own: BookieId, config: ServerConfiguration, driver: MetadataDriver
+    ) -> None:
+        """`own`: the bookie that asks. `driver`: the metadata driver of `client`."""
         self._context = client.context
         self._runtime = runtime
         self._own = own
+        repair = repair_with(runtime, config, driver, client, config.replicationTimeShare)
+        self._catch_up = CatchUp(runtime, driver, repair)
         self._avoided: dict[BookieId, float] = {}  # until when
 
     async def recover(self, metadata: Versioned[LedgerMetadata]) -> LedgerMetadata:
@@ -81,6 +86,9 @@ class ClientPeers(Peers):
             entry_id=entry_id,
         )
 
+    async def catch_up(self, ledger_ids: Sequence[int]) -> None:
+        await self._catch_up.run(ledger_ids)
+
     def _is_avoided(self, bookie: BookieId) -> bool:
         return self._avoided.get(bookie, 0.0) > self._runtime.now()
 
@@ -95,6 +103,5 @@ async def open_peers(runtime: Runtime, config: ServerConfiguration, own: BookieI
 
     Raises `MetadataError`, `BKError`, `ConfigurationError`.
     """
-    settings = config.system_client_settings()
-    async with connect(configured_service_uri(config), config=settings, runtime=runtime) as client:
-        yield ClientPeers(client, runtime, own)
+    async with connected(runtime, config) as (driver, client):
+        yield ClientPeers(client, runtime, own, config, driver)

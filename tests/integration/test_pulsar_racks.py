@@ -19,6 +19,7 @@ RESOLVER = "org.apache.pulsar.zookeeper.ZkBookieRackAffinityMapping"
 async def test_a_lost_bookie_is_repaired_across_racks(zookeeper_server, tmp_path, monkeypatch, caplog):
     monkeypatch.setenv("PULSAR_PREFIX_reppDnsResolverClass", RESOLVER)
     monkeypatch.setenv("PULSAR_PREFIX_autoRecoveryDaemonEnabled", "true")
+    monkeypatch.setenv("PULSAR_PREFIX_bookieRestartGracePeriodSec", "0")
     chroot = zookeeper_server.new_root()
     uri = zookeeper_server.uri(chroot).replace("zk://", "metadata-store:zk:")
     driver = zookeeper_driver(uri)

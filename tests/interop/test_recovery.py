@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.interop.support.clients import Client, Handle, JavaClient, expected
+from tests.interop.support.clients import Client, Handle, JavaClient, OurHandle, expected
 from tests.interop.support.cluster import Cluster
 from tests.interop.support.peer import JavaSession, Refused
 from tests.interop.support.report import verifies
@@ -81,6 +81,28 @@ async def test_recovery_with_a_lost_bookie(cluster: Cluster, connect: Connect, b
     with pytest.raises(Refused):
         await writer.write([50], 200)
     await asyncio.to_thread(victim.start)
+
+
+@pytest.mark.parametrize("returns", [False, True])
+@verifies(AREA, "Java recovers and reads a ledger that was created while one of its three bookies was down")
+async def test_degraded_ledger(new_cluster: Callable[..., Cluster], connect: Connect, returns: bool) -> None:
+    cluster = new_cluster("ours", "ours", "ours")
+    await asyncio.to_thread(cluster.init_by_us)
+    await asyncio.to_thread(cluster.start)
+    absent = cluster.bookies[0]
+    await asyncio.to_thread(absent.stop)
+    ours = await connect(cluster, "ours-auto")
+    ledger = await ours.bk.create_ledger(write_quorum=3, allow_degraded=True)
+    assert absent.id in ledger.metadata.ensembles[0]
+    await OurHandle(ledger).fill(50)
+    if returns:
+        await asyncio.to_thread(absent.start)
+    # By default Java needs a spare for a bookie that fails a write-back, whichever client created the ledger.
+    java = await connect(cluster, "java-v3", **({} if returns else {"delayEnsembleChange": "true"}))
+    reader = await java.open(ledger.id)
+    assert (await reader.state()).closed
+    assert await reader.read() == expected([100] * 50)
+    await ledger.close()
 
 
 async def highest(client: Client) -> int:

@@ -16,7 +16,7 @@ from tests.support import scrub
 
 from .scenario import Scenario
 
-QUICK = {"rwRereplicateBackoffMs": 200, "openLedgerRereplicationGracePeriod": 2000}
+QUICK = {"rwRereplicateBackoffMs": 200, "openLedgerRereplicationGracePeriod": 2000, "bookieRestartGracePeriodSec": 0}
 
 
 class Healer:

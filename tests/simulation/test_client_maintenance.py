@@ -79,7 +79,7 @@ def test_returned_bookie_receives_entries_again():
         await asyncio.sleep(2)
         await s.append(writer, 2)
         await asyncio.sleep(1)
-        assert await entries_on(s, "b1", writer) == [0, 1, 2, 9, 10]
+        assert await entries_on(s, "b1", writer) == list(range(11))  # it has fetched 3 to 8 itself
 
     play(scenario)
 

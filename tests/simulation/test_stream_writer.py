@@ -88,16 +88,16 @@ def test_a_reopening_writer_does_not_take_the_stream_back(rival):
     simulate(body)
 
 
-def test_one_dead_bookie_of_three_postpones_the_roll():
+def test_too_few_members_postpone_the_roll():
     async def body(s, own, other):
         async with own.open_writer("a", policy=WritePolicy(roll_records=2)) as writer:
             await writer.append(b"0")
-            s.cluster.machine("b1").power_off()
+            s.cluster.format_bookie("b1")  # without a cookie, no new ledger may name it
             await asyncio.sleep(30)
             assert [(await writer.append(b"x")).segment for _ in range(4)] == [1] * 4
             with pytest.raises(NotEnoughBookiesError):
                 await writer.roll()
-            assert await s.cluster.start_bookie("b1")
+            await own.client._driver._driver.cookies.create(s.cluster.bookie_id("b1"), b"")
             await asyncio.sleep(30)
             assert (await writer.append(b"y")).segment == 2
 

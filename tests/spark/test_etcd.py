@@ -11,7 +11,7 @@ from tests.support.commands import run_command
 from tests.support.waiting import until
 
 ENTRIES = [b"entry %d" % n for n in range(100)]
-SETTINGS = {"autoRecoveryDaemonEnabled": "true"}
+SETTINGS = {"autoRecoveryDaemonEnabled": "true", "bookieRestartGracePeriodSec": 0}
 
 
 async def command(*words):

@@ -25,7 +25,11 @@ def secured(tmp_path):
     with closing(SecureZooKeeper(tmp_path / "zookeeper", pki)) as zookeeper:
         shared = sasl_client(tmp_path) | zookeeper.client_settings(other_sections=DIGEST_JAAS)
         shared |= PATIENT | {"zkTimeout": 30_000}
-        bookie = SASL_BOOKIE | {"tlsRequired": "true", "autoRecoveryDaemonEnabled": "true"}
+        bookie = SASL_BOOKIE | {
+            "tlsRequired": "true",
+            "autoRecoveryDaemonEnabled": "true",
+            "bookieRestartGracePeriodSec": 0,
+        }
         yield zookeeper.uri("/ledgers"), shared | pki.client_settings(), shared | pki.bookie_settings() | bookie
 
 

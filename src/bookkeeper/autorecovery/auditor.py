@@ -9,6 +9,7 @@ is disabled:
   `lostBookieRecoveryDelay`. The first audit is due at the start, so nothing that happened without an auditor is missed.
 - The delay also covers a single bookie that is absent when the term begins (the previous auditor may be restarting),
   and bookies that do not respond to the check of all ledgers. That check is repeated when their delay is over.
+- Without a delay, a cleanly stopped bookie gets a grace period (`restarts`), and the audit is repeated at its end.
 - Writing the delay, if only with the value that it has, asks for an audit: that is how operators trigger one.
 - `auditorPeriodicBookieCheckInterval`, `auditorPeriodicCheckInterval`, `auditorPeriodicPlacementPolicyCheckInterval`
   and `auditorReplicasCheckInterval` repeat audit, check of all ledgers, placement check and replicas check. When the
@@ -39,6 +40,7 @@ from .audits import AuditReport, ReplicasReport, audit_bookies, check_all_ledger
 from .losses import Due, Losses, outlook
 from .placement import PlacementReport, check_placement
 from .repair import Repair
+from .restarts import Restarts
 from .stats import AuditorStats
 
 log = logging.getLogger(__name__)
@@ -63,6 +65,7 @@ class Auditor:
         self._driver = driver
         self._client = client
         self._repair = repair
+        self._restarts = Restarts(runtime, config, driver)
         self._wake = asyncio.Event()
         self._bookies_changed = True
         self._delays: list[int] = []  # written and not looked at yet
@@ -253,16 +256,27 @@ class Auditor:
             return
         if self._first_audit and self._losses.delay and seen.absent == 1 and not self._asked:
             available, self._bookies_changed = members, True  # its delay starts with the next step
+        if self._asked or self._losses.delay:
+            await self._restarts.end(members - available)
         with self.stats.AUDIT_BOOKIES_TIME.timed(self._runtime.now):
-            report = await audit_bookies(self._driver, available)
+            report = await audit_bookies(self._driver, available, self._restarts)
         order = report.ranking.encode(self._runtime.wall_ms())
         if order or await self._driver.underreplication.get_repair_order():
             await self._driver.underreplication.set_repair_order(order)
+        audit_at = await self._next_audit(report.restarting)
         self.stats.audited(report.marked, report.bytes)
-        self._losses.audited(available)
+        self._losses.audited(available | report.restarting)  # those are still to be missed
         self._asked = self._first_audit = False
-        self._audit_at = self._next_periodic()
+        self._audit_at = audit_at
         _tell("bookie audit", report)
+
+    async def _next_audit(self, restarting: Collection[BookieId]) -> float:
+        due = self._next_periodic()
+        for bookie in sorted(restarting):
+            seconds = await self._restarts.remaining([bookie])
+            log.info("%s was stopped cleanly; its data will be moved in %.0f s unless it returns", bookie, seconds)
+            due = min(due, self._runtime.now() + seconds)
+        return due
 
     async def _check(self, kind: CheckKind) -> None:
         interval = self._intervals[kind]

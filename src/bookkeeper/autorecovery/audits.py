@@ -36,6 +36,7 @@ from .checker import digest_of
 from .fragments import bookies_of, fragments_of
 from .priority import Ranking
 from .repair import Repair
+from .restarts import Restarts
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +62,8 @@ class AuditReport:
     """Of the ledgers that a bookie audit marked."""
     silent: set[BookieId] = field(default_factory=set)
     """Bookies that did not respond to a check of all ledgers."""
+    restarting: set[BookieId] = field(default_factory=set)
+    """Cleanly stopped bookies whose ledgers a bookie audit left unmarked."""
 
 
 @dataclass(slots=True)
@@ -109,8 +112,13 @@ async def unneeded(driver: MetadataDriver, bookies: Collection[BookieId]) -> set
     return left
 
 
-async def audit_bookies(driver: MetadataDriver, available: Collection[BookieId]) -> AuditReport:
-    """Mark every ledger that names a bookie which is not available. Raises `MetadataError`."""
+async def audit_bookies(
+    driver: MetadataDriver, available: Collection[BookieId], restarts: Restarts | None = None
+) -> AuditReport:
+    """Mark every ledger that names a bookie which is not available. Raises `MetadataError`.
+
+    A closed ledger that waits for one of `restarts` is left out. An open one is not: the bookie may miss entries.
+    """
     report = AuditReport()
 
     async def look(ledger_id: int) -> None:
@@ -120,7 +128,9 @@ async def audit_bookies(driver: MetadataDriver, available: Collection[BookieId])
             return
         report.ledgers += 1
         missing = sorted(bookies_of(metadata).difference(available))
-        if missing:
+        if metadata.closed and restarts is not None and await restarts.remaining(missing):
+            report.restarting.update(missing)
+        elif missing:
             await driver.underreplication.mark(ledger_id, missing)
             report.marked += 1
             report.bytes += metadata.length if metadata.closed else 0

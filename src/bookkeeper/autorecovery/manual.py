@@ -37,6 +37,7 @@ from ..errors import (
 )
 from ..metadata.api import MetadataDriver
 from ..metadata.ledger_metadata import LedgerMetadata
+from ..metadata.stops import withdraw_stop
 from ..metadata.walking import AT_ONCE, records
 from ..runtime import TaskScope
 from ..types import BookieId, LedgerState
@@ -291,6 +292,7 @@ async def decommission(
     `MetadataError`.
     """
     await _require_stopped(repair, bookie)
+    await withdraw_stop(driver, bookie)
     await trigger_audit(driver)
     blockers = Blockers(driver, repair, bookie)
     reasons: dict[int, str] = {}

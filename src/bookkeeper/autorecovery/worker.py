@@ -18,6 +18,7 @@ it was locked.
 - *Ledgers that cannot be repaired now.* The lock is kept for a time that doubles with every failure, up to
   `lockReleaseOfFailedLedgerGracePeriod`, or until a bookie becomes writable. The worker continues with the next ledger
   at once. It pauses only when the metadata store or the worker itself fails.
+- *Restarts.* A ledger that lacks only a cleanly stopped bookie waits for it, for a limited time (`restarts`).
 - *Moves* add their bookies to the mark, so the second examination confirms them (`mover`).
 - *A lost lock* ends the work on its ledger at once: another worker may have it.
 
@@ -44,10 +45,11 @@ from ..runtime import Runtime, TaskScope
 from ..runtime.tasks import guarded
 from ..types import BookieId, LedgerState
 from .checker import Damage
-from .fragments import open_end, open_end_at_risk
+from .fragments import bookies_of, open_end, open_end_at_risk
 from .locks import LockLostError, while_held
 from .priority import RepairQueue
 from .repair import Repair
+from .restarts import POLL_SECONDS, Restarts
 
 log = logging.getLogger(__name__)
 
@@ -86,8 +88,10 @@ class ReplicationWorker:
         self._driver = driver
         self._client = client
         self._repair = repair
+        self._restarts = Restarts(runtime, config, driver)
         self._tasks = TaskScope(runtime, "replication worker", lambda *_: None)  # who waits for a task has its error
         self._taking = asyncio.Lock()  # one looks for marks: all see the same
+        self._checking_restarts = asyncio.Lock()  # waiting ledgers share one refresh of the bookies
         self.lock_changes = 0
         """How often it has taken or released a lock."""
         self._queue = RepairQueue(runtime, driver.underreplication, config.zkReplicationTaskRateLimit)
@@ -186,6 +190,9 @@ class ReplicationWorker:
         recheck_after = 0.0
         try:
             record, last_confirmed, damages = await self._examine(ledger_id)
+            if len({bookie for each in damages for bookie in each.bookies}) == 1 and await self._restarting(record):
+                self._keep(lock, partial(self._await_restart, record))
+                return False
             if damages and await self._repair.repair(mover, record, damages):
                 recheck_after = mover.unstable_seconds
                 record, last_confirmed, damages = await self._examine(ledger_id)
@@ -262,6 +269,15 @@ class ReplicationWorker:
                     del self._kept[lock.ledger_id]
                 self._fewer_kept.set()
                 await self._release(lock)
+
+    async def _restarting(self, record: LedgerMetadata) -> bool:
+        """Whether the ledger's only unavailable bookie is within its grace period for a restart."""
+        async with self._checking_restarts:
+            return await self._restarts.remaining(bookies_of(record) - await self._repair.standing.available()) > 0
+
+    async def _await_restart(self, record: LedgerMetadata) -> None:
+        while await self._restarting(record):  # noqa: ASYNC110
+            await asyncio.sleep(POLL_SECONDS)
 
     async def _stays_whole(self, ledger_id: int, seconds: float) -> bool:
         """Examine a ledger again, once its writer has had time to mark it, or a Java target to discard its copy."""

@@ -60,6 +60,7 @@ from .reconfiguration import follow_settings
 from .repair.aliases import Aliases
 from .repair.former_disks import FormerDisk, forget_replacements, record_replacement
 from .repair.lost_files import damaged_indexes, emptied_directories, reconcile_indexes
+from .repair.missed import MissedEntries
 from .repair.peers import OpenPeers
 from .repair.protection import protect
 from .repair.refill import run_refill
@@ -489,7 +490,9 @@ class Bookie:
             await announce_refill(parts.driver, parts.identity.bookie_id)
 
     def _start_refill(self, parts: Parts) -> None:
-        """Start refilling lost entries in the background."""
+        """Start fetching lost and missed entries in the background."""
+        missed = MissedEntries(self._runtime, self._config, parts, self._open_peers)
+        parts.scope.spawn(missed.run(), name="missed entries")
         if self._open_peers is not None:
             work = run_refill(
                 self._runtime,

@@ -20,6 +20,7 @@ from collections.abc import Awaitable
 from ..config import ServerConfiguration
 from ..errors import BookKeeperError, MetadataError
 from ..metadata.api import MetadataDriver
+from ..metadata.stops import announce_stop
 from ..runtime import Runtime, ServiceListener
 from .life import Life
 from .node import dirty
@@ -98,7 +99,7 @@ class Shutdown:
     async def _close_parts(self, parts: Parts, orderly: bool) -> None:
         service = parts.service
         if orderly:
-            await self._guard(_unregister(parts), "registration")
+            await self._guard(_unregister(parts, self._runtime.wall_ms()), "registration")
             await self._guard(service.drain(self._config.shutdownDrainTimeoutMs / 1000), "requests")
         service.drop_connections()
         if not orderly:
@@ -131,9 +132,13 @@ class Shutdown:
         return True
 
 
-async def _unregister(parts: Parts) -> None:
+async def _unregister(parts: Parts, clean_stop_ms: int | None = None) -> None:
+    """Unregister the bookie. A clean stop is recorded first, so that autorecovery waits for a restart."""
     try:
         async with asyncio.timeout(UNREGISTER_SECONDS):
+            if clean_stop_ms is not None and parts.state.registered:
+                with contextlib.suppress(MetadataError):  # repair then starts as after a crash
+                    await announce_stop(parts.driver, parts.identity.bookie_id, clean_stop_ms)
             await parts.state.unregister()
     except TimeoutError:
         log.warning("the metadata store does not respond; the registration will expire with the session")

@@ -102,6 +102,8 @@ class LedgerShape:
     password: bytes = field(repr=False)
     digest: DigestType
     custom_metadata: Mapping[str, bytes]
+    allow_degraded: bool = False
+    """Whether the ensemble may name bookies that are not writable."""
 
     def check(self) -> None:
         """Raise `IncorrectParameterError` if no ledger can have these parameters."""
@@ -114,6 +116,8 @@ class LedgerShape:
             )
         check_password(self.password)
         check_digest(self.digest)
+        if type(self.allow_degraded) is not bool:
+            wrong_type("allow_degraded", "bool", self.allow_degraded)
 
     def keys(self) -> tuple[Digest, bytes]:
         """Derive the ledger's digest calculator and master key from its password."""

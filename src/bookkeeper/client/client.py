@@ -75,6 +75,7 @@ from .arguments import (
 from .context import ClientContext
 from .deprecated import recover_argument
 from .opening import Opening
+from .placement.absent import AbsentBookies
 from .placement.free_space import FreeSpace
 from .placement.groups import groups_of
 from .placement.placement import EnsemblePlacement
@@ -107,6 +108,7 @@ class BookieInfo(NamedTuple):
 
 
 T = TypeVar("T")
+W = TypeVar("W", LedgerWriter, LedgerAdvWriter)
 
 
 def connect(
@@ -169,6 +171,7 @@ class BookKeeper:
             pending=self._bookies.pending,
             tree=self._driver.tree,
         )
+        self._absent = AbsentBookies(runtime, self._driver.discovery, self._driver.ledgers)
         self.context = ClientContext(
             runtime=runtime,
             config=config,
@@ -304,6 +307,7 @@ class BookKeeper:
         digest: DigestType = DigestType.CRC32C,
         custom_metadata: Mapping[str, bytes] | None = None,
         write_flags: WriteFlag = WriteFlag.NONE,
+        allow_degraded: bool = False,
     ) -> Opening[LedgerWriter]:
         """Create a ledger and return its writer.
 
@@ -317,18 +321,21 @@ class BookKeeper:
         - `custom_metadata`: application values to store in the ledger's metadata.
         - `write_flags`: with `DEFERRED_SYNC`, appends complete before they are on disk. Entries become durable and
           readable only through `force`.
+        - `allow_degraded`: if too few bookies are writable, complete the ensemble with bookies that are down or
+          read-only, provided that the others can acknowledge and recover every entry: 3/3/2 then needs two. The ledger
+          is marked as under-replicated until the missing copies are restored. Not available with `DEFERRED_SYNC`.
 
         Raises `IncorrectParameterError` unless `ensemble_size >= write_quorum >= ack_quorum >= 1`,
-        `NotEnoughBookiesError` if fewer than `ensemble_size` bookies are writable, and `LedgerIdOverflowError`. If the
-        call is cancelled, the client tries to delete the ledger that it created.
+        `NotEnoughBookiesError` if too few bookies are writable, and `LedgerIdOverflowError`. If the call is cancelled,
+        the client tries to delete the ledger that it created.
         """
 
         async def create() -> LedgerWriter:
             check_write_flags(write_flags)
             custom = custom_metadata_of(custom_metadata)
-            shape = LedgerShape(Quorums(ensemble_size, write_quorum, ack_quorum), password, digest, custom)
-            metadata = await self._create(shape, None)
-            return LedgerWriter(self.context, metadata, *shape.keys(), write_flags=write_flags)
+            quorums = Quorums(ensemble_size, write_quorum, ack_quorum)
+            shape = LedgerShape(quorums, password, digest, custom, allow_degraded)
+            return await self._create_writer(LedgerWriter, shape, None, write_flags)
 
         return Opening(create(), "BookKeeper.create_ledger")
 
@@ -343,6 +350,7 @@ class BookKeeper:
         digest: DigestType = DigestType.CRC32C,
         custom_metadata: Mapping[str, bytes] | None = None,
         write_flags: WriteFlag = WriteFlag.NONE,
+        allow_degraded: bool = False,
     ) -> Opening[LedgerAdvWriter]:
         """Create a ledger whose entry ids are chosen by the caller.
 
@@ -355,9 +363,9 @@ class BookKeeper:
             check_new_ledger_id(ledger_id)
             check_write_flags(write_flags)
             custom = custom_metadata_of(custom_metadata)
-            shape = LedgerShape(Quorums(ensemble_size, write_quorum, ack_quorum), password, digest, custom)
-            metadata = await self._create(shape, ledger_id)
-            return LedgerAdvWriter(self.context, metadata, *shape.keys(), write_flags=write_flags)
+            quorums = Quorums(ensemble_size, write_quorum, ack_quorum)
+            shape = LedgerShape(quorums, password, digest, custom, allow_degraded)
+            return await self._create_writer(LedgerAdvWriter, shape, ledger_id, write_flags)
 
         return Opening(create(), "BookKeeper.create_ledger_adv")
 
@@ -420,6 +428,20 @@ class BookKeeper:
 
         return Opening(claim(), "BookKeeper.claim_ledger")
 
+    async def _create_writer(self, kind: type[W], shape: LedgerShape, ledger_id: int | None, flags: WriteFlag) -> W:
+        if shape.allow_degraded and flags & WriteFlag.DEFERRED_SYNC:
+            raise IncorrectParameterError("allow_degraded cannot be used with DEFERRED_SYNC: force needs every bookie")
+        metadata = await self._create(shape, ledger_id)
+        writer = kind(self.context, metadata, *shape.keys(), write_flags=flags)
+        if self._may_degrade(shape):
+            writer.expect_absent_bookies()
+        return writer
+
+    def _may_degrade(self, shape: LedgerShape) -> bool:
+        """A writer skips a bookie only after it has tried an ensemble change, so those must be enabled."""
+        changes = self._config.maxNumEnsembleChanges > 0 and not self.context.ensemble_change_disabled
+        return shape.allow_degraded and changes and shape.quorums.write_quorum > shape.quorums.ack_quorum
+
     async def _create(self, shape: LedgerShape, ledger_id: int | None) -> Versioned[LedgerMetadata]:
         shape.check()
         self._check_open()
@@ -428,9 +450,9 @@ class BookKeeper:
         try:
             ensemble = self._choose_ensemble(shape)
         except NotEnoughBookiesError:
-            if not await self._metadata(self.context.placement.refresh()):
+            if not await self._metadata(self.context.placement.refresh()) and not self._may_degrade(shape):
                 raise
-            ensemble = self._choose_ensemble(shape)
+            ensemble = await self._choose_again(shape)
         config = self._config
         version = config.ledgerMetadataVersion
         while True:
@@ -491,6 +513,22 @@ class BookKeeper:
             await self._driver.ledgers.remove(ledger_id, outcome.version)
         except MetadataError as error:
             log.warning("creation of ledger %d was cancelled, but deleting it failed: %s", ledger_id, error)
+
+    async def _choose_again(self, shape: LedgerShape) -> list[BookieId]:
+        """Choose an ensemble from an up-to-date list of bookies, with absent ones as the last resort."""
+        placement, quorums = self._placement, shape.quorums
+        absent: list[BookieId] = []
+        if self._may_degrade(shape):
+            absent = await self._metadata(self._absent.ranked(placement.writable, placement.bookies.readonly))
+            await placement.locate(absent)
+        try:
+            return self._choose_ensemble(shape)
+        except NotEnoughBookiesError:
+            if self._config.opportunisticStriping:
+                quorums = quorums._replace(ensemble_size=quorums.write_quorum)
+            if (ensemble := placement.degraded_ensemble(quorums, shape.custom_metadata, absent)) is None:
+                raise
+            return ensemble
 
     def _choose_ensemble(self, shape: LedgerShape) -> list[BookieId]:
         quorums = shape.quorums

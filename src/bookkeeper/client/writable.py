@@ -74,6 +74,7 @@ class WritableLedger(ReadableLedger):
     """Whether the caller chooses entry ids."""
 
     _degraded: DegradedWrites | None = None  # created when a copy is first missed
+    _starts_degraded = False  # whether the ledger was created with a bookie that was not writable
 
     def __init__(
         self,
@@ -107,6 +108,18 @@ class WritableLedger(ReadableLedger):
         self._end_event: asyncio.Event | None = None  # created by the first `wait_closed`
         context.idle_writers.add(self)
 
+    def expect_absent_bookies(self) -> None:
+        """Internal: have the first append replace or skip the bookies that are not writable, without trying them.
+
+        That takes the path of an ensemble change, so nothing is acknowledged before the ledger is marked.
+        """
+        if self._absent_bookies():
+            self._starts_degraded = True
+
+    def _absent_bookies(self) -> dict[int, BookieId]:
+        writable = self._context.placement.writable
+        return {index: bookie for index, bookie in enumerate(self._keeper.ensemble) if bookie not in writable}
+
     # --- rest ---
 
     @property
@@ -131,6 +144,9 @@ class WritableLedger(ReadableLedger):
             version=self._version,
             write_flags=self._write_flags,
         )
+        if self._starts_degraded and self._window.lap < 0:
+            self._keeper.delayed.update(self._absent_bookies())
+            active.sender.follow_keeper()
         if self._unforced is not None:
             active.sender.watch_routes(self._unforced.track)  # its ensemble never changes
         self._context.idle_writers.discard(self)
@@ -355,7 +371,7 @@ class WritableLedger(ReadableLedger):
                 failed = self._keeper.unreplaced(stored.value.last_ensemble[1])
                 if any(self._window.can_skip([index]) for index in failed):
                     self._degraded_writes().metadata_full = is_full(stored.value)
-                    await self._degraded_writes().begin(failed.values())
+                    await self._degraded_writes().begin(failed.values(), must_mark=self._starts_degraded)
         except BKError as error:
             adds.carry_out(GiveUp(error.code))
             return

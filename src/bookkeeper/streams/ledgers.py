@@ -121,9 +121,8 @@ class StreamLedgers:
         wanted, client = self._replication, self._client
         quorums = Quorums(wanted.ensemble_size, wanted.write_quorum, wanted.ack_quorum)
         custom_metadata = {**self._custom_metadata, MARK: self.mark.encode()}
-        shape = LedgerShape(quorums, wanted.password, wanted.digest, custom_metadata)
-        metadata = await client._create(shape, ledger_id)
-        return LedgerWriter(client.context, metadata, *shape.keys(), write_flags=WriteFlag.NONE)
+        shape = LedgerShape(quorums, wanted.password, wanted.digest, custom_metadata, allow_degraded=True)
+        return await client._create_writer(LedgerWriter, shape, ledger_id, WriteFlag.NONE)
 
     async def create_as(self, ledger_id: int) -> LedgerAdvWriter:
         """Create a ledger whose caller numbers the entries."""
@@ -136,6 +135,7 @@ class StreamLedgers:
             password=wanted.password,
             digest=wanted.digest,
             custom_metadata={**self._custom_metadata, MARK: self.staging_mark},
+            allow_degraded=True,
         )
 
     async def metadata(self, ledger_id: int) -> LedgerMetadata:

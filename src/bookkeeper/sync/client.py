@@ -84,6 +84,7 @@ class BookKeeper(ClosedAtExit, Blocking):
         digest: DigestType = DigestType.CRC32C,
         custom_metadata: Mapping[str, bytes] | None = None,
         write_flags: WriteFlag = WriteFlag.NONE,
+        allow_degraded: bool = False,
         timeout: float | None = None,
     ) -> LedgerWriter:
         """Create a ledger and return its writer."""
@@ -95,6 +96,7 @@ class BookKeeper(ClosedAtExit, Blocking):
             digest=digest,
             custom_metadata=custom_metadata,
             write_flags=write_flags,
+            allow_degraded=allow_degraded,
         )
         return LedgerWriter(self._call(opening, timeout), self._thread, self._client.context.config)
 
@@ -109,6 +111,7 @@ class BookKeeper(ClosedAtExit, Blocking):
         digest: DigestType = DigestType.CRC32C,
         custom_metadata: Mapping[str, bytes] | None = None,
         write_flags: WriteFlag = WriteFlag.NONE,
+        allow_degraded: bool = False,
         timeout: float | None = None,
     ) -> LedgerAdvWriter:
         """Create a ledger whose entry ids are chosen by the caller."""
@@ -121,6 +124,7 @@ class BookKeeper(ClosedAtExit, Blocking):
             digest=digest,
             custom_metadata=custom_metadata,
             write_flags=write_flags,
+            allow_degraded=allow_degraded,
         )
         return LedgerAdvWriter(self._call(opening, timeout), self._thread, self._client.context.config)
 

@@ -46,7 +46,7 @@ class EmbeddedCluster:
 
     Any event loop, thread or process can connect to `uri`. The methods block, and may be called from a coroutine.
 
-    - `bookies`: how many to start. Streams need three, so the default allows one to be stopped.
+    - `bookies`: how many to start. The default leaves a spare for ledgers with an ensemble of three.
     - `settings`: bookie settings, by their names in `bk_server.conf`.
     - `brokers`: how many Kafka-protocol brokers to start on the namespace `/streams`. They need the `broker` extra.
     - `broker_settings`: their settings, such as `{"num.partitions": 3}`.

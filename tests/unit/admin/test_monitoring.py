@@ -149,7 +149,7 @@ class Prometheus:
 async def test_the_dashboard_has_data_and_incidents_reach_alerts_and_console(monitored):
     token = "t" * 16
     secured = {"httpServerReadOnlyTokenPath": monitored.token_file(token)}
-    first = await monitored.bookie("b1", autoRecoveryDaemonEnabled=True, **secured)
+    first = await monitored.bookie("b1", autoRecoveryDaemonEnabled=True, bookieRestartGracePeriodSec=0, **secured)
     first.bookie.storage.garbage_collector.force()
     second = await monitored.bookie("b2", **secured)
     async with (await monitored.client()).create_ledger(**TWO_COPIES) as ledger:

@@ -324,6 +324,7 @@ async def test_batches_that_waited_for_the_writer_are_not_overtaken(k):
 async def test_without_enough_bookies_producers_are_told_to_retry(k):
     await k.create()
     await k.sim.cluster.stop_bookie("b1")
+    await k.sim.cluster.stop_bookie("b2")
     await asyncio.sleep(1)
     result = await k.client.produce("t", 0, batch_of(b"a"))
     assert (result["error_code"], result["base_offset"]) == (Code.NOT_ENOUGH_REPLICAS, -1)

@@ -5,7 +5,7 @@ The bookie does not import the client, so its creator supplies an implementation
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
@@ -27,6 +27,9 @@ class Peers(Protocol):
 
     async def fetch(self, metadata: LedgerMetadata, entry_id: int) -> bytes:
         """Read an entry in its stored form, with a verified digest. Raises `BKError` if no other bookie returns it."""
+
+    async def catch_up(self, ledger_ids: Sequence[int]) -> None:
+        """Copy the entries that running bookies lack of these marked ledgers, and unmark the complete ledgers."""
 
 
 OpenPeers = Callable[[Runtime, ServerConfiguration, BookieId], AbstractAsyncContextManager[Peers]]

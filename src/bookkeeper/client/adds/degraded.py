@@ -5,10 +5,11 @@ and has the missing replicas repaired:
 
 - A skipped bookie is used again once it is registered as writable and responds to a probe. If a spare bookie appears
   first, the next append replaces the skipped one.
-- The ledger is marked as under-replicated, and autorecovery copies what the failed bookies lack. The first mark is
+- The ledger is marked as under-replicated, and autorecovery or the bookie copies the entries. The first mark is
   stored before the writer continues, so it outlives a writer that dies. It is renewed while copies are being missed
   and once afterwards, because a replication worker removes the mark when it has caught up.
-- A mark that cannot be stored fails no append. The mark of a ledger that ends without entries is withdrawn.
+- A mark that cannot be stored fails no append, except the first of a ledger that was created degraded.
+- The mark of a ledger that ends without entries is withdrawn.
 """
 
 from __future__ import annotations
@@ -76,8 +77,11 @@ class DegradedWrites:
         self.metadata_full = False
         """Whether the ledger's metadata has no space for another fragment, so that no bookie can be replaced."""
 
-    async def begin(self, bookies: Iterable[BookieId]) -> None:
-        """Mark the ledger as under-replicated. Await this before the writer stops sending to the failed `bookies`."""
+    async def begin(self, bookies: Iterable[BookieId], *, must_mark: bool = False) -> None:
+        """Mark the ledger as under-replicated. Await this before the writer stops sending to the failed `bookies`.
+
+        With `must_mark`, raises `MetadataError` if the ledger would otherwise get its first entry without a mark.
+        """
         now = self._context.runtime.now()
         for bookie in bookies:
             self._unmarked.add(bookie)
@@ -85,7 +89,11 @@ class DegradedWrites:
             if now - rejoined < RELAPSE_SECONDS:
                 self._not_before[bookie] = now + RELAPSE_BACKOFF.pause(relapses)
                 self._rejoined[bookie] = (rejoined, relapses + 1)
+        missing = sorted(self._unmarked)
         await self._mark()
+        if must_mark and not self.marked and self._keeper.window.head < 0:
+            await self._context.driver.underreplication.mark(self._metadata.ledger_id, missing)
+            self.marked = True
 
     def watch(self, adds: AddPipeline) -> None:
         """Start polling for the failed bookies to recover or for replacements to appear. Idempotent. Polling ends once

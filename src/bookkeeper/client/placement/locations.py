@@ -14,7 +14,7 @@ import logging
 from collections.abc import Collection, Mapping, Sequence
 
 from ...config import ClientConfiguration
-from ...errors import ConfigurationError, MetadataError
+from ...errors import ConfigurationError, MetadataError, NoSuchBookie
 from ...metadata.api import BookieDirectory
 from ...runtime import Runtime, TaskScope, guarded
 from ...types import BookieId
@@ -162,13 +162,23 @@ class Locations:
         """Return a bookie's host name or IP address, whichever the rack resolver takes; None if it is unknown."""
         assert self._resolver is not None
         try:
-            endpoint = (await self._discovery.info(bookie)).bookie_rpc()
-            if endpoint is None:
+            if (host := await self._advertised_host(bookie)) is None:
                 return None
-            return endpoint.host if self._resolver.use_host_name else await self._runtime.network.resolve(endpoint.host)
+            return host if self._resolver.use_host_name else await self._runtime.network.resolve(host)
         except (MetadataError, OSError, UnicodeError) as error:  # UnicodeError: an invalid host name
             log.info("the address of bookie %s is not known: %s", bookie, error)
             return None
+
+    async def _advertised_host(self, bookie: BookieId) -> str | None:
+        """Return the host in a bookie's registration, or the one in its id if it was never seen registered."""
+        try:
+            endpoint = (await self._discovery.info(bookie)).bookie_rpc()
+        except NoSuchBookie:
+            host, _, port = bookie.rpartition(":")
+            if bookie in self._found or not host or not port.isdecimal():
+                raise
+            return host.strip("[]")
+        return None if endpoint is None else endpoint.host
 
     def _changed(self, hosts: Sequence[str]) -> None:
         assert self._resolver is not None

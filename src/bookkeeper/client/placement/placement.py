@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import chain, combinations, islice
 from typing import TypeVar
 
 from ...config import ClientConfiguration
@@ -39,6 +40,9 @@ from .zoneaware import ZoneawareEnsemblePlacementPolicy
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+
+MAX_DEGRADED_ATTEMPTS = 64
+"""The most sets of absent bookies that are offered to the policy for one ensemble."""
 
 POLICIES: Mapping[str, type[EnsemblePlacementPolicy]] = {
     "DefaultEnsemblePlacementPolicy": DefaultEnsemblePlacementPolicy,
@@ -140,6 +144,7 @@ class EnsemblePlacement:
         Bookie groups are read from `tree`; without it, no bookie is in a group.
         """
         self._runtime = runtime
+        self._config = config
         self._stats = stats
         self._quarantined = quarantined
         self._avoided = avoided
@@ -247,6 +252,47 @@ class EnsemblePlacement:
         ensemble = self._within_groups(custom_metadata, lambda outside: self._choose(refused | outside, ask))
         self._note_adherence(ensemble, quorums)
         return ensemble
+
+    async def locate(self, absent: Collection[BookieId]) -> None:
+        """Look up the locations of bookies that this client may never have seen registered."""
+        await self._locations.locate(absent)
+
+    def degraded_ensemble(
+        self, quorums: Quorums, custom_metadata: Mapping[str, bytes], absent: Sequence[BookieId]
+    ) -> list[BookieId] | None:
+        """Choose an ensemble with as few `absent` bookies as possible, preferring the first. None if there is none.
+
+        The policy, the groups and the limit per machine apply as if those bookies were writable.
+        """
+        if not absent or (self.confinement(custom_metadata) and not self._mapping.loaded):
+            return None
+        outside = set(self.outsiders(custom_metadata, (*self.writable, *absent)))
+        eligible = [bookie for bookie in absent if bookie not in outside and bookie not in self.writable]
+        fewest = max(1, quorums.ensemble_size - len(set(self.writable) - outside))
+        counts = range(fewest, quorums.ensemble_size - quorums.ack_quorum + 1)
+        placed = _Placed(type(self._now.policy), self.draw, self._config)
+        policy = placed.policy
+        policy.local_location = self._locations.local
+        for added in islice(chain.from_iterable(combinations(eligible, n) for n in counts), MAX_DEGRADED_ATTEMPTS):
+            placed.follow([*self.writable, *added], (), self._locations.of)
+            with suppress(NotEnoughBookiesError):
+                excluded = self._one_per_host(policy, outside, self.writable)
+                ensemble = policy.new_ensemble(quorums, custom_metadata, excluded)
+                if self._works_without(added, ensemble, quorums):
+                    self._note_adherence(ensemble, quorums)
+                    return ensemble
+        return None
+
+    def _works_without(self, absent: Collection[BookieId], ensemble: Sequence[BookieId], quorums: Quorums) -> bool:
+        """Whether the other members of each write set can both acknowledge an entry and fence the ledger."""
+        size, write, ack = quorums
+        for first in range(size):
+            present = [bookie for bookie in [*ensemble, *ensemble][first : first + write] if bookie not in absent]
+            if len(present) < max(ack, write - ack + 1):
+                return False
+            if self._config.enforceMinNumFaultDomainsForWrite and not self.acks_span_domains(present, write, ack):
+                return False
+        return True
 
     def replace(
         self,

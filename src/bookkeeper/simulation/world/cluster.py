@@ -360,7 +360,7 @@ class SimulatedCluster:
         driver = self._new_driver(runtime, config.zkTimeout)
         settings = ClientConfiguration.from_mapping(self._client_settings)
         async with connect(config=settings, runtime=runtime, driver=driver) as client:
-            yield ClientPeers(client, runtime, own)
+            yield ClientPeers(client, runtime, own, config, driver)
 
     def client(self, runtime: SimulatedRuntime, **settings: Any) -> BookKeeper:
         """Create a client on this runtime's machine. The client is not connected yet."""

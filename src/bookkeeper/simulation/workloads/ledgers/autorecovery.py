@@ -33,12 +33,14 @@ def _draw_settings(rng: random.Random) -> dict[str, Any]:
         "auditorLedgerVerificationPercentage": rng.choice((0, 50, 100)),
         "rereplicationEntryBatchSize": rng.choice((1, 10, 100)),
     }
+    settings["bookieRestartGracePeriodSec"] = 0 if settings["rwRereplicateBackoffMs"] == 100 else 3
     pace = rng.choice(((-1, 1), (-1, 0.05), (20_000, 1)))
     settings["replicationRateByBytes"], settings["replicationTimeShare"] = pace
     return settings
 
 
 FINAL_SETTINGS: dict[str, Any] = {
+    "bookieRestartGracePeriodSec": 3,
     "rwRereplicateBackoffMs": 200,
     "openLedgerRereplicationGracePeriod": 1000,
     "lockReleaseOfFailedLedgerGracePeriod": 3200,

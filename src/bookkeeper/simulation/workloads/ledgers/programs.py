@@ -142,7 +142,10 @@ class Programs:
             writer: LedgerWriter | LedgerAdvWriter = await create(
                 **self.ledger_arguments,
                 write_flags=WriteFlag.DEFERRED_SYNC if deferred else WriteFlag.NONE,
+                allow_degraded=not deferred and configuration.variant == "combined",
             )
+        if writer._starts_degraded:
+            self.sometimes("a ledger was created with an absent bookie")
         ledger = self.history.created(
             writer.id, configuration.quorums[2], deferred=deferred, advanced=flavour == "advanced"
         )
