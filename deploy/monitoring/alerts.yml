@@ -204,7 +204,7 @@ groups:
           description: "`bookkeeper doctor` names them. See the log of the oldest broker."
 
       - alert: BookKeeperPartitionsRecovering
-        expr: broker_recovering_partitions + broker_loading_coordinators > 0
+        expr: broker_recovering_partitions + broker_loading_coordinators > 0 or broker_unwritable_coordinators > 0
         for: 5m
         labels: {severity: critical}
         annotations:
