@@ -113,6 +113,8 @@ class ReadPath:
                     return True
                 read, op = self._read, stats.READ_ENTRY
             case m.ReadRequest():
+                if self._register_at_once(connection, call):
+                    return True
                 read, op = partial(self._long_poll, connection), stats.READ_ENTRY_LONG_POLL_REQUEST
             case m.BatchReadRequest() if request.entry_id < 0:
                 connection.send(call.status_response(Status.EBADREQ))
@@ -284,6 +286,17 @@ class ReadPath:
                 return b"" if registered else call.status_response(Status.ETOOMANYREQUESTS)
         return await self._poll_response(None, call)
 
+    def _register_at_once(self, connection: Connection, call: Call[Any]) -> bool:
+        """Register a poll that must wait, if its ledger's LAC is in memory. Returns False if it must be queued."""
+        request, started = call.request, self._runtime.now()
+        lac = self.known_lac(request.ledger_id)
+        waits = lac is not None and lac <= request.previous_lac and (request.timeout_ms or 0) > 0
+        if not waits or connection.closed or not self._permits.free():
+            return False
+        if registered := self._register_poll(connection, call, self._ledgers.find(request.ledger_id)):
+            self._stats.READ_ENTRY_LONG_POLL_REQUEST.ok(self._runtime.now() - started)
+        return registered
+
     def _register_poll(self, connection: Connection, call: Call[Any], handle: BookieLedger) -> bool:
         """Make a long poll wait for the LAC to advance, or return False if too many requests are waiting. While it
         waits, the poll counts as a read in progress but does not occupy a read worker."""
@@ -295,14 +308,32 @@ class ReadPath:
             if not connection.closed:
                 del polls[poll]
                 queue.release_permits(1)
-                read = partial(self._poll_response, advanced_at)
-                self._submit(connection, call, read, self._stats.READ_ENTRY_LONG_POLL_REQUEST)
+                if not self._send_cached_to_poll(connection, call, advanced_at):
+                    read = partial(self._poll_response, advanced_at)
+                    self._submit(connection, call, read, self._stats.READ_ENTRY_LONG_POLL_REQUEST)
 
         timeout = min(call.request.timeout_ms, self._config.longPollMaxTimeoutMs) / 1000
         timeout = 0.001 if self._runtime.buggify("long poll ends early") else timeout
         poll = self.polls.wait(handle, call.request.previous_lac, timeout, woken)
         polls[poll] = None
         queue.acquire_permits(1)
+        return True
+
+    def _send_cached_to_poll(self, connection: Connection, call: Call[Any], advanced_at: int | None) -> bool:
+        """Respond to a woken poll with its next entry from the cache. Returns False if it must be queued instead."""
+        request, started = call.request, self._runtime.now()
+        if not request.flags & _PIGGYBACK or request.entry_id != LAST_ADD_CONFIRMED or connection.paused & UNWRITABLE:
+            return False
+        ledger_id, entry_id, lac = request.ledger_id, request.previous_lac + 1, self.known_lac(request.ledger_id)
+        if (
+            lac is None
+            or not 0 <= entry_id <= lac
+            or (entry := self._storage.cached_entry(ledger_id, entry_id)) is None
+        ):
+            return False
+        self._stats.READ_BYTES += len(entry)
+        self._stats.READ_ENTRY_LONG_POLL_REQUEST.ok(self._runtime.now() - started)
+        connection.send(call.response(m.ReadResponse(Status.EOK, ledger_id, entry_id, entry, lac, advanced_at)))
         return True
 
     async def _poll_response(self, advanced_at: int | None, call: Call[m.ReadRequest]) -> bytes:
