@@ -62,6 +62,11 @@ def draw_combined(rng: random.Random, options: Options) -> Configuration:
         _add_outages(rng, run, options)
     if "diskFailureTimeoutSec" in run.settings:  # a longer hang at startup would cost several bookies a disk
         run.kinds = tuple(kind for kind in run.kinds if kind != outages.PAUSE)
+    if rng.random() < 0.15 and options.faults is None:  # without a spare, new segments must name absent bookies
+        run.spares = max(0, run.stream_quorums[0] - run.quorums[0])
+        run.kinds = tuple(kind for kind in run.kinds if KINDS[kind].target is not Target.VICTIM)
+        if not run.acknowledges_early and outages.LONG_OUTAGE not in run.kinds:
+            run.kinds += ("stop bookie cleanly", "power off bookie")
     run.kinds = run.kinds or ("pause bookie",)
     run.override(options)
     run.settings |= options.settings
