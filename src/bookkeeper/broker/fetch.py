@@ -348,7 +348,7 @@ class ConsumerApis:
     async def describe_log_dirs(self, request: Request) -> Message:
         """A broker shows one directory, the namespace, with the partitions that it leads."""
         cluster, wanted = self._shared.cluster, request.body["topics"]
-        named = {each["topic"]: set(each["partitions"]) for each in wanted or ()}
+        named = {each["topic"]: set(each["partitions"]) for each in wanted or () if each["topic"] in cluster.topics}
 
         async def describe(topic: Topic, index: int) -> Message | None:
             with suppress(KafkaError):  # it has moved, or is still being recovered
