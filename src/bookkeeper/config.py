@@ -497,7 +497,7 @@ class ServerConfiguration(StoreSettings):
     """With `dataIntegrityChecking`, start and repair when a directory has lost its cookie."""
     dataIntegrityAcceptLossOfLedgers: Annotated[list[int], BeforeValidator(_split)] = Field(default_factory=list)
     """Ids of ledgers whose lost entries this bookie stops waiting for. It reports them as absent, so recovery can close
-    the ledger, possibly before acknowledged entries. Not a Java key."""
+    the ledger, possibly before acknowledged entries. Not a Java key. Deprecated: use `bookkeeper losses`."""
     dataIntegrityRateByBytes: int = Field(-1, ge=-1)
     """Maximum bytes per second copied to restore lost entries; -1 is unlimited. Not a Java key."""
 

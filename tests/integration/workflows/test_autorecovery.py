@@ -72,7 +72,7 @@ async def test_w17_the_auditor_dies(operating: Operating) -> None:
         await op.lose(first)
 
         async def another() -> bool:
-            said = (await op.run("bookkeeper shell whoisauditor")).strip()
+            said = (await op.command("shell whoisauditor")).strip()
             return any(said == f"Auditor: {bookie.id}" for bookie in op.cluster.bookies if bookie is not first)
 
         await until(another, "another auditor", pause=PAUSE_SECONDS)
@@ -91,7 +91,7 @@ async def test_w18_many_ledgers_to_repair(operating: Operating) -> None:
         concerned = await op.naming(gone.id)
         await op.lose(gone)
         await op.forgets(gone.id)
-        assert await op.run("bookkeeper shell listunderreplicated -c") == "Under replicated ledger count: 0\n"
+        assert await op.command("shell listunderreplicated -c") == "Under replicated ledger count: 0\n"
         after = {each: (await op.bk.get_versioned_metadata(each)).version for each in op.written}
         assert {each: version for each, version in after.items() if version != before[each]}.keys() == {*concerned}
         assert all(after[each] == before[each] + 1 for each in concerned)

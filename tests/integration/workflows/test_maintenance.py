@@ -29,12 +29,11 @@ async def test_w06_bookies_are_upgraded_one_after_the_other(operating: Operating
         for _ in range(3):
             await op.write()
         await op.auditor()
-        await op.run("bookkeeper shell autorecovery -disable")
         canary, *others = op.cluster.bookies
         await op.cluster.terminate(canary)
         await op.restart(canary, Mode.READ_ONLY, forceReadOnlyBookie="true")
         assert f"BookieID:{canary.id}," in await op.run("bookkeeper shell listbookies -ro")
-        await op.is_sound("read-only", "repair-disabled", "too-few-bookies")
+        await op.is_sound("read-only", "too-few-bookies")
         await op.cluster.terminate(canary)
         await op.restart(canary, forceReadOnlyBookie="false")
         for bookie in others:
@@ -45,7 +44,6 @@ async def test_w06_bookies_are_upgraded_one_after_the_other(operating: Operating
             said = await op.run("bookkeeper shell bookiesanity --conf $CONF", CONF=bookie.directory / "bk_server.conf")
             assert "succeeded" in said
         assert await op.marked() == []
-        await op.run("bookkeeper shell autorecovery -enable")
         await op.auditor()
         await op.run("bookkeeper doctor")
         assert await op.marked() == []
@@ -94,23 +92,21 @@ async def test_w12_cookies(operating: Operating, tmp_path: Path) -> None:
     async with operating() as op:
         await op.write()
         bookie = op.cluster.bookies[0]
-        names = {"BOOKIE": bookie.id, "FILE": cookies_of(bookie)[0]}
-        before = await op.run("bookkeeper shell cookie_get $BOOKIE", **names)
-        assert cookies_of(bookie)[0].read_text() in before
-        assert "already exist" in await op.run("bookkeeper shell cookie_create $BOOKIE -cf $FILE", 1, **names)
-        await op.run("bookkeeper shell cookie_update $BOOKIE -cf $FILE", **names)
-        await op.run("bookkeeper shell cookie_delete $BOOKIE", **names)
+        file = cookies_of(bookie)[0]
+        before = await op.command(f"shell cookie_get {bookie.id}")
+        assert file.read_text() in before
+        assert "already exist" in await op.command(f"shell cookie_create {bookie.id} -cf {file}", 1)
+        await op.command(f"shell cookie_update {bookie.id} -cf {file}")
+        await op.command(f"shell cookie_delete {bookie.id}")
         await op.is_sound("no-cookie")
         assert "not found" in await op.command(f"shell cookie_get {bookie.id}", code=1)
         await op.cluster.terminate(bookie)
         assert "the metadata store has none" in await op.refuses(bookie)
         made = tmp_path / "cookie"
-        places = {"JOURNALS": bookie.directory / "journal", "LEDGERS": bookie.directory / "ledgers", "FILE": made}
-        await op.run(
-            "bookkeeper shell cookie_generate $BOOKIE -j $JOURNALS -l $LEDGERS -o $FILE", BOOKIE=bookie.id, **places
-        )
-        assert made.read_bytes() == cookies_of(bookie)[0].read_bytes()
-        await op.run("bookkeeper shell cookie_create $BOOKIE -cf $FILE", **names)
+        home = bookie.directory
+        await op.command(f"shell cookie_generate {bookie.id} -j {home}/journal -l {home}/ledgers -o {made}")
+        assert made.read_bytes() == file.read_bytes()
+        await op.run("bookkeeper shell repair-cookie --conf $CONF", CONF=bookie.configuration)
         assert await op.command(f"shell cookie_get {bookie.id}") == before
         await op.cluster.restart(bookie)
         await op.is_sound()

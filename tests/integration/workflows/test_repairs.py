@@ -43,10 +43,9 @@ async def test_w05_a_bookie_dies_while_ledgers_are_written(operating: Operating)
 
         await until(closed, "the idle writer's ledger is closed", pause=PAUSE_SECONDS)
         await op.forgets(gone.id)
-        assert "Under replicated ledger count: 0" in await op.run("bookkeeper shell listunderreplicated -pmr")
-        show = "bookkeeper ledger metadata $LEDGER"
-        assert "CLOSED" in await op.run(show, LEDGER=idle.id)
-        assert "OPEN" in await op.run(show, LEDGER=busy.id)
+        assert "Under replicated ledger count: 0" in await op.command("shell listunderreplicated -pmr")
+        assert "CLOSED" in await op.command(f"ledger metadata {idle.id}")
+        assert "OPEN" in await op.command(f"ledger metadata {busy.id}")
         # Fenced, says a bookie that has the ledger; closed, says its metadata, where the lost one was noticed first.
         with pytest.raises((LedgerFencedError, LedgerClosedError)):
             await idle.append(b"too late")

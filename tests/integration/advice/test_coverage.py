@@ -1,0 +1,43 @@
+"""A finding whose advice names a command needs a test in this package."""
+
+import ast
+import re
+from pathlib import Path
+
+import bookkeeper
+from bookkeeper.doctor.findings import examine
+from tests.unit.doctor.test_doctor import CASES
+
+from . import test_cluster, test_data, test_streams
+
+SOURCE = Path(bookkeeper.__file__).parent
+
+WITHOUT_COMMAND = {
+    "bookie-refilling", "certificate-expiry", "consumer-records-missed", "disk-stalled", "handshake-failed",
+    "health-check-disabled", "http-unauthenticated", "journal-failed", "misplaced", "nearly-full", "no-bookies",
+    "out-of-inodes", "rebalancing", "silent-bookies", "slow-bookies", "streams-unchecked", "too-few-bookies",
+    "topics-pending",
+    "consumer-past-end",  # names Kafka's tool; tests/broker/test_operations.py resets such a group
+}  # fmt: skip
+
+
+def constructions():
+    """Yield the name and the source text of every finding."""
+    for path in (*SOURCE.glob("doctor/*.py"), *SOURCE.glob("cli/doctor/*.py")):
+        for call in ast.walk(ast.parse(path.read_text())):
+            if isinstance(call, ast.Call) and getattr(call.func, "id", "") in ("Finding", "_ledgers"):
+                arguments = [*call.args, *(keyword.value for keyword in call.keywords)]
+                if names := [each.value for each in arguments if isinstance(each, ast.Constant)]:
+                    yield names[0], ast.unparse(call)
+
+
+def test_the_advice_of_every_finding_is_followed():
+    tests = [each for module in (test_cluster, test_data, test_streams) for each in vars(module).values()]
+    followed = {name for test in tests for name in getattr(test, "findings", ())}
+    assert {name for name, _ in constructions()} - WITHOUT_COMMAND == followed
+
+
+def test_the_exempt_findings_name_no_command():
+    printed = [(name, examine(picture)[0].advice) for name, (picture, _) in CASES.items()]
+    naming = {name for name, text in (*constructions(), *printed) if re.search(r"`bookkeeper |_command\(", text)}
+    assert not naming & WITHOUT_COMMAND

@@ -1,0 +1,92 @@
+"""Advice about streams, topics and consumer groups."""
+
+import asyncio
+from contextlib import closing
+
+import pytest
+
+import bookkeeper
+from bookkeeper.cli.doctor import orphans
+from bookkeeper.config import ClientConfiguration
+from bookkeeper.runtime.ports import free_port
+from bookkeeper.streams import abandoned
+from bookkeeper.streams.policy import Visibility, WritePolicy
+from bookkeeper.streams.segment_writer import SegmentWriter
+from tests.support.waiting import until
+from tests.unit.streams.test_orphans import leave_ledger
+
+from .operator import ENTRIES, follows
+
+
+@pytest.fixture
+async def ns(op):
+    for _ in range(3):
+        await op.add()
+    async with (
+        bookkeeper.connect(op.uri, config=ClientConfiguration(explicitLacInterval=0)) as client,
+        bookkeeper.open_namespace("/streams", client=client, create=True) as namespace,
+    ):
+        yield namespace
+
+
+async def records(ns, name):
+    async with ns.open_reader(name, tail=False) as reader:
+        return [bytes(record.payload) async for record in reader]
+
+
+@follows("orphan-ledgers", "orphan-entries")
+async def test_unreferenced_ledgers_are_deleted(op, ns, monkeypatch):
+    monkeypatch.setattr(orphans, "ORPHAN_AGE_MS", -1)
+    await op.write()
+    await leave_ledger(ns)
+    full = await leave_ledger(ns, b"saved")
+    await (await op.advice("orphan-ledgers")).run("stream maintain", "--orphan-grace", 0, code=None)
+    advice = await op.advice("orphan-entries")
+    await advice.run("ledger delete", LEDGER=full)
+    await advice.run("stream maintain")
+    await op.cured()
+
+
+@follows("stream-records-hidden", "segment-ledger-missing")
+async def test_the_segments_of_dead_writers_are_completed(op, ns, monkeypatch):
+    monkeypatch.setattr(abandoned, "GRACE_SECONDS", 0)
+    monkeypatch.setattr(SegmentWriter, "abandon", lambda _: asyncio.sleep(0))  # a dead writer closes nothing
+    writer = await ns.open_writer("s", create=True, policy=WritePolicy(visibility=Visibility.MANUAL))
+    await writer.append_batch(ENTRIES)
+    await writer.abort()
+    await (await op.advice("stream-records-hidden")).run("stream maintain")
+    await op.cured()
+    writer = await ns.open_writer("s")
+    await writer.append(b"lost with its ledger")
+    await writer.abort()
+    await ns.client.delete_ledger((await ns.info("s")).segments[-1].ledger_id)
+    await (await op.advice("segment-ledger-missing")).run("stream recover", STREAM="s")
+    await op.cured()
+    assert await records(ns, "s") == ENTRIES
+
+
+@follows("partitions-missing", "partitions-offline", "topics-compacted", "consumer-lag")
+async def test_a_topic_is_served_again(op, ns):
+    kafka = pytest.importorskip("confluent_kafka")
+    await op.run("topic create t --partitions 2 --config cleanup.policy=compact")
+    await (await op.advice("topics-compacted")).run(
+        "topic alter", "--config", "cleanup.policy=compact,delete", "--config", "retention.ms=86400000", NAME="t"
+    )
+    await ns.delete("t/1")
+    advice = await op.advice("partitions-missing")
+    await advice.run("stream create", STREAM="t/1")
+    await advice.run("stream policy", STREAM="t/1")
+    await (await op.advice("partitions-offline")).start("broker", "--port", port := free_port())
+    await op.cured()
+    settings = {"bootstrap.servers": f"127.0.0.1:{port}"}
+    producer = kafka.Producer(settings)
+    producer.produce("t", b"value", b"key", partition=1)
+    assert await asyncio.to_thread(producer.flush, 80) == 0
+    with closing(kafka.Consumer(settings | {"group.id": "g", "enable.auto.commit": False})) as consumer:
+        await asyncio.to_thread(consumer.commit, offsets=[kafka.TopicPartition("t", 1, 0)], asynchronous=False)
+        await (await op.advice("consumer-lag", "--lag", 1)).run("group info", NAME="g")
+        consumer.assign([kafka.TopicPartition("t", 1)])
+        (message,) = await until(lambda: asyncio.to_thread(consumer.consume, 1, 1))
+        assert message.value() == b"value"
+        await asyncio.to_thread(consumer.commit, message, asynchronous=False)
+    await op.cured()
