@@ -346,6 +346,7 @@ ifeq ($(origin ROUNDS),command line)
 else
 	$(BIN)/python -m bench.connector --quick --json connector.json --svg connector.svg --table connector.md
 endif
+	$(BIN)/python -m bench.connector.filter_cpu
 
 .PHONY: bench-ingest
 bench-ingest: java setup ### time and worker memory of ingest at 100 MB and 1 GB (8 GB of disk; JDK)

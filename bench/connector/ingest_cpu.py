@@ -65,13 +65,20 @@ def plain(spark: SparkSession, source: Path, output: Path, infer: bool) -> None:
     shutil.rmtree(output)
 
 
-def ingest(spark: SparkSession, uri: str, source: Path, state: Path, rows: int, infer: bool) -> None:
+def ingest(spark: SparkSession, uri: str, source: Path, state: Path, rows: int, infer: bool, bad: str | None) -> None:
     reading = {"header": "true", "inferSchema": str(infer).lower()}
     report = bookkeeper.spark.ingest(
         spark, uri, state.name, str(source), checkpoint=str(state), format="csv", typed=True,
-        schema=None if infer else SCHEMA, reading=reading,
+        schema=None if infer else SCHEMA, reading=reading, dead_letters=bad,
     )  # fmt: skip
     assert report.rows == rows
+
+
+def print_row(name: str, pairs: list[tuple[float, float]]) -> None:
+    ratios = [ours / theirs for ours, theirs in pairs]
+    ours, theirs = map(statistics.median, zip(*pairs, strict=True))
+    spread = f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+    print(f"| {name} | {ours:.1f} | {theirs:.1f} | {spread} |", flush=True)
 
 
 def main(argv: list[str] | None = None) -> None:
@@ -82,8 +89,9 @@ def main(argv: list[str] | None = None) -> None:
     parser.add_argument("--infer", action="store_true", help="infer the types instead of declaring them")
     arguments = parser.parse_args(argv)
     inputs = {
-        f"One file of {arguments.mb} MB": (bool(arguments.mb), arguments.mb * 10**6),
-        f"{arguments.files:,} files of 10 kB": (arguments.files, SMALL_FILE_BYTES),
+        f"One file of {arguments.mb} MB": (bool(arguments.mb), arguments.mb * 10**6, None),
+        "The same, with dead letters": (bool(arguments.mb), arguments.mb * 10**6, "bad"),
+        f"{arguments.files:,} files of 10 kB": (arguments.files, SMALL_FILE_BYTES, None),
     }
     print("| Input | Ingest, CPU s | Plain Spark, CPU s | Median ratio (range) |\n|---|--:|--:|--:|")
     with (
@@ -91,19 +99,16 @@ def main(argv: list[str] | None = None) -> None:
         started(OURS, Path(directory, "cluster")) as system,
         spark_session("ingest", "local[2]") as spark,
     ):
-        for number, (name, (files, size)) in enumerate(each for each in inputs.items() if each[1][0]):
+        for number, (name, (files, size, bad)) in enumerate(each for each in inputs.items() if each[1][0]):
             source, uri, pairs = Path(directory, f"input{number}"), system.written("")["uri"], []
             rows = write_files(source, files, size)
             for pair in range(1 + arguments.pairs):
                 state = Path(directory, f"s{number}-{pair}")
-                ours = cpu_seconds(partial(ingest, spark, uri, source, state, rows, arguments.infer))
+                ours = cpu_seconds(partial(ingest, spark, uri, source, state, rows, arguments.infer, bad))
                 pairs.append(
                     (ours, cpu_seconds(partial(plain, spark, source, Path(directory, "out"), arguments.infer)))
                 )
-            ratios = [ours / theirs for ours, theirs in pairs[1:]]
-            ours, theirs = map(statistics.median, zip(*pairs[1:], strict=True))
-            spread = f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
-            print(f"| {name} | {ours:.1f} | {theirs:.1f} | {spread} |", flush=True)
+            print_row(name, pairs[1:])
         close_idle()
 
 

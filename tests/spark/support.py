@@ -16,8 +16,10 @@ from contextlib import contextmanager, suppress
 from itertools import groupby
 from pathlib import Path
 from typing import Any, TypeVar
+from unittest.mock import patch
 
 import pyspark
+from pyspark.sql import SparkSession
 from typer.testing import CliRunner
 
 import bookkeeper
@@ -263,6 +265,38 @@ class SparkCluster:
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
+
+
+@contextmanager
+def connect_session(directory: Path) -> Iterator[SparkSession]:
+    """A session on a Spark Connect server of its own, on the loopback interface."""
+    home, port = Path(pyspark.__file__).parent, free_port()
+    settings = {
+        "connect.grpc.binding.address": "127.0.0.1",
+        "connect.grpc.binding.port": port,
+        "ui.enabled": "false",
+        "sql.shuffle.partitions": 2,
+    }
+    command = [
+        home / "bin/spark-submit",
+        "--master",
+        "local[2]",
+        *(f"--conf=spark.{k}={v}" for k, v in settings.items()),
+    ]
+    command += ["--class", "org.apache.spark.sql.connect.service.SparkConnectServer"]
+    env = {**os.environ, "SPARK_HOME": str(home), "SPARK_LOCAL_IP": "127.0.0.1", "PYSPARK_PYTHON": sys.executable}
+    with (
+        (directory / "server.log").open("wb") as log,
+        subprocess.Popen(command, cwd=directory, env=env, stdin=subprocess.DEVNULL, stdout=log, stderr=log) as server,
+        patch.dict(os.environ),  # PySpark notes there that it is a Connect client
+    ):
+        try:
+            wait_until(lambda: server.poll() is not None or _listening(port), "the server listens", 600)
+            assert server.poll() is None, (directory / "server.log").read_text()
+            with SparkSession.builder.remote(f"sc://127.0.0.1:{port}").getOrCreate() as spark:
+                yield spark
+        finally:
+            server.terminate()
 
 
 def _processes() -> Iterator[tuple[int, int, str]]:

@@ -1,6 +1,7 @@
 """Ingest through Spark: values, refusals, typed rows and checkpoints. File variants are in tests/unit/spark."""
 
 import json
+import random
 import zlib
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, date, datetime
@@ -15,6 +16,8 @@ from pyarrow import orc
 import bookkeeper.spark
 from bookkeeper.spark.errors import ExportError, JobError, OptionError
 from bookkeeper.streams.dlsn import DLSN
+from bookkeeper.streams.topics import Topics
+from tests.support import file_writers
 from tests.support.file_events import Source
 from tests.support.scale import scaled
 from tests.support.waiting import wait_until
@@ -252,6 +255,32 @@ def test_random_file_events_and_schema_changes(folder, tmp_path, seed):
             with pytest.raises(JobError, match=cause):
                 ingest()
             (source.directory / name).unlink()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(scaled(3, 20)))
+def test_histories_of_the_programs_that_write_files(folder, seed):
+    disk = file_writers.Disk(folder.source, random.Random(seed))
+    programs, options = file_writers.draw(disk)
+    file_writers.play(disk, programs, partial(folder.ingest, reading=options))
+    file_writers.check(disk, map(bytes.decode, folder.payloads("s")))
+
+
+@pytest.mark.long
+def test_a_topic_takes_every_run_while_it_grows_and_widens(folder, spark):
+    folder.do(lambda namespace: Topics(namespace).create("s", 2))
+    folder.ingest({"0": "id,price\n"}, **CSV)
+    folder.ingest({"1": "id,price\n1,1\n2,2\n"}, key="id", **INFER)
+    folder.do(lambda namespace: Topics(namespace).add_partitions("s", 3))
+    report = folder.ingest({"2": "id,price\n3,0.5\n4,1,1\n"}, key="id", dead_letters="bad", **INFER)
+    assert (report.schema_changes, report.dead_letters) == (
+        ["stream s: the column price changed from bigint to double"],
+        1,
+    )
+    folder.ingest({"3": "id,price\n5,5\n"}, **CSV)
+    rows = spark.read.format("bookkeeper").load(uri=folder.where, subscribe="s").collect()
+    assert sorted(rows) == [(1, 1), (2, 2), (3, 0.5), (5, 5)]
+    assert not folder.do(lambda namespace: namespace.exists("s"))
 
 
 @pytest.mark.long

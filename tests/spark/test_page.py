@@ -96,6 +96,7 @@ def test_the_python_of_the_page(spark: SparkSession, orders: Orders) -> None:
     for code in blocks("python", orders.places):
         run_block(code, names, spark)
     assert names["ingest"].stop().rows == 1
+    assert names["arriving"].stop().rows == names["cheap"].count() == 1
     assert names["report"].clean
     assert names["df"].count() == 12 * 300
     assert names["records"].count() >= CLICKS

@@ -20,7 +20,7 @@ def register_views(
     spark: SparkSession, uri: str, pattern: str, prefix: str, given: Mapping[str, str]
 ) -> dict[str, str]:
     """Return the stream of each view. The session's settings record them, so that a later call can drop stale ones."""
-    options = StreamOptions.parse({**given, "uri": uri, "streamPattern": pattern}, streaming=False)
+    options = StreamOptions.parse({**given, "uri": uri, "streamPattern": pattern}, streaming=False, typed=True)
     reads = options.reads
     with namespace_session(uri, reads.configuration(), reads.metadata_timeout) as here:
         plain = here.run(schemas_of(here.client, options, unused=True))

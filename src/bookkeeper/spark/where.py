@@ -8,7 +8,7 @@ the filter of one query on a DataFrame would decide what another query on it rea
 the DataFrame itself: only the ledgers that fit are looked up, and only the entries that fit are read.
 
 A condition compares a column with whole numbers: `=`, `<`, `<=`, `>`, `>=`, `between`, `in`. They are joined by `and`.
-Everything else belongs into `DataFrame.where`.
+Stored columns take other values and operators too (`streaming.row_filter`).
 """
 
 from __future__ import annotations
@@ -16,17 +16,20 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from ..types import MAX_LEDGER_ID
 from .bounds import ALL, Bounds
 from .errors import OptionError
 
-_VALUE = r"(?:-?\d+|'[^']*')"
+NAME = r"\w+|`(?:[^`]|``)+`"
+_VALUE = r"(?i:-?(?:\d+\.?\d*|\.\d+)(?:e[-+]?\d+)?|true|false|null|(?:[a-z_]+\s*)?'(?:[^'\\]|\\['\\])*')"
 _CONDITION = re.compile(
-    rf"""\s*(?P<column>\w+)\s*
-    (?:(?P<operator><=|>=|==?|<|>)\s*(?P<value>{_VALUE})
-      |between\s+(?P<least>{_VALUE})\s+and\s+(?P<greatest>{_VALUE})
-      |in\s*\(\s*(?P<members>{_VALUE}(?:\s*,\s*{_VALUE})*)\s*\)
+    rf"""\s*(?P<column>(?:{NAME})(?:\.(?:{NAME}))*)\s*
+    (?:(<=|>=|<>|!=|==?|<|>)\s*({_VALUE})
+      |((?:not\s+)?between)\s+({_VALUE})\s+and\s+({_VALUE})
+      |((?:not\s+)?in)\s*\(\s*({_VALUE}(?:\s*,\s*{_VALUE})*)\s*\)
+      |(is\s+(?:not\s+)?null)
     )\s*""",
     re.IGNORECASE | re.VERBOSE,
 )
@@ -34,6 +37,14 @@ _AND = re.compile(r"and\b", re.IGNORECASE)
 
 Read = Callable[[str], int]
 """What the text of a value means. Raises `ValueError`."""
+
+
+class Condition(NamedTuple):
+    """One condition as it was written, with its operator in lower case."""
+
+    column: str
+    operator: str
+    values: tuple[str, ...]
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,17 +61,24 @@ class Where:
         return cls(found["ledger_id"], found["entry_id"])
 
 
-def parse_conditions(text: str, columns: Mapping[str, Read]) -> dict[str, Bounds]:
+def parse_conditions(
+    text: str, columns: Mapping[str, Read], others: list[Condition] | None = None
+) -> dict[str, Bounds]:
     """What is left of each column's values. Raises `OptionError` that says where a text is no such condition.
 
     - `columns`: those that may be named, in lower case, and how their values are read.
+    - `others`: receives the conditions on any other column, which are otherwise refused.
     """
     found = dict.fromkeys(columns, ALL)
     rest = text
     while (condition := _CONDITION.match(rest)) is not None:
-        column = condition["column"].lower()
+        name, operator, *values = filter(None, condition.groups())
+        parsed = Condition(name, " ".join(operator.lower().split()), tuple(re.findall(_VALUE, ",".join(values))))
         try:
-            found[column] = _narrowed(found[column], condition, columns[column])
+            if (column := name.lower()) in columns or others is None:
+                found[column] = _narrowed(found[column], parsed, columns[column])
+            else:
+                others.append(parsed)
         except (KeyError, ValueError):
             break
         rest = rest[condition.end() :]
@@ -72,17 +90,18 @@ def parse_conditions(text: str, columns: Mapping[str, Read]) -> dict[str, Bounds
         names = " and ".join(filter(None, (", ".join([*columns][:-1]), [*columns][-1])))
         raise OptionError(
             f"where={text!r}: syntax error at {rest.strip()[:40]!r}. Compare {names} with numbers (=, <, "
-            "<=, >, >=, between, in) and join conditions with and; use DataFrame.where() for anything else"
+            "<=, >, >=, between, in), or the columns of typed rows with values, and join conditions with and; use "
+            "DataFrame.where() for anything else"
         )
     return found
 
 
-def _narrowed(bounds: Bounds, condition: re.Match[str], read: Read) -> Bounds:
-    if condition["members"] is not None:
-        return bounds.one_of(read(member) for member in re.findall(_VALUE, condition["members"]))
-    if condition["least"] is not None:
-        return bounds.within(read(condition["least"]), read(condition["greatest"]))
-    value = read(condition["value"])
+def _narrowed(bounds: Bounds, condition: Condition, read: Read) -> Bounds:
+    if condition.operator == "in":
+        return bounds.one_of(map(read, condition.values))
+    if condition.operator == "between":
+        return bounds.within(*map(read, condition.values))
+    (value,) = map(read, condition.values)
     least, greatest = {
         "=": (value, value),
         "==": (value, value),
@@ -90,7 +109,7 @@ def _narrowed(bounds: Bounds, condition: re.Match[str], read: Read) -> Bounds:
         "<=": (0, value),
         ">": (value + 1, MAX_LEDGER_ID),
         ">=": (value, MAX_LEDGER_ID),
-    }[condition["operator"]]
+    }[condition.operator]
     return bounds.within(least, greatest)
 
 

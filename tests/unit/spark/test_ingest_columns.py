@@ -22,6 +22,7 @@ from bookkeeper.spark.jobs.ingestion.reader_options import ReaderOptions
 from bookkeeper.streams.rows.types import DataType
 from bookkeeper.streams.rows.vectors import exact_cast
 from tests.support.scale import scaled
+from tests.support.scanner import Scanner
 
 NEW_YORK, INSTANT, LOCAL = ZoneInfo("America/New_York"), pa.timestamp("us", "UTC"), pa.timestamp("us")
 TEXTS = [
@@ -128,7 +129,7 @@ def test_blocks_and_parts_give_the_rows_of_the_csv_module(tmp_path, monkeypatch)
         monkeypatch.setattr(survey, "CUT_BYTES", chunk)
         monkeypatch.setattr(csv_blocks, "split", split)
         try:
-            return [row for batch in scanning.Scanner(options).batches(file, schema, id) for row in batch.to_pylist()]
+            return [row for batch in Scanner(options).batches(file, schema, id) for row in batch.to_pylist()]
         except JobError as error:
             return str(error)
 

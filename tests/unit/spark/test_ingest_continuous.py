@@ -44,7 +44,7 @@ def polls(monkeypatch):
 
         run = SimpleNamespace(report=IngestReport(0, 0, 0), open=id, store_files=store_files)
         monkeypatch.setattr(ingest_continuous, "Run", lambda *_, **__: run)
-        monkeypatch.setattr(ingest_continuous, "spark_job", lambda job: job)
+        monkeypatch.setattr(ingest_continuous, "dataframe_job", lambda job: job)
         monkeypatch.setattr(ingest_continuous, "checkpoint_of", lambda _: SimpleNamespace(locked=nullcontext))
         plan = IngestPlan("distributedlog://localhost/x", "s", "/in", checkpoint="/state")
         with pytest.raises((JobError, type(error))) as ended:

@@ -14,15 +14,11 @@ from bookkeeper.spark.jobs.ingestion import direct
 from bookkeeper.spark.jobs.ingestion.listing import Listing
 from bookkeeper.spark.jobs.ingestion.reader_options import ReaderOptions
 from bookkeeper.spark.jobs.ingestion.records import MISSING_TIME, TIME_RANGE, TOO_LARGE, RecordShape
-from bookkeeper.spark.jobs.ingestion.scanning import Scanner
 from bookkeeper.spark.writing.shapes import rows_of
 from bookkeeper.spark.zones import INSTANT
+from tests.support.scanner import Scanner
 
 EVENTS = pa.schema({"_c0": pa.int64(), "_c1": INSTANT})
-
-
-def parallelize(tasks, _):
-    return SimpleNamespace(map=lambda task: SimpleNamespace(collect=lambda: list(map(task, tasks))))
 
 
 @pytest.fixture
@@ -41,9 +37,11 @@ def write(tmp_path, monkeypatch):
         scanner, shape, streams = Scanner(ReaderOptions.parse(format, {})), RecordShape(**roles), {}
         assert direct.DirectWrite.supports(format, schema, shape)
         tasks = [Listing(str(tmp_path), scanner.options, "/state").files]
-        job = direct.DirectWrite(tasks, lambda parts: scanner.scan(parts, schema, id), schema, shape, "line")
-        spark = SimpleNamespace(sparkContext=SimpleNamespace(parallelize=parallelize))
-        return job.write(spark, {"uri": "distributedlog://localhost/x", "stream": "s"}), streams
+        job = direct.DirectWrite(
+            tasks, lambda parts, warn: scanner.scan(parts, schema, warn), schema, shape, "line", set()
+        )
+        monkeypatch.setattr(direct, "map_tasks", lambda _, units, work: list(map(work, units)))
+        return job.write(None, {"uri": "distributedlog://localhost/x", "stream": "s"}), streams
 
     return run
 

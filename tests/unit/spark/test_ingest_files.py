@@ -25,7 +25,8 @@ from bookkeeper.spark.jobs.ingestion.conversion import converter
 from bookkeeper.spark.jobs.ingestion.csv_rows import CsvLayout
 from bookkeeper.spark.jobs.ingestion.listing import Listing
 from bookkeeper.spark.jobs.ingestion.reader_options import ReaderOptions
-from bookkeeper.spark.jobs.ingestion.scanning import FILE, LINE, PROBLEM, TEXT, Scanner
+from bookkeeper.spark.jobs.ingestion.scanning import FILE, LINE, PROBLEM, TEXT
+from tests.support.scanner import Scanner
 
 CLEAN = "id,name,price\n1,crème,12.50\n2,tea,3\n"
 ROWS = [{"id": "1", "name": "crème", "price": "12.50"}, {"id": "2", "name": "tea", "price": "3"}]

@@ -10,7 +10,7 @@ pytest.importorskip("pyspark")
 from bookkeeper.spark.errors import JobError
 from bookkeeper.spark.jobs.ingestion import checkpoint as checkpoints
 from bookkeeper.spark.jobs.ingestion import scanning, survey
-from bookkeeper.spark.jobs.ingestion.identity import Inventory, Policy
+from bookkeeper.spark.jobs.ingestion.identity import Evidence, Inventory
 from bookkeeper.spark.jobs.ingestion.listing import Listing
 from bookkeeper.spark.jobs.ingestion.reader_options import ReaderOptions
 from bookkeeper.spark.jobs.ingestion.scanning import LINE, PROBLEM, TEXT, Scanner
@@ -40,11 +40,11 @@ class Job:
         with checkpoint.locked():
             checkpoint.load("s", "job", bool)
             checkpoint.save()
-            policy = Policy(
-                lambda *_: unsettled, scanner.count_lines, scanner.starts_with, options.flag("skipCopies", True)
+            listing = Listing(str(self.root / "in"), options, "/state")
+            evidence = Evidence(lambda *_: unsettled, scanner.missing_lines, scanner.starts_with, listing.last_rotation)
+            inventory = Inventory(
+                checkpoint.state.files, [file for file in listing.files if file.size], options, evidence
             )
-            listed = [file for file in Listing(str(self.root / "in"), options, "/state").files if file.size]
-            inventory = Inventory(checkpoint.state.files, listed, policy)
             self.surveyed = inventory.unrecognised
             surveys = [scanner.survey(file, inventory.probes(), inventory.lengths(file)) for file in self.surveyed]
             scanner = scanner.deciding(surveys)
@@ -53,7 +53,7 @@ class Job:
             for each in self.found.deliveries:
                 parts = each.survey.parts(each.start, each.end)
                 schema = scanner.inspect(parts).schema({}, {}, json=False, typed=False)
-                batch = checkpoint.begin({each.id: each.known})
+                batch = checkpoint.begin({each.id: each.known} | each.copies)
                 self.rows += [row for rows in scanner.scan(parts, schema, print) for row in rows.to_pylist()]
                 self.markers["job"] = Marker(batch.epoch, "run", fingerprint=batch.token)
                 if crash:

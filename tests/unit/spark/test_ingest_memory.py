@@ -4,6 +4,7 @@ import gzip
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -15,7 +16,8 @@ resource.setrlimit(resource.RLIMIT_DATA, (1 << 30, 1 << 30))
 from bookkeeper.spark.errors import JobError
 from bookkeeper.spark.jobs.ingestion.listing import Listing
 from bookkeeper.spark.jobs.ingestion.reader_options import ReaderOptions
-from bookkeeper.spark.jobs.ingestion.scanning import PROBLEM, Scanner
+from bookkeeper.spark.jobs.ingestion.scanning import PROBLEM
+from tests.support.scanner import Scanner
 options = ReaderOptions(sys.argv[2], {"header": "true"})
 scanner, files = Scanner(options, parse_json=True), Listing(sys.argv[1], options, "/state").files
 try:
@@ -53,4 +55,4 @@ def test_large_rows(tmp_path, case):
     middle = gzip.compress(unit * ((1 << 20) // len(unit))) * mebibytes
     (tmp_path / "f").write_bytes(gzip.compress(head) + middle + gzip.compress(tail))
     command, environ = [sys.executable, "-c", SCAN, tmp_path, format], os.environ | {"OPENBLAS_NUM_THREADS": "1"}
-    assert expected in subprocess.check_output(command, env=environ, text=True)
+    assert expected in subprocess.check_output(command, env=environ, text=True, cwd=Path(__file__).parents[3])

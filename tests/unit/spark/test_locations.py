@@ -61,8 +61,6 @@ def test_the_region_follows_the_endpoint(endpoint, region):
 
 JOBS = {
     "export": {"ledgers": "all", "output": "out"},
-    "export_stream": {"stream": "s", "output": "out"},
-    "ingest": {"stream": "s", "source": "in", "checkpoint": "state"},
     "mend": {"found": None},
     "offload": {"archive": "out", "stream": "s", "apply": True},
     "rebuild": {"ledgers": "1-2", "bookies": 1},

@@ -126,6 +126,43 @@ async def test_a_query_reads_new_partitions_from_their_start_and_reports_a_delet
         await query.advance(end, limited=False)
 
 
+async def test_a_new_partition_inherits_every_version_of_the_schema(namespace):
+    await write(namespace, {"id": [1]}, topic="t")
+    await write(namespace, {"id": [2], "note": ["x"]}, topic="t")
+    await Topics(namespace).add_partitions("t", 2)
+    assert await namespace.schema("t/1") == await namespace.schema("t/0")
+
+
+@pytest.mark.parametrize("deleted", [False, True])
+async def test_a_query_retires_a_topic(namespace, deleted):
+    for name in "tu":
+        await write(namespace, {"value": ["old"]}, topic=name)
+    both = follower(namespace, subscribe="t,u")
+    start = await both.advance(await both.begin(), limited=False)
+    if deleted:
+        await Topics(namespace).delete("u")
+    with pytest.raises(OptionError, match="failOnDataLoss=false to retire"):
+        await follower(namespace, subscribe="t").advance(start, limited=False)
+    query = follower(namespace, subscribe="t", failOnDataLoss="false")
+    end = await query.advance(start, limited=False)
+    assert (list(end.places), await query.work(start, end)) == (["t/0"], [])
+    await write(namespace, {"value": ["new"]}, topic="t")
+    query = follower(namespace, subscribe="t")
+    assert firsts(await query.work(end, await query.advance(end, limited=False))) == {"t/0": 0}
+
+
+async def test_extra_columns_are_ignored_on_request_and_otherwise_reported(namespace, caplog):
+    rows = {"key": ["k"], "value": ["v"], "id": [5], "stream": ["ignored"]}
+    await write(namespace, rows, topic="t", rowMode="kafka")
+    await write(namespace, rows, topic="u", rowMode="typed")
+    await write(namespace, rows, stream="plain")
+    assert (await contents(namespace), "Avro" in caplog.text) == ([[(b"k", b"v")]], False)
+    await write(namespace, rows, stream="u")
+    assert "extra columns id, stream. Set rowMode=kafka" in caplog.text
+    with pytest.raises(OptionError, match="needs a column value"):
+        await write(namespace, {"id": [1]}, topic="t", rowMode="kafka")
+
+
 async def test_offsets_have_kafkas_form(namespace):
     async def read(offsets):
         query = follower(namespace, False, subscribe="t,a", startingOffsets=json.dumps(offsets))

@@ -26,7 +26,7 @@ from ..session import namespace_session
 from ..streaming.stream_options import StreamOptions
 from .export import ExportReport, Output
 from .export_file import ROW_GROUP_BYTES, TEMPORARY
-from .running import spark_errors, spark_job
+from .running import dataframe_job, spark_errors
 
 _PART = re.compile(r"part-\d{19}-\d{19}\.parquet")
 _RESULT = "path string, first long, last long, rows long, payload_bytes long, file_bytes long, sums string"
@@ -40,7 +40,7 @@ class StreamExport:
         given = {key.lower(): value for key, value in options.items()}
         if fixed := sorted({"columns", "rowmode"} & given.keys()):
             raise OptionError(f"a stream export has fixed columns, and does not take the option {fixed[0]}")
-        reads, self.stream = StreamOptions.parse(given, streaming=False).reads, given["stream"]
+        reads, self.stream = StreamOptions.parse(given, streaming=False, typed=True).reads, given["stream"]
         self.output = Output(output)
         with namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout) as here:
             namespace = here.client
@@ -94,7 +94,7 @@ class StreamExport:
         return names
 
 
-@spark_job
+@dataframe_job
 def export_stream(
     spark: SparkSession, options: Mapping[str, str], output: str, *, resume: bool, append: bool, compression: str
 ) -> ExportReport:

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field, replace
+from functools import partial
 from threading import Event
 from typing import Any, TypeVar
 
@@ -26,12 +27,15 @@ from ...streams.errors import EpochConflictError
 from ...streams.namespace import Namespace
 from ...streams.publishing.marker import Marker, PublishKey, State
 from ...streams.rows.arrow import arrow_schema
+from ...streams.rows.schema import StreamSchema
 from ...streams.rows.vectors import arrow_type
+from ...streams.topics import Topics
 from .. import zones
 from ..errors import JobError, OptionError, from_spark
 from ..files import locate
 from ..session import namespace_session
 from ..typed import stored_type
+from ..writing.partitioning import listed_topic
 from ..writing.sink_options import SinkOptions
 from .ingestion import native
 from .ingestion.checkpoint import Checkpoint, Decisions
@@ -39,13 +43,13 @@ from .ingestion.columns import Types
 from .ingestion.direct import DirectWrite
 from .ingestion.evolving import SchemaChange
 from .ingestion.frames import FileFrames, native_reasons, survey_files
-from .ingestion.identity import REMOVED, STORED, Delivery, Inventory, Known, Policy, Sorted
-from .ingestion.listing import Listing, SourceFile, natural_key
+from .ingestion.identity import Delivery, Evidence, FileState, Inventory, Known, Sorted
+from .ingestion.listing import UPLOADING, Listing, SourceFile, natural_key
 from .ingestion.matching import FileColumns, Matcher
 from .ingestion.reader_options import ReaderOptions
 from .ingestion.records import PAYLOAD, RecordShape, as_json, data_columns
 from .ingestion.scanning import PROBLEM, Scanner
-from .running import JobProgress, OnProgress, spark_errors, spark_job
+from .running import JobProgress, OnProgress, dataframe_job, spark_errors
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -122,7 +126,8 @@ class IngestReport:
         """One line for each skipped file, changed file, warning and change of the schema."""
         skipped = (f"skipped {name}: {reason}" for name, reason in self.skipped.items())
         changed = (
-            f"{name} has changed since it was ingested, and was not read again; rename it to store all its rows"
+            f"{name} has changed since it was ingested, and was not read again; to store all its rows, rename it or "
+            "set changedFiles=store"
             for name in self.changed
         )
         return [*skipped, *changed, *self.warnings, *self.schema_changes]
@@ -148,7 +153,7 @@ class IngestPreview:
         return {**self.report.as_dict(), "columns": self.columns, "records": records}
 
 
-@spark_job
+@dataframe_job
 def preview(spark: SparkSession, plan: IngestPlan, count: int = 5) -> IngestPreview:
     """Check all new rows and return the first ones. Writes nothing. Raises `JobError`."""
     columns, records = "", list[bytes]()
@@ -168,7 +173,7 @@ def preview(spark: SparkSession, plan: IngestPlan, count: int = 5) -> IngestPrev
     return IngestPreview(columns, records, run.report)
 
 
-@spark_job
+@dataframe_job
 def ingest(spark: SparkSession, plan: IngestPlan, on_progress: OnProgress | None = None) -> IngestReport:
     """Store what was not ingested before. Raises `OptionError` and `JobError`."""
     with job_errors():
@@ -227,9 +232,7 @@ class Run:
         self._declared = self._parse_schema()
         self._frames: FileFrames | None = None
         self._found = Sorted()
-        self._stored = (
-            self._call(lambda namespace: namespace.schema(plan.stream)) if self._exists(plan.stream) else None
-        )
+        self._stored = next(map(self._schema, self._streams(plan.stream)), None)
         self._stored_columns = pa.schema([]) if self._stored is None else arrow_schema(self._stored)
         self._options = ReaderOptions(plan.format, {key.lower(): str(value) for key, value in plan.reading.items()})
         if plan.format != "jdbc":
@@ -325,12 +328,13 @@ class Run:
             self._note(checkpoint)
             change, marker = self.schema_change(rows), self._marker(checkpoint.state.sink)
             columns = base64.b64encode(self._frames.schema.serialize()).decode()
-            copies = {key: copy for each in files for key, copy in self._found.copies.get(each.id, {}).items()}
+            copies = {key: copy for each in files for key, copy in each.copies.items()}
             batch = checkpoint.begin({each.id: each.known for each in files} | copies, columns, decisions)
             identity = {"sinkid": batch.sink, "epoch": str(batch.epoch), "fingerprint": str(batch.token)}
             takeover = marker is not None and marker.query is not None
             counts = self._write(rows, change, identity | {"sinkidreset": str(takeover)}, self._frames.direct(files))
-            if counts[0] == counts[1] and self._sink.create_streams:  # else the next run would miss the stream
+            if counts[0] == counts[1] and self._sink.create_streams and not self._exists(self._plan.stream):
+                # The next run would miss the stream.
                 self._call(lambda namespace: namespace.create(self._plan.stream, exist_ok=True))
             checkpoint.commit(batch)
             self.count(len(files), *counts, change)
@@ -377,9 +381,9 @@ class Run:
         try:
             for key, file in files.items():
                 known = checkpoint.state.files[key]
-                finished = known.state == STORED and not self._is_unsettled(file, grown=bool(known.earlier))
+                finished = known.state == FileState.STORED and not self._is_unsettled(file, grown=bool(known.earlier))
                 if finished and clean(file, known):
-                    removed[key] = known._replace(state=REMOVED)
+                    removed[key] = known._replace(state=FileState.REMOVED)
         finally:
             checkpoint.note(removed)
 
@@ -413,21 +417,17 @@ class Run:
         """Find the new rows. Empty files are not recorded, so they are read once they have content."""
         listing, options, known = self._listing, self._options, checkpoint.state.files
         files, scanner = [file for file in listing.files if file.size], self._scanner(checkpoint.state.decisions)
-        policy = Policy(
-            self._is_unsettled,
-            scanner.count_lines,
-            scanner.starts_with,
-            options.flag("skipCopies", True),
-            options.flag("fileNameOnly"),
-        )
-        inventory = Inventory(known, files, policy)
+        evidence = Evidence(self._is_unsettled, scanner.missing_lines, scanner.starts_with, listing.last_rotation)
+        inventory = Inventory(known, files, options, evidence)
         surveys = survey_files(self._spark, scanner, inventory)
         scanner = scanner.deciding(surveys)
         found = self._found = inventory.sort_out(
             surveys, tails=not native_reasons(options, self.shape, inventory.unrecognised)
         )
-        left_out = listing.skipped.keys() - {each.name for each in known.values()} if listing.skipped else ()
-        reasons = {name: listing.skipped[name] for name in left_out} | found.skipped
+        found.warnings += self._hidden_topic() if found.deliveries else []
+        stored = {each.name for each in known.values()} if listing.skipped else ()
+        reasons = {name: why for name, why in listing.skipped.items() if name not in stored or why == UPLOADING}
+        reasons |= found.skipped
         reasons |= {file.name: "the file is empty" for file in listing.files if not file.size}
         new = {each.file.name for each in found.deliveries}
         self.report = IngestReport(
@@ -452,9 +452,13 @@ class Run:
         self, rows: DataFrame, change: SchemaChange, identity: dict[str, str], direct: DirectWrite | None = None
     ) -> tuple[int, int]:
         """Return the number of rows, and of bad ones among them."""
-        if (converted := change.checked_conversion(self._spark, self._writing, rows)) is not None:
-            self._call(lambda namespace: namespace._add_schema(self._plan.stream, converted, convert=True))
-            self._stored = self._call(lambda namespace: namespace.schema(self._plan.stream))
+        if (converted := change.converted) is not None:
+            streams = self._streams(self._plan.stream)
+            behind = [name for name in streams if (schema := self._schema(name)) and schema.row != converted]
+            change.check_conversion(self._spark, self._writing, rows, behind)
+            for name in reversed(streams):  # the first partition tells the next run whether this has finished
+                self._call(partial(Namespace._add_schema, name=name, row=converted, convert=True))
+            self._stored = self._schema(streams[0])
         if direct is not None:
             return direct.write(self._spark, self._writing | identity)
         counts = Observation()
@@ -486,7 +490,24 @@ class Run:
         return self._call(lambda namespace: namespace.last_published(sink))
 
     def _exists(self, stream: str) -> bool:
-        return self._call(lambda namespace: namespace.exists(stream))
+        return bool(self._streams(stream))
+
+    def _streams(self, name: str) -> Sequence[str]:
+        """Return the partitions of the topic with this name, or else the stream if it exists."""
+        if topic := self._call(lambda namespace: listed_topic(namespace, name)):
+            return topic.streams
+        return [name] if self._call(lambda namespace: namespace.exists(name)) else []
+
+    def _schema(self, stream: str) -> StreamSchema | None:
+        return self._call(lambda namespace: namespace.schema(stream))
+
+    def _hidden_topic(self) -> list[str]:
+        """Warn of a stream with the name of a topic, such as release 0.2.0 created after a file without rows."""
+        name = self._plan.stream
+        topic = (self._call(lambda namespace: Topics(namespace).stored()) or {}).get(name)
+        if topic is None or name in topic.streams or name not in self._streams(name):
+            return []
+        return [f"the rows go to the stream {name}, which consumers of the topic {name} do not see; use another topic"]
 
     def _call(self, action: Callable[[Namespace], Coroutine[Any, Any, T]]) -> T:
         return _call(self._sink, action)

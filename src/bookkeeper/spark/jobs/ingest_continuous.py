@@ -12,12 +12,12 @@ from typing import Self
 from pyspark.sql import SparkSession
 
 from ...errors import BookKeeperError
-from ..errors import JobError, OptionError, is_outage
+from ..errors import OptionError, is_outage
 from .ingest import IngestPlan, IngestReport, Run, checkpoint_of, job_errors
 from .ingestion.checkpoint import Checkpoint
 from .ingestion.listing import NOT_FOUND
 from .ingestion.scanning import CHANGED
-from .running import is_connect, spark_job
+from .running import dataframe_job
 
 log = logging.getLogger(__name__)
 
@@ -29,8 +29,6 @@ class ContinuousIngest:
     """A running ingest, returned by `bookkeeper.spark.start_ingest`. Leaving a `with` block stops it."""
 
     def __init__(self, spark: SparkSession, plan: IngestPlan, interval: float) -> None:
-        if is_connect(spark):
-            raise JobError("this job cannot run on Spark Connect: use a classic Spark session or `bookkeeper spark`")
         if plan.format == "jdbc" or not interval > 0:
             raise OptionError("continuous ingest needs files, and an interval of more than 0 seconds")
         self._plan, self._interval, self._started = plan, interval, time.monotonic()
@@ -65,7 +63,7 @@ class ContinuousIngest:
 
     def _main(self, spark: SparkSession) -> None:
         try:
-            spark_job(self._follow)(spark)
+            dataframe_job(self._follow)(spark)
         except Exception as error:
             log.error("the ingest of %s has stopped: %s", self._plan.source, error)
             self._error.append(error)

@@ -6,6 +6,8 @@ accumulators, which the driver looks at while it waits. All of a job's errors co
 
 from __future__ import annotations
 
+import pickle
+import re
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -14,6 +16,7 @@ from dataclasses import dataclass
 from functools import wraps
 from typing import Any, TypeVar, cast
 
+import pyarrow as pa
 from py4j.protocol import Py4JError
 from pyspark import RDD, StorageLevel
 from pyspark.errors import PySparkException
@@ -26,9 +29,11 @@ from ..options import ReadOptions
 from ..session import Session, session, session_once
 
 T = TypeVar("T")
+R = TypeVar("R")
 Job = TypeVar("Job", bound=Callable[..., Any])
 
 POLL_SECONDS = 0.25
+_S3_KEYS = r"^(spark\.hadoop\.)?fs\.s3a\.(bucket\..+\.)?(endpoint|access\.|secret\.|session\.|aws\.|connection\.ssl)"
 
 
 @dataclass(frozen=True)
@@ -73,6 +78,48 @@ def spark_job(job: Job) -> Job:
     return cast(Job, run)
 
 
+def dataframe_job(job: Job) -> Job:
+    """Like `spark_job`, for a job that uses only DataFrames and so also runs on Spark Connect."""
+
+    @wraps(job)
+    def run(spark: SparkSession, *arguments: Any, **options: Any) -> Any:
+        if not is_connect(spark):
+            return spark_job(job)(spark, *arguments, **options)
+        with spark_errors():
+            settings = {key: value for key, value in spark.conf.getAll.items() if re.match(_S3_KEYS, key)}
+        with storage_settings(settings):  # Spark itself passes those that start with `spark.` to the tasks
+            return job(spark, *arguments, **options)
+
+    return cast(Job, run)
+
+
+def parallelism(spark: SparkSession) -> int:
+    """Return Spark's default number of tasks, which Spark Connect reveals only by running that many."""
+    if is_connect(spark):
+        return int(spark.range(1).selectExpr("spark_partition_id()").collect()[0][0]) + 1  # the last one has the row
+    return spark.sparkContext.defaultParallelism
+
+
+def task_rows(
+    spark: SparkSession, units: Sequence[T], work: Callable[[T], Iterable[pa.RecordBatch]], schema: StructType | str
+) -> DataFrame:
+    """Return the rows of `work` for each unit, in order and in a task each. Needs no RDD."""
+    packed = list(map(pickle.dumps, units))  # every task receives all units, and unpacks only its own
+
+    def run(numbers: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        with plain_errors():
+            for number in [number for batch in numbers for number in batch.column(0).to_pylist()]:
+                yield from work(pickle.loads(packed[number]))
+
+    return spark.range(0, len(units), 1, len(units)).mapInArrow(run, schema)
+
+
+def map_tasks(spark: SparkSession, units: Sequence[T], work: Callable[[T], R]) -> list[R]:
+    """Run `work` for each unit in a task of its own, and return the results in order."""
+    rows = task_rows(spark, units, lambda unit: [pa.record_batch({"r": [pickle.dumps(work(unit))]})], "r binary")
+    return [pickle.loads(row[0]) for row in rows.collect()]
+
+
 def is_connect(spark: SparkSession) -> bool:
     """Whether the session is a Spark Connect client."""
     return type(spark).__module__.startswith("pyspark.sql.connect")
@@ -99,8 +146,7 @@ def _activated(spark: SparkSession) -> Iterator[None]:
 
 def _s3_settings(session: Any) -> dict[str, str]:
     """From core-site.xml, the context and the session, with or without the `spark.hadoop.` prefix."""
-    wanted = r"^(spark\.hadoop\.)?fs\.s3a\.(bucket\..+\.)?(endpoint|access\.|secret\.|session\.|aws\.|connection\.ssl)"
-    found = dict(session.sessionState().newHadoopConf().getValByRegex(wanted))
+    found = dict(session.sessionState().newHadoopConf().getValByRegex(_S3_KEYS))
     # Spark's own readers use the unprefixed key, so it wins.
     return {HADOOP + key.removeprefix(HADOOP): found[key] for key in sorted(found, reverse=True)}
 

@@ -6,17 +6,17 @@ gives them: the query's id, the batch id, and a fingerprint of the source offset
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
-from pyspark.sql import DataFrame
+from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql.streaming.query import StreamingQuery
 
-from ..errors import JobError, OptionError
+from ..errors import OptionError
 from ..writing.fingerprint import read_fingerprint
 from ..writing.sink_options import Delivery, SinkOptions
 from ..writing.writers import plan
-from .running import is_connect
 
 OUTPUT_MODES = ("append", "update", "complete")
 
@@ -33,18 +33,26 @@ def start_query(
     writer = writer.trigger(**trigger) if trigger else writer
     if mode != "update":
         return writer.format("bookkeeper").options(**given).start(queryName=name)
-    if is_connect(rows.sparkSession):
-        raise JobError("output_mode='update' cannot run on Spark Connect: use a classic Spark session")
     if options.reset:  # a batch write would accept any epoch for as long as the option is set
         raise OptionError("sinkIdReset: not supported with output_mode='update'; use a new sinkId, or none")
 
+    sink = options.sink_id
+
     def write(batch: DataFrame, number: int) -> None:
+        nonlocal sink
         identity = {}
         if options.delivery is Delivery.EXACTLY_ONCE:
-            query = batch.sparkSession.sparkContext.getLocalProperty("sql.streaming.queryId")
-            assert query is not None
+            sink = sink or _query_id(batch.sparkSession, checkpoint)
             fingerprint = read_fingerprint(checkpoint, number) or ""
-            identity = {"sinkid": options.sink_id or query, "epoch": str(number), "fingerprint": fingerprint}
+            identity = {"sinkid": sink, "epoch": str(number), "fingerprint": fingerprint}
         batch.write.format("bookkeeper").options(**given).options(**identity).mode("append").save()
 
     return writer.foreachBatch(write).start(queryName=name)
+
+
+def _query_id(spark: SparkSession, checkpoint: str) -> str:
+    """Read the id from the checkpoint, because a batch on Spark Connect has no access to its query."""
+    path = re.sub(r"([*?\[\]{}\\])", r"\\\1", checkpoint)
+    ((found,),) = spark.read.json(f"{path}/metadata", "id string", mode="FAILFAST").collect()
+    assert isinstance(found, str)
+    return found

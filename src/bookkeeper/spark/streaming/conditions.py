@@ -24,7 +24,7 @@ import pyarrow as pa
 from ...streams.formats.segment import SegmentMetadata
 from ...types import MAX_LEDGER_ID
 from ..bounds import ALL, Bounds
-from ..where import Read, parse_conditions
+from ..where import Condition, Read, parse_conditions
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,17 +36,21 @@ class Conditions:
     sequence_id: Bounds = ALL
     timestamp: Bounds = ALL
     """Milliseconds since 1970."""
+    stored: tuple[Condition, ...] = ()
+    """Those on the columns of typed rows."""
 
     @classmethod
-    def parse(cls, text: str) -> Conditions:
+    def parse(cls, text: str, *, typed: bool = False) -> Conditions:
         """Raises `OptionError` that says where a text is no such condition."""
         columns: dict[str, Read] = {"segment": int, "txid": int, "sequence_id": int, "timestamp": moment}
-        return cls(**parse_conditions(text, columns))
+        stored: list[Condition] = []
+        bounds = parse_conditions(text, columns, stored if typed else None)
+        return cls(**bounds, stored=tuple(stored))
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """Those that are compared."""
-        return tuple(name for name in self.__slots__ if getattr(self, name) != ALL)
+        """The record's columns that are compared."""
+        return tuple(name for name in self.__slots__ if name != "stored" and getattr(self, name) != ALL)
 
     def may_hold(self, segment: SegmentMetadata, *, keyed: bool, by_txid: bool) -> bool:
         """Whether a segment may have records that fit.

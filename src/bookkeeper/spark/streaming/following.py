@@ -220,10 +220,11 @@ class Follower:
         """Raises `OptionError` for an offset of another query."""
         options, names = self._options, set(offset.places)
         same = all(map(options.reads_stream, names)) if options.discovers else names == set(options.logs)
-        if offset.kind != options.kind or not same:
+        if offset.kind != options.kind or not (same or (options.topics and not options.reads.fail_on_data_loss)):
+            retire = ", or run one batch with failOnDataLoss=false to retire the other topics" if options.topics else ""
             raise OptionError(
                 f"the checkpoint belongs to a query that reads {', '.join(sorted(names))}: use a new checkpoint "
-                f"to read {options.topics or options.pattern or ', '.join(options.logs)}"
+                f"to read {options.topics or options.pattern or ', '.join(options.logs)}{retire}"
             )
 
     async def _looked_at(self, start: Offset) -> _View:
@@ -235,7 +236,10 @@ class Follower:
         }
         if view is not None and same and self.target is None and now - self._looked < self._options.min_poll:
             return _View(view.logs, view.ends)
-        self._view = await self._view_from({**start.places, **await self._newcomers(start.places)}, start)
+        kept = {name: place for name, place in start.places.items() if self._options.reads_stream(name)}
+        for name in sorted(start.places.keys() - kept.keys()):
+            self._sight.lose(name, "its topic is no longer subscribed")
+        self._view = await self._view_from({**kept, **await self._newcomers(start.places)}, start)
         self._looked = now
         return self._view
 

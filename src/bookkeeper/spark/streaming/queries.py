@@ -12,13 +12,16 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from datetime import UTC
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import pyarrow as pa
+from pyspark import TaskContext
 from pyspark.sql.datasource import DataSourceReader, DataSourceStreamReader, InputPartition
 from pyspark.sql.types import StructType
 
 from ...errors import BookKeeperError
+from .. import zones
 from ..compat import SupportsTriggerAvailableNow
 from ..errors import plain_errors
 from ..rows import BatchMaker, adopt_schema
@@ -59,7 +62,11 @@ def read_work(options: StreamOptions, work: ReadWork) -> Iterator[pa.RecordBatch
         yield from _records(options, work)
         return
     with plain_errors():
-        yield from typed_batches(_records(options, work), options.typed, work.schemas, strict=options.strict_rows)
+        task, timed = TaskContext.get(), any(each.kind.name == "timestamp" for each in options.typed.conditions)
+        zone = zones.zone_named(task.getLocalProperty(zones.SETTING)) if task and timed else UTC
+        yield from typed_batches(
+            _records(options, work), options.typed, work.schemas, strict=options.strict_rows, zone=zone
+        )
 
 
 def _records(options: StreamOptions, work: ReadWork) -> Iterator[pa.RecordBatch]:

@@ -21,6 +21,7 @@ from ..values import choice, flag, number, seconds, size
 from .admission import IMPATIENT, UNLIMITED, Limits, Patience
 from .conditions import EVERY, Conditions
 from .offsets import LEDGERS, STREAMS
+from .row_filter import RowCondition
 from .starting import BY_TIME, EARLIEST, LATEST, Starting, parse_starting
 from .subscription import NAMING as NAMING_TOPICS
 from .subscription import Subscription
@@ -58,6 +59,8 @@ class TypedRead:
     """The stored columns at load time, widened to those of `row`."""
     selected: bool = False
     """Whether the option `columns` leaves out the columns that it does not name."""
+    conditions: tuple[RowCondition, ...] = ()
+    """Their columns are in `row`, but need not be in `names`."""
 
     def check(self, stream: str, schema: StreamSchema | None) -> StreamSchema:
         """Return a stream's schema. Raises `SchemaError` unless its rows can be read as these columns."""
@@ -125,8 +128,8 @@ class StreamOptions:
     """Their partitions are read, in place of `logs`."""
 
     @classmethod
-    def parse(cls, options: Mapping[str, str], *, streaming: bool | None) -> StreamOptions:
-        """`streaming`: None if not known yet. Raises `OptionError` that says what is wrong with which option."""
+    def parse(cls, options: Mapping[str, str], *, streaming: bool | None, typed: bool = False) -> StreamOptions:
+        """`streaming`: None if not known yet. `typed`: `where` may name stored columns. Raises `OptionError`."""
         given = {key.lower(): value for key, value in options.items()}
         of_streams = is_of_streams(options)
         own = {*STREAM_OPTIONS, *TRIGGERS, *(("columns", "where") if of_streams else ())}
@@ -165,7 +168,7 @@ class StreamOptions:
             flag(given, "txidAsTimestamp", True),
             choice(given, "readFrom", READ_FROM),
             _source_id(given, kind),
-            Conditions.parse(given["where"]) if of_streams and "where" in given else EVERY,
+            Conditions.parse(given["where"], typed=typed) if of_streams and "where" in given else EVERY,
             _wait(given),
             choice(given, "malformedRows", ("fail", "null")) == "fail",
             fail_on_source_change=flag(given, "failOnSourceChange", False),

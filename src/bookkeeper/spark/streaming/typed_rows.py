@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
+from datetime import UTC, tzinfo
 from functools import reduce
 from itertools import pairwise
 
@@ -22,8 +23,10 @@ from ...streams.rows.evolution import merge
 from ...streams.rows.schema import StreamSchema
 from ...streams.rows.types import DataType, struct_of
 from ..errors import OptionError
+from ..rows import gathered
 from ..typed import spark_type, stored_type
 from .records import TYPES, adopt_record_schema, record_schema
+from .row_filter import RowCondition, matching
 from .stream_options import (
     KAFKA_COLUMNS,
     NATIVE_COLUMNS,
@@ -38,6 +41,8 @@ from .subscription import topic_partition
 
 METADATA = {f"_{name}": name for name in (*NATIVE_COLUMNS, "topic", "partition", "offset")}
 """The record's columns in a typed read. A stored column of the same name takes precedence."""
+GATHERED_BYTES, GATHERED_ROWS = 256 << 10, 8192
+"""The rows that a filter leaves are decoded together, because each step of decoding has a fixed cost."""
 _NEEDED = ("payload", "stream", "segment", "entry_id", "slot")
 
 Schemas = Mapping[str, StreamSchema | None]
@@ -48,7 +53,7 @@ def stored_schemas(given: Mapping[str, str], *, wait: bool = False) -> Schemas:
     """Look up the schemas of the streams that the options name. `wait`: honour `waitForStream`."""
     if row_mode(given) in ("native", "kafka"):
         return {}
-    options = StreamOptions.parse(_without_columns(given), streaming=None)
+    options = StreamOptions.parse(_without_columns(given), streaming=None, typed=True)
     deadline = time.monotonic() + (options.wait_for_streams if wait else 0)
     while not _is_complete(found := _look_up(options), options) and time.monotonic() < deadline:
         time.sleep(options.min_poll)
@@ -128,8 +133,11 @@ def read_options(given: Mapping[str, str], schema: StructType, schemas: Schemas,
         ):
             raise OptionError(f"declare the column {field.name} as {expected.simpleString()}, nullable at every level")
     wanted = struct_of(field for field in declared.fields if field[0] not in metadata)
-    options = StreamOptions.parse(_without_columns(given), streaming=streaming)
-    typed = TypedRead(wanted, tuple(schema.names))
+    options = StreamOptions.parse(_without_columns(given), streaming=streaming, typed=True)
+    available = stored | dict(wanted.fields)
+    conditions = tuple(RowCondition.bind(each, struct_of(available.items())) for each in options.where.stored)
+    wanted = struct_of((dict(wanted.fields) | {each.path[0]: available[each.path[0]] for each in conditions}).items())
+    typed = TypedRead(wanted, tuple(schema.names), conditions=conditions)
     if row is not None:
         typed.check_names(row)
     for name, found in schemas.items():
@@ -146,14 +154,33 @@ def _without_comments(kind: object) -> object:
 
 
 def typed_batches(
-    batches: Iterable[pa.RecordBatch], typed: TypedRead, schemas: Mapping[str, StreamSchema], *, strict: bool
+    batches: Iterable[pa.RecordBatch],
+    typed: TypedRead,
+    schemas: Mapping[str, StreamSchema],
+    *,
+    strict: bool,
+    zone: tzinfo = UTC,
 ) -> Iterator[pa.RecordBatch]:
     """Turn batches of records into batches of rows. Raises `SchemaError`."""
     stored = dict(typed.row.fields)
+    if typed.conditions:
+        batches = gathered(_matching(batches, typed, schemas, strict, zone), GATHERED_BYTES, GATHERED_ROWS)
     for batch, schema in _by_schema(batches, schemas):
         rows = _decoded(batch, typed.row, schema, strict) if stored else batch
         columns = [rows.column(name) if name in stored else batch.column(METADATA[name]) for name in typed.names]
         yield pa.RecordBatch.from_arrays(columns, names=list(typed.names))
+
+
+def _matching(
+    batches: Iterable[pa.RecordBatch], typed: TypedRead, schemas: Mapping[str, StreamSchema], strict: bool, zone: tzinfo
+) -> Iterator[tuple[pa.RecordBatch, int]]:
+    """Yield the records that meet the conditions, and their size. Decodes only the compared columns."""
+    compared = struct_of(field for field in typed.row.fields if any(at.path[0] == field[0] for at in typed.conditions))
+    for batch, schema in _by_schema(batches, schemas):
+        # Unless it fails the read, a malformed row must count as null here too.
+        rows = _decoded(batch, compared, schema, strict, partial=strict)
+        if len(kept := batch.filter(matching(rows, typed.conditions, zone))):
+            yield kept, kept.nbytes
 
 
 def _by_schema(
@@ -172,9 +199,11 @@ def _by_schema(
             yield batch[start:end], schemas[name]
 
 
-def _decoded(batch: pa.RecordBatch, row: DataType, schema: StreamSchema, strict: bool) -> pa.RecordBatch:
+def _decoded(
+    batch: pa.RecordBatch, row: DataType, schema: StreamSchema, strict: bool, partial: bool = False
+) -> pa.RecordBatch:
     try:
-        return decode_rows(batch.column("payload"), schema, row, strict=strict)
+        return decode_rows(batch.column("payload"), schema, row, strict=strict, partial=partial)
     except SchemaError as error:
         if batch.num_rows == 1:
             where = "stream {stream}, record {segment}/{entry_id}/{slot}".format_map(batch.to_pylist()[0])

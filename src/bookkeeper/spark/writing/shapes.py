@@ -88,7 +88,7 @@ def rows_of(batch: pa.RecordBatch, columns: Layout, stream: str | None, zone: tz
             *rows_of(batch.filter(raw.is_valid()), Layout(columns.payload, columns.stream), stream),
         ]
     fields = _fields(batch, columns, zone)
-    if columns.stream is None:
+    if columns.stream is None or (stream and 0 < batch.num_rows == batch.column(columns.stream).null_count):
         return [(stream or "", fields)]
     found: dict[str, list[int]] = {}
     for row, name in enumerate(batch.column(columns.stream).to_pylist()):

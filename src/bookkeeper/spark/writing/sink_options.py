@@ -84,6 +84,9 @@ TYPES = {
 OF_KAFKA = ("partition", "offset", "timestampType")
 """Columns of rows as Kafka's source gives them, which are not stored."""
 
+OF_KAFKA_SINK = ("key", "value", "headers", "topic", "partition")
+"""The only columns that `rowMode=kafka` uses."""
+
 
 @dataclass(frozen=True, slots=True)
 class MergePolicy:
@@ -196,10 +199,10 @@ def _target(given: Mapping[str, str]) -> str | None:
 
 
 def _row_mode(given: Mapping[str, str]) -> str:
-    mode = choice(given, "rowMode", ("auto", "native", "typed"))
+    mode = choice(given, "rowMode", ("auto", "native", "typed", "kafka"))
     typed = [name for name in (*ROLES, "omitColumns") if name.lower() in given]
-    if typed and mode == "native":
-        raise OptionError(f"{typed[0]}: applies to typed rows, not to rowMode=native")
+    if typed and mode in ("native", "kafka"):
+        raise OptionError(f"{typed[0]}: applies to typed rows, not to rowMode={mode}")
     return "typed" if typed else mode
 
 
@@ -279,7 +282,9 @@ def typed_layout(columns: DataType, options: SinkOptions) -> Layout:
 
 def layout(columns: Sequence[tuple[str, str]], options: SinkOptions) -> Layout:
     """From the names and types of the columns, as `binary`. Raises `OptionError` for what cannot be written."""
-    types = dict(columns)
+    types = {name: kind for name, kind in columns if options.row_mode != "kafka" or name in OF_KAFKA_SINK}
+    if options.row_mode == "kafka" and "value" not in types:
+        raise OptionError(f"rowMode=kafka needs a column value; the columns are {', '.join(dict(columns))}")
     payloads = [name for name in PAYLOADS if name in types]
     targets = [name for name in TARGETS if name in types]
     others = sorted(set(types) - {*TYPES, *(OF_KAFKA if "value" in types else ())})

@@ -32,7 +32,7 @@ from .fingerprint import read_fingerprint
 from .partitioning import Partitioner, listed_topic
 from .replay import MicroBatch
 from .shapes import rows_of
-from .sink_options import Delivery, Layout, SinkOptions, is_typed, layout, typed_layout
+from .sink_options import OF_KAFKA_SINK, Delivery, Layout, SinkOptions, is_typed, layout, typed_layout
 from .tasks import UNCOUNTED, Batch, TaskWriter, Written
 
 log = logging.getLogger(__name__)
@@ -128,6 +128,19 @@ def _told(messages: Sequence[WriterCommitMessage | None]) -> list[Written | None
     return [message.written if isinstance(message, TaskMessage) else None for message in messages]
 
 
+def _warn_of_avro(options: SinkOptions, columns: Layout, told: Sequence[Written | None]) -> None:
+    """Warn if rows that look like Kafka's go to a topic as typed rows, without that having been asked for."""
+    types = dict(columns.row.fields) if columns.row is not None and options.row_mode == "auto" else {}
+    if "value" in types and (options.to_topics or any(each.topics for each in filter(None, told))):
+        extra = ", ".join(name for name in types if name not in OF_KAFKA_SINK)
+        log.warning(
+            "topic %s gets Avro rows, and refuses other values, because of %s. Set rowMode=kafka to write the column "
+            "value as Kafka's sink does, or rowMode=typed to confirm",
+            options.stream,
+            f"the extra columns {extra}" if extra else f"a value of type {types['value']}",
+        )
+
+
 def _is_done(options: SinkOptions, messages: Sequence[WriterCommitMessage | None]) -> bool:
     """Whether there is nothing to commit, because tasks have appended."""
     if options.delivery is Delivery.EXACTLY_ONCE:
@@ -193,6 +206,7 @@ class RecordWriter(DataSourceArrowWriter):
     def commit(self, messages: list[WriterCommitMessage | None]) -> None:
         """Publish."""
         options, told = self._options, _told(messages)
+        _warn_of_avro(options, self._columns, _told(messages))
         if _is_done(options, messages):
             return
         with plain_errors(), _connected(options) as connected:
@@ -232,6 +246,7 @@ class QueryWriter(DataSourceStreamArrowWriter):
     def commit(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: N803
         """Publish."""
         options = self._options
+        _warn_of_avro(options, self._columns, _told(messages))
         if _is_done(options, messages):
             return
         fingerprint = read_fingerprint(options.checkpoint, batchId)

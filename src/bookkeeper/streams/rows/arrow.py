@@ -41,24 +41,30 @@ def encode_rows(batch: pa.RecordBatch, row: DataType) -> pa.Array:
 
 
 def decode_rows(
-    values: pa.Array, schema: StreamSchema, wanted: DataType | None = None, *, strict: bool = True
+    values: pa.Array,
+    schema: StreamSchema,
+    wanted: DataType | None = None,
+    *,
+    strict: bool = True,
+    partial: bool = False,
 ) -> pa.RecordBatch:
     """Decode binary values. A null value gives null in every column. Raises `SchemaError`.
 
     - `wanted`: the columns to return, by default all. Those that a row was written without are null.
     - `strict`: if false, a value that cannot be decoded counts as null.
+    - `partial`: do not verify the other columns, which is faster.
     """
     wanted = wanted or schema.row
     assert values.type == pa.binary()
     try:
-        rows = _by_columns(values, schema, wanted)
+        rows = _by_columns(values, schema, wanted, partial)
     except (ValueError, IndexError):
         rows = _by_rows(values.to_pylist(), schema, wanted, strict)
     columns = [rows.field(index) for index in range(len(wanted.fields))]  # a null row is null in its fields too
     return pa.RecordBatch.from_arrays(columns, schema=pa.schema(rows.type))
 
 
-def _by_columns(values: pa.Array, schema: StreamSchema, wanted: DataType) -> pa.Array:
+def _by_columns(values: pa.Array, schema: StreamSchema, wanted: DataType, partial: bool) -> pa.Array:
     data, bounds, valid = buffers.data_of(values), buffers.bounds_of(values), buffers.validity(values)
     starts, ends = bounds[:-1][valid], bounds[1:][valid]
     headers = buffers.gather(data, starts, f"S{HEADER_SIZE}")
@@ -67,8 +73,8 @@ def _by_columns(values: pa.Array, schema: StreamSchema, wanted: DataType) -> pa.
     for header, version in schema.by_header.items():
         rows = np.flatnonzero(headers == header)
         if len(rows):
-            chunk, reached = reader.read(version, wanted, starts[rows] + HEADER_SIZE)
-            if (reached != ends[rows]).any():
+            chunk, reached = (reader.pick if partial else reader.read)(version, wanted, starts[rows] + HEADER_SIZE)
+            if (reached > ends[rows] if partial else reached != ends[rows]).any():
                 raise ValueError("a row does not end with its record")
             chunks.append(chunk)
             indexes.append(rows)

@@ -160,6 +160,18 @@ class Reader:
         children = [found[name] if name in found else pa.nulls(len(at), arrow_type(fields[name])) for name in fields]
         return structs(wanted, children, len(at)), at
 
+    def pick(self, row: DataType, wanted: DataType, at: Int64s) -> tuple[pa.Array, Int64s]:
+        """Like `read` for rows, but only from the first wanted column to the last."""
+        names = dict(wanted.fields)
+        used = [index for index, (name, _) in enumerate(row.fields) if name in names] or [0]
+        for _, kind in row.fields[: used[0]]:
+            if kind.name in ("string", "binary") and (self._data[at] == PRESENT).all():
+                lengths, at = self._longs(at + 1)
+                at = at + lengths
+            else:
+                at = self._nullable(kind, kind, at)[1]
+        return self.read(DataType("struct", row.fields[used[0] : used[-1] + 1]), wanted, at)
+
     def _nullable(self, kind: DataType, wanted: DataType, at: Int64s) -> tuple[pa.Array, Int64s]:
         tags, at = self._data[at], at + 1
         valid = tags == PRESENT

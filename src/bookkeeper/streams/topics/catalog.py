@@ -25,6 +25,7 @@ from ..formats.keyed import Codec
 from ..namespace import Namespace
 from ..retention.choice import RetentionMode, RetentionPolicy
 from ..retention.policies import StreamPolicy, decode_policy, encode_policy
+from ..rows.schema import SCHEMA
 from .configs import (
     NEWER_THAN_LEVEL_0,
     Settings,
@@ -412,6 +413,8 @@ class Topics:
         found, default = await namespace._settings.for_update(stream), await namespace.policy()
         first = await namespace._settings.get(topic.stream(0)) if 0 < topic.partitions <= partition else None
         settings = configured_settings(topic, found.value, (first or found).value, default)
+        if first is not None and SCHEMA in first.value:
+            settings[SCHEMA] = first.value[SCHEMA]
         policy = decode_policy(settings, stream)
         if topic.name == OFFSETS_TOPIC:
             policy = replace(policy, retention=OFFSETS_RETENTION, codec=Codec.RAW)

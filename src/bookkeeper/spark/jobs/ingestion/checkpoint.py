@@ -27,10 +27,10 @@ from pyarrow import fs
 from ....streams.publishing.marker import Marker
 from ...errors import JobError
 from ...files import make_directory, publish, reach, sync_file
-from .identity import REMOVED, Known
+from .identity import FileState, Known
 from .query_checkpoint import query_id, stored_files
 
-FORMAT = 2
+FORMAT = 3
 COMPACT_EVERY = 100
 MAX_REMOVED = 100_000
 """How many of the files that `cleanSource` removed are remembered, to recognise one that is delivered again."""
@@ -129,7 +129,7 @@ class Checkpoint:
         """Write the state if it is new or due for compaction, and delete the files that it replaces."""
         if not self._unsaved:
             return
-        removed = [key for key, each in self.state.files.items() if each.state == REMOVED]
+        removed = [key for key, each in self.state.files.items() if each.state == FileState.REMOVED]
         self._update(dict.fromkeys(removed[:-MAX_REMOVED]))
         self._write("state.json", self.state)
         self._unsaved, self._notes = False, {}
@@ -222,7 +222,7 @@ class Checkpoint:
     def _load(self, name: str) -> dict[str, Any]:
         with self._files.open_input_stream(f"{self._directory}/{name}") as stream:
             found: dict[str, Any] = dict(json.loads(stream.read()))
-        if (version := found.pop("format")) not in (1, FORMAT):
+        if (version := found.pop("format")) not in (1, 2, FORMAT):
             raise JobError(f"the checkpoint {self._root} has format {version}; this version supports format {FORMAT}")
         return found
 

@@ -21,17 +21,18 @@ from pyspark.sql.pandas.types import from_arrow_schema
 from ....errors import BookKeeperError
 from ....streams.formats import buffers
 from ....streams.formats.records import LARGEST_PAYLOAD
-from ...errors import JobError, plain_errors
+from ...errors import JobError
 from ...streaming.record_columns import LATEST_MS
 from ...writing.sink_options import SinkOptions
 from ...writing.writers import RecordWriter, plan
 from ...zones import INSTANT
+from ..running import map_tasks
 from .records import DEAD_LETTER_BYTES, MISSING_TIME, PAYLOAD, STREAM, TIME_RANGE, TOO_LARGE, RecordShape
-from .scanning import FILE, LINE, ORIGIN, PROBLEM, TEXT
+from .scanning import FILE, LINE, ORIGIN, PROBLEM, TEXT, Warn
 from .survey import Part
 from .text import is_utf8
 
-Scan = Callable[[Sequence[Part]], Iterable[pa.RecordBatch]]
+Scan = Callable[[Sequence[Part], Warn], Iterable[pa.RecordBatch]]
 
 _KEY_TYPES = (pa.string(), pa.int8(), pa.int16(), pa.int32(), pa.int64())
 """Those that the sink and Spark turn into the same text."""
@@ -45,6 +46,7 @@ class DirectWrite:
     shape: RecordShape
     unit: str
     """What `LINE` counts."""
+    warnings: set[str]
 
     @staticmethod
     def supports(format: str, schema: pa.Schema, shape: RecordShape) -> bool:
@@ -69,22 +71,22 @@ class DirectWrite:
         options = SinkOptions.parse({**given, **{key: name for key, name in roles.items() if name}}, streaming=False)
         writer = RecordWriter(options, plan(options, from_arrow_schema(schema, prefer_timestamp_ntz=True)))
 
-        def task(parts: Sequence[Part]) -> tuple[Any, Counter[str]]:
-            counts = Counter[str]()
-            with plain_errors():
-                return writer.write(_records(scan(parts), schema, shape, unit, counts)), counts
+        def task(parts: Sequence[Part]) -> tuple[Any, Counter[str], set[str]]:
+            counts, warned = Counter[str](), set[str]()
+            return writer.write(_records(scan(parts, warned.add), schema, shape, unit, counts)), counts, warned
 
         messages: list[Any] = []
         try:
-            results = spark.sparkContext.parallelize(self.tasks, len(self.tasks)).map(task).collect()
-            messages = [message for message, _ in results]
+            results = map_tasks(spark, self.tasks, task)
+            messages = [message for message, *_ in results]
             writer.commit(messages)
         except BaseException as error:
             writer.abort(messages)
             if isinstance(error, BookKeeperError):
                 raise JobError(str(error)) from error  # as when Spark reports it
             raise
-        return sum(counts["rows"] for _, counts in results), sum(counts["bad"] for _, counts in results)
+        self.warnings.update(*(warned for *_, warned in results))
+        return sum(counts["rows"] for _, counts, _ in results), sum(counts["bad"] for _, counts, _ in results)
 
 
 def _records(

@@ -49,22 +49,24 @@ class SchemaChange:
         described = [f"stream {stream}: {each}" for each in changes(schema.row, merged)]
         return cls(stream, described, schema.row, merged if converted else None)
 
-    def checked_conversion(self, spark: SparkSession, writing: Mapping[str, str], rows: DataFrame) -> DataType | None:
-        """Return the row type to convert the stream to, if any, after reading the rows and the affected columns."""
-        if self.stored is None or self.converted is None:
-            return None
+    def check_conversion(
+        self, spark: SparkSession, writing: Mapping[str, str], rows: DataFrame, streams: list[str]
+    ) -> None:
+        """Read the rows, and the affected columns of the stream or the topic's partitions. Raises `JobError`."""
+        assert self.stored is not None
+        assert self.converted is not None
         rows.write.format("noop").mode("append").save()
         new = dict(self.converted.fields)
         rounded = struct_of((name, kind) for name, kind in self.stored.fields if _may_round(kind, new[name]))
-        if rounded.fields:
+        for stream in streams if rounded.fields else ():
             options = {key: value for key, value in writing.items() if key in _READING or key.startswith("bk.")}
+            options["stream"] = stream
             old = spark.read.format("bookkeeper").schema(spark_type(rounded)).load(rowMode="typed", **options)
             wanted = struct_of((name, _like(kind, new[name])) for name, kind in rounded.fields)
             old.mapInArrow(partial(_check, self.stream, wanted), "unused int").collect()
-        return self.converted
 
 
-_READING = ("uri", "stream", "metadatatimeout")
+_READING = ("uri", "metadatatimeout")
 
 
 def _may_round(old: DataType, new: DataType) -> bool:

@@ -10,14 +10,14 @@ from itertools import chain
 from typing import TypeVar
 
 import pyarrow as pa
-from pyspark import AccumulatorParam
-from pyspark.sql import DataFrame, SparkSession
+from pyspark.sql import DataFrame, Observation, SparkSession
 from pyspark.sql import functions as F  # noqa: N812
 from pyspark.sql.pandas.types import from_arrow_schema, from_arrow_type
 
 from ....streams.rows.arrow import arrow_schema
 from ....streams.rows.schema import StreamSchema
-from ...errors import JobError, plain_errors
+from ...errors import JobError
+from ..running import map_tasks, parallelism, task_rows
 from . import native
 from .checkpoint import Decisions
 from .columns import Columns
@@ -32,18 +32,10 @@ from .scanning import HADOOP_CODECS, ORIGIN, PROBLEM, TEXT, Scanner
 from .survey import Part, Survey
 
 MIN_TASK_BYTES, MAX_TASK_BYTES, MAX_TASK_FILES = 4 << 20, 128 << 20, 250
+WARNING = "__ingest_warning"
 _FILE_FUNCTIONS = re.compile(r"\b(_metadata|input_file_(?:name|block_start|block_length))\b", re.IGNORECASE)
 
 T = TypeVar("T")
-
-
-class _Union(AccumulatorParam[set[str]]):
-    def zero(self, _value: set[str]) -> set[str]:
-        return set()
-
-    def addInPlace(self, value1: set[str], value2: set[str]) -> set[str]:  # noqa: N802
-        value1 |= value2
-        return value1
 
 
 def native_reasons(options: ReaderOptions, shape: RecordShape, files: Iterable[SourceFile]) -> list[str]:
@@ -98,11 +90,14 @@ class FileFrames:
         ]
         if reasons:
             found.warnings.append(f"Spark's own reader is used because of {', '.join(reasons)}; it may alter values")
-        self._warnings = spark.sparkContext.accumulator(set(found.warnings), _Union())
+        self._warnings = set(found.warnings)
+        self._observed: Observation | None = None
 
     @property
     def warnings(self) -> list[str]:
-        return sorted(self._warnings.value, key=natural_key)
+        """Valid once the rows of the current batch have been read."""
+        self._warnings.update(self._observed.get[WARNING] if self._observed else ())
+        return sorted(self._warnings, key=natural_key)
 
     def batches(self) -> Iterator[tuple[list[Delivery], DataFrame, Decisions]]:
         """Yield the files of each batch, their evaluated rows, and what is decided once they are stored."""
@@ -114,8 +109,14 @@ class FileFrames:
         format = self._scanner.options.format
         if self._native or self._time_patterns() or not DirectWrite.supports(format, self.schema, self._shape):
             return None
+        self._observed = None
         return DirectWrite(
-            _tasks(self._spark, _parts(batch)), self._scan_of(self.schema), self.schema, self._shape, self.unit
+            _tasks(self._spark, _parts(batch)),
+            self._scan_of(self.schema),
+            self.schema,
+            self._shape,
+            self.unit,
+            self._warnings,
         )
 
     @property
@@ -196,19 +197,24 @@ class FileFrames:
         return reduce(Columns.merge, _in_tasks(self._spark, parts, self._scanner.inspect))
 
     def _scan_of(self, schema: pa.Schema) -> Scan:
-        scanner, warnings = replace(self._scanner, keep_text=bool(self._shape.dead_letters)), self._warnings
-        return lambda parts: scanner.scan(parts, schema, lambda message: warnings.add({message}))
+        scanner = replace(self._scanner, keep_text=bool(self._shape.dead_letters))
+        return lambda parts, warn: scanner.scan(parts, schema, warn)
 
     def _scan(self, parts: Sequence[Part], schema: pa.Schema) -> DataFrame:
-        tasks, rows_of = _tasks(self._spark, parts), self._scan_of(schema)
+        """Warnings travel as extra rows, because Spark Connect has no accumulators."""
+        rows_of, result = self._scan_of(schema), pa.schema([*schema, *ORIGIN, (WARNING, pa.string())])
 
-        def scan(numbers: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
-            with plain_errors():
-                for number in [number for batch in numbers for number in batch.column(0).to_pylist()]:
-                    yield from rows_of(tasks[number])
+        def scan(some: Sequence[Part]) -> Iterator[pa.RecordBatch]:
+            warnings = set[str]()
+            for batch in rows_of(some, warnings.add):
+                yield batch.append_column(WARNING, pa.nulls(len(batch), pa.string()))
+            yield from (pa.RecordBatch.from_pylist([{WARNING: each}], result) for each in warnings)
 
-        result = from_arrow_schema(pa.schema([*schema, *ORIGIN]), prefer_timestamp_ntz=True)
-        return self._spark.range(0, len(tasks), 1, len(tasks)).mapInArrow(scan, result)
+        self._observed = Observation()
+        rows = task_rows(self._spark, _tasks(self._spark, parts), scan, from_arrow_schema(result, True))
+        return (
+            rows.observe(self._observed, F.collect_set(WARNING).alias(WARNING)).where(F.isnull(WARNING)).drop(WARNING)
+        )
 
 
 def _parts(deliveries: Iterable[Delivery]) -> list[Part]:
@@ -216,13 +222,12 @@ def _parts(deliveries: Iterable[Delivery]) -> list[Part]:
 
 
 def _tasks(spark: SparkSession, items: Sequence[S]) -> list[list[S]]:
-    share = sum(each.size for each in items) // (2 * spark.sparkContext.defaultParallelism)
+    size = sum(each.size for each in items)
+    share = size // (2 * parallelism(spark)) if size > MIN_TASK_BYTES else 0
     return grouped(items, MAX_TASK_FILES, min(max(share, MIN_TASK_BYTES), MAX_TASK_BYTES))
 
 
 def _in_tasks(spark: SparkSession, items: Sequence[S], work: Callable[[list[S]], T]) -> list[T]:
     """Return the result for each group of files or parts. A single group needs no Spark job."""
     tasks = _tasks(spark, items)
-    if len(tasks) <= 1:
-        return list(map(work, tasks))
-    return spark.sparkContext.parallelize(tasks, len(tasks)).map(work).collect()
+    return map_tasks(spark, tasks, work) if len(tasks) > 1 else list(map(work, tasks))

@@ -1,13 +1,14 @@
 """Decides which rows of the listed files are new. No I/O of its own.
 
-A file with the name, size and time of a stored one is taken to be that file. Any other is compared by content, in
-this order:
+A file with the name, size and time of a record is unchanged. Any other gets its state from the first rule that applies:
 
-1. It is or extends the stored file of its relative path: it was moved with its folder, delivered again, or has grown.
-2. It is or extends a stored file that is no longer there: it was renamed or rotated.
-3. It equals another stored file, or is the beginning of one that is still there: it is a copy.
-4. It has the name of a stored file and shares its lines: it was edited, and its new rows cannot be told from the old.
-5. Otherwise all its rows are new.
+1. It equals or extends a stored file that is not found elsewhere. Only its further rows are stored.
+2. It equals other stored content (`COPY`), or is the beginning of a listed file (`FRAGMENT`).
+3. It has overwritten a stored file and kept its lines (`CHANGED`), so its new rows cannot be told from the old.
+4. Otherwise all its rows are new.
+
+Rule 1 assigns the longest records first, so equal content wins over a common beginning. Where a rule chooses between
+two readings, its notice names the option for the other.
 """
 
 from __future__ import annotations
@@ -16,38 +17,56 @@ import uuid
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
+from enum import StrEnum, auto
+from heapq import nlargest
 from posixpath import basename, dirname
 from typing import NamedTuple
 
-from .listing import SourceFile
-from .survey import Mark, Prefix, Probes, Resume, Survey
+from .listing import ROTATED, SourceFile
+from .reader_options import ReaderOptions
+from .survey import BANNER_LINES, ENDING_LINES, HEAD_DIGITS, Mark, Prefix, Probes, Resume, Survey
 
-PROBES_PER_LINE = 100
-EARLIER_VERSIONS = 8
-COMPARED_ORIGINALS = 10
-STORE_COPIES = "set skipCopies=false to store it again"
+PROBES_PER_LINE, EARLIER_VERSIONS, COMPARED_ORIGINALS = 100, 8, 10
 
-STORED, PARTIAL, REMOVED, COPY, CHANGED = "stored", "partial", "removed", "copy", "changed"
+_RENAMED = "recognised {} as the stored file {}; if such files are new, set fileIdentity=path"
+_COPY_GREW = "{} was a copy of {}, so only its further rows are stored; if such files are new, set skipCopies=false"
+_TWINS = "{} arrived with the equal file {}; both are stored, unless you set fileIdentity=content"
+_OVERLAP = "{} begins like {} and is stored in full; if such files continue others, set fileIdentity=content"
+_REPLACED = "{} has other content than before, and is stored as a new file; changedFiles=skip leaves such files out"
+_TORN = "{}: line {} was stored before it was complete, and is now stored in full; settleTime holds such a line back"
+
+
+class FileState(StrEnum):
+    STORED = auto()
+    PARTIAL = auto()  # stored but for its last line
+    REMOVED = auto()  # stored, then removed by cleanSource
+    COPY = auto()
+    FRAGMENT = auto()
+    CHANGED = auto()
+
+
+_STORED, _COPIES = (FileState.STORED, FileState.PARTIAL), (FileState.COPY, FileState.FRAGMENT)
 
 
 class Known(NamedTuple):
-    """A file as the checkpoint records it. Those of earlier releases have only the first three fields."""
+    """A file as the checkpoint records it. Format 1 has three of the fields, and format 2 lacks the last two."""
 
     name: str
     size: int | None
     modified: int
     path: str = ""
-    state: str = STORED
-    """`PARTIAL`: its last line is held back. `REMOVED`: by `cleanSource`. `COPY` and `CHANGED`: it was not read."""
+    state: str = FileState.STORED
     digest: str = ""
     length: int = 0
-    samples: Sequence[int] | None = None
-    """Empty for a partial copy, so that no file is taken to continue it."""
-    earlier: Sequence[str] = ()
-    """The digests that it had before it grew."""
-    original: str = ""
-    """For a copy, the file that its content was stored from."""
+    lines: Sequence[int] | None = None
+    earlier: Sequence[str] = ()  # the digests that it had before it grew
+    original: str = ""  # for a copy, the file that its content was stored from
+    head: str | None = None
+    inode: int = 0
+
+    @property
+    def may_be_banner(self) -> bool:
+        return bool(self.lines) and self.head is not None and len(self.head) < BANNER_LINES * HEAD_DIGITS
 
 
 @dataclass(frozen=True)
@@ -59,6 +78,8 @@ class Delivery:
     survey: Survey
     start: Mark
     end: Mark
+    copies: dict[str, Known] = field(default_factory=dict)
+    """Committed with the rows. Until then, a copy can take the place of an original that is truncated."""
 
     @property
     def file(self) -> SourceFile:
@@ -69,16 +90,13 @@ class Delivery:
         return self.file.size * (self.end.offset - self.start.offset) // max(1, self.survey.whole.end.offset)
 
 
-@dataclass(frozen=True)
-class Policy:
+class Evidence(NamedTuple):
+    """The methods of `Run`, `Scanner` and `Listing` that inspect files on demand."""
+
     is_unsettled: Callable[[SourceFile, bool], bool]
-    """Whether a file may still be written to, given whether it has grown before."""
-    count_lines: Callable[[SourceFile, Collection[int]], int]
-    """How many of these line checksums a file has."""
+    missing_lines: Callable[[SourceFile, Collection[int]], set[int]]
     starts_with: Callable[[SourceFile, SourceFile], bool]
-    """Whether the text of the first file starts with all that of the second."""
-    skip_copies: bool = True
-    name_only: bool = False
+    last_rotation: Callable[[SourceFile], int]
 
 
 @dataclass
@@ -86,8 +104,6 @@ class Sorted:
     deliveries: list[Delivery] = field(default_factory=list)
     notes: dict[str, Known | None] = field(default_factory=dict)
     """Records that change without any rows being stored. None deletes one."""
-    copies: dict[str, dict[str, Known]] = field(default_factory=dict)
-    """By the id of a delivery, the records of partial copies that must be committed with it."""
     skipped: dict[str, str] = field(default_factory=dict)
     changed: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
@@ -96,307 +112,294 @@ class Sorted:
 class Inventory:
     """Compares one listing with the checkpoint: survey the `unrecognised` files, then call `sort_out`."""
 
-    def __init__(self, known: Mapping[str, Known], files: Sequence[SourceFile], policy: Policy) -> None:
-        self._known, self._policy, self._found = known, policy, Sorted()
-        self._claimed: dict[str, SourceFile] = {}
-        self._renamed: list[tuple[str, str]] = []
-        self._moved, self._tails = False, True
-        versions = {
-            each[:3]: key for key, each in known.items() if each.digest and each.state not in (PARTIAL, REMOVED)
-        }
-        self.unrecognised = [file for file in files if not self._recognise(file, versions)]
+    def __init__(
+        self, known: Mapping[str, Known], files: Sequence[SourceFile], options: ReaderOptions, evidence: Evidence
+    ) -> None:
+        self._evidence, self._found, self._moved, self._tails = evidence, Sorted(), False, True
+        self._identity, self._on_change = options.file_identity, options.changed_files
+        self._skip_copies, self._name_only = options.flag("skipCopies", True), options.flag("fileNameOnly")
+        self._known = {key: each for key, each in known.items() if self._still_applies(each)}
+        self._claimed, self._left, self._deliveries = set[str](), dict[str, Survey](), dict[str, Delivery]()
+        self._ids: dict[str, str] = defaultdict(lambda: uuid.uuid4().hex[:16])  # of new records, by name
+        self._doubts: dict[str, list[str]] = defaultdict(list)
         self._by_path: dict[str, list[str]] = defaultdict(list)
         self._by_digest: dict[str, list[str]] = defaultdict(list)
-        self._legacy: dict[int, list[str]] = defaultdict(list)
-        self._contents: dict[str, str] = {}
-        """The name of a file with each digest."""
-        self._pending: set[str] = set()
-        """Those of these digests whose rows are not all stored yet."""
-        for key, each in known.items() if self.unrecognised else ():
-            if self._is_free(key) or policy.name_only:
+        self._contents: dict[tuple[str, str], tuple[str, str]] = {}  # id and name, by scope and digest
+        self._originals: dict[int, list[tuple[str, SourceFile, str]]] = defaultdict(list)  # by first line
+        versions = {each[:3]: key for key, each in self._known.items() if each.digest}
+        self.unrecognised = [
+            file for file in files if not self._recognise(file, versions.get((file.name, file.size, file.modified)))
+        ]
+        for key, each in self._known.items() if self.unrecognised else ():
+            if each.state in _STORED + _COPIES or (self._name_only and each.state == FileState.REMOVED):
                 self._by_path[self._path(each.path or each.name)].append(key)
-                (self._by_digest[each.digest] if each.digest else self._legacy[each.modified]).append(key)
-            if each.digest and each.state not in (COPY, CHANGED) and each.samples != []:
-                self._contents |= dict.fromkeys((each.digest, *each.earlier), each.name)
+            if each.state in _STORED + _COPIES:
+                self._by_digest[each.digest or str(each.modified)].append(key)
+            if each.state in (*_STORED, FileState.REMOVED) and each.digest and each.lines != []:
+                self._contents |= {
+                    (self._scope(each.path), at): (key, each.name) for at in (each.digest, *each.earlier)
+                }
 
     def probes(self) -> Probes:
-        """The newest stored files that may have been renamed."""
-        found: dict[int, list[int]] = defaultdict(list)
-        for key, each in reversed(list(self._known.items()) if self.unrecognised else []):
-            if each.samples and self._is_free(key) and len(found[each.samples[0]]) < PROBES_PER_LINE:
-                found[each.samples[0]].append(each.length)
+        """Return the lengths of the newest stored files that a file of another name may extend."""
+        found: dict[int, set[int]] = defaultdict(set)
+        for key, each in reversed(self._known.items()) if self.unrecognised else ():
+            free = key not in self._claimed or self._identity == "content"
+            if free and each.lines and each.digest in self._by_digest and len(found[each.lines[0]]) < PROBES_PER_LINE:
+                found[each.lines[0]].add(each.length)
         return dict(found)
 
     def lengths(self, file: SourceFile) -> list[int]:
-        """Those of the stored files with this path."""
-        return [self._known[key].length for key in self._by_path.get(self._path(file.path), ())][-PROBES_PER_LINE:]
+        """Return the lengths of the stored files with this path."""
+        return [self._known[key].length for key in self._by_path.get(self._path(file.path), [])[-PROBES_PER_LINE:]]
 
-    def sort_out(self, surveys: Iterable[Survey], *, tails: bool = True) -> Sorted:
-        """The rest of a grown file precedes all new files, as a rotated log precedes its successor.
+    def sort_out(self, surveys: Sequence[Survey], *, tails: bool = True) -> Sorted:
+        """The rests of grown files precede new files. `tails`: whether the reader can start within a file."""
+        self._tails, names = tails, {each.name for each in self._known.values() if each.state in _STORED}
+        ranked = sorted(surveys, key=lambda at: (-at.whole.end.offset, at.file.name not in names, at.file.modified))
+        self._left = {each.file.name: each for each in ranked}  # an original precedes its copies
+        for moved in False, True:
+            for survey in list(self._left.values()):
+                self._adopt(survey, moved)
+        claims: dict[str, list[Survey]] = defaultdict(list)
+        for survey in self._left.values():
+            for digest in filter(self._by_digest.get, dict.fromkeys([survey.whole.digest, *survey.resumes])):
+                claims[digest].append(survey)
+        for digest in sorted(claims, key=lambda digest: -self._known[self._by_digest[digest][0]].length):
+            self._assign(self._by_digest[digest], claims[digest])
+        for survey in self._left.values():
+            if not self._skip_if_copy(survey) and not self._skip_if_edited(survey):
+                self._deliver_new(survey)
+        order, found = {each.file.name: at for at, each in enumerate(surveys)}, self._found
+        found.deliveries = sorted(self._deliveries.values(), key=lambda at: (not at.known.earlier, order[at.file.name]))
+        found.changed.sort()
+        self._report_overlaps()
+        for texts in self._doubts.values():
+            found.warnings += texts if len(texts) <= 10 else [f"{texts[0]} (likewise {len(texts) - 1:,} more files)"]
+        return found
 
-        `tails`: whether the reader can start within a file.
-        """
-        left, self._tails = list(surveys), tails
-        for step in self._adopt_in_place, self._same_path, self._adopt_moved, self._renamed_grown, self._renamed_whole:
-            left = [survey for survey in left if not step(survey)]
-        new: dict[str, str] = {}
-        originals = self._originals() if left else {}
-        for survey in left:
-            if self._is_copy(survey) or self._is_partial_copy(survey, originals) or self._is_edit(survey):
-                continue
-            if self._deliver_new(survey):
-                twin = new.setdefault(survey.whole.digest, survey.file.name)
-                if twin != survey.file.name and survey.whole.samples != []:
-                    self._found.warnings.append(
-                        f"{survey.file.name} arrived with the equal file {twin}; both are stored"
-                    )
-        if new and self._policy.skip_copies:
-            self._warn_of_overlaps()
-        if self._renamed:
-            (old, name), more = self._renamed[0], len(self._renamed) - 1
-            others = f", and {more:,} more files under new names" if more else ""
-            self._found.warnings.append(f"recognised {name} as the stored file {old}{others}")
-        return self._found
-
-    def _recognise(self, file: SourceFile, versions: Mapping[tuple[str, int | None, int], str]) -> bool:
-        key = versions.get((file.name, file.size, file.modified))
-        if key is None:
-            return False
-        known = self._known[key]
-        if known.state == COPY and not self._policy.skip_copies:
-            return False
-        if known.state == COPY:
-            self._skip_copy(file, known.original)
-        elif known.state == CHANGED:
-            self._found.changed.append(file.name)
-        self._claimed[key] = file
-        return True
+    def _still_applies(self, known: Known) -> bool:
+        """A file that was left out is decided again once the options or the rules have changed."""
+        if known.state in _COPIES:
+            return self._skip_copies and (self._identity != "path" or known.original == known.name)
+        return known.state != FileState.CHANGED or (self._on_change != "store" and known.head is not None)
 
     def _path(self, path: str) -> str:
-        return basename(path) if self._policy.name_only else path
+        return basename(path) if self._name_only else path
 
-    def _is_free(self, key: str) -> bool:
-        """Whether a record can stand for a file. A copy can, because it may be the one that grows."""
-        state = self._known[key].state
-        return key not in self._claimed and (state in (STORED, PARTIAL) or (state == COPY and self._policy.skip_copies))
+    def _scope(self, path: str) -> str:
+        """Only files of one scope can be the same file, or copies."""
+        return self._path(path) if self._identity == "path" else ""
 
-    def _adopt_in_place(self, survey: Survey) -> bool:
-        return self._adopt(survey, lambda old: self._path(old) == self._path(survey.file.name))
+    def _doubt(self, notice: str, *values: object) -> None:
+        self._doubts[notice].append(notice.format(*values))
 
-    def _adopt_moved(self, survey: Survey) -> bool:
-        file = survey.file
-
-        def related(old: str) -> bool:
-            rotated = dirname(old) == dirname(file.name) and basename(file.name).startswith(basename(old) + ".")
-            return rotated or old.endswith(f"/{file.path}")
-
-        return self._adopt(survey, related)
-
-    def _adopt(self, survey: Survey, related: Callable[[str], bool]) -> bool:
-        """Add the fingerprint to a record of an earlier release, which has only a size and a time to compare."""
-        for key in self._legacy.get(survey.file.modified, ()):
-            old = self._known[key]
-            if self._is_free(key) and old.size in (None, survey.file.size) and related(old.name):
-                self._claim(key, survey.file)
-                if not survey.active:
-                    self._found.notes[key] = _record(survey, survey.whole)
-                return True
-        return False
-
-    def _same_path(self, survey: Survey) -> bool:
-        return self._continue(survey, self._by_path.get(self._path(survey.file.path), ()))
-
-    def _renamed_whole(self, survey: Survey) -> bool:
-        return self._continue(survey, self._by_digest.get(survey.whole.digest, ()))
-
-    def _renamed_grown(self, survey: Survey) -> bool:
-        """Before equal files, one of which may be a backup of this one."""
-        if survey.whole.digest in self._contents:
+    def _recognise(self, file: SourceFile, key: str | None) -> bool:
+        if key is None or (known := self._known[key]).state in (FileState.PARTIAL, FileState.REMOVED):
             return False
-        return self._continue(survey, [key for digest in survey.resumes for key in self._by_digest.get(digest, ())])
-
-    def _continue(self, survey: Survey, keys: Iterable[str]) -> bool:
-        """Take the file for the longest of these stored files that it starts with."""
-
-        def fits(old: Known) -> bool:
-            return old.digest == survey.whole.digest or (bool(old.samples) and old.digest in survey.resumes)
-
-        keys = [key for key in keys if self._is_free(key) and fits(self._known[key])]
-        if not keys:
-            return False
-        key = max(keys, key=lambda key: (self._known[key].length, self._known[key].name == survey.file.name))
-        old, file = self._known[key], survey.file
-        self._claim(key, file)
-        if old.digest != survey.whole.digest and survey.whole.digest not in self._contents:
-            self._pending.add(survey.whole.digest)
-        self._contents[survey.whole.digest] = file.name
-        if old.digest == survey.whole.digest:
-            self._found.notes[key] = _record(survey, survey.whole)._replace(
-                state=COPY if old.state == COPY else STORED,
-                samples=[] if old.samples == [] else survey.whole.samples,
-                earlier=old.earlier,
-                original=old.original,
-            )
-            if old.state == COPY:
-                self._skip_copy(file, old.original)
-        elif self._tails:
-            self._deliver_rest(key, survey, survey.resumes[old.digest])
-        else:
-            self._found.changed.append(file.name)
+        self._claim(key, file, known)
         return True
 
-    def _claim(self, key: str, file: SourceFile) -> None:
-        old = self._known[key]
-        self._claimed[key] = file
-        if old.name != file.name:
-            self._renamed.append((old.name, file.name))
-            self._moved |= old.path == file.path
+    def _claim(self, key: str, file: SourceFile, now: Known) -> None:
+        """Bind a record to a listed file. `now` describes all of its content."""
+        self._claimed.add(key)
+        if now.state in _COPIES:
+            part = "the beginning of " if now.state == FileState.FRAGMENT else ""
+            self._found.skipped[file.name] = f"it is a copy of {part}{now.original}; set skipCopies=false to store it"
+        elif now.state == FileState.CHANGED:
+            self._found.changed.append(file.name)
+        elif now.lines != []:
+            self._contents.setdefault((self._scope(file.path), now.digest), (key, file.name))
+            if now.lines and self._identity != "path":
+                self._originals[now.lines[0]].append((key, file, now.head or ""))
 
-    def _deliver_rest(self, key: str, survey: Survey, resume: Resume) -> None:
-        old = self._known[key]
+    def _adopt(self, survey: Survey, moved: bool) -> None:
+        """Add the content to a record of format 1, which has only a size and a time to compare."""
+        file = survey.file
+        for key in self._by_digest.get(str(file.modified), ()):
+            name, size = self._known[key][:2]
+            rotated = dirname(name) == dirname(file.name) and file.name.startswith(f"{name}.")
+            related = rotated or name.endswith(f"/{file.path}") if moved else self._path(name) == self._path(file.name)
+            if related and key not in self._claimed and size in (None, file.size):
+                self._continue(key, _record(survey)._replace(name=name, path=""), survey)
+                return
+
+    def _assign(self, keys: Sequence[str], surveys: Sequence[Survey]) -> None:
+        """Pair the records of one content with the files that start with it, by the strongest further evidence.
+
+        The log of a quiet day is the beginning of its successor. Its time and inode show which of the two it is.
+        """
+        quiet = [each for each in surveys if self._known[keys[0]].may_be_banner and ROTATED.search(each.file.name)]
+        rounds: list[tuple[Sequence[Survey], Callable[[Known], object]]] = [
+            (quiet, lambda each: (each.digest, each.modified, each.inode)),
+            (surveys, lambda each: each.name),
+            (surveys, lambda each: self._path(each.path)),
+            (quiet, lambda each: (each.digest, each.modified)),
+            (surveys, lambda _: None),
+        ]
+        for candidates, trait in rounds[1:3] if self._identity == "path" else rounds:
+            free: dict[object, list[str]] = defaultdict(list)
+            for key in sorted(keys, key=lambda key: self._known[key].state in _STORED):
+                free[trait(self._known[key])] += [key] if key not in self._claimed else []
+            for survey in candidates:
+                if (found := free.get(trait(_record(survey)))) and self._may_continue(found[-1], survey):
+                    self._continue(key := found.pop(), self._known[key], survey)
+        for survey in surveys if self._identity == "content" else ():
+            if survey.whole.digest != self._known[keys[0]].digest and self._may_continue(keys[0], survey):
+                self._continue(self._ids[survey.file.name], self._known[keys[0]], survey)
+
+    def _may_continue(self, key: str, survey: Survey) -> bool:
+        old, file = self._known[key], survey.file
+        if file.name not in self._left or (self._identity == "path" and self._was_replaced(key, old)):
+            return False
+        if old.may_be_banner and basename(old.name) != basename(file.name) and self._evidence.last_rotation(file):
+            return False
+        if old.digest == survey.whole.digest:
+            return True
+        only_whole = not old.lines or (not self._tails and self._on_change == "store")
+        if only_whole or (old.state == FileState.FRAGMENT and self._identity != "content"):
+            return False
+        in_place = old.state in _STORED and old.path == file.path and not ROTATED.search(file.name)
+        return in_place or self._original(survey) is None
+
+    def _was_replaced(self, key: str, old: Known) -> bool:
+        return self._by_path.get(self._path(old.path), [key])[-1] != key
+
+    def _continue(self, key: str, old: Known, survey: Survey) -> None:
+        file, now = self._left.pop(survey.file.name).file, _record(survey)
+        if old.name != file.name or self._was_replaced(key, old):
+            self._doubt(_RENAMED, file.name, old.name)
+            self._moved |= old.name != file.name and old.path == file.path
+        if old.digest == now.digest:
+            state = old.state if old.state in _COPIES else now.state
+            now = now._replace(state=state, earlier=old.earlier, original=old.original)
+            self._found.notes |= {} if survey.active else {key: now}
+        elif self._tails:
+            self._deliver_rest(key, old, survey, survey.resumes[old.digest])
+        else:
+            now = now._replace(state=FileState.CHANGED)
+        self._claim(key, file, now)
+
+    def _deliver_rest(self, key: str, old: Known, survey: Survey, resume: Resume) -> None:
         prefix = self._settled(survey, grown=resume.terminated or resume.split)
         if prefix is None or prefix.end.offset <= old.length:
             return
         earlier = [*old.earlier[:1], *[*old.earlier[1:], old.digest][1 - EARLIER_VERSIONS :]]
         known = _record(survey, prefix)._replace(earlier=earlier)
         if resume.split:
-            self._found.warnings.append(
-                f"{survey.file.name}: line {resume.start.line} was stored before it was complete, and is now stored "
-                "in full; settleTime holds such a line back"
-            )
+            self._doubt(_TORN, known.name, resume.start.line)
+        if old.state in _COPIES:
+            self._doubt(_COPY_GREW, known.name, old.original)
         if prefix.end.offset > resume.start.offset:
-            self._found.deliveries.append(Delivery(key, known, survey, resume.start, prefix.end))
+            self._deliveries[key] = Delivery(key, known, survey, resume.start, prefix.end)
         else:
             self._found.notes[key] = known
 
-    def _settled(self, survey: Survey, *, grown: bool = False) -> Prefix | None:
-        """The part of a file that its writer has finished."""
-        complete = survey.complete if self._tails and survey.error is None else None
-        if not (survey.active or self._policy.is_unsettled(survey.file, grown)):
-            return survey.whole
-        if complete is not None and complete.end == survey.whole.end:
-            return survey.whole
-        if complete is None or not complete.samples:
-            self._found.skipped[survey.file.name] = "it may still be written to"
-            return None
-        self._found.skipped[f"{survey.file.name} from line {complete.end.line}"] = "it may still be written to"
-        return complete
+    def _deliver_new(self, survey: Survey) -> None:
+        key = self._ids[survey.file.name]
+        if self._identity == "content":
+            self._claim(key, survey.file, _record(survey))
+        if (prefix := self._settled(survey)) is not None:
+            self._deliveries[key] = Delivery(key, _record(survey, prefix), survey, survey.start, prefix.end)
 
-    def _is_copy(self, survey: Survey) -> bool:
-        original = self._contents.get(survey.whole.digest)
-        if original is None or not self._policy.skip_copies:
+    def _settled(self, survey: Survey, *, grown: bool = False) -> Prefix | None:
+        """Return the part of a file that its writer has finished."""
+        complete = survey.complete if self._tails and survey.error is None else None
+        terminated = complete is not None and complete.end == survey.whole.end
+        if terminated or not (survey.active or self._evidence.is_unsettled(survey.file, grown)):
+            return survey.whole
+        part = f" from line {complete.end.line}" if complete and complete.lines else ""
+        self._found.skipped[survey.file.name + part] = "it may still be written to"
+        return complete if part else None
+
+    def _original(self, survey: Survey) -> tuple[FileState, str, str] | None:
+        """Return the kind of copy that a file is, with the id and name of its original."""
+        file, whole = survey.file, survey.whole
+        if not self._skip_copies or (_record(survey).may_be_banner and self._is_next_log(file)):
+            return None
+        if equal := self._contents.get((self._scope(file.path), whole.digest)):
+            return FileState.COPY, *equal
+        alike = (
+            (key, other)
+            for key, other, head in (self._originals.get(whole.lines[0], ()) if whole.lines else ())
+            if head.startswith(whole.head[: len(head)]) and other.partition == file.partition
+        )
+        for key, other in nlargest(COMPARED_ORIGINALS, alike, key=lambda each: each[1].modified):
+            if self._evidence.starts_with(other, file):
+                return FileState.FRAGMENT, key, other.name
+        rotated = ROTATED.search(file.name) if whole.lines and self._identity != "path" else None
+        for name in (file.name[: rotated.start()], file.name.removesuffix(rotated[1] or "")) if rotated else ():
+            log = self._left.get(name, survey)  # new itself, and being copied or compressed by its rotation
+            quiet = _record(survey).may_be_banner and file.modified < log.file.modified
+            if log is not survey and log.whole.lines and not quiet and self._evidence.starts_with(log.file, file):
+                return FileState.FRAGMENT, self._ids[name], name
+        return None
+
+    def _is_next_log(self, file: SourceFile) -> bool:
+        """Whether a file has been rotated since one with its path was stored."""
+        latest = self._by_path.get(self._path(file.path), [])[-1:]
+        return self._evidence.last_rotation(file) >= max([1, *(self._known[key].modified for key in latest)])
+
+    def _skip_if_copy(self, survey: Survey) -> bool:
+        if (found := self._original(survey)) is None:
             return False
-        if survey.whole.digest in self._pending:  # no note: the original may be truncated before its rows are stored
-            self._found.skipped[survey.file.name] = f"it is a copy of {original}; {STORE_COPIES}"
-            return True
-        self._skip_copy(survey.file, original)
-        if not survey.active:
-            self._found.notes[_new_id()] = _record(survey, survey.whole)._replace(state=COPY, original=original)
+        (state, key, name), own = found, self._ids[survey.file.name]
+        self._claim(own, survey.file, copy := _record(survey)._replace(state=state, original=name))
+        delivery = self._deliveries.get(key)
+        stored = delivery.known if delivery else self._found.notes.get(key) or self._known.get(key)
+        growing = survey.active or (state == FileState.FRAGMENT and self._evidence.is_unsettled(survey.file, False))
+        if stored and copy.length <= stored.length and not growing:
+            (delivery.copies if delivery else self._found.notes)[own] = copy
         return True
 
-    def _originals(self) -> dict[int, list[tuple[str, Known]]]:
-        """The records of the listed stored files after this run, by their first sample, the newest file first."""
-        current = self._found.notes | {each.id: each.known for each in self._found.deliveries}
-        found: dict[int, list[tuple[str, Known]]] = defaultdict(list)
-        for key in sorted(self._claimed, key=lambda key: -self._claimed[key].modified):
-            known = current.get(key) or self._known[key]
-            if known.samples and known.state in (STORED, PARTIAL):
-                found[known.samples[0]].append((key, known))
-        return found
-
-    def _is_partial_copy(self, survey: Survey, originals: Mapping[int, Sequence[tuple[str, Known]]]) -> bool:
-        """Whether the file is the beginning of a listed one: a backup of a growing file, or a copy in progress."""
-        file, samples = survey.file, survey.whole.samples
-        if not samples or not self._policy.skip_copies:
+    def _skip_if_edited(self, survey: Survey) -> bool:
+        file, by_path = survey.file, self._moved or self._name_only
+        keys = [*self._by_path.get(file.name, ()), *self._by_path.get(self._path(file.path), ())]
+        key = next((key for key in reversed(keys) if by_path or self._known[key].name == file.name), None)
+        if key is None or (key in self._claimed and not self._name_only):
             return False
-        sure = 3 if len(samples) == 5 else 1  # of fewer samples, only the first has a known position
-        alike = (
-            (key, known)
-            for key, known in originals.get(samples[0], ())
-            if (known.samples or ())[:sure] == samples[:sure] and self._claimed[key].partition == file.partition
-        )
-        for key, known in islice(alike, COMPARED_ORIGINALS):
-            if self._policy.starts_with(original := self._claimed[key], file):
-                self._found.skipped[file.name] = f"it is a copy of the beginning of {original.name}; {STORE_COPIES}"
-                if not (survey.active or self._policy.is_unsettled(file, False)):
-                    self._note_partial_copy(survey, key, known)
-                return True
-        return False
-
-    def _note_partial_copy(self, survey: Survey, key: str, original: Known) -> None:
-        """Record it no earlier than its rows are stored."""
-        copy = _record(survey, survey.whole)._replace(state=COPY, samples=[], original=original.name)
-        if copy.length > original.length:
-            return
-        if any(each.id == key for each in self._found.deliveries):
-            self._found.copies.setdefault(key, {})[_new_id()] = copy
-        else:
-            self._found.notes[_new_id()] = copy
-
-    def _warn_of_overlaps(self) -> None:
-        """Report new files with the first three lines of another file, of which they were not found to be copies."""
-
-        def start(known: Known) -> tuple[object, ...]:
-            return *(part for part in dirname(known.path).split("/") if "=" in part), *(known.samples or ())[:3]
-
-        seen = {
-            start(each): each for each in self._known.values() if each.samples and each.state not in (COPY, CHANGED)
-        }
-        overlaps = [
-            (each.known.name, other.name)
-            for each in self._found.deliveries
-            if each.id not in self._known
-            and each.known.samples
-            and (other := seen.setdefault(start(each.known), each.known)).digest != each.known.digest
-        ]
-        if overlaps:
-            (name, other_name), more = overlaps[0], len(overlaps) - 1
-            others = f" (likewise {more:,} more files)" if more else ""
-            self._found.warnings.append(
-                f"{name} begins like {other_name} and is stored in full, so their common rows are repeated{others}"
-            )
-
-    def _skip_copy(self, file: SourceFile, original: str) -> None:
-        source = "under this name" if original == file.name else f"from {original}"
-        self._found.skipped[file.name] = f"the same content was stored {source}; {STORE_COPIES}"
-
-    def _is_edit(self, survey: Survey) -> bool:
-        file = survey.file
-        keys = [*self._by_path.get(self._path(file.path), ()), *self._by_path.get(file.name, ())]
-        by_path = self._moved or self._policy.name_only
-        stored = [
-            self._known[key]
-            for key in keys
-            if (self._is_free(key) or self._policy.name_only) and (by_path or self._known[key].name == file.name)
-        ]
-        if not stored or (samples := stored[-1].samples) == []:
+        if (old := self._known[key]).lines == [] or old.state == FileState.FRAGMENT:
             return False
-        comparable = samples and survey.whole.samples and not self._policy.name_only
-        if samples and comparable and 2 * self._policy.count_lines(file, samples) < len(samples):
-            self._found.warnings.append(f"{file.name} has other content than before, and is stored as a new file")
+        if self._on_change == "store" or not (self._on_change == "skip" or self._is_edit(old, survey)):
+            self._doubt(_REPLACED, file.name)
+            self._found.notes[f"changed {file.name}"] = None
             return False
         self._found.changed.append(file.name)
         self._found.warnings += [survey.error] if survey.error else []
         if not survey.active:  # spares later runs its survey
-            self._found.notes[f"changed {file.name}"] = _record(survey, survey.whole)._replace(state=CHANGED)
+            self._found.notes[f"changed {file.name}"] = _record(survey)._replace(state=FileState.CHANGED)
         return True
 
-    def _deliver_new(self, survey: Survey) -> bool:
-        if (prefix := self._settled(survey)) is None:
+    def _is_edit(self, old: Known, survey: Survey) -> bool:
+        new, head = survey.whole, old.head or ""
+        if old.digest and not self._name_only and self._is_next_log(survey.file):
             return False
-        if (changed := f"changed {survey.file.name}") in self._known:
-            self._found.notes[changed] = None
-        known = _record(survey, prefix)
-        self._found.deliveries.append(Delivery(_new_id(), known, survey, survey.start, prefix.end))
-        return True
+        if not old.lines or not new.lines or self._name_only:
+            return True
+        common = new.head[:-HEAD_DIGITS] if len(head) == len(new.head) and old.may_be_banner else new.head
+        if old.lines[0] == new.lines[0] and head.startswith(common):
+            return True
+        missing = self._evidence.missing_lines(survey.file, old.lines[-ENDING_LINES:])
+        return len(missing) <= 1 and (old.lines[-1] not in missing or (old.head is None and len(old.lines) > 4))
+
+    def _report_overlaps(self) -> None:
+        """Report new files with the first line of another. It may be a banner, or the start of repeated rows."""
+
+        def start(known: Known) -> tuple[object, ...]:
+            partition = (part for part in dirname(known.path).split("/") if "=" in part)
+            return *partition, known.lines[0] if known.lines else known.digest
+
+        new = [each.known for each in self._found.deliveries if not each.known.earlier and each.known.lines != []]
+        stored: Iterable[Known] = self._known.values() if new else ()
+        seen = {start(each): each for each in stored if each.state in (*_STORED, FileState.REMOVED)}
+        for each in new if self._skip_copies and self._identity != "path" else ():
+            if (other := seen.setdefault(start(each), each)) is not each:
+                self._doubt(_TWINS if other.digest == each.digest else _OVERLAP, each.name, other.name)
 
 
-def _new_id() -> str:
-    return uuid.uuid4().hex[:16]
-
-
-def _record(survey: Survey, prefix: Prefix) -> Known:
-    file, state = survey.file, STORED if prefix is survey.whole else PARTIAL
+def _record(survey: Survey, prefix: Prefix | None = None) -> Known:
+    file, (end, digest, lines, head) = survey.file, prefix or survey.whole
+    state = FileState.STORED if end == survey.whole.end else FileState.PARTIAL
     return Known(
-        file.name, file.size, file.modified, file.path, state, prefix.digest, prefix.end.offset, prefix.samples
+        file.name, file.size, file.modified, file.path, state, digest, end.offset, lines, (), "", head, file.inode
     )

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections.abc import Collection, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from itertools import chain, count
@@ -19,6 +21,9 @@ from ...files import locate, make_directory, open_files, publish, reach
 from .reader_options import ReaderOptions
 
 NOT_FOUND = "[PATH_NOT_FOUND]"
+UPLOADING = "the name of an unfinished upload; it is read once it is renamed, or if the source's pattern ends like it"
+ROTATED = re.compile(r"[.-]\d[\d_-]*(\.(gz|bz2|xz|zst))?$")
+_UPLOAD = re.compile(r"\.(filepart|part|partial|(cr|op)?download|te?mp|uploading|in-?progress)$", re.IGNORECASE)
 _GLOB = re.compile(r"[*?\[{\\]")
 _METADATA = re.compile(r"_SUCCESS|_spark_metadata|_(common_)?metadata|\..*\.crc")
 """Written by Spark and Hadoop beside the data, and not worth reporting."""
@@ -36,6 +41,7 @@ class SourceFile:
     """The values of its `name=value` directories."""
     path: str = ""
     """Relative to the source."""
+    inode: int = 0
 
 
 def modified_ms(info: fs.FileInfo) -> int:
@@ -89,6 +95,7 @@ class Listing:
         self.files: list[SourceFile] = []
         self.skipped: dict[str, str] = {}
         """Reasons by name."""
+        self._rotations: dict[str, dict[str, int]] = {}
         self._options, self._location = options, locate(source)
         self._own = {locate(each).name.rstrip("/") for each in (checkpoint, options.get("sourceArchiveDir")) if each}
         self._cleaning = (options.get("cleanSource") or "off").strip().lower()
@@ -112,6 +119,18 @@ class Listing:
     @property
     def cleans(self) -> bool:
         return self._cleaning != "off"
+
+    def last_rotation(self, file: SourceFile) -> int:
+        """Return the time of the newest rotated file of this name, also outside the source's pattern; 0 for none."""
+        path = open_files(file.address)[1]
+        if (directory := dirname(path)) not in self._rotations:
+            self._rotations[directory] = {}
+            with suppress(OSError):  # access to a named file does not imply that to its directory
+                rotated = (
+                    at for at in self._system.get_file_info(fs.FileSelector(directory)) if ROTATED.search(at.path)
+                )
+                self._rotations[directory] = dict(sorted((ROTATED.sub("", at.path), modified_ms(at)) for at in rotated))
+        return self._rotations[directory].get(path, 0)
 
     def clean(self, stored: Sequence[SourceFile]) -> list[SourceFile]:
         """Apply `cleanSource` to stored files that have not changed since they were listed, and return those."""
@@ -184,23 +203,21 @@ class Listing:
         return True
 
     def _add(self, info: fs.FileInfo, root: str) -> None:
-        if not _matches(info.base_name, self._options.get("pathGlobFilter") or "*"):
+        if not _matches(info.base_name, pattern := self._options.get("pathGlobFilter") or "*"):
             self._skip(info, "does not match pathGlobFilter")
+            return
+        if (suffix := _UPLOAD.search(info.path)) and not any(
+            at.endswith(suffix[0]) for at in (pattern, self._location.name)
+        ):
+            self._skip(info, UPLOADING)
             return
         below = "" if self._options.flag("recursiveFileLookup") else info.path.removeprefix(self._base or root)
         pairs = (part.split("=", 1) for part in below.split("/")[:-1] if "=" in part)
         partition = tuple((unquote(name), _partition_value(unquote(value))) for name, value in pairs)
-        location = self._location.at(info.path)
-        self.files.append(
-            SourceFile(
-                location.name,
-                str(location),
-                info.size,
-                modified_ms(info),
-                partition,
-                info.path.removeprefix(self._root).lstrip("/"),
-            )
-        )
+        at, path, inode = self._location.at(info.path), info.path.removeprefix(self._root).lstrip("/"), 0
+        with suppress(OSError):
+            inode = os.stat(info.path).st_ino if isinstance(self._system, fs.LocalFileSystem) else 0
+        self.files.append(SourceFile(at.name, str(at), info.size, modified_ms(info), partition, path, inode))
 
     def _skip(self, info: fs.FileInfo, reason: str) -> None:
         self.skipped[self._location.at(info.path).name] = reason

@@ -62,7 +62,8 @@ def converted(rows: DataFrame, name: str, scanner: Scanner, stored: pa.Schema, i
             targets[present[key.lower()]] = kind
         else:
             rows = rows.withColumn(key, F.lit(None).cast(from_arrow_type(kind, True)))
-    rows = rows.withColumns({key: column(key).cast("string") for key, kind in targets.items() if kind == pa.string()})
+    if texts := {key: column(key).cast("string") for key, kind in targets.items() if kind == pa.string()}:
+        rows = rows.withColumns(texts)
     types = {key: from_arrow_type(kind, True) for key, kind in targets.items()}
     targets = {k: v for k, v in targets.items() if types[k].simpleString() != rows.schema[k].dataType.simpleString()}
     if not targets:

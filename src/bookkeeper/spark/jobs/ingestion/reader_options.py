@@ -11,9 +11,10 @@ from ...errors import OptionError
 from ...values import choice, flag, number, seconds, size
 from .text import is_encoding
 
+OWN_LISTING = ("skipCopies", "fileIdentity", "changedFiles", "settleTime", "checkColumns")
 LISTING = (
     "maxFilesPerTrigger", "maxBytesPerTrigger", "maxFileAge", "latestFirst", "fileNameOnly", "recursiveFileLookup",
-    "pathGlobFilter", "cleanSource", "sourceArchiveDir", "basePath", "skipCopies", "settleTime", "checkColumns",
+    "pathGlobFilter", "cleanSource", "sourceArchiveDir", "basePath", *OWN_LISTING,
 )  # fmt: skip
 TIME_FORMATS = {"date": "dateFormat", "timestamp": "timestampFormat", "timestamp_ntz": "timestampNTZFormat"}
 _TEXT = ("encoding", "charset", "lineSep")
@@ -29,7 +30,7 @@ PARSING = {
     "orc": ("mergeSchema",),
 }  # fmt: skip
 """The options that ingest implements."""
-OWN = ("skipRows", "allowShortRows", "skipCopies", "settleTime", "checkColumns")
+OWN = ("skipRows", "allowShortRows", *OWN_LISTING)
 _NAMES = {name.lower(): name for names in (LISTING, *PARSING.values()) for name in names}
 
 
@@ -52,7 +53,7 @@ class ReaderOptions:
             raise OptionError(f"unknown encoding {parsed.encoding!r}: use a name such as utf-8 or windows-1252")
         if choice(given, "cleanSource", ("off", "delete", "archive")) == "archive" and "sourcearchivedir" not in given:
             raise OptionError("cleanSource=archive needs sourceArchiveDir")
-        parsed.settle_time(0)
+        _ = parsed.settle_time(0), parsed.file_identity, parsed.changed_files
         return parsed
 
     def get(self, name: str) -> str | None:
@@ -78,6 +79,14 @@ class ReaderOptions:
     def skip_rows(self) -> int | None:
         count: int | None = number(self.given, "skipRows", None, least=0)
         return count
+
+    @property
+    def file_identity(self) -> str:
+        return choice(self.given, "fileIdentity", ("auto", "path", "content"))
+
+    @property
+    def changed_files(self) -> str:
+        return choice(self.given, "changedFiles", ("auto", "store", "skip"))
 
     @property
     def batch_limits(self) -> tuple[int, int]:

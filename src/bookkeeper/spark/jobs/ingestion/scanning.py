@@ -84,7 +84,7 @@ def chunks_of(stream: pa.NativeFile, start: int, end: int) -> Iterator[bytes]:
 
 @dataclass(frozen=True)
 class Scanner:
-    """How to read the files of one run. Where a method takes parts, a file stands for all its rows."""
+    """How to read the files of one run."""
 
     options: ReaderOptions
     declared: Types = field(default_factory=dict)
@@ -144,16 +144,16 @@ class Scanner:
         decided = replace(self, escape=proved.pop() if len(proved) == 1 else None, array_lines=arrays)
         for each in surveys:
             if decided.is_document(each.layout):
-                each.whole, each.complete, each.resumes = each.whole._replace(samples=None), None, {}
+                each.whole, each.complete, each.resumes = each.whole._replace(lines=None), None, {}
         return decided
 
-    def count_lines(self, file: SourceFile, checksums: Collection[int]) -> int:
-        """Return how many of these line checksums a file has."""
+    def missing_lines(self, file: SourceFile, checksums: Collection[int]) -> set[int]:
+        """Return those of the line checksums that a file lacks."""
         missing = set(checksums)
         with opened(file) as stream:
             for block in blocks(decoded(chunks_of(stream, 0, file.size), self.options.encoding), self._separator):
                 missing.difference_update(line_checksums(block, self._separator))
-        return len(checksums) - len(missing)
+        return missing
 
     def starts_with(self, file: SourceFile, other: SourceFile) -> bool:
         """Whether the text of a file starts with all that of another. Reads no further than their first difference."""
@@ -177,10 +177,10 @@ class Scanner:
             return self.options.flag("inferSchema") or part.layout.used < len(part.layout.names)
         return self.options.format == "parquet" or (self.options.format == "json" and self.parse_json)
 
-    def inspect(self, parts: Iterable[Part | SourceFile]) -> Columns:
+    def inspect(self, parts: Iterable[Part]) -> Columns:
         """Find the columns."""
         found = Columns()
-        for part in self._parts(parts):
+        for part in parts:
             if isinstance(part.layout, CsvLayout):
                 self._inspect_csv(part, part.layout, found)
             elif self.options.format == "parquet":
@@ -191,9 +191,9 @@ class Scanner:
                 found.observed[name].add_text(value, (part.file.name, 1))
         return found
 
-    def scan(self, parts: Iterable[Part | SourceFile], schema: pa.Schema, warn: Warn) -> Iterator[pa.RecordBatch]:
+    def scan(self, parts: Iterable[Part], schema: pa.Schema, warn: Warn) -> Iterator[pa.RecordBatch]:
         """Yield the rows in order. Small CSV files are converted together."""
-        raw = (batch for part in self._parts(parts) for batch in self._read(part, schema, warn))
+        raw = (batch for part in parts for batch in self._read(part, schema, warn))
         for batch in _gathered(raw):
             columns, problems = [], Problems()
             for column in schema:
@@ -202,10 +202,6 @@ class Scanner:
                 problems = {row: f"{column.name}: {problem}" for row, problem in found.items()} | problems
             origin = [*(batch[name] for name in (FILE, LINE, TEXT)), with_problems(batch[PROBLEM], problems)]
             yield pa.RecordBatch.from_arrays([*columns, *origin], schema=pa.schema([*schema, *ORIGIN]))
-
-    def batches(self, file: SourceFile, schema: pa.Schema, warn: Warn) -> Iterator[pa.RecordBatch]:
-        """Yield all rows of one file."""
-        return self.scan([file], schema, warn)
 
     def column_names(self, layout: CsvLayout) -> list[str]:
         if self.options.flag("header"):
@@ -231,16 +227,6 @@ class Scanner:
     @property
     def _separator(self) -> bytes | None:
         return None if self.options.format == "csv" else self.options.line_separator
-
-    def _parts(self, parts: Iterable[Part | SourceFile]) -> Iterator[Part]:
-        for part in parts:
-            if isinstance(part, Part):
-                yield part
-                continue
-            survey = self.survey(part)
-            if survey.error or survey.active:
-                raise JobError(survey.error) if survey.error else changed(part)
-            yield from survey.parts(survey.start, survey.whole.end)
 
     def _survey_text(self, stream: pa.NativeFile, found: Survey, probes: Probes, lengths: Collection[int]) -> None:
         options, file = self.options, found.file

@@ -23,11 +23,11 @@ from .listing import SourceFile
 from .text import MAX_ROW_BYTES, count_lines, long_row
 
 CUT_BYTES = 8 << 20
-SAMPLE_BYTES = 512
+BANNER_LINES, HEAD_DIGITS, ENDING_LINES = 20, 4, 4
 
 Layout = CsvLayout | JsonLayout | None
 Probes = Mapping[int, Collection[int]]
-"""The lengths of stored files, by their first sample."""
+"""The lengths of stored files, by the checksum of their first line."""
 
 
 class Mark(NamedTuple):
@@ -42,8 +42,10 @@ class Mark(NamedTuple):
 class Prefix(NamedTuple):
     end: Mark = Mark()
     digest: str = ""
-    samples: Sequence[int] | None = None
-    """Checksums of a few data lines, which tell an edited file from another one. None if rows are not lines."""
+    lines: Sequence[int] | None = None
+    """Checksums of the first data line and the last `ENDING_LINES`. None if rows are not lines."""
+    head: str = ""
+    """`HEAD_DIGITS` of the checksum of each of the first `BANNER_LINES` terminated data lines."""
 
 
 class Resume(NamedTuple):
@@ -131,9 +133,9 @@ def whole_content(file: SourceFile, chunks: Iterable[bytes]) -> Prefix:
     return Prefix(content.mark, content.digest())
 
 
-def line_checksums(block: bytes, separator: bytes | None) -> list[int]:
+def line_checksums(block: bytes, separator: bytes | None, some: slice = slice(None)) -> list[int]:
     lines = block.split(separator) if separator else block.splitlines()
-    return [google_crc32c.value(line) for line in lines if line.strip()]
+    return list(map(google_crc32c.value, list(filter(bytes.strip, lines))[some]))
 
 
 class LineSurvey:
@@ -149,22 +151,23 @@ class LineSurvey:
 
     def read(self, blocks: Iterable[bytes]) -> None:
         """Raises `InputError`."""
-        found, content, samples = self._found, self._content, list[int]()
-        found.complete = Prefix(samples=[])
+        found, content, lines, head = self._found, self._content, list[int](), ""
+        found.complete = Prefix(lines=[])
         for block in self._data(blocks):
             terminated = block.endswith(self._separator or (b"\n", b"\r"))
-            if terminated or not self._first:
-                samples = self._sample(block)
+            lines = self._outer_lines(block)
+            if terminated:
+                head = "".join(f"{each:08x}"[:HEAD_DIGITS] for each in self._first)
             at = content.mark.offset
             for length in sorted(each - at for each in self._lengths if at < each <= at + len(block)):
                 found.resumes[content.digest(block[:length])] = self._resume(block, length)
             content.add(block)
             if self._ends_row(block) and terminated:
-                found.complete = Prefix(content.mark, content.digest(), samples)
+                found.complete = Prefix(content.mark, content.digest(), lines, head)
                 cut = found.cuts[-1] if found.cuts else found.start
                 if self._regular and found.seek is not None and content.mark.offset - cut.offset >= CUT_BYTES:
                     found.cuts.append(content.mark)
-        found.whole = Prefix(content.mark, content.digest(), samples)
+        found.whole = Prefix(content.mark, content.digest(), lines, head)
 
     def _data(self, blocks: Iterable[bytes]) -> Iterator[bytes]:
         """Fingerprint what precedes the data rows, and yield the rest."""
@@ -176,16 +179,14 @@ class LineSurvey:
             if len(head) < len(block):
                 yield block[len(head) :]
 
-    def _sample(self, block: bytes) -> list[int]:
-        """The first three lines and the last two."""
-        separator = self._separator or b"\n"
-        if len(self._first) < 3:
-            head = block[: block.find(separator, SAMPLE_BYTES) + 1 or None] if not self._separator else block
-            self._first = [*self._first, *line_checksums(head, self._separator)][:3]
+    def _outer_lines(self, block: bytes) -> list[int]:
+        if missing := BANNER_LINES - len(self._first):
+            self._first += line_checksums(block, self._separator, slice(missing))
             self._lengths.update(self._probes.get(self._first[0], ()) if self._first else ())
-        tail = block[block.rfind(separator, 0, -SAMPLE_BYTES) + 1 :] if not self._separator else block
-        self._last = [*self._last, *line_checksums(tail, self._separator)][-2:]
-        return list(dict.fromkeys([*self._first, *self._last]))
+        separator = self._separator or b"\n"
+        tail = separator.join(block.rsplit(separator, BANNER_LINES)[-BANNER_LINES:])
+        self._last = [*self._last, *line_checksums(tail, self._separator, slice(-ENDING_LINES, None))][-ENDING_LINES:]
+        return list(dict.fromkeys([*self._first[:1], *self._last]))
 
     def _resume(self, block: bytes, length: int) -> Resume:
         ends = self._separator or (b"\n", b"\r")

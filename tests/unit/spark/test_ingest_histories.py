@@ -1,0 +1,120 @@
+"""Ingest against the truth of the programs that write its files, without Spark."""
+
+import json
+import random
+import shutil
+from contextlib import suppress
+from functools import partial
+
+import pytest
+
+pytest.importorskip("pyspark")
+
+from bookkeeper.spark.errors import JobError, OptionError
+from bookkeeper.spark.jobs.ingestion import checkpoint
+from tests.support import file_writers
+from tests.support.scale import scaled
+
+from .test_ingest_runs import Folder, rows, text
+from .test_ingest_runs import folder as folder
+
+BANNER = "#software gateway\n#version 2\n#fields time client path\n"
+
+
+def run_history(root, seed):
+    def ingest(**options):
+        if disk.rng.random() < 0.1:
+            disk.history.append("fails first")
+            with suppress(JobError):
+                source.run(fail=True, **options)
+        source.run(**options)
+
+    root.mkdir()
+    source = Folder(root)
+    disk = file_writers.Disk(source.source, random.Random(seed))
+    disk.history.append(seed)
+    programs, options = file_writers.draw(disk)
+    file_writers.play(disk, programs, partial(ingest, **options))
+    file_writers.check(disk, source.rows)
+    shutil.rmtree(root)
+
+
+def test_histories_store_every_row_once(tmp_path, monkeypatch):
+    monkeypatch.setattr(checkpoint, "COMPACT_EVERY", 3)
+    monkeypatch.setattr(checkpoint, "sync_file", lambda *_: None)
+    monkeypatch.setattr(checkpoint, "publish", lambda files, *names: files.move(*names))
+    for seed in range(scaled(100, 5000)):
+        run_history(tmp_path / str(seed), seed)
+
+
+@pytest.mark.parametrize("first_run", [0, 1])
+def test_quiet_days_repeat_no_log_and_lose_no_banner(folder, first_run):
+    for day, events in enumerate(["", text(0, 10), "", "", text(10, 20), text(20, 30)]):
+        for age in range(day, 0, -1):
+            (folder.source / f"app.log.{age - 1}".removesuffix(".0")).rename(folder.source / f"app.log.{age}")
+        folder.write({"app.log": "started\n" + events}, age=1000 - day)
+        if day >= first_run:
+            folder.run()
+    assert sorted(folder.rows) == sorted(["started"] * 6 + rows(0, 30))
+
+
+@pytest.mark.parametrize("rotated", ["access.log.1", "../elsewhere"])
+@pytest.mark.parametrize("monday", [1, 50])
+def test_a_common_banner_is_no_edit(folder, rotated, monday):
+    folder.run({"access.log": BANNER + text(0, monday)})
+    (folder.source / "access.log").rename(folder.source / rotated)
+    for end in 100, 150:
+        folder.run({"access.log": BANNER + text(monday, end)}, pathGlobFilter="*.log")
+    assert [row for row in folder.rows if row[0] != "#"] == rows(0, 150)
+
+
+@pytest.mark.parametrize(("identity", "stored"), [("path", "tea tea tea cake"), ("auto", "tea cake")])
+def test_equal_exports_are_stored_on_request_or_reported(folder, identity, stored):
+    for day, sold in enumerate(["tea\n", "tea\n", "tea\ncake\n"]):
+        notices = folder.run({f"{day}.txt": sold}, fileIdentity=identity, skipCopies="false")
+        doubt = f"recognised {day}.txt as the stored file {day - 1}.txt; if such files are new, set fileIdentity=path"
+        assert notices == (doubt if day and identity == "auto" else "")
+        (folder.source / f"{day}.txt").unlink()
+    assert folder.rows == stored.split()
+
+
+def test_an_unfinished_upload_waits(folder):
+    assert "unfinished upload" in folder.run({"orders.csv.filepart": "1,100\n2,2"})
+    (folder.source / "orders.csv.filepart").unlink()
+    folder.run({"orders.csv": "1,100\n2,250\n"})
+    folder.run({"wanted.part": "3,1\n"}, pathGlobFilter="*.part")
+    assert folder.rows == ["1,100", "2,250", "3,1"]
+
+
+@pytest.mark.parametrize("size", [3, 10, 100])
+@pytest.mark.parametrize("end", ["\n", ""])
+def test_edited_files_are_not_read_again(folder, size, end):
+    old = rows(0, size)
+    edits = [old[::-1], old[:2], ["new", *old], [*old[1:], "new"]]
+    edits += [[*old[:at], *new, *old[at + 1 :]] for at in (0, size // 2, size - 2, size - 1) for new in ([], ["fixed"])]
+    folder.run({"f": "\n".join(old) + end})
+    for age, lines in enumerate(edits, 1):
+        folder.write({"f": "\n".join(lines) + end}, age)
+        assert "changedFiles=store" in folder.run(), lines
+    assert folder.rows == old
+    folder.run(changedFiles="store")
+    assert (folder.run(), folder.rows) == ("", old + edits[-1])
+
+
+def test_a_replaced_file_is_left_out_on_request(folder):
+    folder.run({"f": text(0, 5)})
+    assert "changedFiles=skip" in folder.run({"f": text(5, 11)})
+    assert "f has changed" in folder.run({"f": text(11, 20)}, changedFiles="skip")
+    assert folder.rows == rows(0, 11)
+    with pytest.raises(OptionError, match="auto, store, skip"):
+        folder.run(changedFiles="yes")
+
+
+def test_a_log_that_format_2_took_for_edited_is_read(folder, tmp_path):
+    folder.run({"log": BANNER + text(0, 50), "grows": text(100, 110)})
+    folder.run({"log": BANNER + text(50, 100)}, changedFiles="skip")
+    for path in tmp_path.glob("state/ingest/*.json"):
+        state = json.loads(path.read_text())
+        path.write_text(json.dumps(state | {"format": 2, "files": {k: v[:10] for k, v in state["files"].items()}}))
+    folder.run({"grows": text(100, 120)})
+    assert sorted(row for row in folder.rows if row[0] != "#") == sorted(rows(0, 120))
