@@ -221,6 +221,7 @@ async def test_the_only_copy_of_a_ledger_that_moved_after_the_backup_is_kept(tmp
         both = {"old", bookie.bookie_id}
         assert {each.ledger_id: {*each.replicas} async for each in marks.list()} == {moved: both, surplus: both}
         await (await marks.acquire(surplus, with_mark=True)).mark_replicated()
+        await marks.disable()  # or the bookies may repair `moved` before the collection
         await command("metadata", "resume-gc", "-u", uri, "--force")
         await bookie.storage._ledger_collector._collect_overreplicated()
         assert [await bookie.storage.has_entries(each) for each in (moved, surplus)] == [True, False]

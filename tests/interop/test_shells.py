@@ -77,7 +77,7 @@ async def shown(new_cluster: MakeCluster, connect: Connect) -> tuple[Cluster, st
     await left_open.fill(3)
     bookie = cluster.bookies[0].id
     async with driver_of(cluster.uri, RealRuntime()) as driver:
-        await driver.underreplication.mark(closed.ledger, [bookie])
+        await driver.underreplication.mark(closed.ledger, [cluster.bookies[1].id])  # ours would clear their marks
     await asyncio.to_thread(our_shell, cluster, "lostbookierecoverydelay", "-s", "7")
     cluster.zk.ensure_path(f"{cluster.root}/underreplication/auditorelection")  # without it Java's shell gives up
     return cluster, bookie, closed.ledger

@@ -40,6 +40,19 @@ def test_each_bookie_is_lost_in_turn_and_catches_up_without_autorecovery():
     play(scenario)
 
 
+def test_catching_up_keeps_the_mark_that_names_an_outsider_of_an_open_ledger():
+    async def scenario(s):
+        op, writer = await Operator.of(s), await s.create(await s.connect("w"))
+        await s.append(writer, 3)
+        await s.cluster.stop_bookie("b1")
+        await op.do(op.driver.underreplication.mark(writer.id, ["b1:3181", "outsider:3181"]))
+        await s.start("b1")
+        await asyncio.sleep(40)
+        assert await op.marked() == [writer.id]
+
+    play(scenario)
+
+
 def test_creation_needs_the_argument_a_member_and_quorums_that_work_without_it():
     async def scenario(s):
         await s.cluster.stop_bookie("b1")

@@ -53,9 +53,15 @@ class CatchUp:
                     record = await self._fill(ledger_id)
             except NoSuchLedgerOnMetadataError:
                 return True
-            return record is not None
+            return record is not None and not await self._awaits_outsider(record)
 
         await use_lock(self._runtime, await self._marks.acquire(ledger_id, with_mark=True), is_complete)
+
+    async def _awaits_outsider(self, record: LedgerMetadata) -> bool:
+        """Whether an open ledger's mark names a bookie outside its ensembles. After a restore, that bookie may hold the
+        last entries, and only the mark says so."""
+        mark = None if record.closed else await self._marks.info(record.ledger_id)
+        return mark is not None and bool(set(mark.replicas).difference(*record.ensembles.values()))
 
     async def _fill(self, ledger_id: int) -> LedgerMetadata | None:
         """Fill a ledger's gaps, and return its record if it is fully replicated now."""
