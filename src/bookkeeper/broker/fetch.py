@@ -111,13 +111,16 @@ class _Fetch:
 
     async def _collect(self, cursors: list[_Cursor]) -> None:
         self._first_is_unread = False
-        if not (unread := [*compress(cursors, await paced(self._take_cached, cursors))]):
-            return
-        await gather_paced(partial(self._read, max(self._capacity // len(unread), MIN_READ)), unread, CONCURRENT_READS)
-        self._first_is_unread = False
-        await paced(self._take_read, cursors)
+        unread = [*compress(cursors, await paced(self._take_cached, cursors))]
+        while unread:
+            share = max(self._capacity // len(unread), MIN_READ)
+            await gather_paced(partial(self._read, share), unread, CONCURRENT_READS)
+            self._first_is_unread, tried = False, set(unread)
+            left = compress(cursors, await paced(self._take_read, cursors))
+            cursors = unread = [each for each in left if each not in tried]  # their batches left the cache meanwhile
 
-    def _take_read(self, cursor: _Cursor) -> None:
+    def _take_read(self, cursor: _Cursor) -> bool:
+        """Add what was read, or else what the tail cache has. Return whether the partition still needs `_read`."""
         if cursor.read is not None and cursor.partition is not None:
             (batches, end), cursor.read = cursor.read, None
             self._reserve(-(size := sum(map(len, batches))))
@@ -125,9 +128,9 @@ class _Fetch:
                 self._add(cursor, batches, end)
             if cursor.offset < cursor.partition.log.end:
                 self._min_bytes = 0
-        else:
-            self._take_cached(cursor)
-            self._first_is_unread = False
+            return False
+        unread, self._first_is_unread = self._take_cached(cursor), False
+        return unread and not cursor.batches
 
     def _fits(self, cursor: _Cursor, size: int) -> bool:
         return not self._size or size <= min(cursor.capacity, self._capacity)

@@ -29,6 +29,7 @@ PERMITTED = [
         "",
     ),
     ("Configurations", r"DescribeConfigs 0 .*/message.(downconversion|format|timestamp.difference)[a-z.]* None .*", ""),
+    ("Highest timestamp", r"ListOffsets .*error_code 0 deleted", ""),
     ("Compaction", r"Produce .*error_code (0|45|46) 87", r"\(\w+, None, \d"),
     ("Compression", r"(Produce [3-6]|Fetch \d) .*error_code \d+ 76", ""),
 ]

@@ -207,6 +207,15 @@ class Session:
             partition["fits"] = len(batches) < 2 or len(data) <= wanted["partition_max_bytes"]
         return response | {"fits": len(batches) < 2 or sum(map(len, batches)) <= step.body["max_bytes"]}
 
+    async def list_offsets(self, step):
+        """Mark a highest timestamp that belongs to a record before the start of the log."""
+        response = await self.request(step)
+        for topic in response["topics"] if _first(step.body)["timestamp"] == -3 else ():
+            for each in topic["partitions"]:
+                if 0 <= each.get("offset", -1) < await self.offset(topic["name"], each["partition_index"], -2):
+                    each["error_code"] = "deleted"
+        return response
+
     async def wait_for_record(self, step):
         end = await self.offset("@t", index := step.body["index"])
         waiting = (await self.connect()).send("Fetch", step.version, **self.resolved(_fetch("@t", index, end)))

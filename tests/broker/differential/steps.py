@@ -124,7 +124,7 @@ class _Generator(random.Random):
     def list_offsets(self):
         times = [-1, -2, -3, self.mostly(0, -4, -5), TIME + self.randrange(10)] if self.version else [-1, -2]
         topics = self.topics(timestamp=self.choice(times), current_leader_epoch=self.mostly(-1, 0, 1))
-        return {"replica_id": -1, "topics": topics}
+        return {"replica_id": -1, "topics": topics}, "list_offsets"
 
     def offset_for_leader_epoch(self):
         return {"topics": self.topics(leader_epoch=self.mostly(0, -1, 1), current_leader_epoch=self.mostly(-1, 0, 1))}
