@@ -250,10 +250,12 @@ async def test_changing_a_topic_needs_no_new_segment(k):
     await k.create()
     await k.send(b"a")
     await k.sim.cluster.stop_bookie("b1")
+    k.sim.cluster.format_bookie("b1")  # without its cookie, not even a degraded segment can be created
     assert await alter(k, 0, "segment.ms", "1000") is await alter(k, 1, "of.a.newer.kafka") is Code.NONE
     await k.topics.add_partitions("t", 2)
     await asyncio.sleep(3)
     assert await k.send(b"b") == 1
+    assert len((await k.ns.info("t/0")).segments) == 1
 
 
 @simulated()
