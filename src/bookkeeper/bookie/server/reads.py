@@ -308,7 +308,7 @@ class ReadPath:
             if not connection.closed:
                 del polls[poll]
                 queue.release_permits(1)
-                if not self._send_cached_to_poll(connection, call, advanced_at):
+                if advanced_at is None or not self._send_cached_to_poll(connection, call, advanced_at):
                     read = partial(self._poll_response, advanced_at)
                     self._submit(connection, call, read, self._stats.READ_ENTRY_LONG_POLL_REQUEST)
 
@@ -319,7 +319,7 @@ class ReadPath:
         queue.acquire_permits(1)
         return True
 
-    def _send_cached_to_poll(self, connection: Connection, call: Call[Any], advanced_at: int | None) -> bool:
+    def _send_cached_to_poll(self, connection: Connection, call: Call[Any], advanced_at: int) -> bool:
         """Respond to a woken poll with its next entry from the cache. Returns False if it must be queued instead."""
         request, started = call.request, self._runtime.now()
         if not request.flags & _PIGGYBACK or request.entry_id != LAST_ADD_CONFIRMED or connection.paused & UNWRITABLE:

@@ -298,6 +298,7 @@ async def test_a_poll_is_not_registered_if_its_connection_closes_while_the_lac_l
             await until(lambda: connection.closed, "the connection has closed")
             return handle.lac
 
+        bookie.parts.ledgers.find(1).lac_known = False
         monkeypatch.setattr(bookie.parts.ledgers, "load_lac", close_meanwhile)
         client.send(v3.encode_request(poll(7)))
         await until(lambda: bookie.stats.READ_ENTRY_LONG_POLL_REQUEST.succeeded, "the poll has been handled")
