@@ -50,6 +50,7 @@ class Restorer:
         self._versions = {
             each.ledger_id: [each] for each in map(sim.metadata.current, sim.metadata.ledger_ids()) if each
         }
+        self._overruled = False
         self.displaced: dict[int, set[BookieId]] = {}
         """By ledger, the bookies that the restored metadata names, although their replicas had moved away."""
         sim.metadata.listeners.append(lambda _, now: self._versions.setdefault(now.ledger_id, []).append(now))
@@ -85,6 +86,11 @@ class Restorer:
         self._replicas.suspended, self._nemesis.protected = False, bool(self.displaced)
         self._clients.resume()
         await asyncio.sleep(3)
+
+    async def finish(self) -> None:
+        """A bookie that the operator did not wait for reports the restore when it returns. Review that report too."""
+        if self._overruled:
+            await self._sim.on(OPERATOR, self._resume_gc())
 
     async def _await_change(self, ledger_ids: list[int]) -> None:
         """Wait some seconds for one of these ledgers to get another ensemble, which outdates the backup the most."""
@@ -182,6 +188,7 @@ class Restorer:
                     records = RestoreRecords(driver, await driver.admin.instance_id())
                     while status := await records.status():
                         if set(status.unreported) <= set(map(cluster.bookie_id, self._nemesis.damaged)):
+                            self._overruled |= bool(status.unreported)
                             await records.resume_gc(status.hold.version)
                             break
                         await asyncio.sleep(0.5)

@@ -119,6 +119,8 @@ class CombinedWorkload:
         for name in machines:
             self.cluster.machine(name).kill()
         await self.faults.restore_bookies()
+        if self._restorer is not None:
+            await self._restorer.finish()
         checking.cancel()
         if STALE_READ in self.world.seen:
             self.world.feature("stale reads")
