@@ -6,6 +6,7 @@ import shutil
 from contextlib import suppress
 from functools import partial
 
+import google_crc32c
 import pytest
 
 pytest.importorskip("pyspark")
@@ -92,6 +93,7 @@ def test_edited_files_are_not_read_again(folder, size, end):
     old = rows(0, size)
     edits = [old[::-1], old[:2], ["new", *old], [*old[1:], "new"]]
     edits += [[*old[:at], *new, *old[at + 1 :]] for at in (0, size // 2, size - 2, size - 1) for new in ([], ["fixed"])]
+    edits += [["fixed", *old[1:-1], "total"], [*old[:-1], "fixed", "new"]] if size >= 10 else []
     folder.run({"f": "\n".join(old) + end})
     for age, lines in enumerate(edits, 1):
         folder.write({"f": "\n".join(lines) + end}, age)
@@ -110,11 +112,28 @@ def test_a_replaced_file_is_left_out_on_request(folder):
         folder.run(changedFiles="yes")
 
 
-def test_a_log_that_format_2_took_for_edited_is_read(folder, tmp_path):
-    folder.run({"log": BANNER + text(0, 50), "grows": text(100, 110)})
-    folder.run({"log": BANNER + text(50, 100)}, changedFiles="skip")
+def test_a_rotated_name_that_is_used_again_is_no_edit(folder):
+    folder.run({"log.1": text(0, 25) + "monday\n"})
+    folder.run({"log.1": text(0, 25) + "tuesday\n"})
+    assert folder.rows[-1] == "tuesday"
+
+
+def test_an_overwrite_with_equal_content_is_reported(folder):
+    folder.write({"f": "tea\n"}, age=100)
+    folder.run()
+    assert "f was written again" in folder.run({"f": "tea\n"})
+    assert (folder.run(), folder.rows) == ("", ["tea"])
+
+
+def test_of_the_changed_files_of_format_2_only_a_rotated_log_is_read(folder, tmp_path):
+    def old(record):
+        lines = [google_crc32c.value(line) for line in files[record[3]].encode().splitlines()]
+        return [*record[:7], lines[:3] + lines[-2:], *record[8:10]]
+
+    folder.run(files := {"log": BANNER + text(0, 50), "cut": text(100, 130), "grows": text(130, 140)})
+    folder.run({"log": BANNER + text(50, 100), "cut": text(100, 128)}, changedFiles="skip")
     for path in tmp_path.glob("state/ingest/*.json"):
         state = json.loads(path.read_text())
-        path.write_text(json.dumps(state | {"format": 2, "files": {k: v[:10] for k, v in state["files"].items()}}))
-    folder.run({"grows": text(100, 120)})
-    assert sorted(row for row in folder.rows if row[0] != "#") == sorted(rows(0, 120))
+        path.write_text(json.dumps(state | {"format": 2, "files": {k: old(v) for k, v in state["files"].items()}}))
+    assert "cut has changed" in folder.run({"grows": text(130, 150), "log.1": files["log"]}, pathGlobFilter="*[!1]")
+    assert sorted(row for row in folder.rows if row[0] != "#") == sorted(rows(0, 150))

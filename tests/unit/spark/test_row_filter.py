@@ -39,6 +39,14 @@ def test_only_matching_rows_are_returned(where, ids, strict):
     assert [row for each in found for row in each.to_pylist()] == [{"id": n} for n in ids]
 
 
+def test_without_a_session_zone_a_time_is_in_that_of_the_driver(monkeypatch):
+    monkeypatch.setenv("TZ", "Europe/Berlin")
+    (condition,) = options("at = '1970-01-01 01:00'", StreamSchema.of(parse_columns("at timestamp"))).typed.conditions
+    monkeypatch.setenv("TZ", "UTC")
+    rows = pa.record_batch({"at": pa.array([0, 3_600_000_000], pa.timestamp("us", "UTC"))})
+    assert condition.holds(rows, None).to_pylist() == [True, False]
+
+
 def test_untyped_records_have_no_stored_columns():
     with pytest.raises(OptionError, match="columns of typed rows"):
         options("id = 1", None)

@@ -143,6 +143,8 @@ async def test_a_query_retires_a_topic(namespace, deleted):
         await Topics(namespace).delete("u")
     with pytest.raises(OptionError, match="failOnDataLoss=false to retire"):
         await follower(namespace, subscribe="t").advance(start, limited=False)
+    with pytest.raises(OptionError, match="use a new checkpoint"):
+        await follower(namespace, subscribe="other", failOnDataLoss="false").advance(start, limited=False)
     query = follower(namespace, subscribe="t", failOnDataLoss="false")
     end = await query.advance(start, limited=False)
     assert (list(end.places), await query.work(start, end)) == (["t/0"], [])

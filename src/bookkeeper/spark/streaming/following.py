@@ -220,8 +220,9 @@ class Follower:
         """Raises `OptionError` for an offset of another query."""
         options, names = self._options, set(offset.places)
         same = all(map(options.reads_stream, names)) if options.discovers else names == set(options.logs)
-        if offset.kind != options.kind or not (same or (options.topics and not options.reads.fail_on_data_loss)):
-            retire = ", or run one batch with failOnDataLoss=false to retire the other topics" if options.topics else ""
+        retiring = options.topics is not None and any(map(options.reads_stream, names))
+        if offset.kind != options.kind or not (same or (retiring and not options.reads.fail_on_data_loss)):
+            retire = ", or run one batch with failOnDataLoss=false to retire the other topics" if retiring else ""
             raise OptionError(
                 f"the checkpoint belongs to a query that reads {', '.join(sorted(names))}: use a new checkpoint "
                 f"to read {options.topics or options.pattern or ', '.join(options.logs)}{retire}"

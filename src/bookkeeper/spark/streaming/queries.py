@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import replace
-from datetime import UTC
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import pyarrow as pa
@@ -63,7 +62,7 @@ def read_work(options: StreamOptions, work: ReadWork) -> Iterator[pa.RecordBatch
         return
     with plain_errors():
         task, timed = TaskContext.get(), any(each.kind.name == "timestamp" for each in options.typed.conditions)
-        zone = zones.zone_named(task.getLocalProperty(zones.SETTING)) if task and timed else UTC
+        zone = zones.zone_named(name) if task and timed and (name := task.getLocalProperty(zones.SETTING)) else None
         yield from typed_batches(
             _records(options, work), options.typed, work.schemas, strict=options.strict_rows, zone=zone
         )

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from datetime import UTC, date, datetime, timedelta, tzinfo
+from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
 from decimal import Decimal
 from fractions import Fraction
 from functools import reduce
@@ -21,6 +21,7 @@ import pyarrow as pa
 from ...streams.rows.types import DataType
 from ..errors import OptionError
 from ..where import NAME, Condition
+from ..zones import zone_named
 
 _BITS = {"tinyint": 7, "smallint": 15, "int": 31, "bigint": 63}
 _DATE, _TIME = r"\d{4}-\d\d-\d\d", r"(?:[T ]\d\d:\d\d(?::\d\d(?:\.\d+)?)?"
@@ -45,6 +46,8 @@ class RowCondition:
     kind: DataType
     operator: str
     values: tuple[Any, ...]
+    on_driver: tuple[Any, ...]
+    """With times in the driver's zone, which is that of a session that sets none."""
 
     @classmethod
     def bind(cls, condition: Condition, row: DataType) -> RowCondition:
@@ -61,14 +64,20 @@ class RowCondition:
             name, kind = fields[name.lower()]
             path.append(name)
         values = tuple(_value(text, kind, condition.column) for text in condition.values)
-        return cls(tuple(path), kind, condition.operator, values)
+        return cls(
+            tuple(path),
+            kind,
+            condition.operator,
+            values,
+            tuple(map(_localized, values)) if kind.name == "timestamp" else values,
+        )
 
-    def holds(self, rows: pa.RecordBatch, zone: tzinfo) -> pa.Array:
+    def holds(self, rows: pa.RecordBatch, zone: tzinfo | None) -> pa.Array:
         """Return true, false or null for each row."""
         import pyarrow.compute as pc  # slow to import, and planners do not need it
 
         column = reduce(lambda parent, name: pc.struct_field(parent, [name]), self.path[1:], rows[self.path[0]])
-        order = (self._compare(column, value, zone) for value in self.values)
+        order = (self._compare(column, value, zone or UTC) for value in (self.values if zone else self.on_driver))
         match self.operator:
             case "is null" | "is not null":
                 held = column.is_null()
@@ -104,7 +113,7 @@ class RowCondition:
         return pc.less(column, scalar), pc.equal(column, scalar)
 
 
-def matching(rows: pa.RecordBatch, conditions: Sequence[RowCondition], zone: tzinfo) -> pa.Array:
+def matching(rows: pa.RecordBatch, conditions: Sequence[RowCondition], zone: tzinfo | None) -> pa.Array:
     """Return the mask of the rows that meet all conditions."""
     import pyarrow.compute as pc
 
@@ -123,6 +132,12 @@ def _value(text: str, kind: DataType, column: str) -> Any:
         return parse(re.sub(r"\\(.)", r"\1", match[1]))
     except ValueError:
         raise OptionError(f"where: the column {column} is {kind}, so write {text} like {example}") from None
+
+
+def _localized(time: datetime | None) -> datetime | None:
+    if time is None or time.tzinfo is not None:
+        return time
+    return time.replace(tzinfo=timezone(zone_named(None).utcoffset(time) or timedelta()))
 
 
 def _nearest(value: Fraction, kind: DataType) -> int | Decimal:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
-from datetime import UTC, tzinfo
+from datetime import tzinfo
 from functools import reduce
 from itertools import pairwise
 
@@ -159,7 +159,7 @@ def typed_batches(
     schemas: Mapping[str, StreamSchema],
     *,
     strict: bool,
-    zone: tzinfo = UTC,
+    zone: tzinfo | None = None,
 ) -> Iterator[pa.RecordBatch]:
     """Turn batches of records into batches of rows. Raises `SchemaError`."""
     stored = dict(typed.row.fields)
@@ -172,7 +172,11 @@ def typed_batches(
 
 
 def _matching(
-    batches: Iterable[pa.RecordBatch], typed: TypedRead, schemas: Mapping[str, StreamSchema], strict: bool, zone: tzinfo
+    batches: Iterable[pa.RecordBatch],
+    typed: TypedRead,
+    schemas: Mapping[str, StreamSchema],
+    strict: bool,
+    zone: tzinfo | None,
 ) -> Iterator[tuple[pa.RecordBatch, int]]:
     """Yield the records that meet the conditions, and their size. Decodes only the compared columns."""
     compared = struct_of(field for field in typed.row.fields if any(at.path[0] == field[0] for at in typed.conditions))

@@ -13,6 +13,7 @@ two readings, its notice names the option for the other.
 
 from __future__ import annotations
 
+import re
 import uuid
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -26,9 +27,11 @@ from .listing import ROTATED, SourceFile
 from .reader_options import ReaderOptions
 from .survey import BANNER_LINES, ENDING_LINES, HEAD_DIGITS, Mark, Prefix, Probes, Resume, Survey
 
-PROBES_PER_LINE, EARLIER_VERSIONS, COMPARED_ORIGINALS = 100, 8, 10
+PROBES_PER_LINE, EARLIER_VERSIONS, COMPARED_ORIGINALS, SHORT_LINES = 100, 8, 10, 8
+_REUSED = re.compile(r"\.\d{1,3}(\.(gz|bz2|xz|zst))?$")  # every rotation gives such a name to another log
 
 _RENAMED = "recognised {} as the stored file {}; if such files are new, set fileIdentity=path"
+_AGAIN = "{} was written again with the stored content; if it is new, vary its name and set fileIdentity=path"
 _COPY_GREW = "{} was a copy of {}, so only its further rows are stored; if such files are new, set skipCopies=false"
 _TWINS = "{} arrived with the equal file {}; both are stored, unless you set fileIdentity=content"
 _OVERLAP = "{} begins like {} and is stored in full; if such files continue others, set fileIdentity=content"
@@ -270,8 +273,11 @@ class Inventory:
         if old.name != file.name or self._was_replaced(key, old):
             self._doubt(_RENAMED, file.name, old.name)
             self._moved |= old.name != file.name and old.path == file.path
+        elif old.digest == now.digest and old.modified != now.modified and old.state in _STORED:
+            self._doubt(_AGAIN, file.name)
         if old.digest == now.digest:
-            state = old.state if old.state in _COPIES else now.state
+            copy = FileState.FRAGMENT if old.lines == [] else old.state  # as format 2 marks one
+            state = copy if old.state in _COPIES else now.state
             now = now._replace(state=state, earlier=old.earlier, original=old.original)
             self._found.notes |= {} if survey.active else {key: now}
         elif self._tails:
@@ -366,21 +372,23 @@ class Inventory:
             return False
         self._found.changed.append(file.name)
         self._found.warnings += [survey.error] if survey.error else []
-        if not survey.active:  # spares later runs its survey
+        if not survey.active and not survey.error:  # spares later runs its survey
             self._found.notes[f"changed {file.name}"] = _record(survey)._replace(state=FileState.CHANGED)
         return True
 
     def _is_edit(self, old: Known, survey: Survey) -> bool:
         new, head = survey.whole, old.head or ""
-        if old.digest and not self._name_only and self._is_next_log(survey.file):
+        if old.digest and not self._name_only and (_REUSED.search(old.name) or self._is_next_log(survey.file)):
             return False
         if not old.lines or not new.lines or self._name_only:
             return True
+        if old.head is None:  # format 2 has other lines, and keeps its rule
+            return 2 * len(self._evidence.missing_lines(survey.file, old.lines)) <= len(old.lines)
         common = new.head[:-HEAD_DIGITS] if len(head) == len(new.head) and old.may_be_banner else new.head
         if old.lines[0] == new.lines[0] and head.startswith(common):
             return True
         missing = self._evidence.missing_lines(survey.file, old.lines[-ENDING_LINES:])
-        return len(missing) <= 1 and (old.lines[-1] not in missing or (old.head is None and len(old.lines) > 4))
+        return len(missing) <= 1 and (old.lines[-1] not in missing or len(head) >= SHORT_LINES * HEAD_DIGITS)
 
     def _report_overlaps(self) -> None:
         """Report new files with the first line of another. It may be a banner, or the start of repeated rows."""
