@@ -177,3 +177,11 @@ def test_topics_and_groups_return_with_a_backup_of_a_running_cluster(tmp_path):
         with closing(confluent_consumer(servers, GROUP)) as consumer:
             consumer.subscribe(["t"])
             assert [each.value() for each in poll(consumer, 3)] == [b"v", b"in the open segment", b"new"]
+
+
+def test_a_topic_is_created_with_a_replication_factor(cluster, servers):
+    command(cluster.uri, "topic", "create", "declared", "--replication-factor", 2)
+    admin = AdminClient({"bootstrap.servers": servers})
+    wait_until(lambda: "declared" in admin.list_topics(timeout=60).topics, "the brokers know the topic")
+    assert len(admin.list_topics("declared", timeout=60).topics["declared"].partitions[0].replicas) == 2
+    command(cluster.uri, "topic", "delete", "declared", "--force")

@@ -56,7 +56,7 @@ _NO_ACLS = KafkaError(Code.SECURITY_DISABLED, "this broker has no ACLs: every au
 def reachable_brokers(cluster: Cluster, listener: str) -> dict[int, Message]:
     """Return the address of each broker that has this listener. Raises `CloseConnection` if the view may be stale."""
     if not cluster.active:
-        raise CloseConnection("this broker is stopping, or has lost its metadata session")
+        raise CloseConnection("this broker is starting or stopping, or has lost its metadata session")
     return {
         node.id: {"node_id": node.id, "broker_id": node.id, "host": endpoint.host, "port": endpoint.port}
         for node in cluster.brokers.values()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Annotated, Any
 
 import typer
@@ -37,6 +38,10 @@ topic_app = typer.Typer(no_args_is_help=True, help="Create, list, inspect, alter
 group_app = typer.Typer(no_args_is_help=True, help="List Kafka consumer groups, and show their members and lag.")
 
 TopicName = Annotated[str, typer.Argument(metavar="TOPIC", help="Topic name.")]
+FactorOption = Annotated[
+    int | None,
+    typer.Option(min=1, max=MAX_REPLICAS, help="The number of replicas that Kafka's tools see. No quorum changes."),
+]
 ConfigOption = Annotated[
     list[str] | None,
     typer.Option("--config", metavar="KEY=VALUE", help="A configuration, such as retention.ms=60000. Repeatable."),
@@ -91,18 +96,20 @@ def create(
     partitions: Annotated[int, typer.Option(min=1, help="The number of partitions.")] = 1,
     config: ConfigOption = None,
     exist_ok: Annotated[bool, typer.Option("--exist-ok", help="Leave an existing topic as it is.")] = False,
+    replication_factor: FactorOption = None,
 ) -> None:
     """Create a topic, and the namespace if necessary."""
     configs = _parsed(name, config)
 
     async def work(namespace: Namespace, _: Runtime) -> Topic:
         topics = Topics(namespace)
+        create_it = partial(topics.create, name, partitions, configs, replication_factor=replication_factor)
         try:
-            return await topics.create(name, partitions, configs)
+            return await create_it()
         except TopicExistsError:
             await topics.finish(name)  # an earlier command may have been interrupted
             if exist_ok:
-                return await topics.get(name) or await topics.create(name, partitions, configs)
+                return await topics.get(name) or await create_it()
             raise
 
     _report(at.run(work, create=True, doing=f"creating {name}"), at)
@@ -182,10 +189,7 @@ def alter(
     reset: Annotated[
         list[str] | None, typer.Option(metavar="KEY", help="Reset a configuration to its default. Repeatable.")
     ] = None,
-    replication_factor: Annotated[
-        int | None,
-        typer.Option(min=1, max=MAX_REPLICAS, help="The number of replicas that Kafka's tools see. No quorum changes."),
-    ] = None,
+    replication_factor: FactorOption = None,
 ) -> None:
     """Add partitions to a topic, or change its configurations. A running broker applies the retention."""
     configs = _parsed(name, config, reset)

@@ -407,8 +407,9 @@ class ReadableLedger(LedgerHandle):
 
     def _check_confirmed(self, entry_id: int) -> None:
         if entry_id > self.last_add_confirmed:
+            reason = "past the end of the closed ledger" if self.metadata.closed else "not confirmed"
             raise ReadError(
-                f"not confirmed; the last add confirmed is {self.last_add_confirmed}",
+                f"{reason}; the last add confirmed is {self.last_add_confirmed}",
                 ledger_id=self.id,
                 entry_id=entry_id,
             )

@@ -124,7 +124,7 @@ class EnsemblePlacementPolicy(ABC):
             writable = len(self.topology.leaves(within))
             raise NotEnoughBookiesError(
                 f"{count} bookies needed; {len(found)} of {writable} writable bookies are eligible. "
-                "Add bookies or use a smaller ensemble"
+                "Add bookies or use a smaller ensemble; if one is only down, see allow_degraded"
             )
         return self.draw.some(found, count)
 
