@@ -77,10 +77,12 @@ class Liveness:
         ledgers = {
             "unreadable": picture.ledgers.unreadable,
             "unrecoverable": picture.ledgers.unrecoverable,
+            "under-replicated": picture.ledgers.short,
+            "last-copy": picture.ledgers.last_copy,
             "marked": picture.marked,
         }
-        if finding.name in ledgers:
-            return ledgers[finding.name].examples == self._stranded
+        if finding.name in ledgers:  # the stranded ledger, and deleted ones whose metadata a restore brought back
+            return all(map(self._sim.history.is_deleted, ledgers[finding.name].examples))
         if finding.name == "disk-failed":
             return LONG_OUTAGE in self._sim.report.injected or all(map(self._has_only_dead_disks, self._faults.live))
         if finding.name == "lost-bookies":
