@@ -73,10 +73,17 @@ def test_a_common_banner_is_no_edit(folder, rotated, monday):
 def test_equal_exports_are_stored_on_request_or_reported(folder, identity, stored):
     for day, sold in enumerate(["tea\n", "tea\n", "tea\ncake\n"]):
         notices = folder.run({f"{day}.txt": sold}, fileIdentity=identity, skipCopies="false")
-        doubt = f"recognised {day}.txt as the stored file {day - 1}.txt; if such files are new, set fileIdentity=path"
+        doubt = f"recognised {day}.txt as the stored file {day - 1}.txt; "
+        doubt += "if no file is ever renamed or rotated, set fileIdentity=path"
         assert notices == (doubt if day and identity == "auto" else "")
         (folder.source / f"{day}.txt").unlink()
     assert folder.rows == stored.split()
+
+
+def test_by_content_a_stored_file_that_catches_up_is_a_copy(folder):
+    for name, end in ("backup", 1), ("notes", 3), ("backup", 2):
+        folder.run({name: text(0, end)}, fileIdentity="content")
+    assert folder.rows == rows(0, 3)
 
 
 def test_an_unfinished_upload_waits(folder):

@@ -30,7 +30,7 @@ from .survey import BANNER_LINES, ENDING_LINES, HEAD_DIGITS, Mark, Prefix, Probe
 PROBES_PER_LINE, EARLIER_VERSIONS, COMPARED_ORIGINALS, SHORT_LINES = 100, 8, 10, 8
 _REUSED = re.compile(r"\.\d{1,3}(\.(gz|bz2|xz|zst))?$")  # every rotation gives such a name to another log
 
-_RENAMED = "recognised {} as the stored file {}; if such files are new, set fileIdentity=path"
+_RENAMED = "recognised {} as the stored file {}; if no file is ever renamed or rotated, set fileIdentity=path"
 _AGAIN = "{} was written again with the stored content; if it is new, vary its name and set fileIdentity=path"
 _COPY_GREW = "{} was a copy of {}, so only its further rows are stored; if such files are new, set skipCopies=false"
 _TWINS = "{} arrived with the equal file {}; both are stored, unless you set fileIdentity=content"
@@ -263,7 +263,7 @@ class Inventory:
         if only_whole or (old.state == FileState.FRAGMENT and self._identity != "content"):
             return False
         in_place = old.state in _STORED and old.path == file.path and not ROTATED.search(file.name)
-        return in_place or self._original(survey) is None
+        return (in_place and self._identity != "content") or self._original(survey) is None
 
     def _was_replaced(self, key: str, old: Known) -> bool:
         return self._by_path.get(self._path(old.path), [key])[-1] != key
