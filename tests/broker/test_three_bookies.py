@@ -7,8 +7,10 @@ import pytest
 from confluent_kafka import Consumer, Producer
 
 from bookkeeper import connect, open_namespace
+from bookkeeper.autorecovery.daemon import connected
 from bookkeeper.broker import Broker, BrokerConfiguration
 from bookkeeper.cli.local.cluster import LocalCluster
+from bookkeeper.config import ServerConfiguration
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime
 from tests.support.scrub import bad_copies
@@ -36,6 +38,7 @@ async def test_clients_continue_through_the_loss_of_each_bookie(tmp_path):
     async with (
         LocalCluster(runtime, tmp_path, 3) as cluster,
         connect(cluster.uri) as client,
+        connected(runtime, ServerConfiguration.from_mapping({}), cluster.uri) as (driver, _),
         open_namespace("/streams", client=client, create=True) as namespace,
     ):
         servers = f"127.0.0.1:{free_port()}"
@@ -48,7 +51,7 @@ async def test_clients_continue_through_the_loss_of_each_bookie(tmp_path):
             await asyncio.to_thread(exchange, producer, servers, sent[-1])
 
         async def repaired():
-            return not [mark async for mark in client.context.driver.underreplication.list()]
+            return not [mark async for mark in driver.underreplication.list()]
 
         async with namespace.open_writer("native", create=True) as writer:
             for bookie in cluster.bookies:

@@ -35,6 +35,7 @@ INSIDE = {
     "get_versioned_metadata", "open_ledger_as_admin",  # for tools that work on the loop
     "adopt_metadata", "follow_metadata", "versioned_metadata",  # between the parts of a client
     "change_ensemble", "give_up", "failure", "rest", "client_closed",  # between the writer, its pipeline and client
+    "expect_absent_bookies",  # from the client to a writer that it has just created
     "copies_missed",  # from the pipeline to its writer
     "confirm_many", "send_many",  # the halves of `append_many`, for `sync` itself
     "offloads", "release_offloaded", "segment_store", "append_bodies",  # for Spark's job, readers and sinks
