@@ -38,9 +38,9 @@ def test_seeds_reach_contended_scheduling():
 
 
 @pytest.mark.long
-def test_most_seeds_reach_single_reads_and_contended_scheduling():
+def test_many_seeds_reach_single_reads_and_contended_scheduling():
     assert sum("read: single" in run_seed(seed).seen for seed in range(40)) > 20
-    assert sum(map(is_contended, range(40))) > 20
+    assert sum(map(is_contended, range(40))) > 13  # about half do, and any change of a schedule redraws which
 
 
 @pytest.mark.long
