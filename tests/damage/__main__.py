@@ -5,7 +5,6 @@ import asyncio
 import logging
 import re
 import sys
-import tempfile
 from collections import Counter
 from pathlib import Path
 
@@ -13,7 +12,7 @@ from tests.support.waiting import LONG_SECONDS
 
 from .cases import cases_of
 from .check import check
-from .images import ENGINES, build_images
+from .images import ENGINES, build_images, scratch_directory
 
 FAILED = "FAILED"
 
@@ -46,7 +45,7 @@ def main():
     parser.add_argument("-v", "--verbose", action="count", default=0, help="print each case; twice: the log too")
     options = parser.parse_args()
     logging.basicConfig(level=logging.INFO if options.verbose > 1 else logging.CRITICAL + 1)
-    with tempfile.TemporaryDirectory(prefix="damage-") as root:
+    with scratch_directory() as root:
         outcomes = asyncio.run(sweep(Path(root), options))
     if not outcomes:
         parser.error(f"no case matches {options.only!r}")

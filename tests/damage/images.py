@@ -1,6 +1,8 @@
 """Runs a workload on a bookie, and records its files as a clean stop or a kill would leave them."""
 
+import os
 import shutil
+import tempfile
 from contextlib import asynccontextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass, replace
@@ -37,6 +39,12 @@ class Image:
         shutil.rmtree(self.home)
         write_files(self.home, self.files)
         return Machine(self.home, self.engine, dict(self.ledgers), self.metadata)
+
+
+def scratch_directory():
+    """Return a temporary directory, in memory if there is room. No case cuts the power, so none needs a real sync."""
+    in_memory = os.access("/dev/shm", os.W_OK) and shutil.disk_usage("/dev/shm").free > 4 << 30
+    return tempfile.TemporaryDirectory(prefix="damage-", dir="/dev/shm" if in_memory else None)
 
 
 def write_files(home, files):

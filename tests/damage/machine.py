@@ -85,6 +85,9 @@ class Machine(RealRuntime):
     def settle_memory(self):
         """Keep the garbage collector as it is: this process starts thousands of bookies."""
 
+    def background_sync(self):
+        """Sync on a thread, because closing a kernel AIO context blocks each stop for tens of milliseconds."""
+
     def metadata(self):
         """The records that outlive the bookie's session."""
         records = ((topic, record) for topic in Topic for record in self._store.records(topic).values())

@@ -3,6 +3,7 @@
 import asyncio
 import re
 from functools import cache
+from pathlib import Path
 
 import pytest
 
@@ -11,7 +12,7 @@ from bookkeeper.runtime.rocks_wal import SyncedLogs
 
 from .cases import ALL_KINDS, JOURNAL_TAIL, OLDER_DATABASE, cases_of
 from .check import REFILLED, REFUSED, REPAIRED, SERVED, Loss, check
-from .images import ENGINES, build_images
+from .images import ENGINES, build_images, scratch_directory
 
 MANIFEST_BIT = "Db stopped manifest .*/ledgers/MANIFEST.*: lengthen record -2"
 MISSING_WAL = "Db killed wal .*/locations/.*: delete"
@@ -42,10 +43,10 @@ SAMPLE = {
 
 
 @pytest.fixture(scope="module")
-def find(tmp_path_factory):
+def find():
     @cache
     def images_of(engine):
-        return asyncio.run(build_images(tmp_path_factory.mktemp(engine), engine)).values()
+        return asyncio.run(build_images(Path(root, engine), engine)).values()
 
     def matching(pattern):
         cases = (case for image in images_of(pattern.split()[0]) for case in cases_of(image))
@@ -53,7 +54,8 @@ def find(tmp_path_factory):
         assert found, pattern
         return found
 
-    return matching
+    with scratch_directory() as root:
+        yield matching
 
 
 @pytest.mark.parametrize(("pattern", "outcome"), SAMPLE.items())
