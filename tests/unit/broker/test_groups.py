@@ -198,12 +198,12 @@ async def test_limits_of_commits_and_deleting_offsets(k):
 async def test_a_commit_is_served_only_once_it_is_stored(k):
     await k.create(), await k.commit(5)
     for name in ("b1", "b2", "b3"):
-        k.sim.cluster.machine(name).pause(2)
+        k.sim.cluster.machine(name).pause(0.8)  # within the add timeout: the fetch could overtake a retried commit
     committing = asyncio.ensure_future(k.commit(99))
-    await asyncio.sleep(0.3)
+    await asyncio.sleep(0.2)
     other = k.brokers.client("client")
     fetching = asyncio.ensure_future(other.retry(lambda: other.committed("g", "t", 0)))
-    await asyncio.sleep(1)
+    await asyncio.sleep(0.5)
     assert not fetching.done()
     assert (await committing, (await fetching)["committed_offset"]) == (Code.NONE, 99)
 
