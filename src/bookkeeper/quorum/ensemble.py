@@ -341,7 +341,12 @@ class EnsembleKeeper:
             return GiveUp(NotEnoughBookiesError.code)
         self.delayed.clear()
         indexes = {*self._use(ensemble).indexes, *failed}
-        self.skipped = skipped
+        self.skipped, window = skipped, self.window
+        window.skip(skipped)
+        # A failure that `delay_changes` tolerated may now cost an entry its quorum, and nothing would report it again.
+        for entry_id in window.open:
+            if entry_id > window.head and window.hopeless(entry_id):
+                indexes.update(window.failed_indexes(entry_id))
         return self._resend(sorted(indexes - skipped.keys()))
 
     def unreplaced(self, ensemble: Sequence[BookieId]) -> dict[int, BookieId]:

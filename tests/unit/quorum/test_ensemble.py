@@ -304,3 +304,13 @@ def test_a_late_failure_during_a_change_is_not_forgotten_if_there_is_no_spare() 
     assert w.window.resend(0) == [0]
     assert w.ack(B1, 0) == [0, 1]
     w.keeper.check()
+
+
+def test_a_tolerated_failure_is_retried_when_another_bookie_is_skipped() -> None:
+    w = Writer(policy=EnsemblePolicy(delay_changes=True))
+    w.push(2)
+    assert w.keeper.on_failures(B1, [(0, READ_ONLY)]) == AskForChange({0: B1})
+    assert w.keeper.on_failures(B2, [(1, UNAVAILABLE)]) is None
+    assert w.keeper.on_no_spare((B1, B2, B3)) == Resend((1,))
+    assert w.window.resend(1) == [0, 1]
+    assert w.keeper.on_failures(B2, [(1, UNAVAILABLE)]) == AskForChange({0: B1, 1: B2}, avoid=(B1,))
