@@ -83,6 +83,8 @@ class Liveness:
         }
         if finding.name in ledgers:  # the stranded ledger, and deleted ones whose metadata a restore brought back
             return all(map(self._sim.history.is_deleted, ledgers[finding.name].examples))
+        if finding.name == "entries-lost":
+            return all(self._sim.history.is_deleted(each) for on in picture.health.values() for each in on.unrestored)
         if finding.name == "disk-failed":
             return LONG_OUTAGE in self._sim.report.injected or all(map(self._has_only_dead_disks, self._faults.live))
         if finding.name == "lost-bookies":
