@@ -28,3 +28,24 @@ def test_the_doctor_warns_until_the_refill_is_complete():
         assert not s.cluster.bookies["b1"].storage.is_limbo(0)
 
     play(scenario, bookies=2)
+
+
+def test_a_bookie_that_died_during_its_refill_counts_only_while_a_ledger_names_it():
+    async def scenario(s):
+        bk = await s.connect("w")
+
+        async def refilling():
+            return (await s.on("w", look(bk.context.runtime, s.cluster.driver("w"), bk, lambda _: None))).refilling
+
+        await s.append(await s.create(bk, 2, 2, 2))
+        s.cut("b1", "b2")
+        s.cluster.format_bookie("b1")
+        assert await s.cluster.start_bookie("b1")
+        s.cluster.machine("b1").kill()
+        await asyncio.sleep(10)  # its session ends
+        assert await refilling() == {"b1:3181"}
+        s.sim.history.forget(0)
+        await s.on("w", bk.delete_ledger(0))
+        assert not await refilling()
+
+    play(scenario, bookies=2)

@@ -35,6 +35,8 @@ async def look(
     picture = await look_at_cluster(runtime, driver, client)
     if picture.initialised:
         await _look_at_ledgers(driver, client, picture, progress)
+        # A bookie that died during its refill has nothing left to copy once its ledgers are re-replicated.
+        picture.refilling &= picture.ledgers.bookies.union(picture.bookies)
     return picture
 
 
