@@ -20,6 +20,7 @@ LAYERS: dict[str, int] = {
     "promises": 0,
     "properties": 0,
     "runtime": 0,
+    "units": 0,
     "version": 0,
     "protocol": 1,
     "security": 1,

@@ -9,12 +9,8 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
+from ..units import parse_duration, parse_size
 from .errors import OptionError
-
-_SIZE = re.compile(r"(\d+)\s*([kmgt]?)(i?b?)", re.IGNORECASE)
-_SECONDS = re.compile(r"(\d+(?:\.\d+)?)\s*(ms|s|m|min)?", re.IGNORECASE)
-_UNITS = {"": 1, "k": 1 << 10, "m": 1 << 20, "g": 1 << 30, "t": 1 << 40}
-_TIMES = {None: 1.0, "s": 1.0, "ms": 0.001, "m": 60.0, "min": 60.0}
 
 
 def number(given: Mapping[str, str], name: str, default: Any, *, least: int) -> Any:
@@ -32,21 +28,29 @@ def size(given: Mapping[str, str], name: str, default: int) -> int:
     text = given.get(name.lower())
     if text is None:
         return default
-    match = _SIZE.fullmatch(text.strip())
-    if match is None or int(match[1]) == 0:
-        raise OptionError(f"{name}={text!r} is not a size such as 1048576, 64m or 128MiB")
-    return int(match[1]) * _UNITS[match[2].lower()]
+    try:
+        value = parse_size(text, binary=True)
+    except ValueError as error:
+        raise OptionError(f"{name}={error}") from None
+    if not value:
+        raise OptionError(f"{name}={text!r} is not a size above 0")
+    return value
 
 
-def seconds(given: Mapping[str, str], name: str, default: float) -> float:
+def seconds(
+    given: Mapping[str, str], name: str, default: float, *, zero: bool = False, integer_unit: str = "s"
+) -> float:
     """A time. Raises `OptionError`."""
     text = given.get(name.lower())
     if text is None:
         return default
-    match = _SECONDS.fullmatch(text.strip())
-    if match is None or float(match[1]) <= 0:
-        raise OptionError(f"{name}={text!r} is not a time such as 30, 30s or 500ms")
-    return float(match[1]) * _TIMES[match[2].lower() if match[2] else None]
+    try:
+        value = parse_duration(text.lower(), default_unit=integer_unit if text.isdigit() else "s")
+    except ValueError as error:
+        raise OptionError(f"{name}={error}") from None
+    if not (value or zero):
+        raise OptionError(f"{name}={text!r} is not a time above 0")
+    return value
 
 
 def choice(given: Mapping[str, str], name: str, choices: tuple[str, ...]) -> str:
