@@ -44,7 +44,7 @@ def test_a_bookie_that_died_during_its_refill_counts_only_while_a_ledger_names_i
         s.cluster.machine("b1").kill()
         await asyncio.sleep(10)  # its session ends
         assert await refilling() == {"b1:3181"}
-        s.sim.history.forget(0)
+        s.history.forget(0)
         await s.on("w", bk.delete_ledger(0))
         assert not await refilling()
 
