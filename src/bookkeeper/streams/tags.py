@@ -42,26 +42,35 @@ def issued(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN:
     return position if anchor is None else anchor.position_type(*position)
 
 
-def first_unseen(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN | None:
-    """Return where the holder of a stale position must continue; None if the position is valid.
+def is_from_other_history(segments: Sequence[SegmentMetadata], position: DLSN) -> bool:
+    """Return whether a position's tag contradicts the stream's segments.
 
     An untagged position beyond the end passes until a tagged segment exists, so a waiting reader checks again.
     """
     tag, number = position.tag, _anchor(position)
     if tag is None or number < 1:
-        return None
-    anchor, last = _numbered(segments, number), segments[-1] if segments else None
-    if anchor is not None:
-        if has_issuer(segments, position):
-            return None
-    elif last is not None and number < last.number:
-        return None  # deleted: the truncation rules decide
-    elif tag == UNTAGGED and (last is None or last.tag is None):
-        return None
+        return False
+    if _numbered(segments, number) is not None:
+        return not has_issuer(segments, position)
+    if segments and number < segments[-1].number:
+        return False  # deleted: the truncation rules decide
+    return tag != UNTAGGED or (bool(segments) and segments[-1].tag is not None)
+
+
+def first_new_segment(segments: Sequence[SegmentMetadata], position: DLSN) -> int:
+    """Return the number of the first segment that is newer than a position's history. It may not exist yet."""
+    tag = position.tag
+    assert tag is not None
     newer = (each for each in segments if (each.tag is not None if tag == UNTAGGED else each.ledger_id > tag))
-    first = next((each.number for each in newer), last.number + 1 if last else 1)
-    resume = DLSN(min(first, position.segment), 0, 0)
-    return None if resume == position and first == position.segment else issued(segments, resume)
+    return next((each.number for each in newer), segments[-1].number + 1 if segments else 1)
+
+
+def first_unseen(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN | None:
+    """Return where the holder of a stale position must continue; None if the position is valid."""
+    if not is_from_other_history(segments, position):
+        return None
+    first = first_new_segment(segments, position)
+    return None if position == (first, 0, 0) else issued(segments, DLSN(min(first, position.segment), 0, 0))
 
 
 def has_issuer(segments: Sequence[SegmentMetadata], position: DLSN) -> bool:

@@ -10,6 +10,7 @@ from bookkeeper.metadata.tree import Create, Delete, TransactionLimits
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.names import windows
 from bookkeeper.streams.names.paths import completed_name, inprogress_name
+from bookkeeper.streams.reading.seek import check_retained
 from tests.support.dying_tree import Killed
 
 COUNT = 24
@@ -75,10 +76,10 @@ async def test_a_rename_after_the_listing_is_not_taken_for_a_truncation(ns):
     await ns.truncate("a", DLSN(2, 0, 0), delete=True)
     history, position = await ns._history("a"), DLSN(1, 99, 0)
     segments = await history.near(position)
-    await history.check_retained(segments, position, ignore_truncation=False)
+    await check_retained(history, segments, position, ignore_truncation=False)
     await interrupt(ns, paths.root, "rename", "a", "b")
     with pytest.raises(StreamMetadataError, match="being renamed"):
-        await history.check_retained(segments, position, ignore_truncation=False)
+        await check_retained(history, segments, position, ignore_truncation=False)
 
 
 @pytest.mark.parametrize("skip", [False, True])

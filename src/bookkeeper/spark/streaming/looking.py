@@ -24,6 +24,7 @@ from ...streams.formats.segment import SegmentMetadata, Truncation
 from ...streams.namespace import Namespace
 from ...streams.reading.cursor import numbered
 from ...streams.reading.history import History
+from ...streams.reading.seek import check_retained
 from ...streams.reading.starts import SequenceId
 from ...streams.retention.offloaded import Offloaded, OffloadIndex
 from ...streams.rows.schema import StreamSchema
@@ -204,7 +205,7 @@ class Sight:
         live = await self._segments(self._namespace, name)
         segments = with_copies(live, await self._copies(self._namespace, name, live))
         try:
-            await (await self.history(name)).check_retained(segments, DLSN(*place.where), ignore_truncation=False)
+            await check_retained(await self.history(name), segments, DLSN(*place.where))
         except TruncatedError:
             return False
         return bool(segments)

@@ -28,6 +28,17 @@ def find_start(segments: Sequence[SegmentMetadata], position: DLSN, *, ignore_tr
     return None
 
 
+def retained(segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
+    """Return the segments that are not fully truncated."""
+    return [segment for segment in segments if segment.truncation is not Truncation.TRUNCATED]
+
+
+def first_retained(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN:
+    """Return the first retained position at or after this one, or the start of the segment after the last."""
+    start = find_start(segments, position)
+    return after(segments) if start is None else start.position
+
+
 def was_taken_back(segments: Sequence[SegmentMetadata], begun: SegmentMetadata) -> bool:
     """Whether a segment that was in progress, and whose ledger is gone before anything was read, had no records: then
     its number is used again. If it was completed, truncated and deleted meanwhile, a later one is there: the newest
@@ -69,4 +80,4 @@ def find_txid(segments: Sequence[SegmentMetadata], txid: int) -> DLSN:
 
 def after(segments: Sequence[SegmentMetadata]) -> DLSN:
     """Behind all segments."""
-    return DLSN(max((segment.number for segment in segments), default=0) + 1, 0, 0)
+    return DLSN(segments[-1].number + 1 if segments else 1, 0, 0)

@@ -11,23 +11,25 @@ from contextlib import aclosing
 from dataclasses import dataclass
 
 from ...client.reader import LedgerReader
-from ...errors import BKError, NoSuchLedgerError, StreamStateError
+from ...errors import BKError, StreamStateError
 from ...runtime.api import Runtime
 from ..archive import find_txid, read_entries, with_copies
-from ..dlsn import DLSN, position_text
-from ..errors import TruncatedError
+from ..dlsn import DLSN
 from ..formats.segment import SegmentMetadata, Truncation
 from ..formats.stored import StoredRecords
 from ..names.windows import Focus, Window
 from ..retention.mark import Mark
 from ..retention.offloaded import Offloaded, OffloadIndex
 from ..rows.schema import StreamSchema
-from ..segments import SegmentStore, segments_from
-from ..tags import first_unseen, follows_purged_anchor, has_issuer, issued
-from .cursor import after, find_start
+from ..segments import SegmentStore
+from ..tags import first_unseen, has_issuer
+from .cursor import after, retained
 from .search import decode_stored, find_in_ledger
 
 Entries = AsyncGenerator[tuple[int, StoredRecords], None]
+
+ARCHIVE_SEEK_ENTRIES = 32
+"""A search in an offloaded file stops this close to its target, because each probe decodes a row group."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,19 +58,19 @@ class History:
 
     def __init__(self, store: SegmentStore, catalog: Catalog | None = None) -> None:
         self.store = store
-        self._catalog = catalog
+        self.catalog = catalog
         self.is_long = False
         """Whether a window has been used."""
         self._had_completed = False
 
     async def keyed(self) -> bool:
-        return self._catalog is not None and await self._catalog.keyed()
+        return self.catalog is not None and await self.catalog.keyed()
 
     async def schema(self) -> StreamSchema | None:
-        return None if self._catalog is None or self._catalog.schema is None else await self._catalog.schema()
+        return None if self.catalog is None or self.catalog.schema is None else await self.catalog.schema()
 
     def is_past(self, time_ms: int) -> bool:
-        return self._catalog is not None and time_ms <= self._catalog.runtime.wall_ms()
+        return self.catalog is not None and time_ms <= self.catalog.runtime.wall_ms()
 
     async def segments(self) -> Sequence[SegmentMetadata]:
         return await self.with_offloaded((await self.store.load()).segments)
@@ -94,28 +96,32 @@ class History:
             return await self.segments()
         if live.at_start:
             return live if await self.with_offloaded(live) is live else await self.segments()
-        if self._catalog is not None:
-            await self._catalog.check_identity()
+        if self.catalog is not None:
+            await self.catalog.check_identity()
         return live
 
     async def with_offloaded(self, live: Sequence[SegmentMetadata]) -> Sequence[SegmentMetadata]:
-        if self._catalog is None:
+        if self.catalog is None:
             return live
         if any(segment.completed for segment in live):
             self._had_completed = True
         elif self._had_completed:
-            await self._catalog.check_not_emptied()
+            await self.catalog.check_not_emptied()
         if live and (live[0].number > 1 or live[0].truncation is not Truncation.ACTIVE):
-            live = with_copies(live, await self._catalog.offloads.load())
-        await self._catalog.check_identity()  # last, so that it covers everything read before
+            live = with_copies(live, await self.catalog.offloads.load())
+        await self.catalog.check_identity()  # last, so that it covers everything read before
         return live
+
+    async def is_listed(self, segment: SegmentMetadata) -> bool:
+        """Return whether a segment is still part of the stream: neither truncated nor removed as empty."""
+        return any(each.ledger_id == segment.ledger_id for each in retained(await self.segments()))
 
     async def _copy(self, segment: SegmentMetadata, error: BKError) -> tuple[Runtime, Offloaded]:
         """Return the copy of a segment whose ledger failed with `error`. Without one, raise that error."""
-        if self._catalog is not None:
-            copy = await self._catalog.offloads.get(segment.number)
+        if self.catalog is not None:
+            copy = await self.catalog.offloads.get(segment.number)
             if copy is not None and copy.segment.ledger_id == segment.ledger_id:
-                return self._catalog.runtime, copy
+                return self.catalog.runtime, copy
         raise error
 
     async def archived(self, segment: SegmentMetadata, start: DLSN, error: BKError) -> Entries:
@@ -126,6 +132,16 @@ class History:
         async with aclosing(read_entries(runtime, copy, start, keyed=await self.keyed())) as entries:
             async for entry in entries:
                 yield entry
+
+    async def seek_archived(self, segment: SegmentMetadata, number: int, error: BKError) -> Entries:
+        """Like `archived`, but start shortly before the segment's record with this number, counted from 1."""
+        low, high = segment.first.entry, segment.last_entry + 1
+        while high - low > ARCHIVE_SEEK_ENTRIES and number > 1:
+            middle = (low + high) // 2
+            async with aclosing(self.archived(segment, DLSN(segment.number, middle, 0), error)) as probe:
+                found = await anext(probe, None)
+            low, high = (middle, high) if found is not None and found[1].positions[0] <= number else (low, middle)
+        return self.archived(segment, max(DLSN(segment.number, low, 0), segment.first), error)
 
     async def entries(
         self, segment: SegmentMetadata, start: DLSN, *, tail: bool, on_wait: Callable[[], None] = lambda: None
@@ -190,7 +206,7 @@ class History:
         try:
             return await self._search(segment, lambda stored: stored.positions, number)
         except BKError as error:
-            async with aclosing(self.archived(segment, segment.first, error)) as entries:
+            async with aclosing(await self.seek_archived(segment, number, error)) as entries:
                 async for entry, stored in entries:
                     if stored.positions[-1] >= number:
                         return DLSN(segment.number, entry, stored.slots[max(number - stored.positions[0], 0)])
@@ -203,79 +219,19 @@ class History:
             await visible_end(ledger, segment)
             return await find_in_ledger(ledger, segment, column, least)
 
-    async def check_retained(
-        self, segments: Sequence[SegmentMetadata], position: DLSN, *, ignore_truncation: bool
-    ) -> None:
-        """Raise `TruncatedError` if records at or after `position` were truncated, or may have been.
-
-        A position between the last truncated record and the first retained one is valid: its reader missed nothing.
-        """
-        if follows_purged_anchor(segments, position) and self._catalog is not None:
-            mark = await self._catalog.mark()
-            if (
-                mark is not None
-                and mark.deleted.segment == segments[0].number - 1
-                and mark.deleted.tag not in (None, position.tag)
-            ):
-                raise truncated(segments, position)  # its holder has read another history up to these numbers
-        at = position
-        for segment in segments_from(segments, at.segment):
-            if segment.number < at.segment:
-                continue
-            if segment.number > at.segment:
-                if segment.number > at.segment + 1 or not await self._ends_deleted_segment(at):
-                    raise truncated(segments, position)
-                at = DLSN(segment.number, 0, 0)
-            if ignore_truncation or segment.truncation is Truncation.ACTIVE:
-                return
-            whole = segment.truncation is Truncation.TRUNCATED
-            if await self._has_records(segment, at, segment.end if whole else segment.first):
-                raise truncated(segments, position)
-            if not whole:
-                return
-            at = at.next_segment()
-
-    async def _ends_deleted_segment(self, position: DLSN) -> bool:
-        if self._catalog is None:
-            return False
-        if (mark := await self._catalog.mark()) is None:
-            await self._catalog.check_identity()  # a rename may have removed the mark since the listing
-            return False
-        ends = mark.deleted, mark.before, mark.discarded
-        return any(DLSN(position.segment, 0, 0) < end <= position for end in ends)
-
-    async def _has_records(self, segment: SegmentMetadata, start: DLSN, end: DLSN) -> bool:
-        if start >= end or not segment.records:
-            return False
-        try:
-            return await self.records_before(segment, start) < await self.records_before(segment, end)
-        except NoSuchLedgerError:
-            return True
-
 
 def _decides(window: Window[SegmentMetadata], position: DLSN) -> bool:
     """Whether a window has a position's segment and its predecessor, and the position is neither stale nor truncated.
 
     A window at the start of the stream may have truncated segments, if it also has the first retained one.
     """
-    retained = window[-1:] if window.at_start else window
+    newest = window[-1:] if window.at_start else window
     return (
         (window.at_start or window[0].number < position.segment)
         and (window.at_end or position.segment <= window[-1].number)
-        and all(segment.truncation is Truncation.ACTIVE for segment in retained)
+        and all(segment.truncation is Truncation.ACTIVE for segment in newest)
         and first_unseen(window, position) is None
         and (position.tag is None or window.at_start or has_issuer(window, position))
-    )
-
-
-def truncated(segments: Sequence[SegmentMetadata], position: DLSN) -> TruncatedError:
-    """Return the error for a reader at a position that the stream no longer has."""
-    start = find_start(segments, position)
-    first = issued(segments, after(segments) if start is None else start.position)
-    return TruncatedError(
-        f"cannot read from {position_text(position)}: the stream was truncated and continues at "
-        f"{position_text(first)}; start there, or pass skip_truncated=True (--skip-truncated)",
-        str(first),
     )
 
 

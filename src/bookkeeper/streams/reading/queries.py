@@ -6,17 +6,16 @@ needs one entry of a segment at most, however long it is.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import aclosing
 
 from ...errors import BKError, NoSuchLedgerError
 from ..dlsn import DLSN
 from ..errors import StreamEmptyError
-from ..formats.segment import SegmentMetadata, Truncation
+from ..formats.segment import SegmentMetadata
 from ..formats.stored import StoredRecords
 from ..segments import SegmentStore
 from ..tags import check_position
-from .cursor import numbered
+from .cursor import numbered, retained
 from .history import Catalog, History, visible_end
 from .reader import StreamReader
 from .records import Record, batch_type
@@ -36,13 +35,13 @@ async def last_record(store: SegmentStore, catalog: Catalog | None = None) -> Re
     history = History(store, catalog)
     segments = await history.segments()
     keyed, schema = await history.keyed(), await history.schema()
-    for segment in reversed(_left(segments)):
+    for segment in reversed(retained(segments)):
         if segment.completed and not segment.records:
             continue
         try:
             found = await _last_entry(history, segment)
         except NoSuchLedgerError:
-            if await _is_listed(history, segment):
+            if await history.is_listed(segment):
                 raise
             continue
         if found is not None:
@@ -73,7 +72,7 @@ async def count_records(store: SegmentStore, start: DLSN, until: DLSN | None, ca
     history, total = History(store, catalog), 0
     segments = await history.segments()
     check_position(segments, start)
-    for segment in _left(segments):
+    for segment in retained(segments):
         first, end = max(start, segment.first), DLSN(segment.number + 1, 0, 0)
         end = end if until is None else min(end, until)
         if first >= end:
@@ -81,15 +80,6 @@ async def count_records(store: SegmentStore, start: DLSN, until: DLSN | None, ca
         try:
             total += max(await history.records_before(segment, end) - await history.records_before(segment, first), 0)
         except NoSuchLedgerError:
-            if await _is_listed(history, segment):
+            if await history.is_listed(segment):
                 raise
     return total
-
-
-async def _is_listed(history: History, segment: SegmentMetadata) -> bool:
-    """False if the segment was truncated, or removed as empty, since it was listed."""
-    return any(each.ledger_id == segment.ledger_id for each in _left(await history.segments()))
-
-
-def _left(segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
-    return [segment for segment in segments if segment.truncation is not Truncation.TRUNCATED]

@@ -26,8 +26,9 @@ from .history import Catalog, History
 from .lost import LostRecords
 from .records import Origin, Record, RecordBatch
 from .right import ReadRight
-from .scan import Scan, ScanOptions
-from .starts import EARLIEST, LATEST, Latest, SequenceId, StartAt, TxId, checked_position, checked_start, resolve
+from .scan import Scan
+from .seek import ScanOptions, resolve
+from .starts import EARLIEST, LATEST, Latest, SequenceId, StartAt, TxId, checked_position, checked_start
 
 __all__ = ["EARLIEST", "LATEST", "Latest", "Record", "RecordBatch", "SequenceId", "StreamReader", "TxId"]
 

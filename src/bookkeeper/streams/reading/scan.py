@@ -10,49 +10,25 @@ import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
-from dataclasses import dataclass
 
 from ...errors import BKError, NoSuchLedgerError, NoSuchLedgerOnMetadataError, StreamStateError
-from ..abandoned import Abandoned
 from ..dlsn import DLSN
-from ..errors import CorruptEntryError, EndOfStreamError, TruncatedError
+from ..errors import CorruptEntryError, EndOfStreamError
 from ..formats.records import END, END_TXID
 from ..formats.segment import SegmentMetadata, Truncation
 from ..names.windows import Focus, Window
 from ..rows.schema import StreamSchema
-from ..tags import check_position, first_unseen, issued
+from ..tags import issued
 from .cursor import Start, find_start, lacks_number, numbered, was_taken_back
-from .history import History, StillOpen, truncated
+from .history import History, StillOpen
 from .lost import LostRecords, lost_entries, lost_ledger
 from .records import RecordBatch, batch_type
+from .seek import ScanOptions, check_retained, continued, missing_ledger
 
 log = logging.getLogger(__name__)
 
 RELIST_DIVISOR = 100
 """A list of n segments serves n / 100 further completed segments, so that a long stream is not listed n times."""
-
-
-@dataclass(frozen=True, slots=True)
-class ScanOptions:
-    """See `Namespace.open_reader`."""
-
-    until: DLSN | None = None
-    tail: bool = False
-    ignore_truncation: bool = False
-    skip_truncated: bool = False
-    skip_lost: bool = False
-    abandoned: Abandoned | None = None
-    """Recovers the segment of a dead writer; None leaves it alone."""
-
-
-def continued(segments: Sequence[SegmentMetadata], position: DLSN, options: ScanOptions) -> DLSN:
-    """Return the position if it is valid. Otherwise raise `StalePositionError`, or skip to the first new record."""
-    if not options.skip_truncated:
-        check_position(segments, position)
-    elif (resume := first_unseen(segments, position)) is not None:
-        log.warning("position %r is from a lost history of the stream; continuing at %r", position, resume)
-        return resume
-    return position
 
 
 class Scan:
@@ -201,11 +177,7 @@ class Scan:
             self._position = DLSN(segment.number, 0, 0)
             self._passed.add((listed.ledger_id, False))
         elif listed.first <= segment.first:
-            raise TruncatedError(
-                f"ledger {segment.ledger_id} of segment {segment.number} was removed before it was read; run "
-                "`bookkeeper stream verify`, or pass skip_lost=True (--skip-lost)",
-                truncated(segments, DLSN(segment.number + 1, 0, 0)).first_available,
-            )
+            raise missing_ledger(segments, segment)
 
     async def _next_segment(self) -> Start | None:
         """Return where to continue, waiting for it when tailing."""
@@ -249,7 +221,7 @@ class Scan:
 
     async def _check_retained(self, segments: Sequence[SegmentMetadata], *, ignore_truncation: bool) -> None:
         if self._position.segment and not self._options.skip_truncated:
-            await self._history.check_retained(segments, self._position, ignore_truncation=ignore_truncation)
+            await check_retained(self._history, segments, self._position, ignore_truncation=ignore_truncation)
 
 
 def _sealed() -> EndOfStreamError:

@@ -1,0 +1,177 @@
+"""A snapshot of where a stream's records are stored, and the ranges between two positions in it. Pure.
+
+`seek.RangePlanner` loads a `Layout`, so that other processes can read its ranges in parallel (spec streams §17.4).
+
+The positions of a layout are made for checkpoints. Their tag is the id of the ledger that holds the preceding entry,
+even in an untagged segment, so they also reveal a stream that Java or an earlier release has recreated.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Sequence
+from dataclasses import dataclass
+from operator import attrgetter
+from typing import NamedTuple
+
+from ...metadata.ledger_metadata import LedgerMetadata
+from ..dlsn import DLSN, position_text
+from ..formats.segment import SegmentMetadata
+from ..retention.offloaded import Offloaded
+from ..tags import first_new_segment, is_from_other_history
+from .cursor import first_retained
+
+
+@dataclass(frozen=True, slots=True)
+class Snapshot:
+    """The readable part of a ledger at the time of planning."""
+
+    metadata: LedgerMetadata
+    last: int
+    """The id of the last readable entry; -1 for an empty ledger."""
+    bytes: int
+    """The payload size up to and including that entry."""
+
+    @property
+    def ledger_id(self) -> int:
+        return self.metadata.ledger_id
+
+
+@dataclass(frozen=True, slots=True)
+class Extent:
+    """The readable entries of one segment, and the ledger or file to read them from."""
+
+    segment: SegmentMetadata
+    entries: int | None = None
+    """The number of readable entries; None if the segment was not measured, because it is not needed."""
+    final: bool = False
+    """Whether reading may continue in the next segment. An empty open segment may be removed and its number reused."""
+    bytes: int = 0
+    records: int = 0
+    """The number of records; 0 while the segment is open."""
+    source: Snapshot | Offloaded | None = None
+
+    @property
+    def entry_bytes(self) -> float:
+        """The average payload size of an entry."""
+        return self.bytes / self.entries if self.entries else 0.0
+
+    @property
+    def entry_records(self) -> float:
+        """The average number of records in an entry; 1 if that is unknown."""
+        return self.records / self.entries if self.records and self.entries else 1.0
+
+
+class SegmentRange(NamedTuple):
+    """The entries `first` to `last` of one segment."""
+
+    extent: Extent
+    first: int
+    last: int
+    first_slot: int
+    """The first record to read in entry `first`."""
+    stop_slot: int | None = None
+    """The first record to omit in entry `last`; None reads it to the end."""
+
+    @property
+    def entries(self) -> int:
+        return self.last - self.first + 1
+
+
+class Layout:
+    """The extents of all segments of a stream, in order."""
+
+    def __init__(self, extents: Sequence[Extent]) -> None:
+        self.extents = extents
+        self.segments = [extent.segment for extent in extents]
+
+    def _index(self, number: int) -> int:
+        return bisect_left(self.segments, number, key=attrgetter("number"))
+
+    def at(self, number: int) -> Extent | None:
+        """Return the extent of the segment with this number, if it is listed."""
+        index = self._index(number)
+        return self.extents[index] if index < len(self.extents) and self.segments[index].number == number else None
+
+    def position(self, number: int, entry: int, slot: int = 0) -> DLSN:
+        """Return a position, tagged with the ledger of the preceding entry if that is known."""
+        own, previous = self.at(number), self.at(number - 1)
+        holder = own if entry else previous
+        if slot and not (own and holder):  # in the stream's first entry, only its own ledger identifies a position
+            holder = own
+        return DLSN(number, entry, slot).tagged(None if holder is None else holder.segment.ledger_id)
+
+    def first_from(self, position: DLSN) -> DLSN:
+        """Return the first retained position at or after this one, or the start of the segment after the last."""
+        return self.position(*first_retained(self.segments, position))
+
+    @property
+    def earliest(self) -> DLSN:
+        return self.first_from(DLSN(0, 0, 0))
+
+    @property
+    def latest(self) -> DLSN:
+        """The end of the stream, beyond any gap that retention has left between offloaded segments and ledgers."""
+        end = self.end(self.earliest)
+        while (following := self.first_from(end)) > end:
+            end = self.end(following)
+        return end
+
+    def end(self, start: DLSN) -> DLSN:
+        """Return the position after all records that can be read from `start` on without a gap."""
+        reached = start
+        for extent in self.extents[self._index(start.segment) :]:
+            if extent.entries is None or extent.segment.number > reached.segment:
+                break
+            reached = max(reached, _before_entry(extent, extent.entries))
+        return start if reached == start else self.position(*reached)
+
+    def after_entries(self, ranges: Sequence[SegmentRange], count: int) -> DLSN:
+        """Return the position after the first `count` entries of the ranges, which have at least so many."""
+        for each in ranges:
+            if count <= each.entries:
+                break
+            count -= each.entries
+        return self.position(*_before_entry(each.extent, each.first + count))
+
+    def between(self, start: DLSN, end: DLSN) -> list[SegmentRange]:
+        """Return the readable ranges from `start` to before `end`."""
+        found = []
+        for extent in self.extents[self._index(start.segment) : self._index(end.segment + 1)]:
+            number = extent.segment.number
+            first, stop = max(start, DLSN(number, 0, 0)), min(end, DLSN(number, extent.entries or 0, 0))
+            if first < stop:
+                last = stop.entry if stop.slot else stop.entry - 1
+                found.append(SegmentRange(extent, first.entry, last, first.slot, stop.slot or None))
+        return found
+
+    def anchored(self, position: DLSN) -> DLSN:
+        """Return a position whose anchor (`tags`) is the segment that this position's tag refers to."""
+        if position.entry or position.segment == 1 or self.at(position.segment) is None:
+            return position
+        return position._replace(slot=0)
+
+    def is_stale(self, position: DLSN) -> bool:
+        """Return whether a restore or a recreation of the stream has replaced the history of a position."""
+        return is_from_other_history(self.segments, self.anchored(position))
+
+    def resume(self, start: DLSN) -> tuple[DLSN, str | None]:
+        """Return where a reader at `start` can continue, and the reason if that may skip or repeat records."""
+        text, own = position_text(DLSN(*start)), self.at(start.segment)
+        if self.is_stale(start):
+            first = self.first_from(DLSN(min(first_new_segment(self.segments, start), start.segment), 0, 0))
+            why = f"the metadata was restored, or the stream was deleted and recreated, after the query reached {text}"
+            return first, why
+        first = first_retained(self.segments, start)
+        if start.segment > first.segment or (own is not None and own.entries is not None and start.entry > own.entries):
+            return self.earliest, f"it ends before {text}: the position is wrong, or it was deleted and recreated"
+        if first <= start:
+            return start, None
+        why = f"the data at {text} was truncated; the first available position is {position_text(first)}"
+        return self.position(*first), why if start < self.earliest else f"segment {start.segment} is missing"
+
+
+def _before_entry(extent: Extent, entry: int) -> DLSN:
+    """Return the position of an entry. The end of a final segment is the start of the next, so it can be purged."""
+    number = extent.segment.number
+    return DLSN(number + 1, 0, 0) if extent.final and entry == extent.entries else DLSN(number, entry, 0)

@@ -1,0 +1,495 @@
+"""Finds where to read a stream, given a position, a time or a sequence id (spec streams §9.1, §9.3, §17.5).
+
+Every reader goes through this module, so that all agree on what a restore or a truncation has lost. `resolve` serves
+those that read sequentially, the functions for offsets serve the broker, and `RangePlanner` serves Spark, whose tasks
+read ranges of ledgers and offloaded files in parallel.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from bisect import bisect_right
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
+from datetime import datetime
+
+from ...errors import IncorrectParameterError, NoSuchLedgerError, NoSuchLedgerOnMetadataError
+from ...metadata.walking import gather_bounded
+from .. import archive
+from ..abandoned import Abandoned
+from ..arguments import epoch_ms
+from ..dlsn import DLSN, UNTAGGED, position_text
+from ..errors import CorruptEntryError, TruncatedError
+from ..formats.records import END_TXID
+from ..formats.segment import PRODUCER_STATE, SegmentMetadata, Truncation
+from ..retention.offloaded import Offloaded
+from ..segments import segments_from
+from ..tags import check_position, first_unseen, follows_purged_anchor, issued
+from .cursor import after, find_txid, first_retained, numbered, retained
+from .history import History, StillOpen, visible_end
+from .ranges import Extent, Layout, SegmentRange, Snapshot
+from .records import Record, batch_type
+from .starts import CLOCK_TXIDS, EARLIEST, Latest, SequenceId, StartAt, TxId, shown_time
+
+log = logging.getLogger(__name__)
+
+END = DLSN(2**62, 0, 0)
+"""Beyond the end of every stream."""
+
+CONCURRENT_LEDGERS = 32
+
+TimeOf = Callable[[Record], int | None]
+"""Returns the time of a record in milliseconds, if it has one."""
+
+
+@dataclass(frozen=True, slots=True)
+class ScanOptions:
+    """The arguments of `Namespace.open_reader` that decide where reading starts and ends."""
+
+    until: DLSN | None = None
+    tail: bool = False
+    ignore_truncation: bool = False
+    skip_truncated: bool = False
+    skip_lost: bool = False
+    abandoned: Abandoned | None = None
+    """Recovers the segment of a dead writer; None leaves it alone."""
+
+
+# --- restores and truncation ---
+
+
+def continued(segments: Sequence[SegmentMetadata], position: DLSN, options: ScanOptions) -> DLSN:
+    """Return the position if it is valid. Otherwise raise `StalePositionError`, or skip to the first new record."""
+    if not options.skip_truncated:
+        check_position(segments, position)
+    elif (resume := first_unseen(segments, position)) is not None:
+        log.warning("position %r is from a lost history of the stream; continuing at %r", position, resume)
+        return resume
+    return position
+
+
+async def check_retained(
+    history: History, segments: Sequence[SegmentMetadata], position: DLSN, *, ignore_truncation: bool = False
+) -> None:
+    """Raise `TruncatedError` if records at or after `position` were truncated, or may have been.
+
+    A position between the last truncated record and the first retained one is valid: its reader missed nothing.
+    """
+    if await _purged_anchor_tag(history, segments, position) not in (None, position.tag):
+        raise _truncated(segments, position)  # its holder has read another history up to these numbers
+    at = position
+    for segment in segments_from(segments, at.segment):
+        if segment.number < at.segment:
+            continue
+        if segment.number > at.segment:
+            if segment.number > at.segment + 1 or not await _ends_deleted_segment(history, at):
+                raise _truncated(segments, position)
+            at = DLSN(segment.number, 0, 0)
+        if ignore_truncation or segment.truncation is Truncation.ACTIVE:
+            return
+        whole = segment.truncation is Truncation.TRUNCATED
+        if await _has_records(history, segment, at, segment.end if whole else segment.first):
+            raise _truncated(segments, position)
+        if not whole:
+            return
+        at = at.next_segment()
+
+
+async def _purged_anchor_tag(history: History, segments: Sequence[SegmentMetadata], position: DLSN) -> int | None:
+    """Return the tag of a position's anchor if that was purged and the truncation mark still records it."""
+    if history.catalog is None or not follows_purged_anchor(segments, position):
+        return None
+    mark = await history.catalog.mark()
+    return mark.deleted.tag if mark is not None and mark.deleted.segment == segments[0].number - 1 else None
+
+
+async def _ends_deleted_segment(history: History, position: DLSN) -> bool:
+    if history.catalog is None:
+        return False
+    if (mark := await history.catalog.mark()) is None:
+        await history.catalog.check_identity()  # a rename may have removed the mark since the listing
+        return False
+    ends = mark.deleted, mark.before, mark.discarded
+    return any(DLSN(position.segment, 0, 0) < end <= position for end in ends)
+
+
+async def _has_records(history: History, segment: SegmentMetadata, start: DLSN, end: DLSN) -> bool:
+    if start >= end or not segment.records:
+        return False
+    try:
+        return await history.records_before(segment, start) < await history.records_before(segment, end)
+    except NoSuchLedgerError:
+        return True
+
+
+def _truncated(segments: Sequence[SegmentMetadata], position: DLSN) -> TruncatedError:
+    first = issued(segments, first_retained(segments, position))
+    return TruncatedError(
+        f"cannot read from {position_text(position)}: the stream was truncated and continues at "
+        f"{position_text(first)}; start there, or pass skip_truncated=True (--skip-truncated)",
+        str(first),
+    )
+
+
+def missing_ledger(segments: Sequence[SegmentMetadata], segment: SegmentMetadata) -> TruncatedError:
+    """Return the error for a retained segment whose ledger does not exist."""
+    return TruncatedError(
+        f"ledger {segment.ledger_id} of segment {segment.number} was removed before it was read; run "
+        "`bookkeeper stream verify`, or pass skip_lost=True (--skip-lost)",
+        _truncated(segments, DLSN(segment.number + 1, 0, 0)).first_available,
+    )
+
+
+# --- from a start to a position ---
+
+
+async def resolve(history: History, start: StartAt, options: ScanOptions) -> tuple[DLSN, int]:
+    """Return the position, and the lowest transaction id to read from there on. Raises `TruncatedError`."""
+    segments = await _segments_for(history, start)
+    if isinstance(start, DLSN):
+        start = continued(segments, start, options)
+    position, min_txid = await _resolve(history, segments, start, options)
+    return issued(segments, position), min_txid
+
+
+async def _segments_for(history: History, start: StartAt) -> Sequence[SegmentMetadata]:
+    if isinstance(start, DLSN | Latest):
+        return await history.near(start if isinstance(start, DLSN) else END)
+    if isinstance(start, SequenceId):
+        return await _segments_at_sequence_id(history, start.sequence_id)
+    txid = start.txid if isinstance(start, TxId) else max(epoch_ms(start), 0)
+    if isinstance(start, TxId) or not await history.keyed():
+        found = await history.search(lambda each: each.completed and max(each.first_txid, each.last_txid) < txid)
+        if isinstance(start, TxId) or any(each.first_txid in CLOCK_TXIDS for each in found):
+            return found
+    return await history.segments()
+
+
+async def _segments_at_sequence_id(history: History, wanted: int) -> Sequence[SegmentMetadata]:
+    ordered = True
+
+    def is_before(segment: SegmentMetadata) -> bool:
+        nonlocal ordered
+        ordered &= not segment.completed or segment.sequence_id >= 0  # layouts before version 5 have no ids
+        return segment.completed and segment.sequence_id + segment.records <= wanted
+
+    found = await history.search(is_before)
+    return found if ordered else await history.segments()
+
+
+async def _resolve(
+    history: History, segments: Sequence[SegmentMetadata], start: StartAt, options: ScanOptions
+) -> tuple[DLSN, int]:
+    if start == EARLIEST and not options.ignore_truncation:  # a fixed position reveals a later truncation
+        return first_retained(segments, EARLIEST), -1
+    if isinstance(start, DLSN):
+        if start > after(segments):
+            log.warning(
+                "position %d/%d/%d is beyond the end of the stream: records appended before it will not be read; "
+                "check that the position belongs to this stream",
+                *start,
+            )
+        if start.segment and not options.skip_truncated and (options.until is None or start < options.until):
+            await check_retained(history, segments, start, ignore_truncation=options.ignore_truncation)
+        return start, -1
+    if isinstance(start, Latest):
+        return await _end(history, segments), -1
+    if isinstance(start, SequenceId):
+        return await _at_sequence_id(history, segments, start.sequence_id, options), -1
+    if isinstance(start, datetime):
+        return await _at_time(history, segments, max(epoch_ms(start), 0))
+    return await _at_txid(history, segments, start.txid), start.txid
+
+
+async def _end(history: History, segments: Sequence[SegmentMetadata]) -> DLSN:
+    """Return the position after the visible records. During a roll, the older open segment may still grow."""
+    segment = next((segment for segment in segments if not segment.completed), None)
+    if segment is None:
+        return after(segments)
+    try:
+        async with await history.store.open(segment) as ledger:
+            return DLSN(segment.number, await visible_end(ledger, segment), 0)
+    except NoSuchLedgerError:
+        return segment.first
+
+
+async def _at_sequence_id(
+    history: History, segments: Sequence[SegmentMetadata], wanted: int, options: ScanOptions
+) -> DLSN:
+    following, at = 0, None
+    for listed in segments:
+        segment = numbered(segments, listed)
+        base = segment.sequence_id
+        if base < 0:
+            continue
+        following = base + await history.records_before(segment, DLSN(segment.number + 1, 0, 0))
+        if segment.truncation is Truncation.TRUNCATED or wanted >= following + (not segment.completed):
+            continue
+        following, at = base + await history.records_before(segment, segment.first), segment.first
+        if wanted > following:
+            return await history.find_record(segment, wanted - base + 1)
+        break
+    at = at or after(segments)
+    if wanted > following:
+        raise IncorrectParameterError(f"the stream has no sequence id {wanted} yet: the next one is {following}")
+    if wanted < following and not options.skip_truncated:
+        message = f"sequence id {wanted} was truncated: the stream continues at {following}"
+        raise TruncatedError(message, str(issued(segments, at)))
+    return at
+
+
+async def position_of(history: History, segments: Sequence[SegmentMetadata], offset: int) -> DLSN:
+    """Return the position of a retained record or of the stream's end. All segments must have sequence ids."""
+    segment = segments[bisect_right(segments, offset, key=lambda each: each.sequence_id) - 1]
+    if segment.completed and offset >= segment.sequence_id + segment.records:
+        return DLSN(segment.number + 1, 0, 0)
+    if offset == segment.sequence_id:
+        return DLSN(segment.number, 0, 0)
+    return await history.find_record(segment, offset - segment.sequence_id + 1)
+
+
+async def _at_txid(history: History, segments: Sequence[SegmentMetadata], txid: int) -> DLSN:
+    at = find_txid(segments, txid)
+    segment = next((segment for segment in segments if segment.number == at.segment), None)
+    if segment is not None and txid > segment.first_txid:
+        with suppress(NoSuchLedgerError):  # the read finds out what that means
+            return await history.find_txid(segment, txid)
+    return at
+
+
+# --- search by time ---
+
+
+async def _at_time(history: History, segments: Sequence[SegmentMetadata], ms: int) -> tuple[DLSN, int]:
+    txids = [txid for each in segments for txid in (each.first_txid, each.last_txid)]
+    clocked = any(txid in CLOCK_TXIDS for txid in txids)
+    if await history.keyed():
+        position = await _at_timestamp(history, segments, ms)
+        waits = (clocked or not txids) and not history.is_past(ms) and position == await _end(history, segments)
+        return position, ms if waits else -1  # a future time applies to the append times of later records
+    if ms in CLOCK_TXIDS and not clocked:
+        if any(txid != END_TXID for txid in txids):
+            raise _no_times()
+        if history.is_past(ms):  # an empty stream: every record to come is later, whatever its transaction id
+            return after(segments), -1
+    return await _at_txid(history, segments, ms), ms
+
+
+async def _at_timestamp(history: History, segments: Sequence[SegmentMetadata], ms: int) -> DLSN:
+    end, has_time = await _end(history, segments), set()
+
+    def time_of(record: Record) -> int | None:
+        has_time.add((time := shown_time(record)) is not None)
+        return time
+
+    found = await find_time(history, segments, ms, time_of)
+    if has_time == {False}:
+        raise _no_times()
+    return end if found is None else min(found[0].position, end)
+
+
+def _no_times() -> IncorrectParameterError:
+    return IncorrectParameterError(
+        "cannot start at a time: the stream's transaction ids are not times and its records have no timestamps; "
+        "start at a transaction id, sequence id or position"
+    )
+
+
+async def find_time(
+    history: History, segments: Sequence[SegmentMetadata], ms: int, time_of: TimeOf, *, by_txid: bool = False
+) -> tuple[Record, int] | None:
+    """Return the first visible record whose time is at least `ms`, and that time. Times are unordered, so this scans.
+
+    - `by_txid`: assume that no record is later than its transaction id, if that is a time, and skip lower ids.
+    """
+    keyed = await history.keyed()
+    for segment in retained(segments):
+        start = segment.first
+        if by_txid and _is_clocked(segment):
+            if segment.completed and segment.last_txid < ms:
+                continue
+            start = await history.find_txid(segment, ms)
+        async with aclosing(_records(history, segment, start, keyed)) as records:
+            async for record in records:
+                if (time := time_of(record)) is not None and time >= ms:
+                    return record, time
+    return None
+
+
+async def find_offset_at_time(history: History, segments: Sequence[SegmentMetadata], ms: int) -> tuple[int, int] | None:
+    """Return the sequence id and time of a partition's first visible record whose time is at least `ms`."""
+    found = await find_time(history, segments, ms, _decodable_time, by_txid=True)
+    return None if found is None else (found[0].sequence_id, found[1])
+
+
+async def find_offset_at_latest_time(
+    history: History, segments: Sequence[SegmentMetadata], last_txid: int
+) -> tuple[int, int] | None:
+    """Return the sequence id and time of a partition's first visible record with the highest time.
+
+    That time is the last transaction id, unless its record was deleted or written natively. Then this scans.
+    """
+    written = all(each.status & PRODUCER_STATE for each in segments[-1:])
+    if written and (found := await find_offset_at_time(history, segments, last_txid)) is not None:
+        return found
+    best, keyed = (-1, 0), await history.keyed()
+    for segment in reversed(retained(segments)):
+        if not (_is_clocked(segment) and segment.completed and segment.last_txid < best[0]):
+            async with aclosing(_records(history, segment, segment.first, keyed)) as records:
+                async for record in records:
+                    if (time := _decodable_time(record)) is not None:
+                        best = max(best, (time, -record.sequence_id))
+    return (-best[1], best[0]) if best[0] >= 0 else None
+
+
+def _is_clocked(segment: SegmentMetadata) -> bool:
+    return segment.first_txid in CLOCK_TXIDS or bool(segment.status & PRODUCER_STATE)
+
+
+def _decodable_time(record: Record) -> int | None:
+    try:
+        return shown_time(record)
+    except CorruptEntryError:
+        return None
+
+
+async def _records(
+    history: History, segment: SegmentMetadata, start: DLSN, keyed: bool
+) -> AsyncGenerator[Record, None]:
+    """Yield a segment's visible records. Ends early if the segment is truncated or removed meanwhile."""
+    kind = batch_type(keyed, None, segment.tag)
+    try:
+        async with aclosing(history.entries(segment, start, tail=False)) as entries:
+            async for entry, stored in entries:
+                for record in kind(segment, entry, stored.users(start.slot if entry == start.entry else 0)).records():
+                    yield record
+                await asyncio.sleep(0)
+    except StillOpen:
+        return
+    except NoSuchLedgerError:
+        if segment.completed and await history.is_listed(segment):
+            raise missing_ledger(await history.segments(), segment) from None
+
+
+# --- from positions to ranges ---
+
+
+class RangePlanner:
+    """Plans the reads of one stream name, also across a restore or a recreation. Caches what cannot change."""
+
+    def __init__(
+        self,
+        history: Callable[[], Awaitable[History]],
+        measure: Callable[[SegmentMetadata], Awaitable[Snapshot]],
+        on_loss: Callable[[str], None],
+        read_from: str,
+    ) -> None:
+        """Prepare to plan; `load` reads the stream.
+
+        - `history`: opens the stream that has the name now.
+        - `measure`: returns the readable part of a segment's ledger.
+        - `on_loss`: receives the reason why records are missing. Unless it raises, they are skipped.
+        - `read_from`: the copy of an offloaded segment to use: `ledger`, `archive`, or `auto` to prefer the ledger.
+        """
+        self.history = history
+        self.layout = Layout(())
+        """The result of the last `load`."""
+        self._measure = measure
+        self._on_loss = on_loss
+        self._read_from = read_from
+        self._cached: History | None = None
+
+    async def load(self, since: DLSN = EARLIEST) -> None:
+        """Refresh `layout`, measuring the segments from `since` on. Raises `StreamNotFoundError`."""
+        history = self._cached = self._cached or await self.history()
+        live = (await history.store.load()).segments
+        copies: Mapping[int, Offloaded] = {}
+        if history.catalog is not None and self._read_from != "ledger":
+            copies = await history.catalog.offloads.load()
+        segments = archive.with_copies(live, copies)
+        files = {copy.segment.ledger_id: copy for copy in copies.values()}
+        ledgers = {} if self._read_from == "archive" else {segment.ledger_id: segment for segment in live}
+
+        async def extent(segment: SegmentMetadata) -> Extent:
+            if segment.number < since.segment or segment.truncation is Truncation.TRUNCATED:
+                return Extent(segment)
+            copy = files.get(segment.ledger_id)
+            if copy is None or ledgers.get(segment.ledger_id) == segment:
+                with suppress(NoSuchLedgerOnMetadataError):
+                    return await self._in_ledger(numbered(segments, segment))
+            if copy is not None:
+                return Extent(segment, copy.entries, True, copy.bytes, copy.rows, copy)
+            if not segment.completed:
+                return Extent(segment)
+            self._on_loss(f"ledger {segment.ledger_id} of segment {segment.number} no longer exists")
+            return Extent(segment, since.entry if since.segment == segment.number else 0, final=True)
+
+        self.layout = Layout(await gather_bounded(extent, segments, CONCURRENT_LEDGERS))
+
+    async def _in_ledger(self, segment: SegmentMetadata) -> Extent:
+        known = self.layout.at(segment.number)
+        ledger = None if known is None else known.source
+        if not (isinstance(ledger, Snapshot) and ledger.ledger_id == segment.ledger_id and ledger.metadata.closed):
+            ledger = await self._measure(segment)
+        final = ledger.metadata.closed and (segment.completed or ledger.last >= 0)
+        return Extent(segment, ledger.last + 1, final, ledger.bytes, segment.records, ledger)
+
+    async def locate(self, start: DLSN | SequenceId) -> DLSN:
+        """Return the position in `layout` of a start that a user gave. A stale or truncated one is a loss.
+
+        Raises `IncorrectParameterError` for a sequence id that is not written yet.
+        """
+        try:
+            if isinstance(start, SequenceId):
+                start, _ = await resolve(await self.history(), start, ScanOptions())
+            elif start.tag != self.layout.position(*start).tag:
+                check_position(await (await self.history()).segments(), start)
+        except TruncatedError as error:
+            self._on_loss(str(error))
+            start = DLSN.parse(error.first_available)
+        return self.layout.position(*start)
+
+    def file_to_search(self, txid: int) -> Offloaded | None:
+        """Return the offloaded file that `find_txid` would have to open, if any."""
+        extent = self.layout.at(find_txid(self.layout.segments, txid).segment)
+        source = extent.source if extent is not None and txid > extent.segment.first_txid else None
+        return source if isinstance(source, Offloaded) else None
+
+    async def find_txid(self, txid: int) -> DLSN:
+        """Return the position of the first record with at least this transaction id, else the end."""
+        history = await self.history()
+        if (copy := self.file_to_search(txid)) is not None and history.catalog is not None:
+            return await archive.find_txid(history.catalog.runtime, copy, txid) or copy.segment.end
+        return await _at_txid(history, self.layout.segments, txid)
+
+    async def resume(self, start: DLSN) -> DLSN:
+        """Return where a reader at a position of an earlier layout continues, and report what it has lost."""
+        layout, anchored = self.layout, self.layout.anchored(start)
+        position, why = layout.resume(start)
+        if why is None and not follows_purged_anchor(layout.segments, anchored):
+            return position
+        history = await self.history()
+        # The mark does not record the ledger of an untagged segment.
+        if await _purged_anchor_tag(history, layout.segments, anchored) not in (None, UNTAGGED, start.tag):
+            position, why = layout.earliest, "it was restored or recreated, and then truncated before it was read"
+        elif position > start and not layout.is_stale(start):
+            with suppress(TruncatedError):
+                await check_retained(history, layout.segments, DLSN(*start))
+                why = None
+        if why is not None:
+            self._on_loss(why)
+            await self.load(position)
+        return position
+
+    def ranges(self, start: DLSN, end: DLSN) -> list[SegmentRange]:
+        """Return the ranges from a result of `resume` to before `end`, and report those that are missing."""
+        layout = self.layout
+        if layout.is_stale(end):  # a replayed batch; the next one continues with the new records
+            end, why = layout.resume(end)
+            self._on_loss(why or "")
+        if (reached := layout.end(start)) < end:
+            short = f"it ends at {position_text(DLSN(*reached))}, before {position_text(DLSN(*end))}"
+            self._on_loss(layout.resume(reached)[1] or short)
+        return layout.between(start, end)
