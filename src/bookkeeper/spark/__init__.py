@@ -205,7 +205,7 @@ def export_stream(
     - `resume`: redo an interrupted export. Its files move to `_interrupted/`.
     - `options`: read options.
 
-    Raises as `export`, and `StreamNotFoundError`.
+    Raises the errors of `export`, and `StreamNotFoundError`.
     """
     require_packages()
     from .jobs import export_stream as job

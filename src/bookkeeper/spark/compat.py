@@ -1,4 +1,4 @@
-"""What differs between the supported versions of PySpark."""
+"""Adapts to differences between the supported versions of PySpark."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""What goes wrong between Spark and the bookies, in words for the person at the driver.
-
-All of them survive pickling, and carry what they are about.
-"""
+"""The errors of the Spark connector, and their conversion from Spark's exceptions. All can be pickled."""
 
 from __future__ import annotations
 
@@ -30,7 +27,7 @@ class ReplicaError(BookKeeperError):
         self.ledger_id = ledger_id
         self.entry_id = entry_id
         self.reasons = tuple(reasons)
-        """(bookie, what it answered)."""
+        """Each bookie, with the reason why the read from it failed."""
 
     def __str__(self) -> str:
         reasons = "; ".join(f"bookie {bookie}: {reason}" for bookie, reason in self.reasons)
@@ -91,7 +88,7 @@ def is_outage(error: BaseException | None) -> bool:
 
 
 def _names(kinds: Sequence[type]) -> set[str]:
-    """Those of the classes and all their subclasses."""
+    """Return the names of these classes and of all their subclasses."""
     return {name for kind in kinds for name in (kind.__name__, *_names(kind.__subclasses__()))}
 
 
@@ -99,7 +96,7 @@ def _names(kinds: Sequence[type]) -> set[str]:
 def plain_errors() -> Iterator[None]:
     """In a Spark worker: let this package's errors reach the driver as their one line, without the worker's traceback.
 
-    A worker ends with its first error, so that nothing else of it is silenced.
+    A worker exits at its first error, so no other traceback is hidden.
     """
     try:
         yield
@@ -116,7 +113,7 @@ _OURS = re.compile(r"\bbookkeeper(?:\.\w+)*\.(\w+): (.*)")
 
 
 def from_spark(error: BaseException) -> BookKeeperError:
-    """The error of this package that made a Spark job fail, as the driver should report it."""
+    """Extract the root cause from a Spark exception, and return it as a one-line `JobError`."""
     text = str(error)
     ours = _OURS.search(text)
     if ours is not None:

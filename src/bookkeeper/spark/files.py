@@ -1,4 +1,4 @@
-"""Where jobs write files (a directory, or a URI that Arrow knows), and how these files become durable.
+"""Opens the directories and object stores that jobs write to, and makes their files durable.
 
 Arrow's local file system syncs nothing. So a job writes to a temporary name, calls `sync_file`, reads the file back
 and calls `publish`. On other file systems durability is whatever the store guarantees for a closed file.

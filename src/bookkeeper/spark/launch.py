@@ -1,4 +1,4 @@
-"""Starting Spark from a command: what must be installed, and a quiet session."""
+"""Checks Spark's requirements and starts a Spark session for a command."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ logger.tasks.level = off
 logger.executor.name = org.apache.spark.executor.Executor
 logger.executor.level = off
 """
-"""Errors only; the command itself reports failing tasks."""
+"""A Log4j configuration that prints only errors. The command itself reports failed tasks."""
 
 
 def require_packages(*more: str) -> None:
-    """Raises `MissingRequirementError` if a Python package is missing."""
+    """Raise `MissingRequirementError` if a Python package that Spark support needs is missing."""
     missing = [name for name in (*PACKAGES, *more) if importlib.util.find_spec(name) is None]
     if missing:
         raise MissingRequirementError(
@@ -50,7 +50,7 @@ def require_packages(*more: str) -> None:
 
 
 def require_java() -> str:
-    """The Java that Spark will start. Raises `MissingRequirementError` if there is none, or it is too old."""
+    """Return the path of the Java that Spark will use. Raises `MissingRequirementError` if it is missing or too old."""
     home = os.environ.get("JAVA_HOME")
     java = str(Path(home, "bin", "java")) if home else shutil.which("java")
     advice = f"install a JDK {JAVA_VERSION} or newer (for example openjdk-17-jre-headless), or set JAVA_HOME"
@@ -70,13 +70,11 @@ def require_java() -> str:
 def spark_session(
     name: str, master: str | None = None, settings: Mapping[str, str] | None = None, *, verbose: bool = False
 ) -> Iterator[SparkSession]:
-    """A Spark session for a command, stopped at the end. `master` None: what MASTER says, else `local[*]`.
+    """Start a Spark session, and stop it on exit. `master` defaults to the variable MASTER, then to `local[*]`.
 
-    A session that this process has already is used as it is, and goes on; `JobError` if another one is asked for.
+    An active session is reused and left running. Unless `verbose`, the JVM's stderr goes to a temporary file.
 
-    Unless `verbose`, what the Java process prints goes to a file of its own, whose end is shown if it does not start.
-
-    Raises `MissingRequirementError`, and `JobError` when Spark does not start.
+    Raises `MissingRequirementError`, and `JobError` if Spark does not start or the arguments need a second session.
     """
     require_packages()
     require_java()
@@ -130,7 +128,7 @@ def _defaults(master: str | None, logging: Path) -> dict[str, str]:
 
 @contextmanager
 def _stderr_to(path: Path) -> Iterator[None]:
-    """What this process, and those it starts, write to stderr goes to a file; those keep it when this ends."""
+    """Redirect stderr to a file. Child processes started meanwhile keep writing there afterwards."""
     sys.stderr.flush()
     kept = os.dup(2)
     target = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
@@ -145,7 +143,7 @@ def _stderr_to(path: Path) -> Iterator[None]:
 
 
 def _reason(error: Exception, log: Path) -> str:
-    """One line: the first exception in the log of the Java process, else the error's own first line."""
+    """Return why Spark did not start: the first exception in the JVM's log, or else the error's first line."""
     lines = log.read_text(errors="replace").splitlines() if log.exists() else []
     causes = [line for line in lines if "Exception" in line or "Error" in line]
     return (causes or str(error).splitlines() or [type(error).__name__])[0].strip()

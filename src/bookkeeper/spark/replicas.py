@@ -1,17 +1,12 @@
-"""Every copy of a range of entries, as arrays: scrubbing, and `verify=all`.
+"""Verifies every replica of a range of entries, for scrubs and `verify=all`. Builds on `client.reads.replicas`.
 
-What a good copy is, and how it is asked for, `client.reads.replicas` says.
-
-Theory of operation
-
-- A bookie of a fragment must hold the entries of its write sets. They are fetched with batch reads, straight from that
-  bookie, or with pipelined single reads if it lacks batch reads.
-- Where a batch read ends early the entry behind it is asked for by itself. Where it fails, those that were asked for
-  are, one by one: a torn entry log must not speak for others. When entries turn out to be missing the
-  bookie is asked once for the list of what it has, so that a lost disk does not cost a request for each entry.
-- A scrub asks each bookie beforehand for the list of a ledger's entries. What is not on it is missing, whether or not
-  the bookie happens to serve it now.
-- Copies with equal digests are equal. Those whose digests differ are read once more, and compared by their content.
+- Each bookie must hold the entries of its write sets. They are fetched from it with batch reads, or with pipelined
+  single reads if it lacks those.
+- After a short batch, reading resumes at the next entry. After a failed one, entries are read singly, so that one torn
+  entry does not condemn the others.
+- At the first missing entry, the bookie's entry list is fetched, so that a lost disk does not cost a request per entry.
+- A scrub fetches those lists beforehand. An unlisted entry counts as missing, even if the bookie still serves it.
+- Replicas with equal digests are equal. Others are read again and compared by content.
 """
 
 from __future__ import annotations
@@ -43,18 +38,18 @@ LIST_STEP = 1 << 20
 
 @dataclass
 class RangeCheck:
-    """What was found about all copies of a range of entries."""
+    """The result of verifying all replicas of a range of entries."""
 
     first: int
     last: int
     problems: list[Problem] = field(default_factory=list)
     good_copies: npt.NDArray[np.int16] = field(default_factory=lambda: np.zeros(0, np.int16))
-    """For each entry."""
+    """The number of good replicas of each entry."""
     good: dict[BookieId, tuple[int, int]] = field(default_factory=dict)
-    """Copies and payload bytes that are as they should be."""
+    """The number of good replicas on each bookie, and their payload bytes."""
 
     def bad_copies(self) -> dict[int, dict[BookieId, None]]:
-        """Bookies without a good copy, by entry."""
+        """Return, for each entry with a problem, the bookies that lack a good replica."""
         bad: dict[int, dict[BookieId, None]] = {}
         for problem in self.problems:
             bad.setdefault(problem.entry_id, {})[problem.bookie] = None
@@ -98,10 +93,10 @@ async def check_copies(
 
 
 async def unlisted_copies(replicas: Replicas, pieces: Sequence[tuple[int, int]]) -> list[tuple[str, int, int]]:
-    """Copies of these fragments that bookies should have and do not list: bookie, first and last entry.
+    """Return the (bookie, first entry, last entry) ranges that are missing from the bookies' entry lists.
 
-    A bookie that cannot be asked has none here: reading its copies will tell. Bookies are asked twice when something is
-    not listed, because it may be on its way: a writer does not wait for its slowest bookie.
+    Unreachable bookies are skipped; the later read reports them. Gaps are checked twice, because a write to the slowest
+    bookie may still be in flight.
     """
     found = await _unlisted_now(replicas, pieces)
     if found:
@@ -129,7 +124,7 @@ async def _unlisted_now(replicas: Replicas, pieces: Sequence[tuple[int, int]]) -
 
 
 def listed_mask(listed: Availability, first: int, last: int) -> npt.NDArray[np.bool_]:
-    """Which of the entries `first` to `last` are listed."""
+    """Return a mask of the entries `first` to `last` that are in a bookie's entry list."""
     mask = np.zeros(last - first + 1, np.bool_)
     for start, end, size, period in listed.groups:
         if start > last or end + size <= first:
@@ -143,13 +138,13 @@ def listed_mask(listed: Availability, first: int, last: int) -> npt.NDArray[np.b
 
 
 def _runs(flags: npt.NDArray[np.bool_]) -> list[tuple[int, int]]:
-    """First and last index of each stretch of true flags."""
+    """Return the first and last index of each run of true values."""
     edges = np.flatnonzero(np.diff(np.concatenate(([False], flags, [False])).astype(np.int8)))
     return [(int(start), int(stop) - 1) for start, stop in edges.reshape(-1, 2)]
 
 
 def _held(schedule: Distribution, index: int, ids: Int64s) -> npt.NDArray[np.bool_]:
-    """Which of the entries the bookie at an ensemble index must have."""
+    """Return a mask of the entries that the bookie at an ensemble index must store."""
     size = schedule.ensemble_size
     by_remainder = np.array([schedule.has_entry(remainder, index) for remainder in range(size)])
     return np.asarray(by_remainder[ids % size], np.bool_)
@@ -175,7 +170,7 @@ class _Copies:
         self.first = first
         self._held = held
         self._wanted = held.copy()
-        """Those to be read."""
+        """A mask of the entries to read from this bookie."""
         for start, stop in unlisted:
             self._wanted[max(0, start - first) : max(0, stop + 1 - first)] = False
         count = len(held)
@@ -201,11 +196,11 @@ class _Copies:
         return [int(row) + self.first for row in np.flatnonzero(flags)]
 
     def problem(self, entry_id: int, status: CopyStatus, detail: str) -> None:
-        """A copy is not good."""
+        """Record that this bookie's replica of an entry is bad."""
         self.good[entry_id - self.first] = False
         self.problems.append(Problem(entry_id, self.bookie, status, detail))
 
-    # --- runs ---
+    # --- batch reads ---
 
     async def _read_batches(self, first: int, last: int) -> None:
         at = first
@@ -252,7 +247,7 @@ class _Copies:
             self.marks[rows] = np.array(sums, ">u4").view(np.uint8).reshape(-1, 4)
 
     async def _skip_missing(self, at: int, last: int, detail: str) -> int:
-        """The bookie has no entry `at`: note it and those that follow and are missing as well."""
+        """Record entry `at` and the missing entries that follow it, and return the next entry id to read."""
         self.problem(at, CopyStatus.MISSING, detail)
         at += 1
         if at > last:
@@ -260,7 +255,7 @@ class _Copies:
         if self._listed is None:
             self._listed = await self._replicas.listed(self.bookie)
             if self._listed is None:
-                return at  # one by one then
+                return at  # without a list, try each entry
         while at <= last and at not in self._listed:
             self.problem(at, CopyStatus.MISSING, detail)
             at += 1

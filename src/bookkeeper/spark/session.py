@@ -1,13 +1,11 @@
-"""One client per process and cluster, on a loop of its own: what Spark's workers read with. Namespaces likewise.
+"""Caches clients and namespaces per process, with an event loop thread for Spark's synchronous tasks.
 
-A Python worker of Spark runs one task after the other, each of which is synchronous. Connecting for each of them would
-cost more than many of them read. So the process keeps a client, and its loop's thread, for each metadata service and
-settings it was used with, and closes it when it was idle for a minute. Workers are forked: a client belongs to the
-process that made it, and nothing exists before the first use.
+A Python worker runs many tasks in turn, and connecting costs more than a small task does. So a process keeps one client
+per URI and configuration, and closes it after an idle minute. Workers are forked, so a client is created on first use
+and belongs to the process that created it.
 
-Workers handle data by the megabyte: from the first session on their process keeps the memory that it frees. And after
-each task Spark has Python collect garbage in all that there is, which with the libraries loaded takes longer than a
-small task does. So what a process of Spark has loaded by its first session is left out of that.
+The first connection also tunes a worker's memory. The allocator keeps freed buffers for reuse, and the objects loaded
+so far are frozen, because Spark runs a full garbage collection after each task.
 """
 
 from __future__ import annotations
@@ -33,7 +31,7 @@ T = TypeVar("T")
 
 
 class Client(Protocol):
-    """What a session keeps open."""
+    """A ledger client or namespace that the cache can close."""
 
     async def close(self) -> None: ...
 
@@ -44,7 +42,7 @@ IDLE_SECONDS = 60.0
 
 
 class Connected(Generic[C]):
-    """A client and its loop, for callers that have none."""
+    """A client with its own event loop thread, for synchronous callers."""
 
     def __init__(self, uri: str, opening: Awaitable[C], timeout: float) -> None:
         self._thread = LoopThread("bookkeeper-spark")
@@ -64,7 +62,7 @@ class Connected(Generic[C]):
             raise
 
     def stream(self, items: AsyncGenerator[T, None]) -> Generator[T, None, None]:
-        """The items of an asynchronous generator, which is closed however the caller ends."""
+        """Iterate over an asynchronous generator synchronously, and close it even if the caller stops early."""
         try:
             while (got := self.run(_next(items))) is not None:
                 yield got
@@ -72,7 +70,7 @@ class Connected(Generic[C]):
             self.run(items.aclose())
 
     def close(self) -> None:
-        """End the client and the thread."""
+        """Close the client and stop its event loop."""
         self.run(self.client.close())
         self._thread.stop()
 
@@ -96,7 +94,7 @@ async def _next(items: AsyncGenerator[T, None]) -> T | None:
 
 @contextmanager
 def session_once(uri: str, config: ClientConfiguration, timeout: float) -> Iterator[Session]:
-    """A client for one piece of work, closed behind it: for drivers, which have long pauses."""
+    """Connect an uncached client and close it on exit. Drivers use this, because they are mostly idle."""
     once = Connected(uri, aio.connect(uri, config=config), timeout)
     try:
         yield once
@@ -105,7 +103,7 @@ def session_once(uri: str, config: ClientConfiguration, timeout: float) -> Itera
 
 
 class _Kept:
-    """A session, who uses it, and the timer that ends it."""
+    """A cached session with its reference count and idle timer."""
 
     def __init__(self, session: Connected[Any]) -> None:
         self.session = session
@@ -114,7 +112,7 @@ class _Kept:
 
 
 class _Cache:
-    """The sessions of one process. Used from any of its threads."""
+    """A thread-safe cache of this process's sessions."""
 
     def __init__(self) -> None:
         self._owner = os.getpid()
@@ -147,7 +145,7 @@ class _Cache:
                     kept.timer.start()
 
     def _freeze(self) -> None:
-        """Once only: what was kept from the collector is not freed if it refers to itself."""
+        """Exempt loaded objects from garbage collection. Runs only once, because frozen cycles are never freed."""
         if self._to_freeze:
             self._to_freeze = False
             RealRuntime().freeze_memory()
@@ -160,7 +158,7 @@ class _Cache:
         kept.session.close()
 
     def close(self) -> None:
-        """End the sessions that are not in use."""
+        """Close the sessions that are not in use."""
         with self._lock:
             idle = [key for key, kept in self._kept.items() if not kept.users]
             sessions = [self._kept.pop(key) for key in idle]
@@ -171,13 +169,13 @@ class _Cache:
 
 
 def _is_of_spark() -> bool:
-    """Whether Spark started this process for its work. Else it is a program that uses Spark: its memory is its own."""
+    """Return whether this process is a Spark worker, as opposed to a user's program, whose memory is left alone."""
     spec = getattr(sys.modules["__main__"], "__spec__", None)
     return spec is not None and spec.name.startswith("pyspark.")
 
 
 def _tuned(config: ClientConfiguration) -> ClientConfiguration:
-    """A client tunes the allocator only if that is set explicitly. Do so in Spark's own processes."""
+    """Enable allocator tuning in Spark workers. A client applies that setting only if it is given explicitly."""
     explicit = {"allocatorPoolingPolicy": config.allocatorPoolingPolicy}
     return config.model_copy(update=explicit) if _is_of_spark() else config
 
@@ -187,8 +185,10 @@ _CACHE = _Cache()
 
 @contextmanager
 def session(uri: str, config: ClientConfiguration, timeout: float) -> Iterator[Session]:
-    """A connected client of this process. Raises `MetadataStoreError` when the metadata service does not answer within
-    `timeout` seconds, `ConfigurationError` for an address that is none."""
+    """Borrow this process's cached client for a cluster, connecting on first use.
+
+    Raises `MetadataStoreError` if connecting takes over `timeout` seconds, and `ConfigurationError` for an invalid URI.
+    """
     key = (uri, timeout, config.model_dump_json())
     with _CACHE.lease(key, lambda: Connected(uri, aio.connect(uri, config=_tuned(config)), timeout)) as leased:
         yield leased
@@ -198,9 +198,9 @@ def session(uri: str, config: ClientConfiguration, timeout: float) -> Iterator[S
 def namespace_session(
     where: str, config: ClientConfiguration, timeout: float, replication: Replication | None = None
 ) -> Iterator[Connected[Namespace]]:
-    """A namespace of streams, with its client, of this process. Raises as `session`, and `NamespaceNotBoundError`.
+    """Borrow this process's cached namespace, opening it with `replication` on first use.
 
-    - `replication`: as for `open_namespace`.
+    Raises the errors of `session`, and `NamespaceNotBoundError`.
     """
 
     def opened() -> Connected[Namespace]:

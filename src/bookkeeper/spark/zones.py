@@ -1,4 +1,4 @@
-"""The session's time zone, and local times as instants."""
+"""Resolves the Spark session's time zone, and converts local times to instants."""
 
 from __future__ import annotations
 

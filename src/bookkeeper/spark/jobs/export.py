@@ -1,18 +1,13 @@
-"""Export: ledgers as Parquet files with a manifest, which later exports can add to.
+"""Exports ledgers as Parquet files with a manifest, which later exports can extend.
 
     OUTPUT/part-....parquet      see `export_file`
     OUTPUT/_manifest/...         see `export_manifest`
 
-Theory of operation
-
-- A task makes one file of its ranges of entries, which may be of many ledgers.
-- The driver adds up: every planned entry must be in exactly one file, and of a closed ledger that is exported whole the
-  payload bytes must be those that its metadata say. Only then the manifest is written: an export without its manifest
-  is not finished, and tasks that are killed or repeated leave temporary files, which the driver removes in the end.
-- With `append` an output that holds a finished export gets what it lacks: ledgers that are new, and of those that were
-  open what was appended since. That is the next generation of the manifest.
-- Nothing that a manifest names is ever touched. With files that no manifest names, of an export that stopped, `resume`
-  goes on; otherwise the output is refused.
+- Each task writes one file, which may hold entries of many ledgers.
+- The driver checks that every planned entry is in exactly one file, and that a fully exported closed ledger has the
+  length in its metadata. It then removes the temporary files of failed tasks, and commits by writing the manifest.
+- `append` adds new ledgers, and new entries of ledgers that were open, as the manifest's next generation.
+- Files in a manifest are never changed. An output with other files is refused, unless `resume` continues their export.
 """
 
 from __future__ import annotations
@@ -70,11 +65,11 @@ class ExportReport:
     """Payload bytes."""
     file_bytes: int
     damaged_copies: int
-    """Copies with a wrong digest that were met and read from other replicas."""
+    """The number of replicas with a wrong digest, whose entries were read from other bookies."""
     lost_entries: int
-    """Left out, with `failOnDataLoss=false`."""
+    """The number of entries skipped because of `failOnDataLoss=false`."""
     manifest: str
-    """Empty if there was nothing to append."""
+    """The path of the new manifest. Empty if there was nothing to append."""
 
     def as_dict(self) -> dict[str, Any]:
         """Return a JSON-serializable summary."""
@@ -82,19 +77,19 @@ class ExportReport:
 
 
 class Output:
-    """Where an export goes: what it holds already, and what may be written."""
+    """The output directory of an export, with its manifest and existing files."""
 
     def __init__(self, output: str) -> None:
-        """Raises `OptionError` for an address that is none, `ExportError` for one that another version wrote."""
+        """Open and list the output. Raises `OptionError` for an invalid location, and `ExportError` for a file."""
         self.files, self.root = reach(output)
         self.location = location_of(output)
-        """What executors open."""
+        """The absolute path or URI that executors open."""
         self.manifest = Manifest(self.files, self.root)
         found = _listed(self.files, self.root)
         self._names = {info.path.removeprefix(self.root).lstrip("/") for info in found if info.type is fs.FileType.File}
 
     def exported(self, options: ReadOptions, append: bool) -> dict[int, Exported]:
-        """What finished exports left here. Raises `ExportError` if this one must not come on top of them."""
+        """Return the ledgers of earlier exports. Raises `ExportError` if this export cannot be appended to them."""
         if OLD_MANIFEST in self._names:
             raise ExportError(f"{self.root} holds an export of an older layout: choose another output, or remove it")
         if not self.manifest.generations:
@@ -144,20 +139,20 @@ class Output:
         log.warning("moved %d files of an interrupted export to %s; delete them if not needed", len(names), directory)
 
     def check_visible(self, files: Sequence[Mapping[str, Any]]) -> None:
-        """Raises `ExportError` unless the driver sees the files that the tasks wrote."""
+        """Raise `ExportError` unless the driver sees the files that the tasks wrote."""
         for info in self.files.get_file_info([f"{self.root}/{file['path']}" for file in files]):
             if not info.size:
                 raise ExportError(f"{info.path} is missing: the driver and all executors must share the output")
 
     def tidy(self) -> None:
-        """Remove what tasks left that were killed or repeated."""
+        """Delete the temporary files of killed or retried tasks."""
         for info in self.files.get_file_info(fs.FileSelector(self.root, allow_not_found=True)):
             if info.path.endswith(TEMPORARY):
                 self.files.delete_file(info.path)
 
 
 def _shape(options: ReadOptions) -> dict[str, Any]:
-    """What must be the same in all generations, or an appended ledger would not be what its rows seem to be."""
+    """Return the columns and entry filters, which must be the same in all generations of an export."""
     entries = [options.entries_from, options.entries_to, repr(options.where.entries)]
     return {"columns": list(_columns(options)), "entries": entries}
 
@@ -201,12 +196,7 @@ def export(
     compression: str = "zstd",
     on_progress: OnProgress | None = None,
 ) -> ExportReport:
-    """Write the ledgers that the options select to `output`, a directory or an address such as `s3://bucket/path`,
-    which every executor must be able to write to.
-
-    `append`: add what a finished export does not hold yet. `resume`: go on with one that stopped. Raises `ExportError`
-    when the output holds something else, or what was written is not what was read.
-    """
+    """Export the selected ledgers to `output`. `bookkeeper.spark.export` describes the arguments and errors."""
     columns = _columns(options)
     here = Output(output)
     plan, exported, outdated, instance_id = _prepare(options, here, append, resume)
@@ -249,7 +239,7 @@ def _written(
 
 
 def _files(plan: Plan, rows: Iterable[Any]) -> list[dict[str, Any]]:
-    """The files for the manifest, by name."""
+    """Convert the tasks' results to the manifest's file list, sorted by name."""
     planned = {part_name(ranges): sum(piece.entries for piece in ranges) for ranges in plan.partitions}
     return [
         {
@@ -266,7 +256,7 @@ def _files(plan: Plan, rows: Iterable[Any]) -> list[dict[str, Any]]:
 
 
 def _totals(ledgers: Sequence[Any], files: Sequence[Mapping[str, Any]]) -> dict[str, int]:
-    """Of this run, as manifest and report have them."""
+    """Return this run's totals for the manifest and the report."""
 
     def total(of: str) -> int:
         return sum(int(file[of]) for file in files)
@@ -283,7 +273,7 @@ def _totals(ledgers: Sequence[Any], files: Sequence[Mapping[str, Any]]) -> dict[
 
 
 def _about(run_id: str, options: ReadOptions) -> dict[str, Any]:
-    """What the manifest says of a run beside its totals."""
+    """Return a run's id, time, source and options for the manifest."""
     return {
         "run_id": run_id,
         "written": datetime.now(UTC).isoformat(timespec="seconds"),
@@ -294,13 +284,13 @@ def _about(run_id: str, options: ReadOptions) -> dict[str, Any]:
 
 
 def exported_paths(output: str) -> list[str]:
-    """The files of all finished exports to an output: what to give to `spark.read.parquet` while one is under way."""
+    """Return the files of all finished exports, which `spark.read.parquet` can read even while another one runs."""
     here = Output(output)
     return [for_spark(join(here.location, name)) for name in here.manifest.paths()]
 
 
 def _listed(files: fs.FileSystem, root: str) -> list[fs.FileInfo]:
-    """All that is there. Raises `ExportError` for what is no directory."""
+    """List a directory recursively. Raises `ExportError` if `root` is a file."""
     try:
         return list(files.get_file_info(fs.FileSelector(root, allow_not_found=True, recursive=True)))
     except NotADirectoryError:

@@ -1,4 +1,4 @@
-"""Whether what an export wrote is what it had planned: every entry in exactly one file, bytes as the metadata say."""
+"""Checks an export's files against its plan: the entry count and the payload bytes of each ledger."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .export_manifest import NONE, Exported
 
 
 class Wanted(NamedTuple):
-    """What was planned of a ledger."""
+    """The entries of one ledger that an export plans to write."""
 
     entries: int
     first: int
@@ -19,7 +19,7 @@ class Wanted(NamedTuple):
 
 
 class Written(NamedTuple):
-    """What files have of a ledger."""
+    """The totals of one ledger over the files that an export wrote."""
 
     entries: int
     payload_bytes: int
@@ -28,10 +28,10 @@ class Written(NamedTuple):
 def added_up(
     plan: Plan, rows: Iterable[Any], exported: Mapping[int, Exported], fail_on_data_loss: bool
 ) -> list[dict[str, Any]]:
-    """The ledgers as the manifest lists them. `rows` are the files, `exported` what earlier exports have of ledgers.
+    """Check the tasks' results (`rows`) against the plan and earlier exports, and return the manifest's ledger list.
 
-    A ledger is left out if there was nothing new of it. Without `fail_on_data_loss` entries may be missing. Raises
-    `ExportError` for anything that does not add up.
+    Unchanged ledgers are omitted. Raises `ExportError` for a mismatch; missing entries are one only with
+    `fail_on_data_loss`.
     """
     written = _written(rows)
     wanted = _wanted(plan)
@@ -70,7 +70,7 @@ def _wanted(plan: Plan) -> dict[int, Wanted]:
 
 
 def _check_bytes(snapshot: Snapshot, got: Written, earlier: Exported) -> None:
-    """Of a closed ledger that is exported whole the payload bytes are known. Raises `ExportError`."""
+    """Raise `ExportError` if a fully exported closed ledger differs from the length in its metadata."""
     whole = earlier.entries + got.entries == snapshot.last + 1
     total = earlier.payload_bytes + got.payload_bytes
     if whole and snapshot.metadata.closed and total != snapshot.bytes:

@@ -1,16 +1,13 @@
-"""One file of an export: the ranges of a task as Parquet, read back before it gets its name.
+"""Writes and verifies one Parquet file of a ledger export.
 
     part-0000000000000000005-000000000000000000-0000000000000000007-000000000000131071.parquet
 
-The name says the first and the last entry (ledger, entry), and follows from the plan. The rows have the ledger's id as
-a column, so that many small ledgers share a file.
+The name holds the first and last (ledger id, entry id), and follows from the plan. Small ledgers can share a file.
 
-Theory of operation
-
-- A task writes to a temporary name, which Spark ignores, and on the way sums ids and payloads. It syncs the file,
-  reads it back, compares the sums, and renames it durably. So a file with its final name is complete.
-- The same name means the same entries: a file that is there and reads back as its footer says is left alone, whoever
-  made it. There is no moment without it, and a task that was given up long ago changes nothing.
+- A task writes to a temporary name, which Spark ignores, and computes checksums of ids and payloads. It syncs the file,
+  reads it back, compares the checksums, and renames it durably. So a file with its final name is complete.
+- Equal names mean equal entries. An existing file that matches the checksums in its footer is kept, so a stale task
+  attempt changes nothing.
 """
 
 from __future__ import annotations
@@ -57,7 +54,7 @@ class Sums:
         self._ledgers = self._ids = self._payloads = 0
 
     def add(self, ledger_id: int, entry_ids: npt.NDArray[np.int64], payload: bytes) -> None:
-        """Entries of one ledger, their payloads one behind the other."""
+        """Add entries of one ledger to the checksums. `payload` is their concatenated payloads."""
         count = len(entry_ids)
         rows, size = self.by_ledger.get(ledger_id, (0, 0))
         self.by_ledger[ledger_id] = (rows + count, size + len(payload))
@@ -74,17 +71,17 @@ class Sums:
 
 @dataclass(frozen=True)
 class Part:
-    """A file that is whole."""
+    """A complete and verified file of an export."""
 
     name: str
     sums: Sums
     file_bytes: int
     damaged: int
-    """Copies with a wrong digest that were passed over on the way."""
+    """The number of replicas that were skipped because of a wrong digest."""
 
 
 def part_name(ranges: Sequence[EntryRange]) -> str:
-    """The file of these ranges."""
+    """Return the name of the file that holds these entry ranges."""
     first, last = ranges[0], ranges[-1]
     return f"part-{first.ledger_id:019d}-{first.first:018d}-{last.ledger_id:019d}-{last.last:018d}.parquet"
 
@@ -98,7 +95,7 @@ def write_part(
     compression: str,
     resume: bool,
 ) -> Part:
-    """Make a file, or with `resume` find it made. Raises `ExportError` when it does not read back as written."""
+    """Write one file, or with `resume` reuse a valid one. Raises `ExportError` if verification fails."""
     name = part_name(ranges)
     path = f"{root}/{name}"
     wanted = sum(piece.entries for piece in ranges)
@@ -130,7 +127,7 @@ def write_part(
 
 
 def whole(files: fs.FileSystem, path: str) -> Sums | None:
-    """The sums of a file that reads back as its footer says; None if there is none."""
+    """Verify a file against its footer and return its checksums, or None if it is missing or damaged."""
     try:
         with files.open_input_file(path) as stream:
             metadata = pq.ParquetFile(stream).metadata.metadata or {}
@@ -144,7 +141,7 @@ def whole(files: fs.FileSystem, path: str) -> Sums | None:
 
 
 def read_back(files: fs.FileSystem, path: str) -> Sums:
-    """Sum up what a file holds."""
+    """Read a file and compute the checksums of its entries."""
     sums = Sums()
     with files.open_input_file(path) as stream:
         parquet = pq.ParquetFile(stream, page_checksum_verification=True)

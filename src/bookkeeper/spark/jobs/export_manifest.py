@@ -1,11 +1,10 @@
-"""What an export holds: one generation for each run that finished, newest last.
+"""The manifest of an export, with one generation for each finished run.
 
     OUTPUT/_manifest/00000000.ledgers.parquet    which ledgers, and which of their entries
     OUTPUT/_manifest/00000000.files.parquet      in which files, with their sums
     OUTPUT/_manifest/00000000.json               when, from where, how much
 
-The JSON is written last, under a temporary name first: a generation without it does not exist. Spark reads nothing
-below a name with an underscore.
+Renaming the JSON file into place commits a generation. Spark ignores directories that start with an underscore.
 """
 
 from __future__ import annotations
@@ -57,21 +56,21 @@ FILES = pa.schema(
 
 @dataclass(frozen=True, slots=True)
 class Exported:
-    """What finished generations hold of a ledger."""
+    """The totals of one ledger over all finished generations of an export."""
 
     last_entry: int
     entries: int
-    """Fewer than up to `last_entry` where some were not asked for, or lost."""
+    """The number of exported entries, which excludes filtered and lost ones."""
     payload_bytes: int
     closed: bool
-    """Nothing can follow."""
+    """Whether the ledger was closed, so that later exports can skip it."""
 
 
 NONE = Exported(-1, 0, 0, False)
 
 
 class Manifest:
-    """The finished generations of an output."""
+    """Reads and extends the manifest in an export's output directory."""
 
     def __init__(self, files: fs.FileSystem, root: str) -> None:
         self._files = files
@@ -81,7 +80,7 @@ class Manifest:
         self.generations = sorted(int(name[:-5]) for name in names if re.fullmatch(r"\d{8}\.json", name))
 
     def summary(self) -> dict[str, Any]:
-        """Of the newest generation."""
+        """Read the JSON summary of the newest generation. Raises `ExportError` for an unsupported format."""
         with self._files.open_input_stream(self._path(self.generations[-1], "json")) as stream:
             summary: dict[str, Any] = json.loads(stream.read())
         if summary.get("format") != FORMAT:
@@ -89,7 +88,7 @@ class Manifest:
         return summary
 
     def ledgers(self) -> dict[int, Exported]:
-        """What is exported, by ledger."""
+        """Return the exported totals of each ledger."""
         exported: dict[int, Exported] = {}
         for generation in self.generations:
             with self._files.open_input_file(self._path(generation, "ledgers.parquet")) as stream:
@@ -101,7 +100,7 @@ class Manifest:
         return exported
 
     def paths(self) -> list[str]:
-        """Names of all files."""
+        """Return the names of the data files of all generations."""
         names: list[str] = []
         for generation in self.generations:
             with self._files.open_input_file(self._path(generation, "files.parquet")) as stream:

@@ -77,7 +77,7 @@ class StreamExport:
         return int(before["next_sequence_id"])
 
     def _check_types(self) -> None:
-        """Spark cannot read files together that have different types for a column."""
+        """Raise `ExportError` if a column's type changed since the last export, as Spark cannot read such a mix."""
         manifest = self.output.manifest
         before = manifest.summary().get("types", {}) if manifest.generations else {}
         for path, kind in self.types.items():

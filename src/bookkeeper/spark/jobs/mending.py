@@ -1,23 +1,20 @@
-"""What a scrub found is mended: copies that are missing, damaged or divergent are written again (spec streams §18).
+"""The `mend` job: rewrites the missing, damaged and divergent replicas that a scrub found (spec streams §18).
 
-Theory of operation
-
-- A scrub knows which entries of which bookie are bad. A mark for autorecovery could not say it, and its workers, who
-  look at the ends of fragments only, would find nothing. So tasks mend, with autorecovery's code and under its locks.
-- A bookie that runs gets just the entries it lacks, from others that have good ones (`Repair.mend`). If it does not
-  take them, its share of the fragment goes to another bookie.
-- A bookie that could not be asked may be back in a moment, or lost: its ledgers are marked under-replicated, and
-  autorecovery decides.
-- What has no good copy left is lost, and stays as it is: nothing is ever made up.
-- The findings stay on Spark, those of a ledger in one task. The ledger is locked anew after `FINDINGS_AT_ONCE`.
+- An under-replication mark cannot name entries, and replication workers check only the ends of fragments. So tasks do
+  the repair themselves, with autorecovery's code and under its locks.
+- A running bookie receives only the affected entries, from good replicas (`Repair.mend`). If it refuses them, its share
+  of the fragment moves to another bookie.
+- An unreachable bookie may return, so its ledgers are only marked under-replicated, and autorecovery decides.
+- An entry without a good replica is reported as lost and left unchanged.
+- One task handles all findings of a ledger, and takes its lock again after every `FINDINGS_AT_ONCE`.
 
 | status | meaning |
 |---|---|
 | mended | the copies were written again, and acknowledged |
 | moved | another bookie has the fragment's copies now |
-| marked | the bookie could not be asked; autorecovery is told |
+| marked | the bookie was unreachable; the ledger is marked under-replicated |
 | superseded | the ledger was deleted, or the bookie is not in its metadata any more |
-| locked | somebody else repairs the ledger |
+| locked | another process is repairing the ledger |
 | lost | no bookie gives a good copy |
 | failed | `detail` says why; the ledger is marked |
 """
@@ -50,13 +47,13 @@ from .running import Counter, OnProgress, materialize, on_parts, spark_errors, s
 from .scrubbing.state import State
 
 BAD = ("missing", "digest_mismatch", "divergent", "unreadable", "unreachable")
-"""Findings about a copy."""
+"""The scrub statuses that report a bad replica on a specific bookie."""
 
 WHOLE = frozenset({"mended", "moved", "superseded"})
-"""Nothing is left to be done."""
+"""The outcomes that need no further repair."""
 
 FINDINGS_AT_ONCE = 10_000
-"""Of one ledger, that a task holds."""
+"""The maximum number of findings that a task holds in memory."""
 
 PARTS_PER_CORE = 4
 
@@ -78,7 +75,7 @@ SCHEMA = StructType(
 
 
 class Finding(NamedTuple):
-    """What a scrub found of consecutive entries on one bookie."""
+    """A range of bad replicas that a scrub found on one bookie."""
 
     ledger_id: int
     bookie: BookieId
@@ -95,9 +92,9 @@ class MendReport:
     """The outcome for each finding of a scrub. Spark caches `rows` until `rows.unpersist()`."""
 
     statuses: dict[str, int]
-    """Findings, each about consecutive entries on one bookie, by what became of them."""
+    """The number of findings with each outcome. A finding covers consecutive entries on one bookie."""
     copies: int
-    """Written and acknowledged."""
+    """The number of replicas written and acknowledged."""
     bytes: int
     """Stored size of these replicas."""
     problems: list[dict[str, Any]]
@@ -106,7 +103,7 @@ class MendReport:
 
     @property
     def done(self) -> bool:
-        """Whether all findings were mended."""
+        """Whether no finding needs further repair."""
         return not self.statuses.keys() - WHOLE
 
     def as_dict(self) -> dict[str, Any]:
@@ -122,11 +119,11 @@ class MendReport:
 
 @dataclass(frozen=True)
 class MendPlan:
-    """What a scrub's findings ask for."""
+    """A summary of the replicas that a scrub found in need of repair."""
 
     ledgers: int
     bookies: dict[str, dict[str, int]]
-    """Copies that are bad, by bookie and what was found."""
+    """The number of bad replicas, by bookie and scrub status."""
 
     @property
     def copies(self) -> int:
@@ -138,16 +135,17 @@ class MendPlan:
 
 
 def rows_of(place: str) -> str:
-    """Where the rows of a scrub are: `place`, or if that is the state of scrubs, those of the last one that finished.
+    """Return the location of a scrub's results: `place` itself, or the last finished scrub in a state directory.
 
-    Raises `JobError` for a state in which none is finished, `OptionError` for a place that is none."""
+    Raises `JobError` if no scrub has finished there, and `OptionError` for an invalid location.
+    """
     state = State(place, rows_too=True)
     scrub = state.newest()
     return locate(state.location if scrub is None else join(state.location, f"{scrub.name}/rows")).hadoop
 
 
 def load_rows(spark: SparkSession, place: str) -> DataFrame:
-    """The rows of a scrub, as Parquet. Raises `JobError` if there are none."""
+    """Load a scrub's results from Parquet files. Raises `JobError` if the location has none."""
     with spark_errors():
         rows = spark.read.parquet(place)
     if missing := [name for name in ("entries", *Finding._fields) if name not in rows.columns]:
@@ -156,7 +154,7 @@ def load_rows(spark: SparkSession, place: str) -> DataFrame:
 
 
 def plan_mend(found: DataFrame) -> MendPlan:
-    """What is to be mended. Changes nothing."""
+    """Count the replicas that a scrub's results mark for repair. Changes nothing."""
     with spark_errors():
         bad = found.where(F.col("status").isin(*BAD))
         (ledgers,) = bad.agg(F.countDistinct("ledger_id")).collect()
@@ -176,7 +174,7 @@ def mend(
     at_once: int | None = None,
     on_progress: OnProgress | None = None,
 ) -> MendReport:
-    """Mend what the rows of a scrub say. `rate`: bytes that each task reads in a second at most; `at_once`: tasks."""
+    """Repair the bad replicas in a scrub's results. `bookkeeper.spark.mend` describes the arguments."""
     counter = Counter(spark)
     bad = found.where(F.col("status").isin(*BAD))
 
@@ -194,7 +192,7 @@ def mend(
 
 
 async def _mended(here: Session, options: ReadOptions, findings: Iterable[Any], rate: int) -> AsyncGenerator[Row, None]:
-    """In a task: the rows about these findings, which are sorted by ledger."""
+    """Repair findings, which must be sorted by ledger, and yield a result row for each. Runs in a task."""
     async with tools(here, options, rate) as mine:
         for ledger_id, group in groupby(findings, attrgetter("ledger_id")):
             while some := [Finding(*row) for row in islice(group, FINDINGS_AT_ONCE)]:
@@ -207,17 +205,17 @@ def _row(finding: Finding, status: str, copies: int = 0, size: int = 0, detail: 
 
 
 class _Mending:
-    """Findings of one ledger, one after the other, under its lock."""
+    """Repairs the findings of one ledger in turn, under its replication lock."""
 
     def __init__(self, mine: Tools, findings: list[Finding]) -> None:
         self._tools = mine
         self._findings = findings
         self.rows: list[Row] = []
-        """About those that were looked at."""
+        """The result rows of the findings handled so far."""
         self._copies = self._bytes = 0  # for the current finding
 
     async def run(self, ledger_id: int) -> list[Row]:
-        """Return a row for each finding."""
+        """Lock and repair the ledger, and return a result row for each finding."""
         try:
             await self._tools.repair.locked(ledger_id, self._mend_all)
         except (LockHeld, LockLostError):
@@ -242,7 +240,7 @@ class _Mending:
             self.rows.append(_row(finding, status, self._copies, self._bytes, detail))
 
     async def _mend(self, mover: Mover, finding: Finding) -> tuple[str, str | None]:
-        """What became of it, and why."""
+        """Repair one finding, and return its outcome and the reason for a failure."""
         try:
             return await self._try(mover, finding), None
         except NoSuchLedgerOnMetadataError:
@@ -278,7 +276,7 @@ class _Mending:
         return "mended"
 
     async def _give(self, finding: Finding, give: Callable[[int, int], Awaitable[None]]) -> None:
-        """Give a bookie all entries of a finding that others have. Raises `ReadError` about the first that none has."""
+        """Copy all readable entries of a finding to its bookie. Then raise `ReadError` for the first unreadable one."""
         first: int = finding.first_entry
         none_has: ReadError | None = None
         while first <= finding.last_entry:
@@ -296,7 +294,7 @@ class _Mending:
             raise none_has
 
     async def _counted(self, copy: Awaitable[object]) -> None:
-        """Count a copy only if it succeeds: what a failed one has written is written again."""
+        """Await a copy and count its replicas only if it succeeds, because those of a failed one are written again."""
         stats = self._tools.repair.stats
         copies, size = stats.NUM_ENTRIES_WRITTEN, stats.NUM_BYTES_WRITTEN.total
         await copy

@@ -1,6 +1,4 @@
-"""The job: completed segments of streams become Parquet files, and may leave the cluster then (spec streams §18).
-
-Theory of operation
+"""Offloads completed stream segments to Parquet files, and optionally deletes their ledgers (spec streams §18).
 
 - The driver makes one plan (`offload_plan`). A dry run reports it; a real run executes it and never deletes more.
 - A task writes a durable, verified file (`segment_file`) and then adds it to the stream's index. A killed job loses
@@ -49,20 +47,20 @@ R = TypeVar("R")
 
 @dataclass(frozen=True)
 class OffloadJob:
-    """What is to be done."""
+    """The parameters of an offload."""
 
     options: StreamOptions
-    """Which streams, and how they are read."""
+    """The streams to offload and their read options."""
     archive: str
     """A directory, or an address such as `s3://bucket/path`, that every executor can write to."""
     older_than: float = 0.0
-    """Seconds since a segment was completed."""
+    """The minimum number of seconds since a segment was completed."""
     keep: int = 0
-    """Newest completed segments of each stream that stay where they are."""
+    """The number of newest completed segments of each stream that are not offloaded."""
     delete: bool = False
-    """Truncate and delete what is in the archive."""
+    """Whether to delete the ledgers of offloaded segments."""
     at_once: int | None = None
-    """Tasks at most; None: one for each segment."""
+    """The maximum number of tasks, or None for one per segment."""
     repair: bool = False
     """Verify the files of segments that still have ledgers, and rewrite missing or damaged ones."""
 
@@ -73,13 +71,13 @@ class OffloadJob:
             raise IncorrectParameterError("at_once must be at least 1")
 
     def session(self) -> Any:
-        """A namespace of this process."""
+        """Borrow this process's connection to the job's namespace."""
         reads = self.options.reads
         return namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout)
 
     @property
     def location(self) -> str:
-        """Of the archive, as executors and readers open it."""
+        """The archive's absolute path or URI, which executors and readers open."""
         return location_of(self.archive)
 
 
@@ -101,7 +99,7 @@ class Unit:
     schema: StreamSchema | None = None
 
     def identity(self, namespace: str) -> str:
-        """Which segment it is, among all that ever were."""
+        """Return text that identifies the segment uniquely, even if its stream is deleted and recreated."""
         return f"{namespace} {self.stream}.{self.life} segment {self.segment.number} ledger {self.segment.ledger_id}"
 
     def as_dict(self) -> dict[str, Any]:
@@ -117,14 +115,14 @@ class Unit:
 
 @dataclass
 class StreamPlan:
-    """What an offload does with one stream."""
+    """The segments of one stream that an offload copies and deletes."""
 
     name: str
     units: list[Unit]
     doomed: list[SegmentMetadata] = field(default_factory=list)
     """Segments whose ledgers are to be deleted."""
     relied_on: list[Offloaded] = field(default_factory=list)
-    """Their files from earlier runs."""
+    """The files from earlier runs that must be verified before those ledgers are deleted."""
     kept: dict[str, Any] | None = None
 
 
@@ -202,7 +200,7 @@ def _named(stream: str, segment: SegmentMetadata) -> dict[str, Any]:
 def _distributed(
     spark: SparkSession | None, job: OffloadJob, items: Sequence[T], work: Callable[[Iterable[T]], Iterable[R]]
 ) -> list[R]:
-    """The results of `work`, in the order of the items."""
+    """Run `work` over the items on Spark, or locally without a session, and return the results in order."""
     if spark is None:
         return list(work(items))
     with spark_errors():
@@ -260,7 +258,7 @@ async def _plan_stream(namespace: Namespace, job: OffloadJob, name: str, complet
 async def _repairable(
     namespace: Namespace, live: Sequence[SegmentMetadata], copies: Iterable[Offloaded]
 ) -> list[SegmentMetadata]:
-    """The offloaded segments that still have ledgers. Those copied whole are returned without later truncation."""
+    """Return the offloaded segments that still have ledgers, ignoring later truncation of those copied in full."""
     ledgers = {segment.ledger_id for segment in live}
     found = []
     for copy in copies:
@@ -294,7 +292,7 @@ def _offloaded(
 
 
 def _offload_one(here: Connected[Namespace], job: OffloadJob, unit: Unit) -> Offloaded:
-    """In a task: the file, then the record in the index."""
+    """Write a segment's Parquet file, and then add it to the stream's offload index. Runs in a task."""
     namespace, segment, tally = here.client, unit.segment, Tally()
     reads = replace(job.options.reads, fail_on_data_loss=True)  # the file will stand in for the whole ledger
     first = (segment.first.entry, segment.first.slot)
@@ -327,7 +325,7 @@ def _offload_one(here: Connected[Namespace], job: OffloadJob, unit: Unit) -> Off
 
 
 def _problems(copies: Iterable[Offloaded], *, full: bool) -> Iterator[str]:
-    """What is wrong with these files, judging by their footers or by their full content."""
+    """Yield a message for each missing or damaged file. Checks only footers unless `full` is set."""
     for copy in copies:
         try:
             if full:
@@ -357,6 +355,9 @@ async def _delete(namespace: Namespace, plan: StreamPlan) -> Sequence[SegmentMet
 
 
 async def _unread(namespace: Namespace, name: str) -> DLSN | None:
-    """A subscriber that has not said where it is has still to read everything."""
+    """Return the slowest subscriber's position, or None without subscribers.
+
+    One without a position needs everything.
+    """
     positions = (await namespace.subscriptions(name).list()).values()
     return min((position or LOWER_BOUND for position in positions), default=None)

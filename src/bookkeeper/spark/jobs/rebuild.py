@@ -1,28 +1,22 @@
-"""Rebuild: records of ledgers that the metadata store has lost, from what the bookies hold (spec streams §18).
+"""Rebuilds lost ledger metadata from the entries on the bookies (spec streams §18).
 
-Theory of operation
-
-- Bookies can list the entries of a ledger, and not their ledgers. So the range of ids that are looked for is given;
-  each task asks all bookies about some of them. An id that has a record is left alone: nothing is ever overwritten.
-- All bookies must answer. What one that is away may hold is not known, so its ledgers stay `undecided`; and with fewer
-  bookies than `expected` nothing is done at all.
-- From the lists come quorums and ensembles (`inference`). The first entry tells the digest: its running length is the
-  size of its payload, which is what follows header and digest. Its last entry tells the ledger's length.
-- Passwords stand nowhere in clear. Of those that are given, the ledger's is the one that its bookies take for a fence.
-  Fencing comes before the lists that count: a writer that is still there can add nothing to what is closed then.
-- A record is written as soon as it is known, closed at the last entry that anybody lists. That may be more than its
-  writer was told of, as after any recovery. No step deletes anything.
-- An entry that nobody lists, though some list later ones, was lost, or its writer died before it was acknowledged. The
-  last entry says what was confirmed when it was sent, and that may have been nothing. So such a ledger is undecided
-  unless the operator says (`end_at_gaps`) that those end there of which nothing says otherwise.
-- But bookies that collect garbage delete what has no record. They must not do so (`gcWaitTime`) until nothing is
-  undecided.
+- Bookies can list a ledger's entries, but not their ledgers. So the operator gives a range of ids, and tasks query all
+  bookies for each. Existing metadata is never overwritten, and nothing is deleted.
+- A ledger stays `undecided` unless all bookies respond. With fewer than the expected bookies, the job does not start.
+- The entry lists give quorums and ensembles (`inference`). The first entry gives the digest type, because its length
+  field is the size of its payload. The last entry gives the ledger's length.
+- The password is the candidate with which the bookies accept a fence. The lists are fetched again after fencing, so a
+  live writer cannot add to the closed ledger.
+- The ledger is closed at the last entry that any bookie lists, which may be unacknowledged, as after any recovery.
+- A gap is either a lost entry or one that was never acknowledged. Such a ledger stays undecided, unless `end_at_gaps`
+  is set and the gap is after the last add confirmed in its last entry.
+- Garbage collection deletes ledgers without metadata, so it must stay off (`gcWaitTime`) until none is undecided.
 
 | status | meaning |
 |---|---|
-| present | the ledger has a record |
-| proposed | this record would be written; nothing was fenced, no password tried |
-| rebuilt | it was |
+| present | the ledger has metadata |
+| proposed | this metadata would be written; nothing was fenced, no password tried |
+| rebuilt | the metadata was written |
 | undecided | `detail` says why |
 """
 
@@ -60,13 +54,13 @@ from .running import Counter, OnProgress, connected, materialize, on_units, spar
 
 IDS_PER_TASK = 500
 MOST_IDS = 50_000_000
-"""That one run looks for: each costs a request to every bookie."""
+"""The maximum size of a range of ids to search. Each id costs a request to every bookie."""
 
 AT_ONCE = 8
-"""Ledgers that a task asks about at a time; a list has at most `MOST_ENTRIES`."""
+"""The number of ledgers that a task examines concurrently."""
 
 MOST_ENTRIES = 20_000_000
-"""Of a ledger that is rebuilt: 8 bytes of memory each for every bookie."""
+"""The maximum number of entries in a rebuilt ledger. Each takes 8 bytes of memory per bookie."""
 
 SHOWN = 1000
 
@@ -92,16 +86,16 @@ Row = tuple[Any, ...]
 
 @dataclass(frozen=True)
 class Known:
-    """What the operator knows of the ledgers."""
+    """The facts that the operator supplies about the ledgers to rebuild."""
 
     passwords: tuple[bytes, ...] = field(default=(b"",), repr=False)
-    """One of them is each ledger's."""
+    """The candidates for each ledger's password."""
     ensemble: int | None = None
     quorum: int | None = None
     expected: int = 1
-    """Bookies that must be there."""
+    """The number of bookies that must be running."""
     end_at_gaps: bool = False
-    """A ledger of which nobody lists an entry, but later ones, ended before it."""
+    """Whether to close a ledger before its first missing entry."""
 
 
 @dataclass(frozen=True)
@@ -114,12 +108,12 @@ class RebuildReport:
     inferred: int
     """Number of ledgers whose layout is ambiguous because of missing or surplus replicas."""
     undecided: list[dict[str, Any]]
-    """The first `SHOWN`."""
+    """The first `SHOWN` undecided ledgers, each with the reason."""
     rows: DataFrame
 
     @property
     def done(self) -> bool:
-        """Whether nothing is undecided."""
+        """Whether no ledger is undecided."""
         return "undecided" not in self.statuses
 
     def as_dict(self) -> dict[str, Any]:
@@ -142,9 +136,9 @@ def rebuild(
     apply: bool = False,
     on_progress: OnProgress | None = None,
 ) -> RebuildReport:
-    """Look for ledgers without a record among the ids that the options name; with `apply` write their records.
+    """Search the selected ids for ledgers without metadata, and with `apply` write it.
 
-    Raises `OptionError` for ids without an end, `JobError` if bookies are missing.
+    Raises `OptionError` for an unbounded range, and `JobError` if bookies are missing.
     """
     ids = _ids(options)
     bookies = _bookies(options, known.expected)
@@ -177,7 +171,7 @@ def _ids(options: ReadOptions) -> list[range]:
 
 
 def _bookies(options: ReadOptions, expected: int) -> tuple[BookieId, ...]:
-    """All that run. Raises `JobError` if these are too few, or too many."""
+    """Return the registered bookies. Raises `JobError` if there are fewer than `expected`."""
 
     async def registered(mine: Tools) -> frozenset[BookieId]:
         discovery = mine.driver.discovery
@@ -191,11 +185,11 @@ def _bookies(options: ReadOptions, expected: int) -> tuple[BookieId, ...]:
 
 
 class _UndecidedError(Exception):
-    """Why a ledger's record cannot be told."""
+    """A ledger's metadata cannot be inferred. The message gives the reason."""
 
 
 class _Search:
-    """One ledger."""
+    """Rebuilds the metadata of one ledger."""
 
     def __init__(self, mine: Tools, ledger_id: int, bookies: Sequence[BookieId], known: Known, apply: bool) -> None:
         self._tools = mine
@@ -208,7 +202,7 @@ class _Search:
         self._replicas = Replicas(self._context, probe, digest_for(DigestType.DUMMY, b""))
 
     async def row(self) -> Row | None:
-        """What is known of it, without the run's id; None if there is no such ledger."""
+        """Rebuild the ledger and return its result row without the run id, or None if no bookie has it."""
         nothing = (None,) * 8
         try:
             await self._tools.driver.ledgers.read(self._ledger_id)
@@ -237,7 +231,7 @@ class _Search:
         return self._row_of(await self._write(record), inferred, record)
 
     async def _listed(self) -> tuple[list[BookieId], list[int]]:
-        """Who lists any entries, and the mask of those for each entry."""
+        """Return the bookies that store the ledger, and for each entry a bit mask of those that list it."""
         lists = await asyncio.gather(*(self._replicas.listed(bookie) for bookie in self._bookies))
         for bookie, listed in zip(self._bookies, lists, strict=True):
             if listed is None:
@@ -256,7 +250,7 @@ class _Search:
         return [bookie for bookie, _ in some], held.tolist()
 
     async def _without_tail(self, holders: Sequence[BookieId], held: list[int], digest: Digest) -> list[int]:
-        """Up to the first entry that nobody lists, if that is wanted and nothing says that it was confirmed."""
+        """Drop the entries from the first gap on. Raises `_UndecidedError` if that is unsafe or was not requested."""
         if 0 not in held:
             return held
         gap = held.index(0)
@@ -266,10 +260,10 @@ class _Search:
             raise _UndecidedError(f"no bookie lists entry {gap}, and some list later ones")
         return held[:gap]
 
-    # --- what entries and bookies tell ---
+    # --- digest and password ---
 
     async def _digest(self, holders: Sequence[BookieId], held: Sequence[int]) -> tuple[DigestType, Digest, bytes]:
-        """How entries are protected, and with which password, if that tells."""
+        """Find the digest that verifies the first entry. Only a MAC also identifies the password."""
         candidates = [
             (kind, digest_for(kind, password), password)
             for kind in (DigestType.CRC32C, DigestType.CRC32, DigestType.MAC, DigestType.DUMMY)
@@ -281,7 +275,7 @@ class _Search:
     async def _entry(
         self, entry_id: int, holders: Sequence[BookieId], held: Sequence[int], digests: Sequence[Digest]
     ) -> bytes:
-        """An entry, as it is stored, that one of the digests fits."""
+        """Read a raw entry from the first bookie whose replica matches one of the digests."""
         for number, bookie in enumerate(holders):
             if held[entry_id] >> number & 1:
                 reply = await self._replicas.one(bookie, entry_id)
@@ -299,7 +293,7 @@ class _Search:
         return True
 
     async def _fence(self, holders: Sequence[BookieId], passwords: Sequence[bytes]) -> bytes:
-        """Fence the ledger on all who have it; returns its password."""
+        """Fence the ledger on all bookies that store it, and return the password that they accept."""
         for password in passwords:
             codes = await asyncio.gather(*(self._fence_on(bookie, master_key(password)) for bookie in holders))
             if all(code == OK for code in codes):
@@ -318,7 +312,7 @@ class _Search:
         assert isinstance(response, ReadResponse)
         return result_code(response.status, READ)
 
-    # --- the record ---
+    # --- metadata ---
 
     def _record(
         self,

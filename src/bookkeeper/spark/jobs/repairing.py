@@ -1,13 +1,9 @@
-"""What a task needs to repair ledgers: autorecovery's own code, and its lock on each ledger.
+"""Gives Spark tasks access to autorecovery's repair code (`autorecovery.repair`).
 
-Theory of operation
-
-- A task repairs with a driver and a client of its own, through `autorecovery.repair`: there is one implementation.
-- It holds the lock of autorecovery for each ledger that it works on. So jobs and autorecovery's workers may run side
-  by side: whoever has the lock repairs the ledger, and the job lists it as `locked` and goes on.
-- A ledger that is whole afterwards loses its mark, if it had one and nobody has marked it anew meanwhile.
-- A rate is that of one task. Spark gives tasks nothing that they could share: the rate of a job is that of a task times
-  the tasks that run at once, which `at_once` bounds.
+- A task holds autorecovery's lock on the ledger that it repairs, so jobs and replication workers can run concurrently.
+  A job skips a ledger that another process has locked, and reports it as `locked`.
+- A fully repaired ledger loses its under-replication mark, unless it was marked again meanwhile.
+- Tasks cannot share a rate limiter. A job's total rate is the rate per task times the concurrent tasks (`at_once`).
 """
 
 from __future__ import annotations
@@ -30,7 +26,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Tools:
-    """What repairs."""
+    """The metadata driver, client and `Repair` with which a task repairs ledgers."""
 
     driver: MetadataDriver
     client: BookKeeper
@@ -39,7 +35,7 @@ class Tools:
 
 @asynccontextmanager
 async def tools(here: Session, options: ReadOptions, rate: int = -1) -> AsyncIterator[Tools]:
-    """A driver, a client, and repair that reads `rate` bytes a second; -1: as fast as it can."""
+    """Open the connections for repairs, which read at most `rate` bytes per second; -1 means no limit."""
     runtime = here.client.context.runtime
     config = ServerConfiguration.from_mapping({**dict(options.client), "replicationRateByBytes": rate})
     async with connected(runtime, config, options.uri) as (driver, client):
@@ -47,7 +43,7 @@ async def tools(here: Session, options: ReadOptions, rate: int = -1) -> AsyncIte
 
 
 def with_tools(here: Session, options: ReadOptions, work: Callable[[Tools], Awaitable[T]]) -> T:
-    """At the driver: what `work` makes of the tools."""
+    """Run `work` with a temporary repair context, and wait for its result."""
 
     async def run() -> T:
         async with tools(here, options) as mine:
@@ -57,6 +53,6 @@ def with_tools(here: Session, options: ReadOptions, work: Callable[[Tools], Awai
 
 
 def dealt(units: Sequence[T], at_once: int | None) -> list[list[T]]:
-    """Units as tasks: one each, or dealt in turns to as many as may run at once."""
+    """Assign units to tasks: one each, or round-robin to at most `at_once` tasks."""
     count = min(len(units), at_once) if at_once else len(units)
     return [list(units[start::count]) for start in range(count)]

@@ -1,22 +1,18 @@
-"""Re-replicate: what lost bookies held is copied to others, by many tasks at once (spec streams §18).
+"""Re-replicates the data of lost bookies in parallel Spark tasks (spec streams §18).
 
-Theory of operation
-
-- The driver walks over all records once and keeps 24 bytes for each ledger that names a lost bookie, of at most
-  `MOST_LEDGERS`; if there are more, the job says so, and is run again. Nothing is forgotten: a ledger that is done
-  does not name a lost bookie any more, which is also how a job that died goes on.
-- Ledgers go to tasks in units of about `targetPartitionBytes`, the largest first, so that no task ends long after the
-  others. A ledger is never divided: one at a time may change its record, whoever holds its lock (`repairing`).
-- What is done with a ledger is what `bookkeeper shell recover` does with it (`autorecovery.manual`): the copies first,
-  then the record, by compare-and-set.
-- Ledgers that are open are left to their writers, who replace a lost bookie by themselves with the next entry; unless
-  `recover_open` asks that they be fenced and closed.
+- The driver scans all ledger metadata once, and keeps 24 bytes for each affected ledger, up to `MAX_LEDGERS`. A
+  repaired ledger no longer names a lost bookie, so a rerun continues after that limit or after a crash.
+- Ledgers are grouped into units of about `targetPartitionBytes`, largest first, to avoid stragglers. A ledger is never
+  split, because only the holder of its lock may change its metadata (`repairing`).
+- Tasks use the code of `bookkeeper shell recover` (`autorecovery.manual`): they copy the entries, and then update the
+  metadata by compare-and-set.
+- Open ledgers are left to their writers, which replace a lost bookie at the next add, unless `recover_open` is set.
 
 | status | meaning |
 |---|---|
 | moved | the fragment has new bookies |
-| failed | it has not; `detail` says why |
-| locked | somebody else repairs the ledger now |
+| failed | the fragment is unchanged; `detail` says why |
+| locked | another process is repairing the ledger |
 """
 
 from __future__ import annotations
@@ -43,12 +39,12 @@ from .repairing import Tools, dealt, tools, with_tools
 from .running import Counter, OnProgress, connected, materialize, on_units, spark_job, watched
 
 MOST_LEDGERS = 1_000_000
-"""That one run takes on."""
+"""The maximum number of ledgers that one run repairs."""
 
 LEDGERS_PER_UNIT = 500
 
 SHOWN = 1000
-"""Fragments a report lists that were not moved; all are in its rows."""
+"""The maximum number of unrepaired fragments that a report lists. Its rows have all of them."""
 
 SCHEMA = StructType(
     [
@@ -71,18 +67,18 @@ Row = tuple[Any, ...]
 
 @dataclass
 class RereplicatePlan:
-    """What is to be copied. Bytes are payload, and estimates where a ledger is striped or open."""
+    """The ledgers to re-replicate. Sizes are payload bytes, estimated for striped and open ledgers."""
 
     lost: tuple[BookieId, ...]
     ledgers: array[int] = field(default_factory=lambda: array("q"))
     copies: array[int] = field(default_factory=lambda: array("q"))
-    """Of each of them: entries, counted once for each bookie that gets them."""
+    """The number of entry replicas to write for each ledger."""
     sizes: array[int] = field(default_factory=lambda: array("q"))
     fragments: int = 0
     open: int = 0
-    """Ledgers that are left to their writers."""
+    """The number of open ledgers that are skipped."""
     more: bool = False
-    """There are more ledgers than one run takes on: run it again."""
+    """Whether the plan reached its ledger limit, so that another run is needed."""
 
     @property
     def total_copies(self) -> int:
@@ -93,7 +89,7 @@ class RereplicatePlan:
         return sum(self.sizes)
 
     def add(self, record: LedgerMetadata, moved: Sequence[Fragment]) -> None:
-        """A ledger, and those of its fragments that name a lost bookie."""
+        """Add a ledger to the plan. `moved` are its fragments on lost bookies."""
         quorums = record.quorums
         average = record.length / (record.last_entry_id + 1) if record.closed and record.last_entry_id >= 0 else 0
         copies = 0
@@ -106,7 +102,7 @@ class RereplicatePlan:
         self.fragments += len(moved)
 
     def units(self, target: int) -> list[list[int]]:
-        """Ledgers together, up to about `target` bytes, the largest first."""
+        """Group the ledger ids into units of up to about `target` bytes, largest first."""
         units: list[list[int]] = []
         size = 0
         for index in sorted(range(len(self.ledgers)), key=self.sizes.__getitem__, reverse=True):
@@ -137,13 +133,13 @@ class RereplicateReport:
     run_id: str
     plan: RereplicatePlan
     statuses: dict[str, int]
-    """Fragments, or for `locked` ledgers, by status."""
+    """The number of fragments with each status; for `locked`, the number of ledgers."""
     copies: int
-    """Written and acknowledged."""
+    """The number of replicas written and acknowledged."""
     bytes: int
     """Stored size of these replicas."""
     problems: list[dict[str, Any]]
-    """What was not moved; the first `SHOWN`."""
+    """The first `SHOWN` fragments that were not moved."""
     rows: DataFrame
 
     @property
@@ -170,7 +166,7 @@ class RereplicateReport:
 def plan_rereplicate(
     options: ReadOptions, lost: Sequence[BookieId], *, recover_open: bool = False, most: int = MOST_LEDGERS
 ) -> RereplicatePlan:
-    """What these bookies' ledgers need. Asks the metadata store alone, and changes nothing."""
+    """Find the ledgers that have replicas on the lost bookies. Only reads metadata."""
 
     async def work(mine: Tools) -> RereplicatePlan:
         plan = RereplicatePlan(tuple(dict.fromkeys(lost)))
@@ -193,14 +189,14 @@ def plan_rereplicate(
 
 
 def selected(record: LedgerMetadata, selection: Selection) -> bool:
-    """Whether a ledger is among those that were named, and fits."""
+    """Return whether a ledger matches the selection's ids and custom metadata."""
     ledger_id = record.ledger_id
     named = selection.everything or not (selection.ids or selection.ranges)
     within = ledger_id in selection.ids or any(first <= ledger_id <= last for first, last in selection.ranges)
     return (named or within) and fits(record, selection)
 
 
-# --- doing ---
+# --- execution ---
 
 
 @spark_job
@@ -215,10 +211,7 @@ def rereplicate(
     at_once: int | None = None,
     on_progress: OnProgress | None = None,
 ) -> RereplicateReport:
-    """Give the ledgers that the options select others in the place of the lost bookies.
-
-    - `rate`: bytes that each task reads in a second at most. `at_once`: tasks at most.
-    """
+    """Replace the lost bookies in the selected ledgers. `bookkeeper.spark.rereplicate` describes the arguments."""
     plan = plan or plan_rereplicate(options, lost, recover_open=recover_open)
     run_id = str(uuid.uuid4())
     counter = Counter(spark)
@@ -237,7 +230,7 @@ def rereplicate(
 async def _recovered(
     here: Session, options: ReadOptions, lost: Sequence[BookieId], ids: Sequence[int], skip_open: bool, rate: int
 ) -> AsyncGenerator[Row, None]:
-    """In a task: the rows about these ledgers, as they are done."""
+    """Re-replicate ledgers in a task, and yield the result rows of each as it finishes."""
 
     async def ledger_ids() -> AsyncGenerator[int, None]:
         for ledger_id in ids:

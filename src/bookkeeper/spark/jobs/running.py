@@ -1,7 +1,7 @@
-"""How jobs over ledgers run on Spark: a task for each unit of work, progress at the driver, plain errors.
+"""Runs jobs on Spark: distributes units of work, reports progress and converts errors.
 
-A job plans in the driver, gives every unit to one task, and gets rows back as a DataFrame. Tasks count what they did in
-accumulators, which the driver looks at while it waits. All of a job's errors come out as errors of this package.
+A job plans on the driver, gives each unit to one task, and gets the results as a DataFrame. Tasks count their progress
+in accumulators, which the driver polls.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _S3_KEYS = r"^(spark\.hadoop\.)?fs\.s3a\.(bucket\..+\.)?(endpoint|access\.|secre
 
 @dataclass(frozen=True)
 class JobProgress:
-    """How far a job is."""
+    """The progress of a running job."""
 
     rows: int
     total_rows: int
@@ -48,7 +48,7 @@ class JobProgress:
 
     @property
     def eta(self) -> float | None:
-        """Seconds that are left at the rate so far; None before anything was done."""
+        """The estimated seconds remaining at the average rate, or None before any progress."""
         done, total = (self.bytes, self.total_bytes) if self.total_bytes else (self.rows, self.total_rows)
         if not done:
             return None
@@ -145,7 +145,7 @@ def _activated(spark: SparkSession) -> Iterator[None]:
 
 
 def _s3_settings(session: Any) -> dict[str, str]:
-    """From core-site.xml, the context and the session, with or without the `spark.hadoop.` prefix."""
+    """Collect the S3 settings of core-site.xml, the context and the session, under `spark.hadoop.` keys."""
     found = dict(session.sessionState().newHadoopConf().getValByRegex(_S3_KEYS))
     # Spark's own readers use the unprefixed key, so it wins.
     return {HADOOP + key.removeprefix(HADOOP): found[key] for key in sorted(found, reverse=True)}
@@ -160,23 +160,23 @@ class Counter:
         self._bytes = context.accumulator(0)
 
     def add(self, rows: int, size: int) -> None:
-        """In a task."""
+        """Add processed rows and bytes. Called in tasks."""
         self._rows.add(rows)
         self._bytes.add(size)
 
     @property
     def rows(self) -> int:
-        """At the driver."""
+        """The rows processed so far. Readable only on the driver."""
         return int(self._rows.value)
 
     @property
     def bytes(self) -> int:
-        """At the driver."""
+        """The bytes processed so far. Readable only on the driver."""
         return int(self._bytes.value)
 
 
 def connected(options: ReadOptions) -> AbstractContextManager[Session]:
-    """A client at the driver."""
+    """Connect a client on the driver for the duration of a `with` block."""
     return session_once(options.uri, options.configuration(), options.metadata_timeout)
 
 
@@ -187,7 +187,7 @@ def on_units(
     options: ReadOptions,
     schema: StructType,
 ) -> DataFrame:
-    """The rows that `work(session, unit)` gives for each unit, a task each. Nothing runs before they are asked for."""
+    """Return a lazy DataFrame of the rows that `work(session, unit)` yields, with one task per unit."""
     if not units:
         return spark.createDataFrame([], schema)
 
@@ -205,7 +205,7 @@ def on_parts(
     options: ReadOptions,
     schema: StructType,
 ) -> DataFrame:
-    """The rows that `work(session, elements)` gives for each partition, a task each. Runs when they are asked for."""
+    """Return a lazy DataFrame of the rows that `work(session, elements)` yields for each RDD partition."""
 
     def run(mine: Iterable[T]) -> Iterator[tuple[Any, ...]]:
         with plain_errors(), session(options.uri, options.configuration(), options.metadata_timeout) as here:
@@ -215,7 +215,7 @@ def on_parts(
 
 
 def materialize(frame: DataFrame) -> DataFrame:
-    """Run the job now, and keep its rows."""
+    """Compute a DataFrame now and cache its rows."""
     kept = frame.persist(StorageLevel.MEMORY_AND_DISK)
     kept.count()
     return kept
@@ -223,7 +223,7 @@ def materialize(frame: DataFrame) -> DataFrame:
 
 @contextmanager
 def watched(counter: Counter, total_rows: int, total_bytes: int, on_progress: OnProgress | None) -> Iterator[None]:
-    """While the body runs a Spark job: report its progress; turn what Spark raises into this package's errors."""
+    """Report the progress of the Spark job in the `with` block, and convert its errors to `JobError`."""
     done = threading.Event()
     started = time.monotonic()
 
@@ -251,7 +251,7 @@ def watched(counter: Counter, total_rows: int, total_bytes: int, on_progress: On
 
 @contextmanager
 def spark_errors() -> Iterator[None]:
-    """Turns what Spark raises at the driver into errors of this package: only its message is of use."""
+    """Convert Spark's exceptions on the driver to a `JobError` that names the root cause."""
     try:
         yield
     except (PySparkException, Py4JError) as error:

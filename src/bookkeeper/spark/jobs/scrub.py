@@ -1,17 +1,16 @@
-"""Scrub: read every copy of every entry, and say what is not as the metadata promise.
+"""Scrubs ledgers: reads every replica of every entry, and reports missing and damaged ones. Changes nothing.
 
-First each bookie is asked to list what it has of each ledger, then every copy is read. Nothing is changed. Which
-ledgers and entries are looked at, and how a scrub that died goes on, `scrubbing` says. Each row of the result is about
-consecutive entries:
+Tasks first fetch the bookies' entry lists, and then read the replicas. `scrubbing` selects the entries and stores the
+progress. Each result row covers consecutive entries:
 
 | status | bookie | meaning |
 |---|---|---|
-| ok | yes | these copies are there and good |
+| ok | yes | the replicas are present and valid |
 | digest_mismatch | yes | the copy's digest, ids or last confirmed are wrong |
 | missing | yes | the bookie should have a copy, and does not list it, or says it has none |
-| divergent | yes | the copy is good by itself, but differs from what most others say |
-| unreadable | yes | the bookie says that it fails to read it, as from a torn file or a bad disk |
-| unreachable | yes | the bookie could not be asked |
+| divergent | yes | the copy is valid, but differs from the majority |
+| unreadable | yes | the bookie reports a read error, as from a torn file or a bad disk |
+| unreachable | yes | the bookie did not respond |
 | underreplicated | no | fewer good copies than the write quorum, at least one |
 | gap | no | no good copy at all, and every bookie was asked: the entry is lost |
 | deleted | no | the ledger was deleted while the scrub ran |
@@ -49,15 +48,15 @@ from .scrubbing.state import Scrub, State, clean_after
 
 CHECK_BYTES = 16 << 20
 CHECK_ENTRIES = 50_000
-"""A task holds what it knows of so many entries at a time."""
+"""The maximum number of entries that a task verifies in one step."""
 
 LEDGERS_PER_LIST = 50
-"""Ledgers a task asks all bookies to list; the lists of `LISTS_AT_ONCE` of them at a time."""
+"""The number of ledgers whose entry lists one task fetches."""
 
 LISTS_AT_ONCE = 4
 
 SHOWN = 1000
-"""Problems that a report lists; all of them are in its rows."""
+"""The maximum number of problems that a report lists. Its rows have all of them."""
 
 SCHEMA = StructType(
     [
@@ -86,16 +85,16 @@ UNLISTED = StructType(
 KEPT = pa.schema(
     [(field.name, pa.int64() if isinstance(field.dataType, LongType) else pa.string()) for field in SCHEMA]
 )
-"""The same, as a state keeps it."""
+"""The Arrow schema of the result rows in a state directory."""
 
 _Unit = tuple[int, Sequence[Piece], Unlisted]
-"""Its number, what it reads, and what bookies do not list of it."""
+"""A task's input: the unit's number, its entry ranges, and their replicas that bookies do not list."""
 
 Row = tuple[Any, ...]
 
 
 class _Found(NamedTuple):
-    """A finding about one entry, before neighbours are put together."""
+    """A problem with one entry, before consecutive entries are merged into a row."""
 
     entry_id: int
     bookie: str | None
@@ -115,16 +114,16 @@ class ScrubReport:
     bytes: int
     """Payload of the good copies."""
     statuses: dict[str, int]
-    """Copies, or entries, by status, without `ok`."""
+    """The number of replicas or entries with each status other than `ok`."""
     bookies: dict[str, dict[str, int]]
-    """The same, `ok` included, for each bookie."""
+    """The number of replicas with each status, including `ok`, by bookie."""
     problems: list[dict[str, Any]]
-    """The first ones, at most `SHOWN`."""
+    """The first `SHOWN` rows whose status is not `ok`."""
     rows: DataFrame
 
     @property
     def clean(self) -> bool:
-        """Whether every copy of every entry is there and good."""
+        """Whether every checked replica is present and valid."""
         return not self.statuses
 
     def as_dict(self) -> dict[str, Any]:
@@ -144,26 +143,25 @@ class ScrubReport:
 
 @dataclass(frozen=True)
 class Work:
-    """A scrub that is planned, or is to be gone on with."""
+    """A planned or resumed scrub, ready to run."""
 
     options: ReadOptions
     plan: ScrubPlan
     kept: Scrub | None = None
-    """Where its units' rows are kept."""
+    """The directory that stores the results of finished units."""
     before: Seen = NOTHING_SEEN
-    """What earlier scrubs of the state have found whole."""
+    """The ledgers that earlier scrubs verified."""
     done: frozenset[int] = frozenset()
-    """Units whose rows are there."""
+    """The numbers of the units that are already finished."""
     run_id: str = field(default_factory=lambda: str(uuid.uuid4()))
 
 
 def plan_scrub(
     options: ReadOptions, choice: Choice = EVERYTHING, state: str | None = None, *, dry_run: bool = False
 ) -> Work:
-    """What a scrub looks at. `state`: the plan is kept there, unless this is a dry run; or the scrub that is there and
-    is not finished is gone on with.
+    """Plan a scrub, or resume the unfinished one in `state`. A new plan is stored there, except in a dry run.
 
-    Raises `OptionError`, `JobError` if that one was asked for something else, and what `plan_read` raises.
+    Raises `OptionError`, `JobError` if the unfinished scrub used other options, and the errors of `plan_read`.
     """
     looking = options.without_recovery() if dry_run else options
     if state is None:
@@ -185,7 +183,7 @@ def plan_scrub(
 
 
 def _asked(options: ReadOptions, choice: Choice) -> dict[str, Any]:
-    """What decides what a scrub looks at."""
+    """Return the options that define a scrub's scope, which must be the same to resume it."""
     entries = [options.entries_from, options.entries_to, repr(options.where.entries)]
     ledgers = {"uri": options.uri, "ledgers": str(options.selection), "where": repr(options.where.ledgers)}
     return {**ledgers, "entries": entries, "open_ledgers": options.open_ledgers, **choice.asked()}
@@ -201,7 +199,7 @@ def scrub(
     work: Work | None = None,
     on_progress: OnProgress | None = None,
 ) -> ScrubReport:
-    """Scrub the ledgers that the options select, or what was planned of them (`work`). Raises as `plan_scrub`."""
+    """Scrub the selected ledgers, or run the existing plan `work`. Raises the errors of `plan_scrub`."""
     mine = work or plan_scrub(options, choice, state)
     counter = Counter(spark)
     plan = mine.plan
@@ -216,7 +214,7 @@ def scrub(
 
 
 def _in_tasks(work: Work, counter: Counter) -> Callable[[Session, _Unit], Iterator[Row]]:
-    """What a task does with a unit: the rows that were kept, or what it finds."""
+    """Return the task function, which verifies a unit or yields its stored results."""
     options, run_id, seed, kept = work.options, work.run_id, work.plan.seed, work.kept
 
     def look(here: Session, pieces: Sequence[Piece], unlisted: Unlisted) -> Iterator[Row]:
@@ -226,7 +224,7 @@ def _in_tasks(work: Work, counter: Counter) -> Callable[[Session, _Unit], Iterat
             for first, last in piece.runs(seed, missing):
                 for part in piece.steps(first, last, CHECK_BYTES, CHECK_ENTRIES):
                     rows = here.run(_check(here.client, options, part, missing, run_id))
-                    here.run(rate.take(max((row[8] or 0 for row in rows), default=0)))  # bookies are read side by side
+                    here.run(rate.take(max((row[8] or 0 for row in rows), default=0)))  # the limit is per bookie
                     yield from rows
 
     def rows_of(here: Session, unit: _Unit) -> Iterator[Row]:
@@ -245,7 +243,7 @@ def _in_tasks(work: Work, counter: Counter) -> Callable[[Session, _Unit], Iterat
 
 
 def _find_unlisted(spark: SparkSession, work: Work) -> Unlisted:
-    """What bookies should have of each ledger and do not list; of ledgers of units that are not done."""
+    """Run a Spark job that finds the replicas missing from the bookies' entry lists, for all unfinished units."""
     options = work.options
     left = {piece.ledger_id for n, unit in enumerate(work.plan.units) if n not in work.done for piece in unit}
     ledgers = [(one.ledger_id, one.last) for one in work.plan.ledgers if one.ledger_id in left]
@@ -271,7 +269,7 @@ def _find_unlisted(spark: SparkSession, work: Work) -> Unlisted:
 
 
 def _of_unit(unlisted: Unlisted, unit: Sequence[Piece]) -> Unlisted:
-    """What concerns a unit."""
+    """Select the unlisted replicas that lie within a unit's entry ranges."""
     mine: Unlisted = {}
     for piece in unit:
         if found := piece.within(unlisted):
@@ -280,7 +278,7 @@ def _of_unit(unlisted: Unlisted, unit: Sequence[Piece]) -> Unlisted:
 
 
 def _clean(work: Work, rows: DataFrame) -> Seen:
-    """What is known to be whole after this scrub, and those before it."""
+    """Return the ledgers that count as verified after this scrub, including those of earlier scrubs."""
     bad = [row[0] for row in rows.where(F.col("status") != "ok").select("ledger_id").distinct().collect()]
     assert work.kept is not None
     return clean_after(work.kept.about()["asked"], work.before, work.plan.ledgers, bad)
@@ -289,7 +287,7 @@ def _clean(work: Work, rows: DataFrame) -> Seen:
 async def _check(
     bk: BookKeeper, options: ReadOptions, part: EntryRange, unlisted: list[tuple[str, int, int]], run_id: str
 ) -> list[Row]:
-    """Rows about a range of entries."""
+    """Verify all replicas of a range of entries, and return the result rows."""
     try:
         metadata = await bk.get_ledger_metadata(part.ledger_id)
     except NoSuchLedgerOnMetadataError:
@@ -328,7 +326,7 @@ def _of_entries(check: RangeCheck, metadata: LedgerMetadata) -> Iterator[_Found]
 
 
 def _runs(found: list[_Found]) -> Iterator[tuple[int, _Found]]:
-    """Consecutive entries with the same finding, as the first entry id and the last finding."""
+    """Merge consecutive entries with the same finding, and yield each run's first entry id and last finding."""
 
     def kind(numbered: tuple[int, _Found]) -> tuple[str, str, str, int]:
         number, one = numbered

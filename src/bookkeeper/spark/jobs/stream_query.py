@@ -24,7 +24,7 @@ OUTPUT_MODES = ("append", "update", "complete")
 def start_query(
     rows: DataFrame, checkpoint: str, mode: str, trigger: Mapping[str, Any], name: str | None, given: Mapping[str, str]
 ) -> StreamingQuery:
-    """Raises `OptionError` before the query starts."""
+    """Validate the options and start a streaming query that writes to a stream. Raises `OptionError`."""
     if mode not in OUTPUT_MODES:
         raise OptionError(f"output_mode={mode!r} must be one of {', '.join(OUTPUT_MODES)}")
     options = SinkOptions.parse(given, streaming=True)

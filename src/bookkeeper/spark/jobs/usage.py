@@ -1,8 +1,7 @@
-"""Usage: how many entries and bytes each ledger has on each bookie, from the metadata and the lengths entries carry.
+"""Reports the entries and bytes of each ledger on each bookie, from the metadata and the lengths in entry headers.
 
-Exact where a bookie of a fragment holds all of its entries. In a striped fragment the entries are exact, and the bytes
-a share by their number: those rows are marked as estimated. So are the bytes of a fragment whose last entry cannot be
-read.
+Entry counts are exact. Bytes are marked as estimated if the ledger is striped, or a fragment's last entry is
+unreadable.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ log = logging.getLogger(__name__)
 LEDGERS_PER_TASK = 1000
 
 SHOWN = 20
-"""Ledgers that a report lists, the largest first; all of them are in its rows."""
+"""The number of largest ledgers that a report lists. Its rows have all ledgers."""
 
 SCHEMA = StructType(
     [
@@ -59,9 +58,9 @@ class UsageReport:
     ledgers: int
     entries: int
     bytes: int
-    """Payload of one copy of everything."""
+    """The payload bytes of all ledgers, without replication."""
     stored_bytes: int
-    """All copies, with the headers and digests of entries; without the bookies' indexes and what waits for reclaim."""
+    """The bytes of all replicas, with entry headers and digests, but without indexes and uncollected garbage."""
     bookies: list[dict[str, Any]]
     largest: list[dict[str, Any]]
     rows: DataFrame
@@ -83,7 +82,7 @@ async def _plan(bk: BookKeeper, selection: Selection) -> list[int]:
 
 
 def plan_usage(options: ReadOptions) -> list[int]:
-    """The ledgers that would be looked at; some may turn out not to fit the wanted custom metadata."""
+    """Return the ids of the selected ledgers. Tasks apply the filter on custom metadata later."""
     with connected(options) as here:
         return here.run(_plan(here.client, options.selection))
 
@@ -92,7 +91,7 @@ def plan_usage(options: ReadOptions) -> list[int]:
 def usage(
     spark: SparkSession, options: ReadOptions, *, plan: list[int] | None = None, on_progress: OnProgress | None = None
 ) -> UsageReport:
-    """Space used by the ledgers that the options select."""
+    """Report the storage that the selected ledgers use."""
     ids = plan if plan is not None else plan_usage(options)
     units = [ids[start : start + LEDGERS_PER_TASK] for start in range(0, len(ids), LEDGERS_PER_TASK)]
     counter = Counter(spark)
@@ -159,14 +158,14 @@ async def _rows(bk: BookKeeper, options: ReadOptions, snapshot: Snapshot) -> lis
 
 
 def _held_up_to(schedule: Distribution, index: int, last: int) -> int:
-    """How many of the entries 0 to `last` the bookie at an ensemble index holds."""
+    """Count the entries from 0 to `last` that the bookie at an ensemble index stores."""
     size = schedule.ensemble_size
     cycles, rest = divmod(last + 1, size)
     return cycles * schedule.write_quorum + sum(schedule.has_entry(entry, index) for entry in range(rest))
 
 
 async def _lengths(bk: BookKeeper, snapshot: Snapshot, ends: list[int]) -> tuple[list[int], bool]:
-    """Payload bytes of each fragment, given their last entries; and whether they are exact."""
+    """Return the payload bytes of the fragments that end at `ends`, and whether the values are exact."""
     totals = [0]
     exact = True
     if len(ends) > 1:

@@ -1,11 +1,11 @@
-"""Where a query begins, or a batch read ends: what the options say (spec streams §17.4). Pure.
+"""Parses the starting and ending offsets of a read (spec streams §17.4).
 
-There are four ways to say it; of those given the first counts, as with Spark's Kafka source:
+As in Spark's Kafka source, the first of these options that is set takes precedence:
 
     startingTimestamp             one time for all streams, in milliseconds since 1970
     startingOffsetsByTimestamp    a time for each: {"clicks": 1700000000000}
     startingTxid                  one transaction id for all
-    startingOffsets               earliest, latest, or a place for each: {"clicks": "<dlsn>"}
+    startingOffsets               earliest, latest, or a position for each: {"clicks": "<dlsn>"}
 
 A time is that of the `timestamp` column. Times and transaction ids mean the first record that has this one or a higher
 one. All four exist with `ending`, too.
@@ -48,23 +48,23 @@ class AtSequenceId:
 
 
 Begin = str | tuple[int, int, int] | AtTxid | AtSequenceId
-"""`EARLIEST`, `LATEST`, segment, entry and slot, a transaction id or a sequence id."""
+"""A requested offset: `EARLIEST`, `LATEST`, a (segment, entry, slot) position, a transaction id or a sequence id."""
 
 
 @dataclass(frozen=True, slots=True)
 class Starting:
-    """Where a query begins, or a batch read ends."""
+    """The requested starting or ending offsets of a read."""
 
     default: Begin
     places: Mapping[str, Begin] = field(default_factory=dict)
-    """By stream or ledger; empty: the default for all."""
+    """The offsets that override the default, by stream or ledger."""
     must_exist: bool = False
-    """A time or transaction id behind the last record is an error; else it is the end."""
+    """Whether a time or transaction id after the last record is an error. Otherwise it means the end."""
     by_time: bool = False
     """Whether the transaction ids are times, so that a record's own time takes the place of its id."""
 
     def of(self, log: str) -> Begin:
-        """Of one."""
+        """Return the requested offset of one stream or ledger."""
         return self.places.get(log, self.default)
 
     def for_partitions(self, streams: Collection[str]) -> Starting:
@@ -83,12 +83,9 @@ class Starting:
 def parse_starting(
     given: Mapping[str, str], side: str, default: str, kind: str, names: Iterable[str] | None
 ) -> Starting:
-    """Where it begins (`side` is starting), or ends (ending).
+    """Parse the offset options of one `side`, "starting" or "ending". Raises `OptionError`.
 
-    - `given`: the options, by their names in lower case.
-    - `names`: what is read; None: not known yet, and then places may be given for some only.
-
-    Raises `OptionError`.
+    Per-stream offsets must cover exactly `names`, unless that is None because the streams are discovered later.
     """
     strategy = choice(given, "startingOffsetsByTimestampStrategy", ("error", LATEST))
     must_exist = side == "starting" and strategy == "error"
@@ -126,7 +123,7 @@ def _each(
     wanted: str,
     place: Callable[[Any], Begin],
 ) -> dict[str, Begin]:
-    """A place for each stream or ledger, from JSON."""
+    """Parse a JSON option that gives an offset for each stream or ledger."""
     text = given[option.lower()]
     try:
         found = json.loads(text)
@@ -144,7 +141,7 @@ def _each(
 
 
 def _unwrapped(found: dict[str, Any]) -> dict[str, Any]:
-    """The places in an offset from a query's progress or checkpoint; anything else is returned as it is."""
+    """Extract the positions from an offset in a query's progress or checkpoint. Other JSON is returned unchanged."""
     places = found.get(STREAMS, found.get(LEDGERS))
     return places if found.get("v") == FORMAT and isinstance(places, dict) else found
 

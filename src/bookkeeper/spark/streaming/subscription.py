@@ -28,7 +28,7 @@ class Subscription:
 
     @classmethod
     def parse(cls, given: Mapping[str, str]) -> Subscription | None:
-        """`given` has lower-case keys. Returns None if they name no topics. Raises `OptionError`."""
+        """Return the subscription that the options request, or None without topics. Raises `OptionError`."""
         if (pattern := given.get("subscribepattern")) is not None:
             try:
                 re.compile(pattern)

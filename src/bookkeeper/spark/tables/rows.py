@@ -1,4 +1,4 @@
-"""From records of the metadata to rows of the metadata tables. Pure."""
+"""Converts ledger, stream and sink metadata to rows of the metadata tables."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _BEGINNING = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def ledger_row(metadata: LedgerMetadata) -> Row:
-    """Of `ledgers`."""
+    """Return a ledger's row in the `ledgers` table."""
     closed = metadata.closed
     return {
         "ledger_id": metadata.ledger_id,
@@ -36,7 +36,7 @@ def ledger_row(metadata: LedgerMetadata) -> Row:
 
 
 def fragment_rows(metadata: LedgerMetadata) -> Iterable[Row]:
-    """Of `fragments`: one for each ensemble. The last one has no end before the ledger is closed."""
+    """Yield a row of the `fragments` table for each ensemble. An open ledger's last fragment has no end."""
     firsts = list(metadata.ensembles)
     ends: list[int | None] = [following - 1 for _, following in pairwise(firsts)]
     ends.append(metadata.last_entry_id if metadata.closed else None)
@@ -47,7 +47,7 @@ def fragment_rows(metadata: LedgerMetadata) -> Iterable[Row]:
 
 
 def stream_row(info: StreamInfo) -> Row:
-    """Of `streams`."""
+    """Return a stream's row in the `streams` table."""
     return {
         "stream": info.name,
         "segments": len(info.segments),
@@ -59,7 +59,7 @@ def stream_row(info: StreamInfo) -> Row:
 
 
 def segment_row(stream: str, segment: SegmentMetadata) -> Row:
-    """Of `segments`."""
+    """Return a segment's row in the `segments` table."""
     completed = segment.completed
     return {
         "stream": stream,
@@ -78,7 +78,7 @@ def segment_row(stream: str, segment: SegmentMetadata) -> Row:
 
 
 def sink_row(sink: str, marker: Marker) -> Row:
-    """Of `sinks`."""
+    """Return the row of the `sinks` table that describes a sink's last commit."""
     return {
         "sink": sink,
         "epoch": marker.epoch,
@@ -90,5 +90,5 @@ def sink_row(sink: str, marker: Marker) -> Row:
 
 
 def _moment(milliseconds: int) -> datetime | None:
-    """None for what is not known, or no time that Spark knows."""
+    """Convert epoch milliseconds to a timestamp, or to None if they are unset or outside Spark's range."""
     return _BEGINNING + timedelta(milliseconds=milliseconds) if 0 < milliseconds <= LATEST_MS else None

@@ -1,7 +1,6 @@
-"""Reads metadata tables: the driver lists what there is, tasks read the records (spec streams §17.2).
+"""Reads metadata tables: the driver lists ledgers or streams, and tasks fetch their metadata (spec streams §17.2).
 
-The driver holds eight bytes for each ledger and the names of streams, and nothing of their records. A task gets some
-thousand ledgers, or some streams, and gives its rows in batches. What is deleted after it was listed is left out.
+The driver holds only eight bytes per ledger, or the streams' names. Objects deleted after the listing are omitted.
 """
 
 from __future__ import annotations
@@ -26,11 +25,11 @@ from .schemas import OF_NAMESPACES, TableOptions
 LEDGERS_PER_TASK = 10_000
 STREAMS_PER_TASK = 100
 ROWS_PER_BATCH = 4096
-"""And ledgers whose records a task holds at a time."""
+"""The rows in an Arrow batch, and the number of ledgers whose metadata a task holds at a time."""
 
 
 class ReadRecords(InputPartition):
-    """One task's work: ids of ledgers as 64-bit numbers, or names of streams; neither for tables of one task."""
+    """A partition of a metadata table: packed 64-bit ledger ids, stream names, or neither for a one-task table."""
 
     def __init__(self, ledgers: bytes = b"", streams: Sequence[str] = ()) -> None:
         super().__init__(None)
@@ -45,14 +44,14 @@ class TableReader(DataSourceReader):
         self._options = options
 
     def partitions(self) -> list[InputPartition]:
-        """Lists what there is."""
+        """List the ledgers or streams and split them into partitions."""
         with plain_errors(), _connected(self._options) as connected:
             return list(connected.run(plan_table(connected.client, self._options)))
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        """A task's rows."""
+        """Yield the rows of one partition, on an executor."""
         if not isinstance(partition, ReadRecords):
-            return  # Spark's way to say that there are none
+            return  # Spark passes None if there are no partitions
         options = self._options
         schema = options.arrow_schema
         with plain_errors(), _connected(options) as connected:
@@ -67,7 +66,7 @@ def _connected(options: TableOptions) -> AbstractContextManager[Connected[Any]]:
 
 
 async def plan_table(client: BookKeeper | Namespace, options: TableOptions) -> list[ReadRecords]:
-    """The tasks that read a table. `client`: a namespace for its tables."""
+    """Split a metadata table into partitions. `client` is a namespace for the stream, segment and sink tables."""
     if isinstance(client, BookKeeper):
         if options.table == "bookies":
             return [ReadRecords()]
@@ -86,7 +85,7 @@ async def plan_table(client: BookKeeper | Namespace, options: TableOptions) -> l
 async def table_rows(
     client: BookKeeper | Namespace, options: TableOptions, work: ReadRecords
 ) -> AsyncGenerator[list[Row], None]:
-    """The rows of one task, some at a time."""
+    """Yield a partition's rows in batches of at most `ROWS_PER_BATCH`."""
     waiting: list[Row] = []
     async for some in _rows(client, options, work):
         waiting += some

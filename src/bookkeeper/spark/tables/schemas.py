@@ -1,15 +1,6 @@
-"""The metadata tables: their columns, and the options of a read (spec streams §17.2).
+"""The schemas of the metadata tables, and the options for reading them (spec streams §17.2).
 
-| table | a row for each | address |
-|---|---|---|
-| ledgers | ledger | of the cluster |
-| fragments | part of a ledger with an ensemble of its own | of the cluster |
-| bookies | bookie that belongs to the cluster | of the cluster |
-| streams | stream | of the namespace |
-| segments | segment of a stream | of the namespace |
-| sinks | sink that has published | of the namespace |
-
-What is not known yet is null, as the last entry of a ledger that is still written.
+Values that are not known yet, such as the last entry of an open ledger, are null.
 """
 
 from __future__ import annotations
@@ -101,7 +92,7 @@ TABLES: Mapping[str, Columns] = {
     },
 }
 OF_NAMESPACES = ("streams", "segments", "sinks")
-"""Their address is that of a namespace; of the others that of a cluster."""
+"""The tables whose `uri` is a namespace URI. The others take the metadata service URI."""
 
 _OF_LEDGERS = ("ledgers", "fragments")
 _SELECTING = ("ledgers", "ledgersfrom", "ledgersto")
@@ -110,16 +101,16 @@ _COMMON = ("uri", "metadatatimeout")
 
 @dataclass(frozen=True)
 class TableOptions:
-    """What a read of a metadata table is to do."""
+    """The validated options of a read of a metadata table."""
 
     table: str
     reads: ReadOptions
-    """The address, which ledgers, and how the client is set."""
+    """The URI, the ledger selection and the client settings."""
     columns: tuple[str, ...]
 
     @classmethod
     def parse(cls, options: Mapping[str, str]) -> Self:
-        """Raises `OptionError` that says what is wrong with which option."""
+        """Validate the options of a table read. Raises `OptionError`."""
         given = {key.lower(): value for key, value in options.items()}
         name = choice(given, "table", tuple(TABLES))
         rest = {key: value for key, value in options.items() if key.lower() not in ("table", "columns")}
@@ -136,7 +127,7 @@ class TableOptions:
         return made.with_columns(tuple(each.strip() for each in given["columns"].split(",") if each.strip()))
 
     def with_columns(self, names: tuple[str, ...]) -> Self:
-        """The same for other columns. Raises `OptionError` if there are none such."""
+        """Return a copy that reads these columns. Raises `OptionError` for unknown or repeated names."""
         every = TABLES[self.table]
         for name in names:
             if name not in every:
@@ -146,7 +137,7 @@ class TableOptions:
         return replace(self, columns=names)
 
     def adopt(self, schema: StructType) -> Self:
-        """The same for a schema that the user gave. Raises `OptionError` if it does not fit."""
+        """Return a copy that reads the columns of a user's schema. Raises `OptionError` if their types differ."""
         made = self.with_columns(tuple(field.name for field in schema.fields))
         for ours, theirs in zip(made.spark_schema.fields, schema.fields, strict=True):
             if ours.dataType != theirs.dataType or not theirs.nullable:
@@ -158,13 +149,13 @@ class TableOptions:
 
     @property
     def spark_schema(self) -> StructType:
-        """What Spark is told."""
+        """The Spark schema of the selected columns."""
         every = TABLES[self.table]
         return StructType([StructField(name, every[name][0], nullable=True) for name in self.columns])
 
     @property
     def arrow_schema(self) -> pa.Schema:
-        """What Spark is given."""
+        """The Arrow schema of the batches that tasks return."""
         every = TABLES[self.table]
         return pa.schema([pa.field(name, every[name][1]) for name in self.columns])
 

@@ -1,1 +1,1 @@
-"""Spark writes streams, each batch exactly once (spec streams §17.6)."""
+"""The Spark sink, which writes each batch to streams and topics exactly once (spec streams §17.6)."""

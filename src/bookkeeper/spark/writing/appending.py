@@ -1,15 +1,9 @@
-"""What a task of a write does that must be quick: it appends to the streams themselves, at least once (spec streams
-§17.6).
+"""The task side of `delivery=at-least-once`: tasks append directly to the streams (spec streams §17.6).
 
-Theory of operation
+Readers see a row as soon as it is stored, and the driver commits nothing. A task succeeds only when all its rows are
+acknowledged, so none is lost. A retried task starts from its first row, and duplicates what it had appended.
 
-A task becomes the writer of each stream that its rows go to, as any client would, and gives the streams back when it is
-done. Readers see a row as soon as it is stored, and not when all tasks of the batch are done; the driver has nothing to
-do. A task that fails or dies is repeated from its first row: what it had appended stays, so those rows are there twice.
-None is lost, for a task is done only when all its rows are acknowledged.
-
-A stream has one writer at a time: tasks with rows for the same one wait for each other. So that no two wait for each
-other for ever, who has to wait gives back first what it has.
+A stream has one writer at a time. To avoid deadlock, a task closes all its writers before it waits for a stream's lock.
 """
 
 from __future__ import annotations
@@ -31,7 +25,7 @@ log = logging.getLogger(__name__)
 
 
 class TaskAppender:
-    """Appends the rows of one task; used as `TaskWriter` is."""
+    """Appends one task's rows directly to their streams. Has the same methods as `TaskWriter`."""
 
     def __init__(
         self,
@@ -44,8 +38,10 @@ class TaskAppender:
         timeout: float = 600.0,
         partitions: Collection[str] = (),
     ) -> None:
-        """`most_streams`: that the task has at the same time. `timeout`: seconds to wait for a stream that is written
-        by somebody else. `partitions`: the streams of topics, which are never created here."""
+        """Keep at most `max_streams` writers open, and wait up to `timeout` seconds for a stream's lock.
+
+        `partitions` are the streams of topics, which are never created here.
+        """
         self._partitions = partitions
         self._namespace = namespace
         self._batch = batch
@@ -58,13 +54,13 @@ class TaskAppender:
         self._rows = 0
 
     async def begin(self) -> None:
-        """To be called first; `finish` or `abort` must follow."""
+        """Start the task. The caller must end it with `finish` or `abort`."""
 
     async def add(self, rows: Rows) -> None:
         """Append some rows, and wait until they are acknowledged.
 
-        Raises `RecordTooLargeError`, `TxidOrderError`, `OptionError`, `StreamNotFoundError`, `NotOwnerError` (a stream
-        is written by somebody else all the time), and what writers of streams raise. Then `abort`.
+        Raises `RecordTooLargeError`, `TxidOrderError`, `OptionError`, `StreamNotFoundError`, `NotOwnerError` if the
+        wait for a lock times out, and the errors of `StreamWriter`. Call `abort` after any error.
         """
         for stream, records in rows:
             payloads, txids = await self._framing.records(stream, records)
@@ -72,17 +68,17 @@ class TaskAppender:
                 await self._append(stream, payloads, txids)
 
     async def finish(self, partition: int) -> Written:
-        """Give the streams back; what the driver is to be told. Raises as `add`."""
+        """Close the writers and return the task's commit message. Raises the errors of `add`."""
         await self._give_back()
         return Written(self._batch, partition, rows=self._rows)
 
     async def abort(self) -> None:
-        """Let go of the streams: what was appended stays."""
+        """Abort all writers to release their locks. Appended rows remain."""
         while self._open:
             stream, writer = self._open.popitem()
             try:
                 await writer.abort()
-            except BookKeeperError as error:  # the others are to be given back all the same
+            except BookKeeperError as error:  # the other locks must still be released
                 log.warning(
                     "cannot close the writer of stream %s; its lock is released when the session ends: %s",
                     stream,
@@ -122,7 +118,7 @@ class TaskAppender:
         return await self._namespace.open_writer(stream, policy=self._policy, lock_timeout=self._timeout)
 
     async def _make_keyed(self, stream: str) -> None:
-        """Another task may do the same."""
+        """Set the stream's codec to kv1, tolerating another task that does so concurrently."""
         try:
             await make_keyed(self._namespace, stream)
         except StreamConflictError:

@@ -1,7 +1,7 @@
-"""Records of a draft's entries, made of a column of payloads without a Python object for each (spec streams §5.2).
+"""Encodes an Arrow column of payloads as entry bodies, without a Python object per record (spec streams §5.2).
 
-Payloads of one size become the rows of a matrix, behind a column of headers; others are joined to their headers by
-Arrow. Either way each byte is copied once.
+Payloads of equal size become the rows of a matrix, after a column of headers. Arrow joins others to their headers.
+Either way each byte is copied once.
 """
 
 from __future__ import annotations
@@ -19,32 +19,32 @@ from ...streams.formats.records import HEADER_SIZE, LARGEST_PAYLOAD
 from ...streams.publishing.drafts import UNSTAMPED
 
 WORTH = 64 << 10
-"""Bytes of payloads from which on an entry of their own is made of them; fewer wait for others."""
+"""The minimum size of a column that is encoded in bulk. Smaller ones are buffered record by record."""
 
 _STEP = 1 << 16
-"""From one position to the next, in the first field of a header."""
+"""The increment of a record header's first field from one position to the next."""
 
 
 def lengths_of(values: pa.BinaryArray) -> Int64s:
-    """Of each payload."""
+    """Return the size of each payload in bytes."""
     return np.diff(buffers.bounds_of(values))
 
 
 def are_worth_it(values: pa.BinaryArray) -> bool:
-    """Whether they fill entries of their own, and each fits one."""
+    """Return whether the payloads are enough to encode in bulk, and none exceeds the record size limit."""
     lengths = lengths_of(values)
     return bool(lengths.sum() >= WORTH and lengths.max() <= LARGEST_PAYLOAD)
 
 
 def bodies(values: pa.BinaryArray, first_position: int, wanted: int) -> Iterator[tuple[memoryview, int]]:
-    """The records of entries of about `wanted` bytes each, and how many they are; none is null, each fits an entry.
+    """Yield entry bodies of about `wanted` bytes, each with its record count.
 
-    Positions count from `first_position`; there are no transaction ids yet.
+    No payload may be null or too large. Positions count from `first_position`; transaction ids are left unset.
     """
     ends = np.cumsum(lengths_of(values) + HEADER_SIZE)
     start, before = 0, 0
     while start < len(ends):
-        # Equal parts of what is left, so that no small one remains; a large record takes an entry for itself.
+        # Split the rest evenly, to avoid a small last entry. A large record gets its own.
         parts = max(1, round((int(ends[-1]) - before) / wanted))
         goal = before + (int(ends[-1]) - before) / parts
         stop = max(start + 1, int(np.searchsorted(ends, goal, side="right")))
@@ -68,6 +68,6 @@ def _body(values: pa.BinaryArray, first_position: int) -> memoryview:
 
 
 def _data(values: pa.BinaryArray) -> npt.NDArray[np.uint8]:
-    """The payloads, one behind the other."""
+    """Return the concatenated payloads without copying them."""
     offsets = buffers.bounds_of(values)
     return buffers.data_of(values)[offsets[0] : offsets[-1]]

@@ -1,17 +1,12 @@
-"""What the driver of a write does: what the tasks wrote becomes part of the streams, at once (spec streams §17.6).
+"""The driver side of the sink: atomically publishes the draft segments that tasks wrote (spec streams §17.6).
 
-Theory of operation
+`Namespace.publish_segments` stores the segments with the sink's commit marker, in one transaction or through an intent.
+After a driver crash, the marker therefore shows whether the repeated batch is already published. Empty batches are
+recorded too. Otherwise a restored checkpoint could reuse such a batch's number unnoticed, and write later rows twice.
 
-`Namespace.publish_segments` does it, in one transaction with the marker of the sink, or by an intent. So a batch whose
-driver dies is either published and its marker says so, or not at all; when it is repeated, the marker decides. A batch
-without rows counts, too: else a checkpoint that was put back could read on, unnoticed, where another one had found
-nothing to write, and both would write what comes next.
-
-An error here ends a query. So what may pass is tried again here: the same key again finds out what became of the first
-try. After a failure Spark has the batch aborted. That ends its run, which fails if the run was published after all:
-nothing that was published is ever deleted.
-
-Before anything is tried, small drafts are merged (`merging`), once: so each try is about the same ledgers.
+An error ends the query, so transient errors are retried here; the publish key makes that idempotent. Small drafts are
+merged once, beforehand, so that every attempt publishes the same ledgers. After a failure Spark aborts the batch, which
+deletes its staging run, but never a ledger that was published after all.
 """
 
 from __future__ import annotations
@@ -44,19 +39,21 @@ from .tasks import Batch, Written
 log = logging.getLogger(__name__)
 
 PAUSE = 1.0
-"""Seconds before another try."""
+"""Seconds between two attempts to commit."""
 
 MERGED = MergePolicy()
-"""What is merged if nobody says it."""
 
 TOPIC_OVERWRITE = "a topic cannot be overwritten: use the mode append or update, or write to a stream"
 
 PASSING = (ServiceUnavailable, NotOwnerError, StreamConflictError)
-"""What may be better in a moment: the store is away, a stream is written, others are faster."""
+"""Errors after which a commit is retried: a metadata outage, a locked stream, or a concurrent update."""
 
 
 def check(messages: Sequence[Written | None], epoch: int) -> Batch | None:
-    """The one batch that all messages are of; None: there are none. Raises `JobError` if they do not fit together."""
+    """Return the batch that the commit messages belong to, or None without messages.
+
+    Raises `JobError` if a message is missing, duplicated or from another batch.
+    """
     written = [message for message in messages if message is not None]
     if len(written) < len(messages):
         raise JobError("a task of the batch returned no commit message")
@@ -71,7 +68,7 @@ def check(messages: Sequence[Written | None], epoch: int) -> Batch | None:
 
 
 def check_order(drafts: Drafts) -> None:
-    """Raises `TxidOrderError` if transaction ids fall from one partition to a later one."""
+    """Raise `TxidOrderError` if transaction ids decrease from one partition to the next."""
     for name, some in drafts.items():
         for before, after in pairwise(some):
             if before.last_txid is not None and after.first_txid is not None and after.first_txid < before.last_txid:
@@ -82,7 +79,7 @@ def check_order(drafts: Drafts) -> None:
 
 
 def drafts_of(messages: Sequence[Written | None]) -> dict[str, list[SegmentDraft]]:
-    """By stream, in the order of the partitions."""
+    """Group the tasks' draft segments by stream, in partition order."""
     found: dict[str, list[SegmentDraft]] = {}
     for message in sorted((each for each in messages if each is not None), key=lambda each: each.partition):
         for stream, draft in message.drafts:
@@ -104,15 +101,15 @@ async def commit(
     skip: bool = False,
     target: tuple[str, DataType | None] | None = None,
 ) -> None:
-    """Publish what the tasks of a batch wrote; nothing happens if it is published already.
+    """Publish the draft segments of a batch, unless the batch is already published.
 
-    - `overwrite`: truncate what the streams have that rows go to, at the same moment.
-    - `merge`: which drafts are small, and become one.
-    - `skip`: if this epoch is published, take this batch for its replay without comparing them.
-    - `target`: the only stream of the write and its row type, which count even if there are no rows.
+    - `overwrite`: in the same transaction, truncate the streams that receive rows.
+    - `merge`: limits for merging small drafts.
+    - `skip`: if this epoch is published, treat this batch as its replay without comparing them.
+    - `target`: the write's only stream and its row type, which apply even if there are no rows.
 
-    Tries for `timeout` seconds. Raises `EpochConflictError`, `StagingLostError`, `EndOfStreamError`,
-    `StreamNotFoundError`, `TxidOrderError`, `JobError`; and what is left of what may pass.
+    Retries transient errors for `timeout` seconds, and then raises the last one. Also raises `EpochConflictError`,
+    `StagingLostError`, `EndOfStreamError`, `StreamNotFoundError`, `TxidOrderError` and `JobError`.
     """
     batch = check(messages, epoch)
     if batch is None:
@@ -144,7 +141,7 @@ async def commit(
 
 
 class _How(NamedTuple):
-    """What the options say of a commit."""
+    """The settings of one attempt to commit."""
 
     reset: bool
     create: bool
@@ -157,7 +154,7 @@ class _How(NamedTuple):
 async def _key(
     namespace: Namespace, batch: Batch, fingerprint: str | None, messages: Sequence[Written | None], how: _How
 ) -> PublishKey:
-    """Return the marker's own key for a replay, else a new one. Raises `EpochConflictError`."""
+    """Return the batch's publish key, which for a replay is the stored one. Raises `EpochConflictError`."""
     sums: Counter[str] = Counter()
     counts: Counter[str] = Counter()
     origin = None
@@ -264,7 +261,7 @@ async def _empty_stale_streams(namespace: Namespace, drafts: Drafts, key: Publis
 
 
 def _run_of(messages: Sequence[Written | None]) -> str | None:
-    """The path of the run; None: nothing was written, or not all, because it is published."""
+    """Return the path of the batch's staging run, or None if no task wrote or any skipped its rows as a replay."""
     written = [message for message in messages if message is not None]
     if any(message.skipped for message in written):
         return None
@@ -272,7 +269,7 @@ def _run_of(messages: Sequence[Written | None]) -> str | None:
 
 
 async def end_runs(namespace: Namespace, messages: Sequence[Written | None], batch: Batch | None = None) -> None:
-    """Delete what the tasks wrote, and is not published. `batch`: theirs, if it is known without messages."""
+    """Delete the tasks' unpublished ledgers. `batch` identifies their staging run even without messages."""
     runs = {(each.batch.sink, each.run) for each in messages if each is not None and each.run is not None}
     if batch is not None:
         sink = sink_path(namespace.path, batch.sink)

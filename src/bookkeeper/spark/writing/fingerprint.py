@@ -1,10 +1,10 @@
-"""What a batch was made from: a hash of the query's offsets, out of its checkpoint (spec streams §17.6).
+"""Identifies a micro-batch's input by hashing the source offsets in its checkpoint (spec streams §17.6).
 
-Two batches of one number are the same if they read the same. If a checkpoint is put back to an older state, its query
-counts on from there, and reads on: the next batches have numbers that were published already, made of other data.
+A query whose checkpoint was restored reuses published batch ids for other data. The fingerprint distinguishes such a
+batch from a replay.
 
-`<checkpoint>/offsets/<batch>` begins with a version and a header, which has the time; the lines behind them are the
-offsets of the sources. A file source's offset only numbers a list of files in `<checkpoint>/sources`, so a hash of that
+`<checkpoint>/offsets/<batch>` has a version line, a header with the time, and then the offsets of the sources. A file
+source's offset only numbers a list of files in `<checkpoint>/sources`, so a hash of that
 list is appended after a `+`.
 """
 
@@ -17,13 +17,13 @@ import re
 log = logging.getLogger(__name__)
 
 HEAD = 2
-"""Lines before the offsets."""
+"""The number of lines that precede the offsets in a checkpoint's offset file."""
 
 _FILE_OFFSET = re.compile(rb'(?:([\w-]+):)?\{"logOffset":(\d+)\}')
 
 
 def fingerprint_of(offsets: bytes) -> str | None:
-    """Of the text of a batch's offsets; None if it is none."""
+    """Hash the source offsets in the content of an offset file. Returns None for an unknown format."""
     lines = offsets.split(b"\n")
     if len(lines) <= HEAD or not lines[0].startswith(b"v"):
         return None
@@ -31,7 +31,7 @@ def fingerprint_of(offsets: bytes) -> str | None:
 
 
 def read_fingerprint(checkpoint: str | None, batch: int) -> str | None:
-    """Of a batch; None: the checkpoint is not known here, or cannot be read. Then its rows identify it."""
+    """Return the fingerprint of a batch's input, or None if the checkpoint is unknown or unreadable."""
     if checkpoint is None:
         return None
     import pyarrow as pa

@@ -1,11 +1,8 @@
-"""Which streams have keys, and what payloads are made of records then (spec streams §15.8, §17.6).
+"""Encodes a task's records with the codec and schema of each target stream (spec streams §15.8, §17.6).
 
-Theory of operation
-
-The policy of a stream says whether its payloads are values alone, or values with keys, headers and times. A stream that
-is new, or has no segments, gets the codec that its first rows need: the task writes them so, and the driver stores it
-in the policy before it publishes. A stream that already has unkeyed records refuses keys and headers. It drops
-the `timestamp` column of untyped rows with a warning, because such writes have always been accepted.
+A stream without segments gets the codec that its first rows need. The task encodes them with it, and the driver stores
+it in the policy before it publishes. A stream that already has unkeyed records refuses keys and headers. It drops the
+`timestamp` column of untyped rows with a warning, because such writes have always been accepted.
 """
 
 from __future__ import annotations
@@ -27,11 +24,11 @@ from .shapes import Column, Fields
 log = logging.getLogger(__name__)
 
 Given = Fields | Sequence[bytes]
-"""Records, or payloads as they are stored."""
+"""Records to write: either their fields, or payloads that are already encoded."""
 
 
 class Framing:
-    """The codecs of the streams that a task writes to."""
+    """Encodes one task's records, and caches the codec and row type of each target stream."""
 
     def __init__(self, namespace: Namespace) -> None:
         self._namespace = namespace
@@ -42,11 +39,11 @@ class Framing:
         """The row type written to each stream; None for untyped records."""
 
     async def records(self, stream: str, given: Given) -> tuple[Sequence[bytes], Sequence[int] | None]:
-        """What is appended, and the transaction ids. Raises `OptionError` for rows that the stream cannot have."""
+        """Return the encoded payloads and their transaction ids. Raises `OptionError` and `SchemaError`."""
         return (await self.payloads(stream, given), given.txids) if isinstance(given, Fields) else (given, None)
 
     async def payloads(self, stream: str, fields: Fields) -> Sequence[bytes]:
-        """What is appended. Raises as `records`."""
+        """Encode records for a stream. Raises `OptionError` or `SchemaError` if it cannot store them."""
         if not fields.values:
             return ()
         codec = self._codecs.get(stream)
@@ -73,7 +70,7 @@ class Framing:
 
 
 def framed(fields: Fields) -> Sequence[bytes]:
-    """Values with keys, headers and times."""
+    """Encode values with their keys, headers and timestamps in the kv1 format."""
     columns = (fields.values, fields.keys, fields.times)
     if fields.headers is None and all(isinstance(each, Column | None) for each in columns):
         return Column(join_keyed(*(each.array if isinstance(each, Column) else None for each in columns)))
@@ -83,7 +80,7 @@ def framed(fields: Fields) -> Sequence[bytes]:
 
 
 def plain(stream: str, fields: Fields) -> Sequence[bytes]:
-    """Values alone. Raises `OptionError` if there is more, or less."""
+    """Return the payloads for an unkeyed stream. Raises `OptionError` for keys, headers or null values."""
     if any(key is not None for key in fields.keys or ()) or any(fields.headers or ()):
         raise OptionError(
             f"stream {stream} has records without keys, but the rows have a key or headers: drop these "
@@ -122,6 +119,6 @@ async def check_schema(namespace: Namespace, stream: str, row: DataType | None) 
 
 
 async def make_keyed(namespace: Namespace, stream: str) -> None:
-    """Let a stream have keys. Raises `StreamNotFoundError`; `StreamConflictError` if others set its policy, too."""
+    """Set a stream's codec to kv1. Raises `StreamNotFoundError`, or `StreamConflictError` on a concurrent change."""
     if await namespace.codec(stream) is not Codec.KV1:
         await namespace.set_policy(replace(await namespace.policy(stream), codec=Codec.KV1), stream)

@@ -1,15 +1,10 @@
-"""Small drafts of a batch become one segment, before they are published (spec streams §17.6).
+"""Merges a batch's small draft segments before they are published (spec streams §17.6).
 
-Theory of operation
+Each task writes its own segment, and a stream's metadata grows with their number. So the driver copies adjacent small
+drafts into a new draft of the same staging run. The originals stay unpublished and are deleted with the run, like the
+ledgers of retried tasks, so a driver crash needs no special handling.
 
-What wears a stream out is the number of its segments, and each task of a batch makes one. So the driver copies drafts
-that are smaller than a segment should be, and stand beside one another, into one that takes their place: a draft of the
-same run, with a token of its own. Nothing else changes. What is published is published at once as before; the small
-ones are then what a published run has left, and go as the ledgers of repeated attempts do. A driver that dies meanwhile
-leaves a run like any other.
-
-Merging saves, and nothing depends on it: what cannot be merged is published as it is. That decides, too, what it means
-if the run is over.
+Merging is only an optimization. If it fails, the original drafts are published, and that step detects a lost run.
 """
 
 from __future__ import annotations
@@ -30,16 +25,16 @@ from .tasks import BEAT_SECONDS, ENTRY_BYTES
 log = logging.getLogger(__name__)
 
 MERGED_AT_ONCE = 4
-"""Drafts that are made of others at the same time."""
+"""The maximum number of concurrent merges."""
 
 
 class Merge(NamedTuple):
-    """Drafts of a stream that become one."""
+    """A range of one stream's draft segments to merge into one."""
 
     stream: str
     first: int
     end: int
-    """Behind the last."""
+    """The index after the last draft."""
     size: int
     """Bytes to be copied."""
 
@@ -48,7 +43,7 @@ Drafts = Mapping[str, Sequence[SegmentDraft]]
 
 
 def plan(drafts: Drafts, policy: MergePolicy) -> list[Merge]:
-    """What is worth it, where the least has to be copied for each draft less first. Pure."""
+    """Choose merges within the copy budget, preferring those that copy the fewest bytes per segment saved."""
     found = [merge for stream, some in drafts.items() for merge in _neighbours(stream, some, policy.target)]
     chosen, room = [], policy.most
     for merge in sorted(found, key=lambda each: each.size / (each.end - each.first - 1)):
@@ -59,7 +54,7 @@ def plan(drafts: Drafts, policy: MergePolicy) -> list[Merge]:
 
 
 def _neighbours(stream: str, drafts: Sequence[SegmentDraft], target: int) -> list[Merge]:
-    """Small ones beside one another, until they are large enough together."""
+    """Group adjacent small drafts until each group reaches `target` bytes."""
     found: list[Merge] = []
     first, size, records = 0, 0, 0
     for number, draft in enumerate(drafts):
@@ -77,7 +72,7 @@ def _neighbours(stream: str, drafts: Sequence[SegmentDraft], target: int) -> lis
 
 
 async def merge_small(namespace: Namespace, run: str, drafts: Drafts, policy: MergePolicy) -> Drafts:
-    """The drafts of a run, small ones merged; their order stays."""
+    """Merge small draft segments, and return all drafts in their original order."""
     merges = plan(drafts, policy)
     made: list[SegmentDraft | None] = []
     for start in range(0, len(merges), MERGED_AT_ONCE):
@@ -85,7 +80,7 @@ async def merge_small(namespace: Namespace, run: str, drafts: Drafts, policy: Me
         made += await asyncio.gather(*(_merged(namespace, run, drafts, merge, policy) for merge in some))
     result = {stream: list(some) for stream, some in drafts.items()}
     for merge, draft in sorted(zip(merges, made, strict=True), key=lambda each: each[0], reverse=True):
-        if draft is not None:  # from the end on: what is before keeps its place
+        if draft is not None:  # in reverse, so that earlier indexes stay valid
             result[merge.stream][merge.first : merge.end] = [draft]
     return result
 
@@ -93,7 +88,7 @@ async def merge_small(namespace: Namespace, run: str, drafts: Drafts, policy: Me
 async def _merged(
     namespace: Namespace, run: str, drafts: Drafts, merge: Merge, policy: MergePolicy
 ) -> SegmentDraft | None:
-    """None: they stay as they are."""
+    """Copy a range of drafts into a new one. Logs a warning and returns None if that fails."""
     writing = WritePolicy(buffer_bytes=ENTRY_BYTES, compression=policy.compression)
     try:
         staging = await namespace.join_staging(run)

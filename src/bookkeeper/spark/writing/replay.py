@@ -66,7 +66,7 @@ def _hash(text: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """What is known about a batch."""
+    """The input fingerprint and row hashes by which a replayed batch is recognised."""
 
     input: str | None
     sums: Mapping[str, int]
@@ -134,7 +134,7 @@ async def _still_exists(namespace: Namespace, marker: Marker, name: str) -> bool
 
 
 async def _published(namespace: Namespace, marker: Marker) -> tuple[list[str], Mapping[str, int]]:
-    """The digests without and with transaction ids, as the rows may have had their own, and the row counts."""
+    """Read the published batch, and return its digests without and with transaction ids, and its row counts."""
     counts: Counter[str] = Counter()
     plain: Counter[str] = Counter()
     stamped: Counter[str] = Counter()

@@ -1,4 +1,4 @@
-"""Rows as records: what of a batch of rows goes to which stream (spec streams §17.6)."""
+"""Converts Arrow batches of rows to record fields, grouped by target stream (spec streams §17.6)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from .sink_options import Layout
 
 
 class Column(Sequence[Any]):
-    """Values as Spark gives them: objects are made of them only if somebody asks."""
+    """An Arrow array as a sequence, converted to Python objects only on first access."""
 
     def __init__(self, array: pa.Array) -> None:
         self.array = array
@@ -39,10 +39,10 @@ class Column(Sequence[Any]):
 
 @dataclass(frozen=True, slots=True)
 class Fields:
-    """The fields of some records, all of one length. None: the rows have no such column."""
+    """A batch of records as columns of equal length. A field is None if the rows lack that column."""
 
     column: str
-    """What the column of the values is called."""
+    """The name of the value column, for error messages."""
     values: Sequence[bytes | None]
     keys: Sequence[bytes | None] | None = None
     headers: Sequence[Headers] | None = None
@@ -64,11 +64,11 @@ class Fields:
 
     @property
     def wants_keys(self) -> bool:
-        """Whether the rows have more than values."""
+        """Whether the records have keys, headers or timestamps, which need the kv1 codec."""
         return self.keys is not None or self.headers is not None or self.times is not None
 
     def take(self, rows: Sequence[int]) -> Fields:
-        """Some of them."""
+        """Return the records at the given indexes."""
 
         def some(column: Sequence[Any] | None) -> Any:
             if isinstance(column, Column):
@@ -118,7 +118,7 @@ def _fields(batch: pa.RecordBatch, columns: Layout, zone: tzinfo) -> Fields:
 
 
 def _bytes(column: pa.Array) -> pa.Array:
-    """Numbers and dates become their text."""
+    """Cast a column to binary. Numbers and dates become their text."""
     if pa.types.is_primitive(column.type) or pa.types.is_decimal(column.type):
         column = column.cast(pa.string())
     return column.cast(pa.binary())

@@ -1,17 +1,14 @@
-"""What a task of a write does: ledgers of its own, which are nobody's yet (spec streams §17.6).
+"""The task side of the exactly-once sink: writes rows to unpublished draft segments (spec streams §17.6).
 
-Theory of operation
+All task attempts of a batch share a staging run (`streams.publishing.staging`). A task writes one draft per target
+stream and lists it in its commit message. Readers never see drafts. Those that are not published, such as the drafts of
+a failed attempt, are deleted with the run.
 
-All tasks of a batch, and all attempts of each, share a *run* (`streams.publishing.staging`). A task writes a draft for
-each stream that its rows go to, and tells the driver of them in a message. Nobody reads a draft. What no message tells
-of that the driver has got, as that of an attempt that was repeated, is deleted with the run.
+A run without heartbeats expires. Every task sends them from its start, even while it waits for rows, because a batch
+may take days and one task may get its first row long after the others have finished.
 
-A run of which nothing is heard for long counts as dead. So each task says now and then that it is alive, also while it
-waits for rows, and before it has written any: for a batch may take days, in tasks of minutes, or in one that gets its
-first row when the others have long been done.
-
-A batch may be repeated because the driver died after it had published it. Then the marker of the sink says so, and the
-task only hashes its rows, for the driver to compare (`replay`).
+If the sink's marker shows that the batch is already published, the task only hashes its rows, for the driver to compare
+(`replay`).
 """
 
 from __future__ import annotations
@@ -44,47 +41,46 @@ from .shapes import Column
 log = logging.getLogger(__name__)
 
 ENTRY_BYTES = 480 << 10
-"""Of an entry of a draft: large ones, for nobody waits for a record; four of them are what a task of a read asks for
-at a time."""
+"""The target size of a draft's entries. Latency does not matter here, and four of them fill one batch read."""
 
 MIN_ENTRY_BYTES = 32 << 10
 """The partitions of a wide topic share the buffers of `maxLedgersPerTask` streams, down to this size."""
 
 BEAT_SECONDS = 600.0
-"""How often a run is heard of, at least."""
+"""The interval between heartbeats of a staging run."""
 
 Rows = Sequence[tuple[str, Given]]
-"""With the stream that they go to."""
+"""Pairs of a target stream and its records."""
 
 UNCOUNTED = "spark-batch"
-"""The sink of batch writes that are not counted: their runs are below it, and it has no marker."""
+"""The sink id under which batch writes without an epoch are staged. It has no commit marker."""
 
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """What the tasks of one batch have in common."""
+    """The identity of a batch, shared by all its tasks."""
 
     sink: str
     epoch: int
     run: str
-    """Its name."""
+    """The name of the staging run."""
     query: str | None
     counted: bool
-    """Whether the epoch counts: it is published once."""
+    """Whether the sink's marker records the epoch, so that it is published only once."""
     reset: bool = False
     """The option `sinkIdReset`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """What a task tells the driver."""
+    """The content of a task's commit message to the driver."""
 
     batch: Batch
     partition: int
     run: str | None = None
     """The path of the run, if anything was written."""
     drafts: Sequence[tuple[str, Mapping[str, Any]]] = ()
-    """By stream; `SegmentDraft.to_json`."""
+    """Pairs of a stream and its draft segment, in the form of `SegmentDraft.to_json`."""
     rows: int = 0
     keyed: Sequence[str] = ()
     """New streams, whose codec is to be kv1."""
@@ -102,7 +98,7 @@ class Written:
 
 
 def is_published(marker: Marker | None, batch: Batch) -> bool:
-    """Whether an epoch, or a later one, is published: the driver will say what that means."""
+    """Return whether the sink has published this epoch or a later one, so that tasks need not write their rows."""
     if marker is None or not batch.counted or marker.state is not State.DONE:
         return False
     if batch.reset and (batch.query is None or batch.query != marker.query):
@@ -112,13 +108,13 @@ def is_published(marker: Marker | None, batch: Batch) -> bool:
 
 
 async def refuse_missing(namespace: Namespace, stream: str, *, create: bool) -> None:
-    """Raises `StreamNotFoundError` if a stream is not there, and shall not be made."""
+    """Raise `StreamNotFoundError` if a stream does not exist and may not be created."""
     if not create and not await namespace.exists(stream):
         raise StreamNotFoundError(f"there is no stream {stream}, and createStreams is false")
 
 
 def too_large(stream: str, payloads: Sequence[bytes], before: int, error: RecordTooLargeError) -> RecordTooLargeError:
-    """Which row of a task it is; `before`: rows before the payloads."""
+    """Build an error that names the oversized row. `before` is the number of the task's earlier rows."""
     largest = max(range(len(payloads)), key=lambda number: len(payloads[number]))
     return RecordTooLargeError(
         f"stream {stream}, row {before + largest + 1} of the task: {len(payloads[largest])} bytes "
@@ -127,9 +123,9 @@ def too_large(stream: str, payloads: Sequence[bytes], before: int, error: Record
 
 
 def check_txids(stream: str, txids: Sequence[int | None], last: int, before: int) -> None:
-    """Raises `TxidOrderError` that names the row if a transaction id is missing, none, or lower than one before it.
+    """Raise `TxidOrderError`, naming the row, if a transaction id is null, out of range or decreasing.
 
-    - `last`: the highest one in the stream before these. `before`: rows of the task before these.
+    `last` is the stream's highest id so far, and `before` the number of the task's earlier rows.
     """
     for row, txid in enumerate(txids, before + 1):
         if txid is None or not 0 <= txid < END_TXID:
@@ -143,7 +139,7 @@ def check_txids(stream: str, txids: Sequence[int | None], last: int, before: int
 
 
 class TaskWriter:
-    """Writes the rows of one task: `begin`, `add` again and again, then `finish`, or `abort` after an error."""
+    """Writes one task's rows to draft segments. Call `begin`, `add` for each batch, then `finish` or `abort`."""
 
     def __init__(
         self,
@@ -156,7 +152,7 @@ class TaskWriter:
         beat_seconds: float = BEAT_SECONDS,
         partitions: Collection[str] = (),
     ) -> None:
-        """`partitions`: the streams of topics, which do not count for `max_ledgers`. It may grow."""
+        """Create a writer for at most `max_ledgers` streams, besides the topic `partitions`, which may grow."""
         self._partitions = partitions
         self._namespace = namespace
         self._batch = batch
@@ -176,16 +172,16 @@ class TaskWriter:
         """Whether the batch is published already: its rows are not written then."""
 
     async def begin(self) -> None:
-        """To be called first; `finish` or `abort` must follow."""
+        """Check for a replay and start the heartbeat. The caller must end the task with `finish` or `abort`."""
         self.skips = is_published(await self._namespace.last_published(self._batch.sink), self._batch)
         if not self.skips:
             self._tasks.spawn(self._keep_alive(), name="heartbeat")
 
     async def add(self, rows: Rows) -> None:
-        """Write some rows.
+        """Append rows to the draft segments of their streams.
 
-        Raises `RecordTooLargeError`, `TxidOrderError`, `OptionError` (too many streams), `StreamNotFoundError`,
-        `StagingLostError` (the batch is over), and what the client raises. Then `abort` what was written.
+        Raises `RecordTooLargeError`, `TxidOrderError`, `OptionError` for too many streams, `StreamNotFoundError`,
+        `StagingLostError` if the batch has ended, and client errors. Call `abort` after any error.
         """
         if self._lost is not None:
             raise self._lost
@@ -198,7 +194,7 @@ class TaskWriter:
                 await self._append(stream, payloads, txids)
 
     async def finish(self, partition: int) -> Written:
-        """Store all; what the driver is to be told. Raises as `add`."""
+        """Close the draft segments and return the task's commit message. Raises the errors of `add`."""
         drafts = [(name, (await segment.finish()).to_json()) for name, segment in self._open.items()]
         await self._tasks.close()
         path = self._staging.path if self._staging is not None else None
@@ -208,7 +204,7 @@ class TaskWriter:
         )
 
     async def abort(self) -> None:
-        """Delete what is not finished; the rest goes with the run."""
+        """Delete the unfinished draft segments. Finished ones are deleted with the staging run."""
         await self._tasks.close()
         for segment in self._open.values():
             await segment.abort()
@@ -231,7 +227,7 @@ class TaskWriter:
         self._rows += len(payloads)
 
     async def _last_txid(self, stream: str) -> int:
-        """The highest transaction id that is in the stream already."""
+        """Return the stream's highest transaction id, or 0 if it is missing or sealed."""
         if not await self._namespace.exists(stream):
             return 0
         last = (await self._namespace._logs.load(stream)).max_txid.value
@@ -254,7 +250,7 @@ class TaskWriter:
         return await self._staging.open_segment(stream, policy)
 
     async def _keep_alive(self) -> None:
-        """Until the task is over, or its run. As long as it has written nothing, there may be no run yet."""
+        """Send heartbeats until the task or its staging run ends. Before the first write, the run may not exist."""
         path = run_path(sink_path(self._namespace.path, self._batch.sink), self._batch.epoch, self._batch.run)
         while True:
             joined = self._staging

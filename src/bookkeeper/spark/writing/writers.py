@@ -1,8 +1,8 @@
-"""What Spark calls to write streams (spec streams §17.6).
+"""The `DataSourceWriter` classes for `df.write` and `writeStream` (spec streams §17.6).
 
-For each batch of a query Spark makes a writer and sends copies of it to the tasks; another one, in another process,
-commits or aborts. So the name of the run is made with the writer, and comes back in the messages. A batch write uses
-copies of one writer for everything.
+For each micro-batch, Spark creates a writer and sends copies of it to the tasks. Another writer, in another process,
+commits or aborts. So the first one names the staging run, and the commit messages carry that name. A batch write uses
+copies of one writer throughout.
 """
 
 from __future__ import annotations
@@ -39,14 +39,14 @@ log = logging.getLogger(__name__)
 
 
 class TaskMessage(WriterCommitMessage):
-    """What a task tells the driver."""
+    """Wraps a task's result as Spark's commit message."""
 
     def __init__(self, written: Written) -> None:
         self.written = written
 
 
 def plan(options: SinkOptions, schema: StructType, overwrite: bool = False) -> Layout:
-    """Raises `OptionError` for what cannot be written."""
+    """Map a DataFrame's columns to record fields. Raises `OptionError` if the write is not supported."""
     if overwrite and options.delivery is Delivery.AT_LEAST_ONCE:
         raise OptionError("delivery=at-least-once supports neither overwrite nor outputMode complete")
     if overwrite and options.to_topics:
@@ -96,14 +96,14 @@ def _task(
 
 
 def _origin(options: SinkOptions, context: TaskContext) -> MicroBatch | None:
-    """Spark uses a query's run id as the job group."""
+    """With `strictReplay=false`, return the micro-batch that runs this task. Its job group is the query's run id."""
     keys = "sql.streaming.queryId", "streaming.sql.batchId", "spark.jobGroup.id"
     query, number, run = map(context.getLocalProperty, keys)
     return MicroBatch(query, number, run) if query and number and run and not options.strict_replay else None
 
 
 def _write(options: SinkOptions, columns: Layout, batch: Batch, rows: Iterator[pa.RecordBatch]) -> TaskMessage:
-    """One task."""
+    """Write one task's rows and return its commit message. Aborts the task's writer on any error."""
     context = TaskContext.get()
     assert context is not None
     with plain_errors(), _connected(options) as connected:
@@ -187,10 +187,9 @@ def _abort(options: SinkOptions, told: list[Written | None], batch: Batch | None
 
 
 class RecordWriter(DataSourceArrowWriter):
-    """A batch write: all of it becomes visible at once."""
+    """The sink of `df.write`, which commits all rows atomically."""
 
     def __init__(self, options: SinkOptions, columns: Layout, overwrite: bool = False) -> None:
-        """`overwrite`: the streams that rows go to have nothing else afterwards."""
         self._options = options
         self._columns = columns
         self._overwrite = overwrite
@@ -200,11 +199,11 @@ class RecordWriter(DataSourceArrowWriter):
         )
 
     def write(self, iterator: Iterator[pa.RecordBatch]) -> WriterCommitMessage:
-        """One task."""
+        """Write one partition, on an executor."""
         return _write(self._options, self._columns, self._batch, iterator)
 
     def commit(self, messages: list[WriterCommitMessage | None]) -> None:
-        """Publish."""
+        """Publish the segments that the tasks wrote, on the driver."""
         options, told = self._options, _told(messages)
         _warn_of_avro(options, self._columns, _told(messages))
         if _is_done(options, messages):
@@ -216,7 +215,7 @@ class RecordWriter(DataSourceArrowWriter):
             connected.run(_commit(connected.client, options, self._columns, self._overwrite, epoch, fingerprint, told))
 
     def abort(self, messages: list[WriterCommitMessage | None]) -> None:
-        """Delete what was written and is not published."""
+        """Delete the unpublished ledgers of a failed write."""
         _abort(self._options, _told(messages), self._batch)
 
 
@@ -224,14 +223,13 @@ class QueryWriter(DataSourceStreamArrowWriter):
     """The sink of a streaming query: each batch is published once."""
 
     def __init__(self, options: SinkOptions, columns: Layout, overwrite: bool = False) -> None:
-        """`overwrite`: each batch is all that the streams have afterwards that its rows go to."""
         self._options = options
         self._columns = columns
         self._overwrite = overwrite
         self._run = uuid.uuid4().hex
 
     def write(self, iterator: Iterator[pa.RecordBatch]) -> WriterCommitMessage:
-        """One task."""
+        """Write one partition of a micro-batch, on an executor."""
         context = TaskContext.get()
         query = context.getLocalProperty("sql.streaming.queryId") if context is not None else None
         epoch = context.getLocalProperty("streaming.sql.batchId") if context is not None else None
@@ -244,7 +242,7 @@ class QueryWriter(DataSourceStreamArrowWriter):
         return _write(self._options, self._columns, batch, iterator)
 
     def commit(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: N803
-        """Publish."""
+        """Publish the segments of a micro-batch, unless it is a replay."""
         options = self._options
         _warn_of_avro(options, self._columns, _told(messages))
         if _is_done(options, messages):
@@ -258,5 +256,5 @@ class QueryWriter(DataSourceStreamArrowWriter):
             )
 
     def abort(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: ARG002, N803
-        """Delete what was written and is not published; what the messages do not tell of, the next batch deletes."""
+        """Delete the unpublished ledgers of a failed batch. The next batch deletes those that no message names."""
         _abort(self._options, _told(messages))

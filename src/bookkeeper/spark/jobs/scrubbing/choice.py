@@ -1,15 +1,10 @@
-"""What a scrub looks at of the ledgers that are selected: all, a sample, or what is new.
+"""The scope of a scrub: all selected ledgers, a sample, or only new ones.
 
-Theory of operation
-
-- A sample is drawn by a seed and by names alone: the same seed draws the same ledgers and entries, in whatever task and
-  however often. So a scrub that died goes on with the sample that it had drawn, and a scrub with another seed, which is
-  the default, looks at others.
-- Entries are drawn in runs of `RUN`, because a bookie serves neighbours at the price of one. The ledger is divided into
-  as many stretches of the same size as there are runs, with a run at a random place in each: nothing long stays unseen.
-- A ledger's record says when it was made, not when it was closed. So `since` a time means: made since then, not closed
-  yet, or of an unknown age. `since=last` does not ask for times: it means whatever the last scrubs of the same state
-  have not found whole as it is now (`state`).
+- A sample depends only on the seed and the ids, so a resumed scrub keeps it. By default each scrub has a new seed.
+- Entries are sampled in runs of `RUN`, because adjacent entries are cheap to read. A ledger is divided into equal
+  strata with one run at a random offset in each, so no long range is skipped.
+- Ledger metadata has a creation time but no closing time. So `since` selects ledgers that were created since then, are
+  still open, or have no creation time. `since=last` selects those not yet verified in their current form (`state`).
 """
 
 from __future__ import annotations
@@ -28,7 +23,7 @@ from ....metadata.ledger_metadata import LedgerMetadata
 from ...errors import OptionError
 
 RUN = 32
-"""Entries of a sample that lie together."""
+"""The number of consecutive entries that are sampled together."""
 
 LAST = "last"
 
@@ -37,14 +32,14 @@ _SPANS = {"m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 
 @dataclass(frozen=True, slots=True)
 class Amount:
-    """A share of something, or a number."""
+    """The size of a sample, as a fraction or a count."""
 
     share: float = 1.0
     number: int | None = None
 
     @classmethod
     def parse(cls, name: str, text: str) -> Amount:
-        """`5%`, `0.05` or `500`. Raises `OptionError`."""
+        """Parse a sample size such as `5%`, `0.05` or `500`. Raises `OptionError`."""
         match = re.fullmatch(r"(\d+(?:\.\d+)?)(%?)", text.strip())
         if match is not None and not match[2] and "." not in match[1] and int(match[1]) > 0:
             return cls(number=int(match[1]))
@@ -54,27 +49,27 @@ class Amount:
         return cls(share)
 
     def of(self, total: int) -> int:
-        """How many of so many; at least one, if there are any."""
+        """Return how many of `total` items to sample: at least one, if there are any."""
         return min(total, math.ceil(total * self.share) if self.number is None else self.number)
 
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """What is looked at. `since` is what was asked for, and `since_ms` what it means."""
+    """The sampling and age options that limit a scrub."""
 
     ledgers: Amount | None = None
     entries: Amount | None = None
-    """Of each ledger. What bookies do not list is always found."""
+    """The sample of each ledger's entries. Replicas missing from entry lists are always found."""
     since: str | None = None
     since_ms: int | None = None
-    """Milliseconds since 1970; None: no time, or `LAST`."""
+    """The value of `since` in epoch milliseconds, or None if it is unset or `last`."""
     seed: int = 0
 
     @classmethod
     def parse(
         cls, sample: str | None = None, entries: str | None = None, since: str | None = None, seed: int | None = None
     ) -> Choice:
-        """Raises `OptionError`. `seed` None: another one each time."""
+        """Parse a scrub's sampling and age options. The seed is random by default. Raises `OptionError`."""
         return cls(
             None if sample is None else Amount.parse("sample", sample),
             None if entries is None else Amount.parse("sampleEntries", entries),
@@ -88,13 +83,13 @@ class Choice:
         return self.since == LAST
 
     def asked(self) -> dict[str, Any]:
-        """For JSON: what the user asked for. The seed is not in it, it may be chance."""
+        """Return the options as JSON for the state directory, without the seed, which may be random."""
         amounts = {"sample": self.ledgers, "sample_entries": self.entries}
         given = {name: amount.number or amount.share for name, amount in amounts.items() if amount is not None}
         return given | ({} if self.since is None else {"since": self.since})
 
     def is_new(self, metadata: LedgerMetadata) -> bool:
-        """Whether a ledger counts as made since the time that is meant."""
+        """Return whether a ledger passes the `since` filter: it is recent, open or of unknown age."""
         return self.since_ms is None or not metadata.closed or metadata.ctime < 0 or metadata.ctime >= self.since_ms
 
 
@@ -102,7 +97,10 @@ EVERYTHING = Choice()
 
 
 def _milliseconds(text: str) -> int:
-    """A time: `7d` ago, or as in ISO 8601, in UTC unless it says otherwise. Raises `OptionError`."""
+    """Convert an age such as `7d`, or an ISO 8601 time (UTC by default), to epoch milliseconds.
+
+    Raises `OptionError`.
+    """
     span = re.fullmatch(r"(\d+)([mhdw])", text.strip())
     now = datetime.now(UTC).timestamp()
     if span is not None:
@@ -117,7 +115,7 @@ def _milliseconds(text: str) -> int:
 
 
 def sampled_ids(ids: Sequence[int], amount: Amount, seed: int) -> list[int]:
-    """So many of the ids, ascending. Each is as likely as any other."""
+    """Return a uniform sample of the ids, sorted and determined by the seed."""
     key = str(seed).encode()[:64]
 
     def draw(ledger_id: int) -> bytes:
@@ -127,7 +125,7 @@ def sampled_ids(ids: Sequence[int], amount: Amount, seed: int) -> list[int]:
 
 
 def sampled_runs(first: int, last: int, count: int, dice: random.Random) -> list[tuple[int, int]]:
-    """`count` of the entries `first` to `last`, ascending, in runs that do not overlap."""
+    """Sample `count` of the entries `first` to `last`, and return them as sorted, disjoint ranges."""
     total = last - first + 1
     runs = -(-count // RUN)
     found = []
@@ -141,7 +139,7 @@ def sampled_runs(first: int, last: int, count: int, dice: random.Random) -> list
 
 
 def joined(runs: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
-    """What lies in any of these runs, ascending. Those that only touch stay apart: an ensemble may change there."""
+    """Sort ranges and merge overlapping ones. Adjacent ones stay apart, because the ensemble may change there."""
     found: list[tuple[int, int]] = []
     for start, stop in sorted(runs):
         if found and start <= found[-1][1]:

@@ -1,8 +1,7 @@
-"""Units of work of a scrub: which entries of which ledgers each task reads.
+"""Plans a scrub: selects the ledgers and divides their entries among tasks.
 
-Where all ledgers are sampled, and nothing else decides, only the records of the sample are looked up. With `since`, and
-in ranges of ids, the records of all are, by the driver, some thousands a second: only a record says how old a ledger
-is, and whether it is there.
+For a plain sample of all ledgers, the driver reads only the metadata of the sample. With `since` or ranges of ids it
+reads that of every candidate, to learn its age and whether it exists.
 """
 
 from __future__ import annotations
@@ -24,37 +23,37 @@ from ...planning import AT_ONCE, EntryRange, Plan, fits, gather_bounded, into_pa
 from .choice import Choice, joined, sampled_ids, sampled_runs
 
 UNDIVIDED = 1 << 62
-"""Bytes: no range is cut before it is known how much of it is read."""
+"""A partition size that prevents splitting, which must wait until the sample size is known."""
 
 Unlisted = dict[int, list[tuple[str, int, int]]]
 """Ledger id -> bookie, first and last entry of copies that should be there and are not listed."""
 
 
 class Looked(NamedTuple):
-    """A ledger as it is when it is scrubbed. With the same values later, nothing of it is new."""
+    """The state of a ledger at the time of a scrub. If it is the same later, the ledger has not changed."""
 
     ledger_id: int
     last: int
     """The last entry; -1 for an empty ledger."""
     bookies: int
-    """Checksum of its ensembles: copies that repair makes elsewhere are new ones."""
+    """A checksum of the ensembles, so that a re-replicated ledger counts as changed."""
 
 
 class Piece(NamedTuple):
-    """Entries of one fragment."""
+    """A range of entries within one fragment that a scrub task verifies."""
 
     ledger_id: int
     first: int
     last: int
     bytes: int
-    """Of payload, once; an estimate of what is read."""
+    """The estimated payload bytes to read, without replication."""
     quorum: int
-    """Copies that there should be."""
+    """The expected number of replicas of each entry."""
     wanted: int
-    """Entries to be read; fewer than there are in a sample."""
+    """The number of entries to read, which in a sample is less than the whole range."""
 
     def within(self, unlisted: Unlisted) -> list[tuple[str, int, int]]:
-        """What bookies do not list of this piece."""
+        """Return the ranges of unlisted replicas, clipped to this range."""
         found = unlisted.get(self.ledger_id, ())
         return [
             (bookie, max(first, self.first), min(last, self.last))
@@ -63,7 +62,7 @@ class Piece(NamedTuple):
         ]
 
     def runs(self, seed: int, unlisted: Sequence[tuple[str, int, int]]) -> list[tuple[int, int]]:
-        """What is read: all, or the sample and what is not listed."""
+        """Return the entry ranges to read: all entries, or the sample plus those with unlisted replicas."""
         if self.wanted == self.last - self.first + 1:
             return [(self.first, self.last)]
         dice = random.Random(f"{seed} {self.ledger_id} {self.first}")
@@ -71,7 +70,7 @@ class Piece(NamedTuple):
         return joined([*drawn, *((first, last) for _, first, last in unlisted)])
 
     def steps(self, first: int, last: int, most_bytes: int, most_entries: int) -> Iterator[EntryRange]:
-        """Entries of a run that are looked at together."""
+        """Split the entries `first` to `last` into ranges within the given size limits."""
         step = max(1, min(most_entries, most_bytes * self.wanted // max(1, self.bytes)))
         for start in range(first, last + 1, step):
             yield EntryRange(self.ledger_id, start, min(start + step - 1, last), 0)
@@ -79,7 +78,7 @@ class Piece(NamedTuple):
 
 @dataclass(frozen=True)
 class ScrubPlan:
-    """What a scrub looks at."""
+    """The ledgers that a scrub verifies, and the entry ranges of each task."""
 
     ledgers: tuple[Looked, ...]
     units: tuple[tuple[Piece, ...], ...]
@@ -103,7 +102,7 @@ class ScrubPlan:
 
 
 class Seen:
-    """Ledgers that were found whole, as they were then: 24 bytes each."""
+    """The set of ledger versions in which scrubs found no problem. Takes 24 bytes per ledger."""
 
     def __init__(self, ids: npt.NDArray[np.int64], last: npt.NDArray[np.int64], bookies: npt.NDArray[np.int64]) -> None:
         order = np.argsort(ids)
@@ -119,7 +118,7 @@ class Seen:
         return at < len(self.ids) and (self.ids[at], self.last[at], self.bookies[at]) == ledger
 
     def then(self, later: Seen, bad: npt.NDArray[np.int64]) -> Seen:
-        """After a scrub that looked at the ledgers `later`, and found something in the `bad` ones."""
+        """Return this set with the newly scrubbed ledgers `later` added, and the `bad` ids removed."""
         old, new = ~np.isin(self.ids, np.concatenate((later.ids, bad))), ~np.isin(later.ids, bad)
         both = zip((self.ids, self.last, self.bookies), (later.ids, later.last, later.bookies), strict=True)
         return Seen(*(np.concatenate((mine[old], its[new])) for mine, its in both))
@@ -129,12 +128,12 @@ NOTHING_SEEN = Seen.of(())
 
 
 def looked(metadata: LedgerMetadata, last: int) -> Looked:
-    """A ledger up to an entry."""
+    """Return the version of a ledger that is scrubbed up to entry `last`."""
     return Looked(metadata.ledger_id, last, zlib.crc32(repr(sorted(metadata.ensembles.items())).encode()))
 
 
 async def plan_of(bk: BookKeeper, options: ReadOptions, choice: Choice, seen: Seen = NOTHING_SEEN) -> ScrubPlan:
-    """What a scrub looks at. `seen`: what counts as old with `since=last`. Raises as `plan_read`."""
+    """Plan a scrub. With `since=last`, skip the ledgers in `seen`. Raises the errors of `plan_read`."""
     selection = await _selected(bk, options, choice, seen)
     if selection is None:
         return ScrubPlan((), (), choice.seed)
@@ -145,7 +144,7 @@ async def plan_of(bk: BookKeeper, options: ReadOptions, choice: Choice, seen: Se
 
 
 async def _selected(bk: BookKeeper, options: ReadOptions, choice: Choice, seen: Seen) -> Selection | None:
-    """The ledgers that are looked at; None: there are none."""
+    """Apply the age filter and the sample to the selected ledgers. Returns None if no ledger remains."""
     selection = options.selection
     if choice.ledgers is None and choice.since is None:
         return selection
@@ -157,7 +156,7 @@ async def _selected(bk: BookKeeper, options: ReadOptions, choice: Choice, seen: 
             try:
                 metadata = await bk.get_ledger_metadata(ledger_id)
             except NoSuchLedgerOnMetadataError:
-                return ledger_id in named  # who plans the read says what it means
+                return ledger_id in named  # plan_read reports a missing ledger that was named
             return fits(metadata, selection) and _is_new(metadata, choice, seen)
 
         answers = await gather_bounded(wanted, ids, AT_ONCE)
@@ -181,7 +180,7 @@ def _is_new(metadata: LedgerMetadata, choice: Choice, seen: Seen) -> bool:
 
 
 def _units(plan: Plan, options: ReadOptions, choice: Choice) -> tuple[tuple[Piece, ...], ...]:
-    """A plan of whole ranges, divided by what is read of them."""
+    """Divide the entry ranges among tasks by the bytes that will be read after sampling."""
     quorums = {snapshot.ledger_id: snapshot.metadata.write_quorum for snapshot in plan.snapshots}
     totals: dict[int, int] = {}
     pieces = [piece for partition in plan.partitions for piece in partition]

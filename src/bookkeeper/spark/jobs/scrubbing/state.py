@@ -1,21 +1,17 @@
-"""Where scrubs keep how far they are, so that one that died goes on, and the next one knows what is new.
+"""The state directory of scrubs, from which an interrupted scrub resumes and `since=last` finds changed ledgers.
 
-    STATE/00000003/plan.json           what was asked for; the run's id
-    STATE/00000003/ledgers.parquet     which ledgers, how far
+    STATE/00000003/plan.json           the options and the run id
+    STATE/00000003/ledgers.parquet     the ledgers and their last entries
     STATE/00000003/units.parquet       which entries each unit reads
-    STATE/00000003/rows/000017.parquet what unit 17 found: it is done
-    STATE/00000003/clean.parquet       all ledgers that were found whole, by this scrub or those before it
+    STATE/00000003/rows/000017.parquet the results of unit 17, once it is finished
+    STATE/00000003/clean.parquet       the ledgers verified by this scrub or earlier ones
     STATE/00000003/report.json         the report: the scrub is finished
 
-Theory of operation
-
-- A JSON file is written under another name first, and last of what belongs to it: a plan without `plan.json` and a
-  scrub without `report.json` are not there. So are the rows of a unit.
-- A unit's rows are read again as they were written. Where two drivers go on with the same scrub, both write the same.
-- `clean.parquet` of the newest finished scrub counts, and no older directory is needed. A ledger leaves it when
-  something is found in it, and counts as new again. A scrub of everything begins it anew: what was deleted is
-  forgotten.
-- A scrub of a sample of entries makes no ledger old: it has not seen them whole.
+- A rename commits each step: `plan.json` the plan, a file in `rows` its unit, and `report.json` the scrub.
+- A finished unit's rows are reused unchanged. Two drivers that resume the same scrub write the same files.
+- Only the newest finished scrub's `clean.parquet` is needed. A ledger with a problem is removed from it. A full scrub
+  rebuilds it, which drops deleted ledgers.
+- A scrub that samples entries marks no ledger as verified.
 """
 
 from __future__ import annotations
@@ -42,16 +38,16 @@ FORMAT = 1
 TEMPORARY = ".tmp"
 
 ROWS_AT_ONCE = 10_000
-"""That a task holds before it writes them."""
+"""The number of result rows that a task buffers before it writes them."""
 
 LEDGERS = pa.schema([(name, pa.int64()) for name in Looked._fields])
 UNITS = pa.schema([("unit", pa.int64()), *((name, pa.int64()) for name in Piece._fields)])
 
 
 class State:
-    """The scrubs of one state. Raises `OptionError` for a place that is none.
+    """A state directory with a numbered subdirectory for each scrub. Raises `OptionError` for an unusable location.
 
-    `rows_too`: the place may hold the rows of one scrub instead.
+    With `rows_too`, the directory may hold the result files of a single scrub instead.
     """
 
     def __init__(self, place: str, *, rows_too: bool = False) -> None:
@@ -70,12 +66,12 @@ class State:
         return Scrub(self.files, f"{self.root}/{number:08d}")
 
     def seen(self) -> Seen:
-        """What the scrubs that are finished have found whole."""
+        """Return the ledgers that finished scrubs have verified."""
         scrubs = map(self._scrub, reversed(self._numbers))
         return next((scrub.clean() for scrub in scrubs if scrub.finished), NOTHING_SEEN)
 
     def newest(self) -> Scrub | None:
-        """The last one that finished; None: there never was a scrub here. Raises `JobError` if none has finished."""
+        """Return the last finished scrub, or None if none was started. Raises `JobError` if none has finished."""
         scrubs = list(map(self._scrub, reversed(self._numbers)))
         finished = next((scrub for scrub in scrubs if scrub.finished), None)
         if scrubs and finished is None:
@@ -83,7 +79,7 @@ class State:
         return finished
 
     def unfinished(self, asked: Mapping[str, Any]) -> Scrub | None:
-        """The scrub to go on with. Raises `JobError` if it was asked for something else."""
+        """Return the scrub to resume, if any. Raises `JobError` if it used other options."""
         scrub = self._scrub(self._numbers[-1]) if self._numbers else None
         if scrub is None or scrub.finished or not scrub.planned:
             return None
@@ -98,7 +94,7 @@ class State:
         return scrub
 
     def begin(self, asked: Mapping[str, Any], plan: ScrubPlan) -> Scrub:
-        """The next scrub: its plan is written."""
+        """Create the directory of a new scrub and store its plan."""
         last = self._numbers[-1] if self._numbers else -1
         number = last if last >= 0 and not self._scrub(last).planned else last + 1
         scrub = self._scrub(number)
@@ -108,7 +104,7 @@ class State:
 
 
 def clean_after(asked: Mapping[str, Any], before: Seen, ledgers: Sequence[Looked], bad: Sequence[int]) -> Seen:
-    """What is known to be whole after a scrub of these ledgers, which found something in the `bad` ones."""
+    """Return the verified ledgers after a scrub of `ledgers` that found problems in the `bad` ones."""
     all_entries = "sample_entries" not in asked and asked["entries"] == [0, None, repr(ALL)]
     everything = asked["ledgers"] == "all" and asked["where"] == repr(ALL) and not asked.keys() & {"sample", "since"}
     kept = NOTHING_SEEN if everything and all_entries else before
@@ -116,13 +112,13 @@ def clean_after(asked: Mapping[str, Any], before: Seen, ledgers: Sequence[Looked
 
 
 def _told(before: Mapping[str, Any], now: Mapping[str, Any]) -> str:
-    """What is different, as it was before."""
+    """Format the earlier values of the options that differ, for an error message."""
     names = [name for name in sorted({*before, *now}) if before.get(name) != now.get(name)]
     return ", ".join(f"{name}={before[name]}" if name in before else f"no {name}" for name in names)
 
 
 class Scrub:
-    """One scrub. At the driver and in tasks."""
+    """The stored plan and results of one scrub, used by the driver and by tasks."""
 
     def __init__(self, files: fs.FileSystem, root: str) -> None:
         self._files = files
@@ -138,13 +134,13 @@ class Scrub:
         return self._has("report.json")
 
     def about(self) -> dict[str, Any]:
-        """What was asked for, and the id of the run."""
+        """Read `plan.json`, which has the scrub's options and run id."""
         with self._files.open_input_stream(f"{self.root}/plan.json") as stream:
             content: dict[str, Any] = json.loads(stream.read())
         return content
 
     def write_plan(self, asked: Mapping[str, Any], plan: ScrubPlan) -> None:
-        """Raises `OSError`."""
+        """Store the plan durably under a new run id. Raises `OSError`."""
         make_directory(self._files, f"{self.root}/rows")
         self._write("ledgers.parquet", pa.table(_columns(plan.ledgers, LEDGERS), LEDGERS))
         units = [(number, *piece) for number, unit in enumerate(plan.units) for piece in unit]
@@ -162,7 +158,7 @@ class Scrub:
         )
 
     def plan(self) -> ScrubPlan:
-        """As it was written."""
+        """Load the stored plan."""
         about = self.about()
         units: list[list[Piece]] = [[] for _ in range(about["units"])]
         for number, *piece in _rows(self._read("units.parquet")):
@@ -171,19 +167,19 @@ class Scrub:
         return ScrubPlan(ledgers, tuple(map(tuple, units)), about["seed"])
 
     def done(self) -> frozenset[int]:
-        """Units whose rows are there."""
+        """Return the numbers of the finished units."""
         found = self._files.get_file_info(fs.FileSelector(f"{self.root}/rows", allow_not_found=True))
         names = [info.path.rpartition("/")[2] for info in found]
         return frozenset(int(name[:-8]) for name in names if re.fullmatch(r"\d+\.parquet", name))
 
     def rows(self, unit: int) -> Iterator[tuple[Any, ...]] | None:
-        """What a unit found; None: it is not done."""
+        """Return a unit's stored result rows, or None if it is not finished."""
         if not self._has(f"rows/{unit:06d}.parquet"):
             return None
         return _rows(self._read(f"rows/{unit:06d}.parquet"))
 
     def keep(self, unit: int, rows: Iterable[tuple[Any, ...]], schema: pa.Schema) -> Iterator[tuple[Any, ...]]:
-        """The rows as they come. When they were all taken, the unit is done."""
+        """Yield a unit's rows while storing them. The unit is committed when the iterator is exhausted."""
         temporary = f"{self.root}/rows/.{uuid.uuid4()}{TEMPORARY}"
         with self._files.open_output_stream(temporary) as stream, pq.ParquetWriter(stream, schema) as writer:
             coming = iter(rows)
@@ -194,7 +190,7 @@ class Scrub:
         publish(self._files, temporary, f"{self.root}/rows/{unit:06d}.parquet")
 
     def finish(self, report: Mapping[str, Any], clean: Seen) -> None:
-        """The scrub is over. What tasks left that were killed is removed."""
+        """Delete temporary files, store the verified ledgers, and commit the scrub by writing its report."""
         for info in self._files.get_file_info(fs.FileSelector(f"{self.root}/rows", allow_not_found=True)):
             if info.path.endswith(TEMPORARY):
                 self._files.delete_file(info.path)
@@ -203,7 +199,7 @@ class Scrub:
         self._write_json("report.json", report)
 
     def clean(self) -> Seen:
-        """What was found whole, up to this scrub."""
+        """Load the ledgers that this scrub and earlier ones verified."""
         columns = (column.to_numpy() for column in self._read("clean.parquet").columns)
         return Seen(*(column.astype(np.int64) for column in columns))
 
