@@ -101,6 +101,7 @@ if TYPE_CHECKING:
     from .streams.formats.codec import Compression
     from .streams.formats.keyed import Codec, KeyedRecord
     from .streams.ledgers import Replication
+    from .streams.maintenance import Maintained
     from .streams.namespace import Namespace, Position, StreamInfo
     from .streams.opening import open_namespace
     from .streams.orphans import Orphans
@@ -115,7 +116,6 @@ if TYPE_CHECKING:
     from .streams.reading.subscriptions import Subscriptions
     from .streams.reading.verify import CheckedSegment
     from .streams.retention.choice import RetentionMode, RetentionPolicy
-    from .streams.retention.maintenance import Maintained
     from .streams.retention.policies import StreamPolicy
     from .streams.retention.truncation import Retained
     from .streams.rows.schema import StreamSchema
@@ -243,7 +243,7 @@ _PUBLIC = {
     "streams.reading.subscriptions": ("Subscriptions",),
     "streams.reading.verify": ("CheckedSegment",),
     "streams.orphans": ("Orphans",),
-    "streams.retention.maintenance": ("Maintained",),
+    "streams.maintenance": ("Maintained",),
     "streams.retention.policies": ("StreamPolicy",),
     "streams.retention.truncation": ("Retained",),
     "streams.reading.lost": ("LostRecords",),

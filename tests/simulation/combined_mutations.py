@@ -1,6 +1,8 @@
 """Mutations that lose data where two features meet, or need an operator. Use one as `with MUTATIONS[name]():`."""
 
 from contextlib import contextmanager
+from copy import copy
+from types import SimpleNamespace
 
 import pytest
 
@@ -13,7 +15,7 @@ from bookkeeper.bookie.repair.former_disks import FormerDisk
 from bookkeeper.bookie.repair.refill import Refill
 from bookkeeper.bookie.storage.gc.store_guard import StoreGuard, _Status
 from bookkeeper.bookie.storage.storage import LedgerStorage
-from bookkeeper.streams.namespace import Namespace
+from bookkeeper.streams.stream import Stream
 
 MUTATIONS = {}
 
@@ -89,12 +91,17 @@ def dropped_copies_leave_no_trace(monkeypatch):
 @mutation
 def purge_pins_the_stream_late(monkeypatch):
     """A retention policy is applied to whichever stream has the name after the bookies' clocks were read."""
-    retain = Namespace._retain
+    retain = Stream.retain
 
-    async def by_name(self, name, _truncation, policy, _in_force=None):
-        return await retain(self, name, self._truncation(name), policy)
+    async def by_name(self, policy, _in_force=None):
+        async def apply(*args, **options):
+            return await (await Stream.load(self.context, self.name)).truncation().apply(*args, **options)
 
-    monkeypatch.setattr(Namespace, "_retain", by_name)
+        unpinned = copy(self)
+        unpinned.truncation = lambda: SimpleNamespace(apply=apply)
+        return await retain(unpinned, policy)
+
+    monkeypatch.setattr(Stream, "retain", by_name)
 
 
 @mutation

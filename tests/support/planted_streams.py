@@ -6,6 +6,7 @@ A story that finds nothing proves nothing. Production code knows no such switch.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from copy import copy
 from dataclasses import replace
 from itertools import takewhile
 from typing import Any
@@ -90,15 +91,9 @@ def _lock_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     locked = Publisher._locked
 
     def ignoring(self: Publisher, names: Any, timeout: Any) -> Any:
-        class Streams:
-            segments = staticmethod(self._streams.segments)
-
-            @staticmethod
-            async def lock(name: str, timeout: float | None) -> LogLock:
-                tree, runtime = self._tree, self._runtime
-                return Unlocked(tree, runtime, f"{self._namespace}/{name}/<default>/lock", "nobody")
-
-        other = Publisher(self._tree, self._namespace, Streams(), self._ledgers, self._runtime)
+        context = copy(self._context)
+        context.new_lock = lambda directory: Unlocked(context.tree, context.runtime, directory, "nobody")
+        other = Publisher(context)
         return locked(other, names, timeout)
 
     monkeypatch.setattr(Publisher, "_locked", ignoring)
@@ -131,7 +126,8 @@ def _counts_a_part_before_it_is_published(monkeypatch: pytest.MonkeyPatch) -> No
                 await tree.commit([each for each in operations if _is_marker(each)])
                 return await tree.commit([each for each in operations if not _is_marker(each)])
 
-        other = Publisher(Split(), self._namespace, self._streams, self._ledgers, self._runtime)  # type: ignore[arg-type]
+        other = copy(self)
+        other._tree = Split()
         return await publish_part(other, intent, drafts, locks)
 
     monkeypatch.setattr(Publisher, "_publish_part", early)

@@ -15,7 +15,7 @@ from bookkeeper.streams.ledgers import Replication, StreamLedgers
 from bookkeeper.streams.named_segments import CODEC, NamedSegments
 from bookkeeper.streams.names.head import LogHead
 from bookkeeper.streams.names.lock import LogLock
-from bookkeeper.streams.names.logs import Logs
+from bookkeeper.streams.names.logs import LogRecords, Logs
 from bookkeeper.streams.names.paths import completed_name
 from bookkeeper.streams.names.segments import SegmentList
 from bookkeeper.streams.names.windows import Focus
@@ -156,14 +156,14 @@ class NoLock(LogLock):
 class NamedStore(NamedSegments):
     """The stream `NAME` as an owner has it whom no lock keeps out; `make_stream` makes it first."""
 
-    def __init__(self, client: BookKeeper) -> None:
+    def __init__(self, client: BookKeeper, records: LogRecords) -> None:
         self._client = client
         tree, logs = client.context.driver.tree, Logs(client.context.driver.tree, NAMESPACE)
-        lock = NoLock(tree, client.context.runtime, logs.paths(NAME).lock, "test")
-        super().__init__(tree, logs, NAME, StreamLedgers(client, Replication()), lock)
+        super().__init__(tree, logs, records, StreamLedgers(client, Replication()))
+        self._lock = NoLock(tree, client.context.runtime, logs.paths(NAME).lock, "test")
 
     def another(self) -> NamedStore:
-        return NamedStore(self._client)
+        return NamedStore(self._client, self._records)
 
     async def now(self) -> StreamState:
         records = await self._logs.load(NAME)
@@ -179,5 +179,4 @@ async def make_stream(client: BookKeeper) -> NamedStore:
     """The stream, without segments."""
     tree = client.context.driver.tree
     await tree.make(NAMESPACE)
-    await Logs(tree, NAMESPACE).create(NAME)
-    return NamedStore(client)
+    return NamedStore(client, await Logs(tree, NAMESPACE).create(NAME))

@@ -45,6 +45,15 @@ class Hidden(NamedTuple):
     entry: int
 
 
+async def is_unattended(tree: RecordTree, paths: LogPaths) -> bool:
+    """Return whether a stream has an open segment while its lock is free."""
+    members = await tree.children(paths.lock, fresh=True)
+    if members is None or members.names:
+        return False
+    listing = await tree.children(paths.segments, fresh=True)
+    return listing is not None and any(name.startswith(INPROGRESS) for name in listing.names)
+
+
 class Abandoned:
     """Watches one stream. `recover` takes the lock if it is free and completes the open segments."""
 
@@ -64,7 +73,7 @@ class Abandoned:
 
     async def hidden(self) -> Hidden | None:
         """Return the hidden records of a stream without an owner, if any. Changes nothing."""
-        if await self._is_unattended():
+        if await is_unattended(self._tree, self._paths):
             for segment in await self._store.listed(NEWEST):
                 if not segment.completed and (found := await self._hidden_in(segment)) is not None:
                     return found
@@ -123,17 +132,10 @@ class Abandoned:
 
     async def _until_attended(self) -> None:
         for attempt in count():
-            if not await self._is_unattended():
+            if not await is_unattended(self._tree, self._paths):
                 return
             await self.try_recover()
             await asyncio.sleep(RECHECK.pause(attempt))
-
-    async def _is_unattended(self) -> bool:
-        members = await self._tree.children(self._paths.lock, fresh=True)
-        if members is None or members.names:
-            return False
-        listing = await self._tree.children(self._paths.segments, fresh=True)
-        return listing is not None and any(name.startswith(INPROGRESS) for name in listing.names)
 
     async def _hidden_in(self, segment: SegmentMetadata) -> Hidden | None:
         try:

@@ -21,7 +21,7 @@ from .ledgers import StreamLedgers, stores
 from .names.allocation import LedgerAllocator
 from .names.head import LogHead
 from .names.lock import LogLock
-from .names.logs import Logs
+from .names.logs import LogRecords, Logs
 from .names.pages import count_segments
 from .names.paths import COMPLETED, completed_name
 from .names.segments import SegmentCodec, SegmentList, paging_threshold, segment_limit
@@ -46,17 +46,16 @@ CODEC = SegmentCodec(decode_segment, number=lambda segment: segment.number, orde
 class NamedSegments:
     """One client's view of a stream; a `segments.SegmentStore`."""
 
-    def __init__(
-        self, tree: RecordTree, logs: Logs, name: str, ledgers: StreamLedgers, lock: LogLock | None = None
-    ) -> None:
-        """`lock`: held, if segments are to be changed; it is given back by `release`."""
+    def __init__(self, tree: RecordTree, logs: Logs, records: LogRecords, ledgers: StreamLedgers) -> None:
         self._tree = tree
         self._logs = logs
-        self._name = name
+        self._records = records
+        self._paths = records.paths
+        self._name = records.paths.name
         self._ledgers = ledgers
-        self._recorded = RecordedLedgers(tree, logs.paths(name), ledgers)
-        self._lock = lock
-        self._list = SegmentList(tree, logs.paths(name), CODEC)
+        self._recorded = RecordedLedgers(tree, self._paths, ledgers)
+        self._lock: LogLock | None = None
+        self._list = SegmentList(tree, self._paths, CODEC)
         self._head: LogHead | None = None
         self._allocator: LedgerAllocator[LedgerWriter] | None = None
         self._life: int | None = None
@@ -74,6 +73,12 @@ class NamedSegments:
         """Whether the first `load` omitted older segments, which may be tagged."""
         self._tagged = False
         """Whether the stream has a tagged segment. Other writers do not tag theirs, so it need not be the newest."""
+
+    def owned(self, lock: LogLock, ledgers: StreamLedgers | None = None) -> NamedSegments:
+        """Return a new view through which the holder of `lock` changes the segments. Its `release` frees the lock."""
+        view = NamedSegments(self._tree, self._logs, self._records, ledgers or self._ledgers)
+        view._lock, view._list = lock, self._list.for_writer()
+        return view
 
     def read_only_newest(self, count: int) -> None:
         """Let `load` omit all but the newest segments, unless one is in progress. Such a view can only `attach`."""
@@ -142,7 +147,7 @@ class NamedSegments:
 
     async def _with_tags(self, segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
         """Tag new segments whose numbers may have been used before. Call after `load`."""
-        paths, previous = self._logs.paths(self._name), self._last
+        paths, previous = self._paths, self._last
         if self._unread_tags and not self._tagged:
             # An older segment can be tagged only after a restore or a reuse of the stream's name.
             if follows_restore(segments[0].ledger_id) or await self._tree.get(paths.retired) is not None:
@@ -197,13 +202,15 @@ class NamedSegments:
     async def _page(self, added: int) -> None:
         """Page old segments if the stream is about to exceed the paging threshold. Call after `load`."""
         if count_segments(self._list.names) + added > paging_threshold(self._tree):
-            await page_oldest(self._tree, self._logs.paths(self._name), self._list.names, added)
+            await page_oldest(self._tree, self._paths, self._list.names, added)
 
     async def _loaded(self) -> tuple[LogHead, LedgerAllocator[LedgerWriter]]:
         if self._head is None or self._allocator is None:
-            records = await self._logs.load(self._name)
+            outdated = self._lock is not None or self._reloaded  # an owner needs versions read under the lock
+            records = await self._logs.load(self._name) if outdated else self._records
             if self._life not in (None, records.life):
                 raise NotOwnerError(f"stream {self._name} was deleted and created again")
+            records.check_life(self._records.life)
             self._life = records.life
             self._head = LogHead(self._tree, records)
             self._allocator = LedgerAllocator(self._tree, records, self._recorded)
@@ -258,7 +265,7 @@ class NamedSegments:
         After a restore, a segment can be empty although subscribers have read it: bookies may have deleted its entries.
         """
         head, _ = await self._owned()
-        await Subscriptions(self._tree, self._logs.paths(self._name), History(self).near)._rewind(segment.number)
+        await Subscriptions(self._tree, self._paths, History(self).near)._rewind(segment.number)
         await head.retract(segment.number, await self._recorded.unlink(segment.ledger_id))
         try:
             await self._recorded.delete(segment.ledger_id, stores(segment))
@@ -282,8 +289,6 @@ class NamedSegments:
 
     async def listed(self, focus: Focus) -> Sequence[SegmentMetadata]:
         """All segments in order, or a `Window` of them."""
-        if self._lock is None:  # an owner has done so, and may be reloading
-            await self._loaded()  # refuses an unknown layout, or a rename in progress
         return await self._list.refresh(focus=focus)
 
     def watch(self, focus: Focus | None = None) -> AsyncGenerator[Sequence[SegmentMetadata], None]:

@@ -10,7 +10,6 @@ from typing import Protocol
 from ..client.reader import LedgerReader
 from ..client.writer import LedgerWriter
 from ..errors import StreamStateError
-from ..metadata.tree import Operation
 from .errors import EndOfStreamError, TxidOrderError
 from .formats.records import END_TXID
 from .formats.segment import FIRST_WITH_SEQUENCE, SegmentMetadata
@@ -67,16 +66,6 @@ class SegmentStore(Protocol):
 
     async def release(self) -> None:
         """The owner is done: lets the next one in. Idempotent."""
-
-
-class PublishTarget(SegmentStore, Protocol):
-    """What a publisher needs of a stream in addition; see `named_segments.NamedSegments`."""
-
-    def read_only_newest(self, count: int) -> None: ...
-
-    def check_capacity(self, added: int) -> None: ...
-
-    async def attach(self, segments: Sequence[SegmentMetadata]) -> list[Operation]: ...
 
 
 def segments_from(segments: Sequence[SegmentMetadata], number: int) -> Iterator[SegmentMetadata]:

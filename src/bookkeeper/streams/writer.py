@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterable, Iterable, Sequence
+from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
 from types import TracebackType
@@ -41,6 +42,50 @@ from .segments import SegmentStore, start_sequence_id
 from .sender import Sender
 
 
+@dataclass(slots=True)
+class WriterCore:
+    """The internal interface of a writer, for front ends that enqueue records themselves: the broker and `sync`."""
+
+    queue: Accumulator
+    sender: Sender
+    policy: WritePolicy
+    keyed: bool
+    schema: StreamSchema | None
+    failure_raised: bool = False
+    """Whether a caller has seen the writer's failure, so that `close` need not raise it."""
+
+    def check(self) -> None:
+        """Raise if the writer accepts no more records."""
+        if self.queue.refusal is not None:
+            self.failure_raised = self.sender.failure is not None
+            raise self.queue.refusal.with_traceback(None)
+
+    def checked_row(self, payload: Payload) -> bytes:
+        """Return a payload's bytes. Raises `SchemaError` unless it is a row of a schema version known on opening.
+
+        Any other record would fail every typed read: readers rely on a segment's versions being stored before it.
+        """
+        assert self.schema is not None
+        data = checked_payload(payload)
+        value = KeyedRecord.decode(data).value if self.keyed else data
+        if value is not None and not self.schema.recognises(value):
+            raise SchemaError(
+                "the stream has typed rows; write them with Spark, or encode them with Namespace.schema(name).encode. "
+                "After a change of the schema, open a new writer"
+            )
+        return data
+
+    def append_encoded(self, records: EncodedRecords) -> asyncio.Future[Positions]:
+        """Accept records at once. The caller has validated them, bounds their total size, and does not use `reopen`."""
+        self.check()
+        return self.queue.add_encoded(records).future
+
+    def set_rolling(self, roll_age: float | None, roll_bytes: int | None) -> None:
+        """Change when segments roll, starting with the open one."""
+        self.policy = replace(self.policy, roll_age=roll_age, roll_bytes=roll_bytes)
+        self.sender.set_policy(self.policy)
+
+
 class StreamWriter:
     """The exclusive writer of a stream, returned by `Namespace.open_writer`.
 
@@ -69,13 +114,12 @@ class StreamWriter:
         lock: LogLock | None = None,
         next_sequence_id: int = 0,
     ) -> None:
-        self._policy = policy
-        self._keyed = keyed
-        self._schema = schema
         self._queue = Accumulator(TxidSequence(last_txid, runtime.wall_ms), policy.pending_bytes, next_sequence_id)
         self._ownership = Ownership(lock)
         self._sender = Sender(runtime, store, policy, self._queue, reopen_timeout, self._ownership)
-        self._failure_raised = False
+        self.core = WriterCore(self._queue, self._sender, policy, keyed, schema)
+        self._policy, self._keyed, self._schema = policy, keyed, schema
+        self._append_encoded = self.core.append_encoded
         if lock is not None:
             lock.on_change = partial(self._lock_changed, lock)
             if lock.lost.is_set():
@@ -158,9 +202,9 @@ class StreamWriter:
         After `NotOwnerError`, `TransmitError`, `StreamClosedError` or an error of the client the writer is unusable,
         and the record may or may not be in the stream.
         """
-        data = checked_record(payload, key, headers, timestamp, self._keyed)
-        if self._schema is not None:
-            self._checked_row(data)
+        data = checked_record(payload, key, headers, timestamp, self.core.keyed)
+        if self.core.schema is not None:
+            self.core.checked_row(data)
         return (await self._write(Batch([data], checked_txid(txid)))).first
 
     async def append_batch(
@@ -179,8 +223,8 @@ class StreamWriter:
         Raises as `append`. A batch is not atomic: if the writer fails, its first records may be in the stream.
         """
         copied, wanted = checked_batch(payloads, txid, txids, as_sets)
-        if self._schema is not None:
-            copied = list(map(self._checked_row, copied))
+        if self.core.schema is not None:
+            copied = list(map(self.core.checked_row, copied))
         return await self._write(Batch(copied, wanted, as_sets=as_sets)) if copied else Positions(())
 
     def append_nowait(
@@ -199,10 +243,10 @@ class StreamWriter:
         Raises `BackpressureError` if `pending_bytes` are unacknowledged, and otherwise as `append`. A call that
         raises appends nothing.
         """
-        self._check()
-        data = checked_record(payload, key, headers, timestamp, self._keyed)
-        if self._schema is not None:
-            self._checked_row(data)
+        self.core.check()
+        data = checked_record(payload, key, headers, timestamp, self.core.keyed)
+        if self.core.schema is not None:
+            self.core.checked_row(data)
         return self._queue.add_record(data, None if txid is None else checked_txid(txid))
 
     async def append_soon(
@@ -215,10 +259,10 @@ class StreamWriter:
         timestamp: datetime | int | Omitted | None = OMITTED,
     ) -> asyncio.Future[DLSN]:
         """Like `append_nowait`, but wait for capacity instead of raising `BackpressureError`."""
-        self._check()
-        data = checked_record(payload, key, headers, timestamp, self._keyed)
-        if self._schema is not None:
-            self._checked_row(data)
+        self.core.check()
+        data = checked_record(payload, key, headers, timestamp, self.core.keyed)
+        if self.core.schema is not None:
+            self.core.checked_row(data)
         if self._queue.has_capacity(len(data) or 1):
             return self._queue.add_record(data, checked_txid(txid))
         batch = Batch([data], checked_txid(txid))
@@ -244,9 +288,9 @@ class StreamWriter:
                 if not count % BATCH_RECORDS:
                     await asyncio.sleep(0)
         else:
-            checked = checked_payload if self._schema is None else self._checked_row
-            for chunk in chunks(payloads, checked, BATCH_RECORDS, min(BATCH_BYTES, self._policy.pending_bytes)):
-                self._check()
+            checked = checked_payload if self.core.schema is None else self.core.checked_row
+            for chunk in chunks(payloads, checked, BATCH_RECORDS, min(BATCH_BYTES, self.core.policy.pending_bytes)):
+                self.core.check()
                 await self._queue.add_batch(batch := Batch(chunk))
                 last, count = batch.future, count + len(chunk)
                 await asyncio.sleep(0)  # lets the sender start
@@ -283,7 +327,7 @@ class StreamWriter:
             self._queue.add_command(Action.CLOSE)
         await asyncio.wait([self._sender.task])
         failure = self._sender.failure
-        reported = self._failure_raised and all(batch.reported for batch in self._queue.failed)
+        reported = self.core.failure_raised and all(batch.reported for batch in self._queue.failed)
         if failure is not None and not reported:
             self._all_reported()
             raise failure
@@ -308,40 +352,18 @@ class StreamWriter:
         else:
             await self.close()
 
-    def _append_encoded(self, records: EncodedRecords) -> asyncio.Future[Positions]:
-        """Accept records at once. The caller has validated them, bounds their total size, and does not use `reopen`."""
-        self._check()
-        return self._queue.add_encoded(records).future
-
-    def _checked_row(self, payload: Payload) -> bytes:
-        """Refuse what would fail every typed read. Readers rely on a segment's versions being stored before it."""
-        assert self._schema is not None
-        data = checked_payload(payload)
-        value = KeyedRecord.decode(data).value if self._keyed else data
-        if value is not None and not self._schema.recognises(value):
-            raise SchemaError(
-                "the stream has typed rows; write them with Spark, or encode them with Namespace.schema(name).encode. "
-                "After a change of the schema, open a new writer"
-            )
-        return data
-
-    def _check(self) -> None:
-        if self._queue.refusal is not None:
-            self._failure_raised = self._sender.failure is not None
-            raise self._queue.refusal.with_traceback(None)
-
     async def _write(self, batch: Batch) -> Positions:
-        self._check()
+        self.core.check()
         await self._queue.add_batch(batch)
         try:
             return await batch.future
         except Exception:
-            batch.reported = self._failure_raised = True
+            batch.reported = self.core.failure_raised = True
             raise
 
     async def _execute(self, action: Action) -> int:
         try:
-            self._check()
+            self.core.check()
             return await asyncio.shield(self._queue.add_command(action))
         except Exception:
             if self._sender.failure is not None:
@@ -350,7 +372,7 @@ class StreamWriter:
 
     def _all_reported(self) -> None:
         assert self._sender.failure is not None
-        self._failure_raised = True
+        self.core.failure_raised = True
         self._queue.fail(self._sender.failure)
         self._queue.failed.clear()
 

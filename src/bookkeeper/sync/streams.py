@@ -44,13 +44,14 @@ from ..streams.errors import StreamClosedError
 from ..streams.formats.keyed import Codec
 from ..streams.formats.segment import SegmentMetadata
 from ..streams.ledgers import Replication
-from ..streams.namespace import LOST_AFTER, Columns, StreamInfo
+from ..streams.maintenance import Maintained
+from ..streams.namespace import Columns, StreamInfo
 from ..streams.opening import open_namespace as opened_namespace
 from ..streams.orphans import GRACE_SECONDS
 from ..streams.ownership import LossCallback
 from ..streams.policy import WritePolicy
 from ..streams.publishing import staged as aio_staged
-from ..streams.publishing.collecting import Collected
+from ..streams.publishing.collecting import LOST_AFTER, Collected
 from ..streams.publishing.drafts import SegmentDraft
 from ..streams.publishing.marker import Marker, PublishKey
 from ..streams.publishing.publisher import Published
@@ -61,7 +62,6 @@ from ..streams.reading.reader import EARLIEST, Record, RecordBatch
 from ..streams.reading.starts import StartAt, checked_start
 from ..streams.reading.verify import CheckedSegment
 from ..streams.retention.choice import RetentionPolicy
-from ..streams.retention.maintenance import Maintained
 from ..streams.retention.policies import StreamPolicy
 from ..streams.retention.truncation import Retained
 from ..streams.rows.schema import StreamSchema
@@ -471,15 +471,15 @@ class _RecordQueue(PostQueue):
     """Applies the bound and assigns transaction ids on the callers' threads, so that the call itself raises."""
 
     def __init__(self, thread: LoopThread, writer: aio_writer.StreamWriter) -> None:
-        super().__init__(thread, writer._policy.pending_bytes, writer._policy.pending_bytes)
+        super().__init__(thread, writer.core.policy.pending_bytes, writer.core.policy.pending_bytes)
         self._writer = writer
         self._closed = False
-        self.txids = copy(writer._queue.txids)
+        self.txids = copy(writer.core.queue.txids)
         self.unreported: dict[Post, BaseException] = {}
         """Failures of accepted posts that no call has raised yet."""
 
     def check(self) -> None:
-        self._writer._check()
+        self._writer.core.check()
         if self._closed:
             raise StreamClosedError("the writer is closed")
 
@@ -492,7 +492,7 @@ class _RecordQueue(PostQueue):
     def _start(self, post: Post) -> bool:
         assert isinstance(post, _RecordPost)
         assert post.payload is not None
-        accumulator = self._writer._queue
+        accumulator = self._writer.core.queue
         future: asyncio.Future[Any]
         if accumulator.refusal is not None:
             self._fail(post, accumulator.refusal)
@@ -578,9 +578,9 @@ class StreamWriter(Blocking):
         timeout: float | None = None,
     ) -> DLSN:
         """Append a record, wait for its acknowledgement, and return its position."""
-        data = checked_record(payload, key, headers, timestamp, self._writer._keyed)
-        if self._writer._schema is not None:
-            self._writer._checked_row(data)
+        data = checked_record(payload, key, headers, timestamp, self._writer.core.keyed)
+        if self._writer.core.schema is not None:
+            self._writer.core.checked_row(data)
         return self._write(_RecordPost(self._queue, [data], checked_txid(txid)), Deadline(timeout)).first
 
     def append_batch(
@@ -594,8 +594,8 @@ class StreamWriter(Blocking):
     ) -> Positions:
         """Append consecutive records, wait until all are acknowledged, and return their positions."""
         copied, wanted = checked_batch(payloads, txid, txids, as_sets)
-        if self._writer._schema is not None:
-            copied = list(map(self._writer._checked_row, copied))
+        if self._writer.core.schema is not None:
+            copied = list(map(self._writer.core.checked_row, copied))
         if not copied:
             return Positions(())
         return self._write(_RecordPost(self._queue, copied, wanted, as_sets=as_sets), Deadline(timeout))
@@ -613,7 +613,7 @@ class StreamWriter(Blocking):
 
         Raises `BackpressureError` if `pending_bytes` are unacknowledged. A call that raises appends nothing.
         """
-        post = self._single(checked_record(payload, key, headers, timestamp, self._writer._keyed), txid)
+        post = self._single(checked_record(payload, key, headers, timestamp, self._writer.core.keyed), txid)
         self._queue.post(post)
         return post.future
 
@@ -628,7 +628,7 @@ class StreamWriter(Blocking):
         timeout: float | None = None,
     ) -> concurrent.futures.Future[DLSN]:
         """Like `append_nowait`, but wait up to `timeout` seconds for capacity."""
-        post = self._single(checked_record(payload, key, headers, timestamp, self._writer._keyed), txid)
+        post = self._single(checked_record(payload, key, headers, timestamp, self._writer.core.keyed), txid)
         self._queue.post_when_there_is_room(post, Deadline(timeout))
         return post.future
 
@@ -641,7 +641,7 @@ class StreamWriter(Blocking):
         count = 0
         last: Post | None = None
         new_post, deadline = partial(_RecordPost, self._queue), partial(Deadline, timeout)
-        checked = checked_payload if self._writer._schema is None else self._writer._checked_row
+        checked = checked_payload if self._writer.core.schema is None else self._writer.core.checked_row
         for post in self._queue.post_all(payloads, checked, new_post, deadline):
             count += 0 if last is None else last.entries  # final only once the next post exists
             last = post
@@ -678,8 +678,8 @@ class StreamWriter(Blocking):
         self._queue.unreported.clear()
 
     def _single(self, data: bytes, txid: int | None) -> Post:
-        if self._writer._schema is not None:
-            self._writer._checked_row(data)
+        if self._writer.core.schema is not None:
+            self._writer.core.checked_row(data)
         post = _RecordPost(self._queue, data, checked_txid(txid))
         post.cancellable = False
         post.future.set_running_or_notify_cancel()
@@ -694,7 +694,7 @@ class StreamWriter(Blocking):
             positions: Positions = self._wait(post.future, deadline, "the records are still being written")
         except BookKeeperError:
             self._queue.unreported.pop(post, None)
-            self._writer._failure_raised = True
+            self._writer.core.failure_raised = True
             raise
         return positions
 
@@ -704,7 +704,7 @@ class StreamWriter(Blocking):
         try:
             return self._call_started(call(), deadline.left())
         except BookKeeperError:
-            if self._writer._sender.failure is not None:
+            if self._writer.core.sender.failure is not None:
                 self._queue.unreported.clear()
             raise
 

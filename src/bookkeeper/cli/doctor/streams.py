@@ -10,10 +10,10 @@ from functools import partial
 from ...client.client import BookKeeper
 from ...doctor.findings import Finding, Severity
 from ...errors import BookKeeperError, ConfigurationError, NoSuchLedgerOnMetadataError
+from ...streams.maintenance import RECOVERED_AT_ONCE
 from ...streams.names.windows import NEWEST
 from ...streams.namespace import Namespace
 from ...streams.opening import open_namespace
-from ...streams.retention.maintenance import RECOVERED_AT_ONCE
 from ..metadata.namespaces import find_namespaces
 from ..output import counted, text_of
 from .orphans import orphan_findings

@@ -10,10 +10,10 @@ from typing import Annotated
 import typer
 
 from ...runtime import Runtime
+from ...streams.maintenance import Maintained
 from ...streams.namespace import Namespace
 from ...streams.orphans import GRACE_SECONDS, Orphans
 from ...streams.reading.verify import CheckedSegment
-from ...streams.retention.maintenance import Maintained
 from ..options import JsonOption, grouped
 from ..output import EXIT_ERROR, complain, console, counted, print_json, print_table, progress_bar, remark, text_of
 from ..session import stoppable

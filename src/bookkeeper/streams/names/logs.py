@@ -68,6 +68,13 @@ class LogRecords:
     """A ledger that was made for a segment that was never begun."""
     life: int = 0
     """Differs between streams that had the same name."""
+    layout_stamp: int = 0
+    """The stamp of the layout version record. It identifies the stream too, and that record also shows a rename."""
+
+    def check_life(self, life: int | None) -> None:
+        """Raise `StreamNotFoundError` if `life` identifies another stream of this name."""
+        if life not in (None, self.life):
+            raise StreamNotFoundError(f"stream {self.paths.name} was deleted and created again; nothing was changed")
 
 
 class Logs:
@@ -121,7 +128,15 @@ class Logs:
             Versioned(parse_max_txid(txid.data), txid.version),
             Versioned(parse_allocation(allocation.data, paths.allocation), allocation.version),
             root.stamp,
+            version.stamp,
         )
+
+    async def max_segment(self, name: str) -> int:
+        """Return the highest segment number that a stream has had, without listing segments; 0 if it is missing."""
+        try:
+            return (await self.load(name)).max_segment.value
+        except StreamNotFoundError:
+            return 0
 
     async def exists(self, name: str) -> bool:
         return await self._tree.get(self.paths(name).segments, fresh=True) is not None

@@ -27,7 +27,7 @@ from typing import Any, Generic, TypeVar
 from ...errors import StreamNotFoundError, StreamStateError
 from ...metadata.tree import Listing, RecordTree
 from .pages import count_segments, is_page, page_numbers, segment_records
-from .paths import LogPaths
+from .paths import LogPaths, names_of_interest_to_a_writer
 from .windows import Focus, Window, around, by_number, index_of, numbers_of
 
 S = TypeVar("S")
@@ -86,6 +86,17 @@ class SegmentList(Generic[S]):
         """Held from one complete listing to the next: `refresh` and `watch` may go on side by side."""
         self.reads = 0
         """Records that were read so far."""
+
+    def for_writer(self) -> SegmentList[S]:
+        """Return an independent list that starts with this one's cache, but reads the newest records again.
+
+        A writer builds on those, and a rollback of the store can replace them without showing in the listing.
+        """
+        other = SegmentList(self._tree, self._paths, self._codec)
+        other._listing, other._known, other._pages = self._listing, self._known.copy(), self._pages.copy()
+        for name in names_of_interest_to_a_writer(self._known):
+            del other._known[name]
+        return other
 
     async def refresh(
         self, *, interest: Callable[[tuple[str, ...]], list[str]] | None = None, focus: Focus | None = None

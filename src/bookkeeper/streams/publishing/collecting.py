@@ -13,7 +13,8 @@ from dataclasses import dataclass
 from urllib.parse import unquote
 
 from ...errors import NoSuchRecord, RecordChanged, RecordNotEmpty, StreamConflictError
-from ...metadata.tree import Delete, RecordTree
+from ...metadata.tree import Delete
+from ..context import NamespaceContext
 from ..errors import StagingLostError
 from ..ledgers import Meant, marked_with
 from .marker import Marker, State
@@ -24,6 +25,9 @@ log = logging.getLogger(__name__)
 
 DeleteLedger = Callable[[int, Meant], Awaitable[bool]]
 """Deletes a ledger; one that is gone already is a success."""
+
+LOST_AFTER = 24 * 3600.0
+"""Seconds without a heartbeat after which a run is abandoned."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,14 +45,12 @@ class Collected:
 class Collector:
     """Cleans up behind the sinks of one namespace."""
 
-    def __init__(
-        self, tree: RecordTree, namespace: str, publisher: Publisher, delete_ledger: DeleteLedger, lost_after: float
-    ) -> None:
+    def __init__(self, context: NamespaceContext, lost_after: float = LOST_AFTER) -> None:
         """`lost_after`: seconds after which a run that is not heard of counts as dead."""
-        self._tree = tree
-        self._namespace = namespace
-        self._publisher = publisher
-        self._delete_ledger = delete_ledger
+        self._tree = context.tree
+        self._namespace = context.path
+        self._publisher = Publisher(context)
+        self._delete_ledger = context.ledgers.delete
         self._lost_after_ms = lost_after * 1000
         self._finished: list[str] = []
         self._given_up: list[str] = []

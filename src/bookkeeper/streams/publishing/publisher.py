@@ -21,10 +21,9 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, replace
-from typing import Protocol
 
 from ...errors import (
     BookKeeperError,
@@ -38,14 +37,13 @@ from ...errors import (
     StreamMetadataError,
     StreamStateError,
 )
-from ...metadata.tree import Create, Delete, Operation, RecordTree, Write
+from ...metadata.tree import Create, Delete, Operation, Write
 from ...metadata.versions import Version
-from ...runtime.api import Runtime
+from ..context import NamespaceContext
 from ..errors import EpochConflictError, StagingLostError
-from ..ledgers import StreamLedgers
 from ..names.lock import LogLock
 from ..recovery import recover_stream
-from ..segments import PublishTarget
+from ..stream import Stream
 from .drafts import Drafts, SegmentDraft, already_there, check_drafts, place
 from .marker import Decision, Marker, PublishKey, State, decide, decode_marker, encode_marker
 from .staging import Run, RunState, begin_run, open_run, part_path, run_path, sink_path, token_path
@@ -62,6 +60,8 @@ CHECKED_AT_ONCE = 50
 MOST_DRAFTS = 20_000
 """Of one publish: lists of children end at 1 MB on ZooKeeper."""
 
+Locks = Mapping[str, tuple[Stream, LogLock]]
+"""The target streams with their held locks, by name."""
 
 REFUSALS = (RecordRefused, NotOwnerError, LockError, StreamStateError)
 """Another client was faster, or this one's session has ended: all is to be looked at anew."""
@@ -77,22 +77,6 @@ class Published:
     """The first and last new segment of each stream. After a publish in parts, other writers' segments may
     lie between.
     """
-
-
-class Streams(Protocol):
-    """What a publisher needs of a namespace."""
-
-    @property
-    def lock(self) -> Callable[[str, float | None], Awaitable[LogLock]]:
-        """Takes the lock of a stream; seconds to wait for it."""
-
-    @property
-    def segments(self) -> Callable[[str, LogLock], PublishTarget]:
-        """Its segments, as their owner sees them from now on."""
-
-    @property
-    def supersede(self) -> Callable[[str, int], Awaitable[Sequence[Operation]]]:
-        """What truncates all that it has before a segment, in the transaction that adds that segment."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,14 +111,12 @@ class _Intent:
 class Publisher:
     """Publishes into the streams of one namespace."""
 
-    def __init__(
-        self, tree: RecordTree, namespace: str, streams: Streams, ledgers: StreamLedgers, runtime: Runtime
-    ) -> None:
-        self._tree = tree
-        self._namespace = namespace
-        self._streams = streams
-        self._ledgers = ledgers
-        self._runtime = runtime
+    def __init__(self, context: NamespaceContext) -> None:
+        self._tree = context.tree
+        self._namespace = context.path
+        self._context = context
+        self._ledgers = context.ledgers
+        self._runtime = context.runtime
 
     async def publish(
         self,
@@ -188,13 +170,15 @@ class Publisher:
         return (decode_marker(node.data, path) if node.data else None), node.version
 
     @asynccontextmanager
-    async def _locked(self, names: Iterable[str], timeout: float | None) -> AsyncIterator[dict[str, LogLock]]:
+    async def _locked(self, names: Iterable[str], timeout: float | None) -> AsyncIterator[Locks]:
         """In the order of their names, so that no two publishers wait for each other."""
         async with AsyncExitStack() as held:
             locks = {}
             for name in sorted(names):
-                locks[name] = await self._streams.lock(name, timeout)
-                held.push_async_callback(locks[name].release)
+                stream = await Stream.load(self._context, name)
+                lock = await stream.lock(timeout)
+                held.push_async_callback(lock.release)
+                locks[name] = stream, lock
             yield locks
 
     async def _check_ledgers(self, drafts: Drafts) -> None:
@@ -218,7 +202,7 @@ class Publisher:
 
     # --- one publish, by the owner of its streams ---
 
-    async def _publish(self, order: _Order, locks: Mapping[str, LogLock]) -> Published | None:
+    async def _publish(self, order: _Order, locks: Locks) -> Published | None:
         """None: look again. Raises `RecordRefused` if another client changed anything."""
         now_ms = self._runtime.wall_ms()
         operations, streams = await self._attach(
@@ -230,7 +214,8 @@ class Publisher:
             raise IncorrectParameterError("these ledgers are segments already, from another epoch")
         if order.supersede:
             for name, (first, _) in sorted(streams.items()):
-                operations += await self._streams.supersede(name, first)
+                stream, _ = locks[name]
+                operations += await stream.truncation().supersede(first)
         run = await open_run(self._tree, order.run) if order.run is not None else None
         if order.key is not None and order.version is None:
             await self._tree.make(sink_path(self._namespace, order.key.sink))
@@ -253,14 +238,15 @@ class Publisher:
         return Published(False, done.streams) if done is not None else None
 
     async def _attach(
-        self, drafts: Drafts, locks: Mapping[str, LogLock], now_ms: int, *, decided: bool, keyed: bool = False
+        self, drafts: Drafts, locks: Locks, now_ms: int, *, decided: bool, keyed: bool = False
     ) -> tuple[list[Operation] | None, dict[str, tuple[int, int]]]:
         """What makes drafts segments of their streams, and which they are then. None: they are already."""
         operations: list[Operation] = []
         placed: dict[str, tuple[int, int]] = {}
         before: dict[str, tuple[int, int]] = {}
         for name, some in sorted(drafts.items()):
-            store = self._streams.segments(name, locks[name])
+            stream, lock = locks[name]
+            store = stream.segments.owned(lock)
             if not decided and keyed and all(draft.staged for draft in some):
                 store.read_only_newest(len(some))  # the marker and the tokens detect a repeated publish
             await recover_stream(store, now_ms)
@@ -329,7 +315,7 @@ class Publisher:
         spare: list[Operation] = [Write(path, bytes(30)), Write(path, bytes(30)), Write(path, bytes(4096))]
         return self._tree.limits.hold(each * len(pairs) + spare * len({name for name, _ in pairs}))
 
-    async def finish(self, sink: str, lock_timeout: float | None, locks: Mapping[str, LogLock] | None = None) -> bool:
+    async def finish(self, sink: str, lock_timeout: float | None, locks: Locks | None = None) -> bool:
         """Publish what was decided to be published; whether there was anything.
 
         - `locks`: those of the streams, if the caller has them.
@@ -371,7 +357,7 @@ class Publisher:
             raise StreamMetadataError(f"{path} has no drafts: {error}") from None
         return drafts
 
-    async def _publish_part(self, intent: _Intent, drafts: Drafts, locks: Mapping[str, LogLock]) -> bool:
+    async def _publish_part(self, intent: _Intent, drafts: Drafts, locks: Locks) -> bool:
         """False: somebody else did. Raises `RecordRefused` if another client changed anything."""
         operations, streams = await self._attach(drafts, locks, self._runtime.wall_ms(), decided=True)
         if operations is None:

@@ -222,12 +222,14 @@ class Truncation:
                 return gone
         raise self._too_busy()
 
-    async def _delete_ledger_of(self, newest: SegmentMetadata) -> None:
+    async def delete_ledger_of(self, newest: SegmentMetadata) -> None:
         """Delete a truncated segment's ledger, but keep its record, which numbers the next segment."""
         for segment in await self._list.refresh():
             if segment.ledger_id == newest.ledger_id and segment.truncation is TRUNCATED:
                 await self._mark()
                 await self._ledgers.delete(segment.ledger_id, stores(segment))
+
+    _delete_ledger_of = delete_ledger_of
 
     async def _delete_oldest(
         self, mark: Mark, named: Mapping[str, list[SegmentMetadata]], count: int, gone: list[SegmentMetadata]
@@ -289,7 +291,7 @@ class Truncation:
         begins = await (self.finish() if before is None else self.truncate(before, discard=False))
         deleted = await self.delete_truncated(gone)
         if before is not None and gone[-1].number not in {segment.number for segment in deleted}:
-            await self._delete_ledger_of(gone[-1])
+            await self.delete_ledger_of(gone[-1])
         if deleted:
             log.info("stream %s: deleted segments %d to %d", self._paths.name, deleted[0].number, deleted[-1].number)
         return Retained(begins, deleted)

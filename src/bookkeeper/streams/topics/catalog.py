@@ -22,10 +22,12 @@ from ...errors import NoSuchRecord, RecordChanged, RecordExists, StreamConflictE
 from ...metadata.tree import Check, Node, Write
 from ...metadata.walking import gather_bounded
 from ..formats.keyed import Codec
+from ..names.namespaces import NamespaceSettings
 from ..namespace import Namespace
 from ..retention.choice import RetentionMode, RetentionPolicy
 from ..retention.policies import StreamPolicy, decode_policy, encode_policy
 from ..rows.schema import SCHEMA
+from ..stream import Stream
 from .configs import (
     NEWER_THAN_LEVEL_0,
     Settings,
@@ -81,11 +83,12 @@ class Topics:
 
     def __init__(self, namespace: Namespace) -> None:
         self.path = f"{namespace.path}/{DIRECTORY}/topics"
-        self.factors = Table(namespace._tree, f"{namespace.path}/{DIRECTORY}/replication-factors")
+        self.factors = Table(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/replication-factors")
         """The declared replication factors by topic id."""
         self._namespace = namespace
-        self._tree = namespace._tree
-        self._runtime = namespace._runtime
+        self._context = namespace.context
+        self._tree = namespace.context.tree
+        self._runtime = namespace.context.runtime
         self._decoded: tuple[bytes, Mapping[str, Topic]] = (b"", {})
         self._updating = asyncio.Lock()
 
@@ -123,8 +126,8 @@ class Topics:
 
     async def policy(self, topic: Topic, partition: int) -> StreamPolicy:
         """Return the policy that a broker applies to a partition."""
-        own, default = [await self._namespace._settings.get(each) for each in (topic.stream(partition), None)]
-        return effective_policy(topic, own.value if own else {}, default.value if default else {})
+        own = await self._context.settings(topic.stream(partition)).own()
+        return effective_policy(topic, own, await self._context.defaults.own())
 
     async def _survey(
         self, stored: Mapping[str, Topic], names: Sequence[str]
@@ -142,7 +145,7 @@ class Topics:
     async def _survey_part(
         self, stored: Mapping[str, Topic], names: Sequence[str]
     ) -> tuple[dict[str, Topic], dict[str, Topic]]:
-        paths = self._namespace._logs.paths
+        paths = self._context.logs.paths
         adopted = [each for name in names if (each := stored.get(name)) and each.adopted and each.partitions]
         markers = await self._tree.get_many([paths(topic.stream(0)).topic for topic in adopted])
         stale = {
@@ -215,7 +218,7 @@ class Topics:
 
     async def _identified(self, topic: Topic) -> Topic | None:
         """Give a topic the id of its first stream's marker, which is deleted and restored with that stream."""
-        path = self._namespace._logs.paths(topic.stream(0)).topic
+        path = self._context.logs.paths(topic.stream(0)).topic
         with suppress(RecordExists, NoSuchRecord):
             await self._tree.create(path, self._runtime.uuid().encode())
         marker = await self._tree.get(path, fresh=True)
@@ -377,7 +380,7 @@ class Topics:
         streams = [topic.stream(index) for index in range(topic.partitions, len(topic.leaders))]
 
         async def used(stream: str) -> bool:
-            listing = await self._tree.children(self._namespace._logs.paths(stream).segments, fresh=True)
+            listing = await self._tree.children(self._context.logs.paths(stream).segments, fresh=True)
             return bool(listing and listing.names)
 
         for stream in compress(streams, await gather_bounded(used, streams, CONCURRENT_STREAMS)):
@@ -401,17 +404,19 @@ class Topics:
             raise StreamConflictError(f"topic {topic.name} was changed concurrently")
 
     async def _prepare_stream(self, topic: Topic, partition: int) -> None:
-        namespace, stream, keyed = self._namespace, topic.stream(partition), False
+        context, stream, keyed = self._context, topic.stream(partition), False
+        records = NamespaceSettings(context.tree, context.path)
         if partition >= topic.partitions:
             await self._check_intent(topic)
-            keyed = not (await namespace._changeable().create(stream, exist_ok=True)).max_segment.value
+            context.check_writable()
+            keyed = not (await context.logs.create(stream, exist_ok=True)).max_segment.value
         try:
-            guard = await namespace._identity_guard(stream)
+            guard = await context.settings(stream).guard()
         except StreamNotFoundError:
             await self._check_intent(topic)
             return  # it was deleted natively, which must not block the other partitions
-        found, default = await namespace._settings.for_update(stream), await namespace.policy()
-        first = await namespace._settings.get(topic.stream(0)) if 0 < topic.partitions <= partition else None
+        found, default = await records.for_update(stream), await context.defaults.own_policy()
+        first = await records.get(topic.stream(0)) if 0 < topic.partitions <= partition else None
         settings = configured_settings(topic, found.value, (first or found).value, default)
         if first is not None and SCHEMA in first.value:
             settings[SCHEMA] = first.value[SCHEMA]
@@ -421,28 +426,23 @@ class Topics:
         elif keyed:
             policy = replace(policy, codec=Codec.KV1)
         await self._check_intent(topic)
-        await namespace._settings.put(
-            encode_policy(policy, settings), stream=stream, expected=found.version, guard=guard
-        )
+        await records.put(encode_policy(policy, settings), stream=stream, expected=found.version, guard=guard)
 
     async def _change_settings(self, stream: str, change: Callable[[Settings], Settings]) -> None:
         """Change a stream's own settings by compare-and-set. Raises `StreamNotFoundError`, `StreamConflictError`."""
-        guard = await self._namespace._identity_guard(stream)
-        found = await self._namespace._settings.for_update(stream)
-        if (settings := change(found.value)) != found.value:
-            await self._namespace._settings.put(dict(settings), stream=stream, expected=found.version, guard=guard)
+        await self._context.settings(stream).update(change)
 
     async def _delete_stream(self, topic: Topic, partition: int) -> None:
-        stream = topic.stream(partition)
         with suppress(StreamNotFoundError, NoSuchRecord):
-            lock = await self._namespace._locked(stream, LOCK_SECONDS)
+            stream = await Stream.load(self._context, topic.stream(partition))
+            lock = await stream.lock(LOCK_SECONDS)
             try:
                 await self._check_intent(topic)
                 if topic.adopted and not partition:
-                    marker = await self._tree.get(self._namespace._logs.paths(stream).topic, fresh=True)
+                    marker = await self._tree.get(stream.paths.topic, fresh=True)
                     if marker is None or _adopted_id(topic.name, marker.data) != topic.id:
                         return  # another stream has taken the name
-                await self._namespace._delete_locked(stream, lock)
+                await stream.delete(lock)
             finally:
                 await lock.release()
 

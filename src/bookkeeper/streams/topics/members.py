@@ -54,12 +54,12 @@ async def read_brokers(namespace: Namespace, known: Mapping[int, Node] | None = 
     Of two registrations with one id, the newer counts if the address is the same, as after a restart; else the older.
     """
     directory = f"{namespace.path}/{DIRECTORY}/brokers"
-    listing = await namespace._tree.children(directory, fresh=True)
+    listing = await namespace.context.tree.children(directory, fresh=True)
     names = sorted(listing.names if listing else (), key=age_rank)
     paths = [f"{directory}/{name}" for name in names]
     nodes = {node.path: node for node in (known or {}).values()}
     unknown = [path for path in paths if path not in nodes]
-    for path, record in zip(unknown, await namespace._tree.get_many(unknown), strict=True):
+    for path, record in zip(unknown, await namespace.context.tree.get_many(unknown), strict=True):
         if record is not None:
             nodes[path] = _decode(record.data, path)
     brokers: dict[int, Node] = {}

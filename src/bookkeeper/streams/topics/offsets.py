@@ -14,6 +14,7 @@ from ..formats.segment import SegmentMetadata, Truncation
 from ..namespace import Namespace
 from ..reading.cursor import numbered
 from ..reading.history import History
+from ..stream import Stream
 from .catalog import CONCURRENT_STREAMS, Topics
 from .groups import CommittedOffset, StoredGroup, StoredMember, TopicPartition
 from .topic import Topic
@@ -85,7 +86,7 @@ async def resume_offset(namespace: Namespace, stream: str, committed: CommittedO
     """Return where a group continues. If a restore lost records that it had consumed, their offsets are used again."""
     if committed.leader_epoch >= epoch:
         return committed.offset
-    history = await namespace._history(stream)
+    history = (await Stream.load(namespace.context, stream)).history
     segments = with_offsets(await history.segments())
     end = end_of_epoch(segments, committed.leader_epoch, epoch)
     return min(committed.offset, await end_offset(history, segments) if end is None else end)
@@ -93,7 +94,7 @@ async def resume_offset(namespace: Namespace, stream: str, committed: CommittedO
 
 async def stream_offsets(namespace: Namespace, stream: str) -> Offsets:
     """Return the offsets of one partition's stream. Raises `StreamNotFoundError` and the errors of reading."""
-    history = await namespace._history(stream)
+    history = (await Stream.load(namespace.context, stream)).history
     segments = with_offsets(await history.segments())
     return Offsets(await start_offset(history, segments), await end_offset(history, segments))
 
@@ -119,7 +120,7 @@ async def groups_lag(namespace: Namespace, groups: Mapping[str, StoredGroup]) ->
 
     async def read(key: TopicPartition) -> dict[str, Lag]:
         try:
-            history = await namespace._history(topics[key[0]].stream(key[1]))
+            history = (await Stream.load(namespace.context, topics[key[0]].stream(key[1]))).history
             segments = with_offsets(await history.segments())
         except StreamNotFoundError:
             return {}  # deleted, and the topic list does not say so yet

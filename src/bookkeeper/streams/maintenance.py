@@ -9,17 +9,22 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterable, Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
-from ...errors import BookKeeperError
-from ...runtime import guarded
-from ..names.lock import LogLock
-from ..orphans import Orphans
-from ..publishing.collecting import Collected
-from .truncation import Retained
+from ..errors import BookKeeperError, StreamNotFoundError
+from ..runtime import guarded
+from .abandoned import is_unattended
+from .context import NamespaceContext
+from .orphans import OrphanCollector, Orphans
+from .publishing.collecting import Collected, Collector
+from .retention.truncation import Retained
+from .stream import Stream
 
 log = logging.getLogger(__name__)
+
+LEADER = ".config/leader"
 
 RECOVERED_AT_ONCE = 64
 """Streams that wait concurrently for a sign of their writers."""
@@ -43,22 +48,15 @@ class Maintained:
     """The result of cleaning up after crashed writers; None if that failed."""
 
 
-async def maintain(
-    names: AsyncIterable[str],
-    purge: Callable[[str], Awaitable[Retained]],
-    collect: Callable[[], Awaitable[Collected]],
-    recover: Callable[[str], Awaitable[bool]],
-    collect_orphans: Callable[[], Awaitable[Orphans]],
-) -> Maintained:
-    """One round. What fails for one stream does not keep the others from their turn."""
-    streams = [name async for name in names]
+async def maintain(context: NamespaceContext, streams: Sequence[str], orphan_grace: float) -> Maintained:
+    """Run one round over these streams. A failure in one stream does not affect the others."""
     recovered: list[str] = []
     retained: dict[str, Retained] = {}
     failed: dict[str, BookKeeperError] = {}
 
     async def recover_one(name: str) -> None:
         try:
-            if await recover(name):
+            if await recover_abandoned(context, name):
                 recovered.append(name)
         except BookKeeperError as error:
             log.warning("stream %s: the segment of its dead writer could not be recovered: %s", name, error)
@@ -68,7 +66,7 @@ async def maintain(
         await asyncio.gather(*map(recover_one, streams[start : start + RECOVERED_AT_ONCE]))
     for name in streams:
         try:
-            done = await purge(name)
+            done = await (await Stream.load(context, name)).purge()
         except BookKeeperError as error:
             log.warning("stream %s: its policy could not be applied: %s", name, error)
             failed[name] = error
@@ -77,22 +75,42 @@ async def maintain(
             retained[name] = done
     collected: Collected | None = None
     try:
-        collected = await collect()
+        collected = await Collector(context).collect(context.runtime.wall_ms(), lock_timeout=0)
     except BookKeeperError as error:
         log.warning("could not clean up after publishers: %s", error)
     orphans: Orphans | None = None
     try:
-        orphans = await collect_orphans()
+        is_segment = partial(_is_segment, context)
+        collector = OrphanCollector(context.client, context.tree, context.path, context.ledgers.clock, is_segment)
+        orphans = await collector.collect(orphan_grace)
     except BookKeeperError as error:
         log.warning("could not clean up after crashed writers: %s", error)
     return Maintained(len(streams), retained, failed, collected, sorted(recovered), orphans)
 
 
-async def lead(new_lock: Callable[[], LogLock], round_: Callable[[], Awaitable[Maintained]], interval: float) -> None:
-    """Do rounds for ever, with `interval` seconds between them, whenever the lock is this client's."""
+async def recover_abandoned(context: NamespaceContext, name: str) -> bool:
+    """Make a dead writer's last records visible, and return whether there were any. A missing stream has none."""
+    context.check_writable()
+    if not await is_unattended(context.tree, context.logs.paths(name)):
+        return False  # the usual case, which is not worth loading the stream for
+    return await (await Stream.load(context, name)).abandoned().recover()
+
+
+async def _is_segment(context: NamespaceContext, name: str, ledger_id: int) -> bool:
+    try:
+        state = await (await Stream.load(context, name)).segments.load()
+    except StreamNotFoundError:
+        return False
+    return any(segment.ledger_id == ledger_id for segment in state.segments)
+
+
+async def lead(context: NamespaceContext, round_: Callable[[], Awaitable[Maintained]], interval: float) -> None:
+    """Stand for election until cancelled, and run a round every `interval` seconds while elected."""
+    directory = f"{context.path}/{LEADER}"
+    await context.tree.make(directory)
     while True:
         with guarded("maintenance of streams"):
-            lock = new_lock()
+            lock = context.new_lock(directory)
             await lock.acquire(None)
             try:
                 while not lock.lost.is_set():

@@ -1,0 +1,65 @@
+"""The connections and defaults that all streams of a namespace share. Internal: applications use `Namespace`."""
+
+from __future__ import annotations
+
+from ..client.client import BookKeeper
+from ..errors import Unsupported
+from ..metadata.tree import RecordTree
+from .ledgers import Replication, StreamLedgers
+from .names.federation import Federation
+from .names.lock import LogLock
+from .names.logs import Logs
+from .retention.policies import StreamPolicy
+from .settings import SettingsRecord, StreamSettings
+
+
+class NamespaceContext:
+    """An open namespace's metadata store, ledger client and runtime."""
+
+    def __init__(
+        self,
+        client: BookKeeper,
+        tree: RecordTree,
+        path: str,
+        replication: Replication | None,
+        client_id: str | None,
+        federated: bool,
+    ) -> None:
+        self.client = client
+        self.runtime = client.context.runtime
+        self.tree = tree
+        self.path = path
+        self.logs = Logs(tree, path)
+        self.federation = Federation(tree, path) if federated else None
+        self.ledgers = StreamLedgers(client, replication or Replication())
+        self.defaults = SettingsRecord(tree, path)
+        self._uses_stored_replication = replication is None
+        self._client_id = client_id or self.runtime.hostname()
+
+    def settings(self, name: str) -> StreamSettings:
+        """Return access to the policy and schema of a stream, which need not exist."""
+        return StreamSettings(self.tree, self.logs, name)
+
+    def check_writable(self) -> None:
+        """Raise `Unsupported` if the namespace is federated, and therefore read-only."""
+        if self.federation is not None:
+            raise Unsupported(f"namespace {self.path} is federated: its streams are read-only for this client")
+
+    async def locate(self, name: str) -> Logs:
+        """Return the subnamespace that holds a stream, or else the namespace itself."""
+        found = None if self.federation is None else await self.federation.home(name)
+        return found or self.logs
+
+    def new_lock(self, directory: str) -> LogLock:
+        """Return a lock that is not yet acquired, and that will name this client as its owner."""
+        return LogLock(self.tree, self.runtime, directory, self._client_id)
+
+    def ledgers_for(self, policy: StreamPolicy) -> StreamLedgers:
+        """Return the ledger factory for a policy. A replication passed to `open_namespace` overrides the policy's."""
+        own = self.ledgers.replication
+        custom_metadata = policy.placement.metadata() if policy.placement else {}
+        return self.ledgers.like(policy.applied_to(own) if self._uses_stored_replication else own, custom_metadata)
+
+    async def ledgers_of(self, name: str) -> StreamLedgers:
+        """Return the ledger factory for a stream's new segments."""
+        return self.ledgers_for(await self.settings(name).policy())

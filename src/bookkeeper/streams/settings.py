@@ -1,0 +1,157 @@
+"""The stored policy and schema of a stream, and the namespace's default policy (spec streams §15.4).
+
+Nothing is cached. Settings can be read for a stream that does not exist, which then has the namespace's defaults.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from ..errors import IncorrectParameterError, StreamConflictError
+from ..metadata.tree import Check, Operation, RecordTree
+from .errors import SchemaError
+from .formats.keyed import Codec
+from .names.logs import Logs
+from .names.namespaces import NamespaceSettings
+from .retention.mark import load_mark
+from .retention.policies import CODEC, INHERITING, StreamPolicy, decode_policy, encode_policy
+from .rows.schema import SCHEMA, StreamSchema
+from .rows.types import DataType
+
+MAX_ATTEMPTS = 100
+
+SchemaChange = Callable[[StreamSchema, DataType], StreamSchema]
+
+
+class SettingsRecord:
+    """One record of settings: the namespace's defaults, or with `stream` that stream's overrides."""
+
+    def __init__(self, tree: RecordTree, namespace: str, stream: str | None = None) -> None:
+        self._records = NamespaceSettings(tree, namespace)
+        self._stream = stream
+        self._name = stream or namespace
+
+    async def own(self) -> dict[str, Any]:
+        """Return the record's JSON object, without inherited values. It is empty if nothing is stored."""
+        found = await self._records.get(self._stream)
+        return {} if found is None else found.value
+
+    def watch(self) -> AsyncGenerator[dict[str, Any], None]:
+        """Yield the record's JSON object, now and after each change."""
+        return self._records.watch(self._stream)
+
+    async def own_policy(self) -> StreamPolicy:
+        """Return the stored policy, without inherited values."""
+        return decode_policy(await self.own(), self._name)
+
+    async def guard(self) -> list[Operation]:
+        """Return the conditions that a transaction must include to change the record."""
+        return []
+
+    async def update(self, change: Callable[[Mapping[str, Any]], Mapping[str, Any]]) -> None:
+        """Change the JSON object by compare-and-set. Raises `StreamNotFoundError`, `StreamConflictError`."""
+        guard = await self.guard()
+        found = await self._records.for_update(self._stream)
+        if (changed := change(found.value)) != found.value:
+            await self._records.put(changed, stream=self._stream, expected=found.version, guard=guard)
+
+    async def set_policy(self, policy: StreamPolicy, *, sets_retention: bool = True) -> None:
+        """Replace the stored policy. Raises as `update`, and `StreamMetadataError` for an invalid policy.
+
+        With `sets_retention`, a topic's partition stops inheriting limits, even if its stored retention is the same.
+        """
+        guard = await self.guard()
+        found = await self._records.for_update(self._stream)
+        encoded = encode_policy(policy, found.value)
+        if sets_retention:
+            encoded.pop(INHERITING, None)
+        decode_policy(encoded, self._name)  # an invalid stored policy would keep every writer out
+        await self._records.put(encoded, stream=self._stream, expected=found.version, guard=guard)
+
+
+class StreamSettings(SettingsRecord):
+    """The policy and schema that are stored under a stream's name."""
+
+    def __init__(self, tree: RecordTree, logs: Logs, name: str) -> None:
+        self._tree = tree
+        self._logs = logs
+        self._paths = logs.paths(name)
+        super().__init__(tree, self._paths.namespace, self._paths.name)
+
+    async def guard(self) -> list[Operation]:
+        """Return operations that make a transaction fail once the stream is deleted or renamed."""
+        return [Check((await load_mark(self._tree, self._paths)).path)]
+
+    async def policy(self) -> StreamPolicy:
+        """Return the effective policy: the stream's own over the namespace's."""
+        return decode_policy(await self._records.effective(self._name), self._name)
+
+    async def policy_and_schema(self) -> tuple[StreamPolicy, StreamSchema | None]:
+        """Return the effective policy and the schema, reading each record once."""
+        defaults, own = await self._records.get(), await self.own()
+        return decode_policy(own if defaults is None else defaults.value | own, self._name), _schema_in(own)
+
+    async def keyed(self) -> bool:
+        """Return whether the codec is kv1, even if the rest of the policy is invalid."""
+        return bool((await self._records.effective(self._name)).get(CODEC) == Codec.KV1)
+
+    async def require_keyed(self) -> None:
+        """Make a stream without segments keyed. Raises `IncorrectParameterError` for any other that is not keyed."""
+        if await self.keyed():
+            return
+        listing = await self._tree.children(self._paths.segments, fresh=True)
+        if listing is None or not listing.names:
+            with suppress(StreamConflictError):  # a standby may do the same
+                await self.set_policy(replace(await self.own_policy(), codec=Codec.KV1), sets_retention=False)
+        if not await self.keyed():
+            command = f"bookkeeper stream policy {shlex.quote(self._name)} --codec kv1"
+            raise IncorrectParameterError(f"stream {self._name} is not keyed; convert it with `{command}`")
+
+    async def schema(self) -> StreamSchema | None:
+        """Return the schema, or None unless the stream is typed."""
+        return _schema_in(await self.own())
+
+    async def schema_for(self, row: DataType, *, convert: bool = False) -> StreamSchema:
+        """Return the schema that the stream needs for such rows, without storing it. Raises `SchemaError`."""
+        return await self._changed_schema(row, partial(StreamSchema.evolve, convert=convert))
+
+    async def evolve_schema(self, row: DataType, *, convert: bool = False) -> StreamSchema:
+        """Store and return the schema that the stream needs for such rows. Raises as `change_schema`."""
+        return await self.change_schema(row, partial(StreamSchema.evolve, convert=convert))
+
+    async def change_schema(self, row: DataType, change: SchemaChange) -> StreamSchema:
+        """Store and return `change(schema, row)`; an empty stream without a schema gets that of `row`. Idempotent.
+
+        Raises `SchemaError`, `StreamNotFoundError`, `StreamConflictError`.
+        """
+        await self._logs.load(self._name)
+        for _ in range(MAX_ATTEMPTS):
+            found = await self._records.for_update(self._name)
+            schema = await self._changed_schema(row, change)
+            with suppress(StreamConflictError):
+                if found.value.get(SCHEMA) != (stored := schema.to_json()):
+                    await self._records.put({**found.value, SCHEMA: stored}, stream=self._name, expected=found.version)
+                return schema
+        raise StreamConflictError(f"the schema of stream {self._name} has too many concurrent changes; try again")
+
+    async def _changed_schema(self, row: DataType, change: SchemaChange) -> StreamSchema:
+        used = await self._logs.max_segment(self._name)  # first: a typed stream gets its schema before its segments
+        schema = await self.schema()
+        if schema is None and used:
+            raise SchemaError(
+                f"stream {self._name} has untyped records; write typed rows to a new stream, or serialize them into a "
+                "single payload column"
+            )
+        try:
+            return StreamSchema.of(row) if schema is None else change(schema, row)
+        except SchemaError as error:
+            raise SchemaError(f"stream {self._name}: {error}") from None
+
+
+def _schema_in(settings: Mapping[str, Any]) -> StreamSchema | None:
+    return StreamSchema.from_json(settings[SCHEMA]) if SCHEMA in settings else None

@@ -1,0 +1,253 @@
+"""The internal interface to one stream: its lock, segment list, settings and truncation.
+
+Load a `Stream` once and pass it on. It stands for the stream that had the name at that time: once that one is deleted
+or renamed, locking, truncating and reading its history raise `StreamNotFoundError`, even if the name is in use again.
+So a decision made for one stream is never applied to its successor (spec streams §10.6).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+
+from ..errors import NotOwnerError, StreamNotFoundError, Unsupported
+from ..metadata.tree import Listing
+from .abandoned import Abandoned
+from .context import NamespaceContext
+from .dlsn import DLSN
+from .formats.keyed import Codec
+from .formats.segment import decode_segment
+from .ledgers import Meant, is_unused, stores
+from .named_segments import NamedSegments
+from .names.lock import LogLock
+from .names.logs import LogRecords, Logs
+from .names.namespaces import NamespaceSettings
+from .names.paths import check_layout
+from .policy import WritePolicy
+from .reading.history import Catalog, History
+from .recovery import recover_stream
+from .retention.choice import RetentionMode, RetentionPolicy
+from .retention.mark import Mark, read_mark
+from .retention.offloaded import OffloadIndex
+from .retention.policies import StreamPolicy
+from .retention.truncation import Retained, Truncation
+from .tags import check_position
+from .writer import StreamWriter, open_writer
+
+log = logging.getLogger(__name__)
+
+NEVER_MS = -(1 << 62)
+"""A current time at which no segment has expired."""
+
+
+class Stream:
+    """A handle on an existing stream. It holds no lock or watch, and needs no closing."""
+
+    def __init__(self, context: NamespaceContext, logs: Logs, records: LogRecords) -> None:
+        self.context = context
+        self.paths = records.paths
+        self.name = records.paths.name
+        self.records = records
+        """The stream's identity, highest segment number and highest txid at the time of loading."""
+        self.settings = context.settings(self.name)
+        self.offloads = OffloadIndex(context.tree, self.paths)
+        self.segments = NamedSegments(context.tree, logs, records, context.ledgers)
+        """The segment list. Each call lists it again, but reads only the records that are not cached."""
+        self.catalog = Catalog(
+            context.runtime,
+            self.offloads,
+            self.mark,
+            self.settings.keyed,
+            self.check_identity,
+            self._check_not_emptied,
+            self.settings.schema,
+        )
+        self.history = History(self.segments, self.catalog)
+        self._logs = logs
+
+    @classmethod
+    async def load(cls, context: NamespaceContext, name: str, life: int | None = None) -> Stream:
+        """Look up a stream without reading its segments. Raises `StreamNotFoundError`, `StreamMetadataError`.
+
+        - `life`: `records.life` of an earlier handle, to accept only the same stream.
+        """
+        logs = await context.locate(name)
+        records = await logs.load(name)
+        records.check_life(life)
+        return cls(context, logs, records)
+
+    # --- reading ---
+
+    async def check_identity(self) -> None:
+        """Raise `StreamNotFoundError` if the stream is gone, or `StreamMetadataError` while it is being renamed."""
+        node = await self.context.tree.get(self.paths.version, fresh=True)
+        if node is None:
+            raise StreamNotFoundError(f"there is no stream {self.name} in {self.context.path}")
+        check_layout(node.data, self.paths)
+        if node.stamp != self.records.layout_stamp:
+            raise StreamNotFoundError(
+                f"stream {self.name} was deleted and created again; discard its saved positions and open a new reader"
+            )
+
+    async def _check_not_emptied(self) -> None:
+        used, segments = (await self._logs.load(self.name)).max_segment.value, (await self.segments.load()).segments
+        if used and not any(each.completed or each.number <= 1 for each in segments):
+            raise StreamNotFoundError(f"stream {self.name} is being deleted; if that was interrupted, delete it again")
+
+    async def mark(self) -> Mark | None:
+        """Return the truncation mark, or None if the stream has none yet."""
+        return await read_mark(self.context.tree, self.paths)
+
+    def segment_changes(self) -> AsyncGenerator[Listing | None, None]:
+        """Yield now and whenever the segment list changes, without reading any segment."""
+        return self.context.tree.watch_children(self.paths.segments)
+
+    async def name_was_used(self) -> bool:
+        """Return whether an earlier stream with segments may have had this name."""
+        return await self.context.tree.get(self.paths.retired) is not None
+
+    # --- the write lock, and the operations that need it ---
+
+    async def owner(self) -> str | None:
+        """Return the client id of the write lock's holder, or None."""
+        return await self.context.new_lock(self.paths.lock).owner()
+
+    async def lock(self, timeout: float | None) -> LogLock:
+        """Acquire the write lock, waiting up to `timeout` seconds. Raises `NotOwnerError`, `LockError`."""
+        self.context.check_writable()
+        await self.check_identity()  # queueing for a successor's lock would disturb its writer
+        lock = self.context.new_lock(self.paths.lock)
+        await lock.acquire(timeout)
+        return lock
+
+    async def open_writer(
+        self,
+        lock: LogLock,
+        policy: Callable[[StreamPolicy], WritePolicy],
+        *,
+        reopen_timeout: float = 0.0,
+        status: int = 0,
+    ) -> StreamWriter:
+        """Recover the stream and open a writer. `lock` is released when the writer ends or cannot be opened.
+
+        - `policy`: derives the writer's policy from the stored one.
+        - `status`: flags for the writer's segments.
+        """
+        try:
+            stored, schema = await self.settings.policy_and_schema()
+        except BaseException:
+            await lock.release()
+            raise
+        store = self.segments.owned(lock, self.context.ledgers_for(stored))
+        store.new_status, store.windowed, lock.validate = status, True, store.check_unchanged
+        runtime, keyed = self.context.runtime, stored.codec is Codec.KV1
+        return await open_writer(
+            runtime, store, policy(stored), keyed=keyed, schema=schema, reopen_timeout=reopen_timeout, lock=lock
+        )
+
+    async def recover(self, lock_timeout: float | None, *, drop_missing: bool = False) -> None:
+        """Take the lock and complete the segments that a failed writer left open."""
+        store = self.segments.owned(await self.lock(lock_timeout))
+        on_drop = partial(self.context.tree.make, self.paths.reused)
+        try:
+            await recover_stream(store, self.context.runtime.wall_ms(), drop_missing=drop_missing, on_drop=on_drop)
+        finally:
+            await store.release()
+
+    def abandoned(self) -> Abandoned:
+        """Return a monitor that detects and recovers the hidden records of a dead writer."""
+        self.context.check_writable()
+        tasks = self.context.client.context.tasks
+        return Abandoned(tasks, self.context.tree, self.paths, self.segments, partial(self.recover, 0))
+
+    async def delete(self, lock: LogLock) -> None:
+        """Delete the stream with its ledgers and settings, and release `lock`. Raises `LockError` if it is in use."""
+        context = self.context
+        meant: dict[int, Meant] = {}
+
+        def ledger_of(data: bytes) -> int:
+            segment = decode_segment(data)
+            meant[segment.ledger_id] = stores(segment)
+            return segment.ledger_id
+
+        try:
+            (await self._logs.load(self.name)).check_life(self.records.life)
+            await self._logs.delete(
+                self.name,
+                lock.member,
+                ledger_of=ledger_of,
+                delete_ledger=lambda ledger_id: context.ledgers.delete(ledger_id, meant.get(ledger_id, is_unused)),
+                before=self.offloads.clear,
+                also=await NamespaceSettings(context.tree, context.path).removal(self.name),
+            )
+        finally:
+            await lock.release()
+
+    # --- truncation and retention ---
+
+    def truncation(self) -> Truncation:
+        """Return the individual steps of truncation. They delete data, so they do not trust the cached segments."""
+        self.context.check_writable()
+        return Truncation(self.context.tree, self.paths, self.context.ledgers, self.records.life)
+
+    async def truncate(self, before: DLSN, *, delete: bool = False) -> Retained:
+        """Hide the records before a position; with `delete`, also delete the fully truncated segments."""
+        truncation = self.truncation()
+        if before.tag is not None:
+            check_position(await self.history.segments(), before)
+        begins = await truncation.truncate(before.tagged(None))
+        return Retained(begins, await truncation.delete_truncated() if delete else ())
+
+    async def purge(self) -> Retained:
+        """Apply the stored retention policy once."""
+        stored = (await self.settings.policy()).retention
+
+        async def in_force() -> bool:
+            return (await self.settings.policy()).retention == stored
+
+        return await self.retain(stored or RetentionPolicy(), in_force)
+
+    async def retain(self, policy: RetentionPolicy, in_force: Callable[[], Awaitable[bool]] | None = None) -> Retained:
+        """Apply a retention policy once. Read the policy after loading the stream, so that it is not a predecessor's.
+
+        - `in_force`: called once the expired segments are chosen. If it returns False, they are kept.
+        """
+        runtime, apply = self.context.runtime, partial(self.truncation().apply, policy, in_force=in_force)
+        if policy.age_limit is not None:
+            await self._complete_expired(policy.age_limit)
+        if policy.max_age is None or policy.mode is RetentionMode.NONE:
+            return await apply(0)
+        now, started = await self.context.ledgers.clock.read(fresh=True), runtime.now()
+        if now is None:
+            log.warning("stream %s: no bookie confirms the time, so no segment expires by age now", self.name)
+            return await apply(NEVER_MS)
+        return await apply(now.earliest, lambda: now.latest + int((runtime.now() - started) * 1000))
+
+    async def _complete_expired(self, max_age: float) -> None:
+        """Complete a dead writer's open segment, which would otherwise never expire."""
+        segments = (await self.segments.load()).segments
+        if not segments or segments[-1].completed or await self.owner() is not None:
+            return
+        now_ms = self.context.runtime.wall_ms()
+        if not now_ms - max_age * 1000 < segments[-1].first_txid <= now_ms:
+            with suppress(NotOwnerError):
+                await self.recover(0)
+
+
+async def rename_stream(context: NamespaceContext, old: str, new: str, lock_timeout: float | None) -> None:
+    """Rename a stream under its lock. This takes names, because an interrupted rename leaves no loadable stream."""
+    context.check_writable()
+    source, target = context.logs.paths(old), context.logs.paths(new)
+    if not await context.logs.exists(old):
+        raise StreamNotFoundError(f"there is no stream {old} in {context.path}")
+    lock = context.new_lock(source.lock)
+    await lock.acquire(lock_timeout)
+    try:
+        if await OffloadIndex(context.tree, source).load():
+            raise Unsupported(f"stream {old} cannot be renamed: it has segments offloaded to Parquet files")
+        settings = await NamespaceSettings(context.tree, context.path).move(source.name, target.name)
+        await context.logs.rename(old, new, lock.member, settings)
+    finally:
+        await lock.release()
