@@ -61,6 +61,7 @@ nav:
       - docs/client.md
       - docs/testing-applications.md
       - docs/spark.md
+      - docs/spark-options.md
       - docs/spark-jobs.md
   - Running a cluster:
       - docs/operations.md

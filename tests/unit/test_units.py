@@ -1,7 +1,13 @@
 """Sizes, rates and durations."""
 
+import json
+from functools import partial
+from pathlib import Path
+
 import pytest
 
+from bookkeeper.spark.values import seconds as spark_seconds
+from bookkeeper.spark.values import size as spark_size
 from bookkeeper.units import parse_duration, parse_rate, parse_size
 
 
@@ -44,3 +50,24 @@ def test_values_that_could_be_misread_are_refused():
         parse_duration("6M")
     with pytest.raises(ValueError, match="less than one byte"):
         parse_rate("0.5")
+
+
+RELEASED = json.loads((Path(__file__).parents[1] / "data/released_units.json").read_text())
+"""The spellings that each parser of release 0.2.0 accepted, with its results."""
+
+PARSERS = {
+    "Spark size": lambda text: spark_size({"x": text}, "x"),
+    "Spark duration": lambda text: spark_seconds({"x": text}, "x"),
+    "maxFileAge": lambda text: spark_seconds({"x": text}, "x", zero=True, integer_unit="ms"),
+    "scrub --since": partial(parse_duration, default_unit=None),
+    "ago": partial(parse_duration, default_unit=None),
+    "rebalance --rate": parse_rate,
+    "policy --max-bytes": parse_size,
+    "policy --max-age": parse_duration,
+}
+
+
+@pytest.mark.parametrize("option", PARSERS)
+def test_released_values_keep_their_meaning(option):
+    assert RELEASED[option]
+    assert {text: PARSERS[option](text) for text in RELEASED[option]} == RELEASED[option]

@@ -21,6 +21,7 @@ from pydantic.fields import FieldInfo
 
 from ..config import IGNORED_KEYS, ClientConfiguration, ServerConfiguration, Settings, StoreSettings
 from ..promises import ALWAYS_SO, WITHOUT_EFFECT, as_written
+from ..spark.option_table import reference_page
 from .app import COMMANDS
 
 SHARED_BY = 4
@@ -194,7 +195,7 @@ def _cell(text: str) -> str:
     return " ".join(text.split()).replace("|", r"\|").replace("<", "&lt;")
 
 
-PAGES = {"commands.md": commands_page, "settings.md": settings_page}
+PAGES = {"commands.md": commands_page, "settings.md": settings_page, "spark-options.md": reference_page}
 
 
 def main() -> None:

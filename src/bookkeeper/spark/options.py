@@ -1,99 +1,38 @@
-"""The options of a read: what they are called, what they mean, and what goes together.
-
-Option names are compared without regard to case, as everywhere in Spark. `bk.<setting>` passes a setting of
-`ClientConfiguration` on. All mistakes are reported together, before anything is asked from the cluster.
-"""
+"""Validates the options that all reads share, and those that select ledgers. `option_table` lists them."""
 
 from __future__ import annotations
 
-import difflib
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from ..errors import ConfigurationError, UnauthorizedError
 from ..security.secret_files import read_secret
 from ..types import MAX_LEDGER_ID
 from .errors import OptionError
-from .values import choice, flag, number, seconds, size
+from .option_table import CLIENT, METADATA, Operation, OptionValues, suggestion
 from .where import EVERYWHERE, Where
 
 if TYPE_CHECKING:
     from ..config import ClientConfiguration
 
-NAMES = {
-    name.lower(): name
-    for name in (
-        "uri",
-        "path",
-        "ledgers",
-        "ledgersFrom",
-        "ledgersTo",
-        "entriesFrom",
-        "entriesTo",
-        "where",
-        "columns",
-        "password",
-        "passwordFile",
-        "passwords",
-        "openLedgers",
-        "verify",
-        "failOnDataLoss",
-        "targetPartitionBytes",
-        "minPartitions",
-        "maxRecordsPerPartition",
-        "maxBatchBytes",
-        "maxBatchRows",
-        "readConcurrency",
-        "maxBytesPerSecond",
-        "metadataTimeout",
-        "readTimeout",
-    )
-}
-METADATA = "ledgermetadata."
-CLIENT = "bk."
-STREAMS = (
-    "stream", "streams", "streampattern", "rowmode", "includeheaders", "txidastimestamp", "readfrom",
-    "waitforstream", "startingoffsets", "startingtimestamp", "startingoffsetsbytimestamp", "startingtxid",
-    "startingoffsetsbytimestampstrategy", "endingoffsets", "endingtimestamp", "endingoffsetsbytimestamp", "endingtxid",
-    "malformedrows", "topic", "subscribe", "subscribepattern",
-)  # fmt: skip
-"""Options of reads of streams (`streaming.stream_options`)."""
-
-TRIGGERS = (
-    "maxentriespertrigger", "maxbytespertrigger", "maxrecordspertrigger", "minentriespertrigger", "maxtriggerdelay",
-    "minpollinterval", "sourceid", "failonsourcechange",
-)  # fmt: skip
-"""Options of `readStream`."""
-
-NOT_YET = ("includecontrol",)
-
-CATALOG = ("provider", "owner", "location", "comment", "tblproperties")
-"""Options that Spark adds when a table is made of a source."""
-
-TABLES = (
-    "ledgers cannot be tables of a catalog (CREATE TABLE, saveAsTable): Spark forgets the options of a Python data "
-    "source's table. CREATE TEMPORARY VIEW ... USING bookkeeper OPTIONS (...) works"
-)
-
 COLUMNS = ("ledger_id", "entry_id", "payload", "length", "last_confirmed", "bookies", "bad_copies", "digest_ok")
 DEFAULT_COLUMNS = ("ledger_id", "entry_id", "payload", "length", "last_confirmed")
 
-OPEN_POLICIES = ("lac", "skip", "recover")
 LARGEST_BATCH = 64 << 20
 
 
 @dataclass(frozen=True)
 class Selection:
-    """Which ledgers: those that are named, in one of the ranges, and have the custom metadata."""
+    """A set of ledgers, selected by ids, ranges of ids and custom metadata."""
 
     everything: bool = False
     ids: tuple[int, ...] = ()
-    """Named one by one: each must exist."""
+    """Individual ids, each of which must exist."""
     ranges: tuple[tuple[int, int], ...] = ()
-    """Inclusive: what exists in them."""
+    """Inclusive ranges of ids, which may have gaps."""
     custom: tuple[tuple[str, str], ...] = ()
     """Keys (compared without regard to case) and values that a ledger's custom metadata must have."""
 
@@ -102,7 +41,7 @@ class Selection:
         return not (self.everything or self.ids or self.ranges or self.custom)
 
     def names(self, ledger_id: int) -> bool:
-        """Whether a ledger is among those that are named, whatever its metadata."""
+        """Return whether an id is selected, ignoring the filter on custom metadata."""
         named = ledger_id in self.ids or any(first <= ledger_id <= last for first, last in self.ranges)
         return self.everything or named
 
@@ -116,7 +55,7 @@ class Selection:
 
     @classmethod
     def parse(cls, text: str) -> Selection:
-        """`all`, or a list of ids and ranges: `5,10-20,100-`. Raises `OptionError`."""
+        """Parse `all`, or a list of ids and ranges such as `5,10-20,100-`. Raises `OptionError`."""
         if text.strip().lower() in ("all", "*"):
             return cls(everything=True)
         ids: list[int] = []
@@ -136,111 +75,129 @@ class Selection:
         return cls(ids=tuple(dict.fromkeys(ids)), ranges=tuple(ranges))
 
 
+ALL_LEDGERS = Selection(everything=True)
+
+
 @dataclass(frozen=True)
 class ReadOptions:
-    """What a read is to do. Sizes in bytes, times in seconds. The password and client settings are not shown."""
+    """The validated options for reading ledgers, in bytes and seconds. `repr` omits passwords and client settings."""
 
     uri: str
     selection: Selection
+    entries_from: int
+    entries_to: int | None
+    password: bytes = field(repr=False)
+    password_file: str | None = field(repr=False)
+    """Replaces `password`. Each process reads it when needed, so that the secret is in no plan or task."""
+    passwords: tuple[tuple[Selection, bytes], ...] = field(repr=False)
+    """Passwords for specific ledgers. The first match wins, and `password` covers the rest."""
+    as_admin: bool
+    """Whether to take each ledger's password from its metadata, as administrative tools do."""
+    open_ledgers: str
+    verify_all: bool
+    fail_on_data_loss: bool
+    target_partition_bytes: int
+    min_partitions: int
+    max_partition_records: int | None
+    max_batch_bytes: int
+    max_batch_rows: int
+    read_concurrency: int
+    max_bytes_per_second: int
+    """The read limit of a task, or -1 for none."""
+    metadata_timeout: float
+    client: tuple[tuple[str, str], ...] = field(repr=False)
+    """The client settings from the `bk.*` options."""
     columns: tuple[str, ...] = DEFAULT_COLUMNS
     columns_given: bool = False
-    entries_from: int = 0
-    entries_to: int | None = None
-    """Inclusive; in every ledger."""
     where: Where = EVERYWHERE
-    """Conditions on ids, besides all that."""
-    password: bytes = field(default=b"", repr=False)
-    passwords: tuple[tuple[Selection, bytes], ...] = field(default=(), repr=False)
-    """Of some ledgers; the first that names a ledger counts, and `password` is that of all others."""
-    open_ledgers: str = "lac"
-    verify_all: bool = False
-    fail_on_data_loss: bool = True
-    target_partition_bytes: int = 128 << 20
-    min_partitions: int = 1
-    max_partition_records: int | None = None
-    max_batch_bytes: int = 4 << 20
-    max_batch_rows: int = 65536
-    read_concurrency: int = 8
-    max_bytes_per_second: int = -1
-    """Of payload, that a task reads; where every copy is looked at, from each bookie. -1: no bound."""
-    metadata_timeout: float = 30.0
-    client: tuple[tuple[str, str], ...] = field(default=(), repr=False)
-    """Settings of the client."""
-    as_admin: bool = False
-    """Use the password that the metadata name, as tools do that look after a cluster."""
-    password_file: str | None = field(default=None, repr=False)
-    """Replaces `password`. Each process reads it when needed, so that the secret is in no plan or task."""
 
     @classmethod
-    def parse(cls, options: Mapping[str, str]) -> ReadOptions:
-        """Raises `OptionError` that says what is wrong with which option."""
-        given, custom, client = _sort_out(options)
-        values: dict[str, Any] = {"uri": _uri(given), "selection": _selection(given, custom)}
-        if "columns" in given:
-            values["columns"] = _columns(given["columns"])
-            values["columns_given"] = True
-        values["entries_from"] = number(given, "entriesFrom", 0, least=0)
-        values["entries_to"] = number(given, "entriesTo", None, least=0)
-        if values["entries_to"] is not None and values["entries_to"] < values["entries_from"]:
+    def parse(cls, options: Mapping[str, str], operation: Operation = Operation.LEDGER_BATCH) -> ReadOptions:
+        """Validate the options of a read of ledgers. Raises `OptionError`."""
+        given = OptionValues(options)
+        given.validate(operation)
+        parsed = cls.common(given, Selection())
+        if parsed.selection.empty:
+            raise OptionError(
+                "no ledgers are named: give ledgers=5,10-20 (or all), ledgersFrom and ledgersTo, or "
+                "ledgerMetadata.<key>"
+            )
+        if parsed.entries_to is not None and parsed.entries_to < parsed.entries_from:
             raise OptionError("entriesTo is less than entriesFrom: nothing would be read")
-        if "where" in given:
-            values["where"] = Where.parse(given["where"])
-        values |= _passwords(given) | {"password_file": given.get("passwordfile")}
-        values["open_ledgers"] = choice(given, "openLedgers", OPEN_POLICIES)
-        values["verify_all"] = choice(given, "verify", ("one", "all")) == "all"
-        values["fail_on_data_loss"] = flag(given, "failOnDataLoss", True)
-        values["target_partition_bytes"] = size(given, "targetPartitionBytes", 128 << 20)
-        values["min_partitions"] = number(given, "minPartitions", 1, least=1)
-        values["max_partition_records"] = number(given, "maxRecordsPerPartition", None, least=1)
-        values["max_batch_bytes"] = size(given, "maxBatchBytes", 4 << 20)
-        if values["max_batch_bytes"] > LARGEST_BATCH:
-            raise OptionError(f"maxBatchBytes must be at most {LARGEST_BATCH >> 20} MiB")
-        values["max_batch_rows"] = number(given, "maxBatchRows", 65536, least=1)
-        values["read_concurrency"] = number(given, "readConcurrency", 8, least=1)
-        values["max_bytes_per_second"] = size(given, "maxBytesPerSecond", -1)
-        values["metadata_timeout"] = seconds(given, "metadataTimeout", 30.0)
-        if "readtimeout" in given and "readEntryTimeoutSec" in client:
-            raise OptionError("readTimeout and bk.readEntryTimeoutSec are the same setting: set only one")
-        customised = bool(client) or "readtimeout" in given
-        client.setdefault("readEntryTimeoutSec", str(seconds(given, "readTimeout", 10.0)))
-        values["client"] = tuple(sorted(client.items()))
-        made = cls(**values)
-        if "digest_ok" in made.columns and not made.verify_all:
+        if "columns" in given:
+            parsed = parsed.with_columns(listed_columns(given, COLUMNS))
+        if "digest_ok" in parsed.columns and not parsed.verify_all:
             raise OptionError("the column digest_ok needs verify=all")
-        if customised:
-            made.configuration()
-        return made
+        return replace(parsed, where=Where.parse(given["where"])) if "where" in given else parsed
+
+    @classmethod
+    def common(cls, given: OptionValues, default: Selection = ALL_LEDGERS) -> ReadOptions:
+        """Parse all but `columns` and `where`, which differ for ledgers, streams and tables. Raises `OptionError`."""
+        if not given["uri"].strip():
+            raise OptionError(
+                "the option uri is missing: set it to the metadata service URI, such as "
+                "zk+hierarchical://host:2181/ledgers or sqlite:///path/meta.db"
+            )
+        if given["maxBatchBytes"] > LARGEST_BATCH:
+            raise OptionError(f"maxBatchBytes must be at most {LARGEST_BATCH >> 20} MiB")
+        client = client_settings(given)
+        if "readTimeout" in given and "readEntryTimeoutSec" in client:
+            raise OptionError("readTimeout and bk.readEntryTimeoutSec are the same setting: set only one")
+        selection = _selection(given)
+        passwords, as_admin = _passwords(given)
+        parsed = cls(
+            uri=given["uri"].strip(),
+            selection=default if selection.empty else selection,
+            entries_from=given["entriesFrom"],
+            entries_to=given["entriesTo"],
+            password=given["password"].encode(),
+            password_file=given["passwordFile"],
+            passwords=passwords,
+            as_admin=as_admin,
+            open_ledgers=given["openLedgers"],
+            verify_all=given["verify"] == "all",
+            fail_on_data_loss=given["failOnDataLoss"],
+            target_partition_bytes=given["targetPartitionBytes"],
+            min_partitions=given["minPartitions"],
+            max_partition_records=given["maxRecordsPerPartition"],
+            max_batch_bytes=given["maxBatchBytes"],
+            max_batch_rows=given["maxBatchRows"],
+            read_concurrency=given["readConcurrency"],
+            max_bytes_per_second=given["maxBytesPerSecond"] or -1,
+            metadata_timeout=given["metadataTimeout"],
+            client=tuple(sorted({"readEntryTimeoutSec": str(given["readTimeout"]), **client}.items())),
+        )
+        if client or "readTimeout" in given:
+            parsed.configuration()
+        return parsed
 
     def with_columns(self, columns: tuple[str, ...]) -> ReadOptions:
-        """The same for other columns."""
+        """Return a copy that reads these columns."""
         return replace(self, columns=columns, columns_given=True)
 
     def without_recovery(self) -> ReadOptions:
-        """The same for a dry run, which must not fence a writer."""
+        """Return a copy for a dry run, which must not fence a writer."""
         return replace(self, open_ledgers="lac") if self.open_ledgers == "recover" else self
 
     def password_for(self, stored: bytes | None, ledger_id: int) -> bytes:
-        """A ledger's password; `stored` is what its metadata say. Raises `UnauthorizedError` for a wrong one."""
+        """Return a ledger's password. Raises `UnauthorizedError` if it differs from the `stored` one."""
         if self.as_admin and stored is not None:
             return stored
         given = next((password for some, password in self.passwords if some.names(ledger_id)), None)
         if given is None:
             given = self.password if self.password_file is None else read_secret(self.password_file).encode()
-        if stored is not None and stored != given:  # the oldest records have none: then the digests tell
+        if stored is not None and stored != given:  # old metadata has none; the digest check then applies
             raise UnauthorizedError("the password is wrong", ledger_id=ledger_id)
         return given
 
     def configuration(self) -> ClientConfiguration:
-        """The client's settings: reads of one task stay with one replica, so that bookies read ahead usefully.
-
-        Raises `OptionError`.
-        """
+        """Build the client's configuration, with sticky reads so that bookies can read ahead. Raises `OptionError`."""
         return client_configuration({"stickyReadSEnabled": "true", **dict(self.client)})
 
 
 def client_configuration(settings: Mapping[str, str]) -> ClientConfiguration:
-    """Raises `OptionError`. Spark starts processes that only parse options, so the settings are imported on demand."""
-    from ..config import ClientConfiguration
+    """Build a client configuration from `bk.*` settings. Raises `OptionError`."""
+    from ..config import ClientConfiguration  # slow, and many of Spark's processes only parse options
 
     try:
         return ClientConfiguration.from_mapping(dict(settings), source="bk.*")
@@ -248,106 +205,44 @@ def client_configuration(settings: Mapping[str, str]) -> ClientConfiguration:
         raise OptionError(str(error)) from error
 
 
-def _sort_out(options: Mapping[str, str]) -> tuple[dict[str, str], list[tuple[str, str]], dict[str, str]]:
-    """Options by lower-case name, wanted custom metadata, settings of the client."""
-    given: dict[str, str] = {}
-    custom: list[tuple[str, str]] = []
-    client: dict[str, str] = {}
-    for key, value in options.items():
-        name = key.lower()
-        if name.startswith(METADATA):
-            custom.append((key[len(METADATA) :], value))
-        elif (setting := client_setting(key)) is not None:
-            client[setting] = value
-        elif name in STREAMS:
-            raise OptionError(f"{key}: requires the stream option or readStream")
-        elif name in TRIGGERS:
-            raise OptionError(f"{key}: valid only with readStream")
-        elif name == "table":
-            raise OptionError(f"{key}: metadata tables support read, not readStream")
-        elif name in NOT_YET:
-            raise OptionError(f"{key}: unsupported option; select data with ledgers or stream")
-        elif name in CATALOG:
-            raise OptionError(TABLES)
-        elif name in NAMES:
-            given[name] = value
-        else:
-            raise OptionError(f"there is no option {key}{similar(name, NAMES)}")
-    return given, custom, client
-
-
-def client_setting(key: str) -> str | None:
-    """The setting of the client that an option passes on; None: it does not. Raises `OptionError`."""
-    name = key.lower()
-    if not name.startswith(CLIENT):
-        return None
+def client_settings(given: OptionValues) -> dict[str, str]:
+    """Return the `bk.*` options under the exact names of their settings. Raises `OptionError` for an unknown one."""
+    if not (options := given.prefixed(CLIENT)):
+        return {}
     from ..config import ClientConfiguration
 
     settings = {each.lower(): each for each in ClientConfiguration.model_fields}
-    setting = settings.get(name[len(CLIENT) :])
-    if setting is None:
-        raise OptionError(f"{key}: the client has no such setting{similar(name[3:], settings)}")
-    return setting
+    for key in options:
+        if key.lower() not in settings:
+            raise OptionError(f"bk.{key}: the client has no such setting{suggestion(key, settings.values())}")
+    return {settings[key.lower()]: value for key, value in options.items()}
 
 
-KAFKA = {
-    "kafka.bootstrap.servers": "uri",
-    "assign": "streams, with names such as orders/0",
-    "maxoffsetspertrigger": "maxRecordsPerTrigger",
-    "minoffsetspertrigger": "minEntriesPerTrigger",
-}
-"""What options of Spark's Kafka source and sink are called here."""
-
-
-def similar(name: str, names: Mapping[str, str]) -> str:
-    """A hint at an option that may be meant."""
-    if name in KAFKA:
-        return f"; the equivalent of this Kafka option is {KAFKA[name]}"
-    near = difflib.get_close_matches(name, names, 1)
-    return f"; did you mean {names[near[0]]}?" if near else ""
-
-
-def _uri(given: Mapping[str, str]) -> str:
-    uri = given.get("uri", "").strip()
-    if not uri:
-        raise OptionError(
-            "the option uri is missing: set it to the metadata service URI, such as "
-            "zk+hierarchical://host:2181/ledgers or sqlite:///path/meta.db"
-        )
-    return uri
-
-
-def _passwords(given: Mapping[str, str]) -> dict[str, Any]:
-    """Which ledgers have which password. Raises `OptionError`, which shows none."""
-    if "password" in given and "passwordfile" in given:
+def _passwords(given: OptionValues) -> tuple[tuple[tuple[Selection, bytes], ...], bool]:
+    """Return the passwords of specific ledgers, and whether to use those in the metadata. Errors show no password."""
+    if "password" in given and "passwordFile" in given:
         raise OptionError("set either password or passwordFile")
-    password = given.get("password", "").encode()
-    text = given.get("passwords", "given").strip()
+    text = given["passwords"].strip()
+    if text.lower() == "metadata" and "password" in given:
+        raise OptionError("passwords=metadata takes the passwords from the ledgers' metadata: password is not needed")
+    if text.lower() in ("given", "metadata"):
+        return (), text.lower() == "metadata"
     if not text.startswith("{"):
-        as_admin = choice(given, "passwords", ("given", "metadata")) == "metadata"
-        if as_admin and "password" in given:
-            raise OptionError(
-                "passwords=metadata takes the passwords from the ledgers' metadata: password is not needed"
-            )
-        return {"password": password, "as_admin": as_admin}
+        raise OptionError("passwords must be one of given, metadata, or a JSON object; for a single one, use password")
     try:
         found = json.loads(text)
     except ValueError as error:
         raise OptionError(f"passwords is not valid JSON: {error}") from None
     if not all(isinstance(each, str) for each in found.values()):
         raise OptionError('passwords: each value must be a string, as in {"5,10-20": "secret", "30-": "other"}')
-    return {
-        "password": password,
-        "passwords": tuple((Selection.parse(ledgers), each.encode()) for ledgers, each in found.items()),
-    }
+    return tuple((Selection.parse(ledgers), each.encode()) for ledgers, each in found.items()), False
 
 
-def _selection(given: Mapping[str, str], custom: list[tuple[str, str]]) -> Selection:
+def _selection(given: OptionValues) -> Selection:
     if "path" in given and "ledgers" in given:
         raise OptionError("ledgers are named twice: by the option ledgers, and by the argument of load()")
-    named = given.get("ledgers", given.get("path"))
-    first = number(given, "ledgersFrom", None, least=0)
-    last = number(given, "ledgersTo", None, least=0)
+    named = given["path" if "path" in given else "ledgers"]
+    first, last = given["ledgersFrom"], given["ledgersTo"]
     if named is not None:
         if first is not None or last is not None:
             raise OptionError("ledgers contradicts ledgersFrom and ledgersTo: give either a list or a range")
@@ -358,26 +253,21 @@ def _selection(given: Mapping[str, str], custom: list[tuple[str, str]]) -> Selec
         selection = Selection(ranges=((first or 0, MAX_LEDGER_ID if last is None else last),))
     else:
         selection = Selection()
-    selection = replace(selection, custom=tuple(sorted(custom)))
-    if selection.empty:
-        raise OptionError(
-            "no ledgers are named: give ledgers=5,10-20 (or all), ledgersFrom and ledgersTo, or ledgerMetadata.<key>"
-        )
-    return selection
+    return replace(selection, custom=tuple(sorted(given.prefixed(METADATA).items())))
 
 
-def _columns(text: str) -> tuple[str, ...]:
-    names = [name.strip() for name in text.split(",") if name.strip()]
-    if not names:
+def listed_columns(given: OptionValues, known: Sequence[str]) -> tuple[str, ...]:
+    """Return the value of the `columns` option. Raises `OptionError` unless it lists distinct, known columns."""
+    if not given["columns"]:
         raise OptionError("columns names no column")
-    return check_columns(names)
+    return check_columns(given["columns"], known)
 
 
-def check_columns(names: list[str]) -> tuple[str, ...]:
-    """Raises `OptionError` for a column that does not exist or is named twice."""
+def check_columns(names: Sequence[str], known: Sequence[str] = COLUMNS) -> tuple[str, ...]:
+    """Return the column names as a tuple. Raises `OptionError` for an unknown or repeated one."""
     for name in names:
-        if name not in COLUMNS:
-            raise OptionError(f"there is no column {name!r}; the columns are {', '.join(COLUMNS)}")
+        if name not in known:
+            raise OptionError(f"there is no column {name!r}; the columns are {', '.join(known)}")
         if names.count(name) > 1:
             raise OptionError(f"the column {name} is named twice")
     return tuple(names)

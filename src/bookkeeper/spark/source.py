@@ -31,10 +31,11 @@ from pyspark.sql.types import StructType
 from ..errors import BookKeeperError
 from .compat import require_streaming_source
 from .errors import plain_errors
+from .option_table import Operation
 from .options import ReadOptions
 from .rows import BatchMaker, adopt_schema, spark_schema
 from .streaming.queries import QueryReader, RecordReader, RefusedQuery, adopt_ledger_schema
-from .streaming.stream_options import StreamOptions, is_of_queries, is_of_streams, row_mode
+from .streaming.stream_options import StreamOptions, is_of_streams, row_mode
 from .streaming.typed_rows import Schemas, default_schema, read_options, stored_schemas
 from .tables.schemas import TableOptions, is_of_tables
 from .writing.sink_options import SinkOptions
@@ -109,8 +110,7 @@ class BookKeeperDataSource(DataSource):
                 # Spark does not say yet whether it reads once or on and on: what goes with only one comes out later.
                 self._schemas = stored_schemas(self.options, wait=row_mode(self.options) == "typed")
                 return default_schema(self.options, self._schemas)
-            options = {key: value for key, value in self.options.items() if not is_of_queries([key])}
-            return spark_schema(ReadOptions.parse(options).columns)
+            return spark_schema(ReadOptions.parse(self.options, Operation.LEDGERS).columns)
 
     def reader(self, schema: StructType) -> DataSourceReader:
         """For a batch read."""

@@ -160,7 +160,7 @@ async def test_complete_mode_empties_streams_without_rows(namespace):
 
 
 def test_a_failing_abort_does_not_hide_the_error_of_the_write(caplog):
-    RecordWriter(SinkOptions("not a namespace"), Layout("value", None)).abort([None])
+    RecordWriter(SinkOptions.parse({"uri": "not a namespace"}, streaming=False), Layout("value", None)).abort([None])
     assert "cleanup of unpublished ledgers is deferred" in caplog.text
 
 

@@ -39,11 +39,12 @@ from pyspark.sql.types import (
 from ...streams.errors import CorruptEntryError
 from ...streams.formats.columns import HEADERS, decode_columns
 from ..errors import OptionError
+from ..options import check_columns
 from ..pieces import Piece
 from ..rows import gathered
 from ..typed import SOURCE_COLUMN
 from .record_columns import Columns
-from .stream_options import StreamOptions, check_record_columns
+from .stream_options import StreamOptions
 
 if TYPE_CHECKING:
     from .following import Facts
@@ -84,7 +85,7 @@ def record_schema(columns: Iterable[str]) -> StructType:
 
 def adopt_record_schema(options: StreamOptions, schema: StructType) -> StreamOptions:
     """The options for a schema that the user gave. Raises `OptionError` if it does not fit the data."""
-    columns = check_record_columns([field.name for field in schema.fields], tuple(TYPES))
+    columns = check_columns([field.name for field in schema.fields], tuple(TYPES))
     if not set(columns) <= set(options.every):
         raise OptionError(f"the schema has unavailable columns; choose from {', '.join(options.every)}")
     for field in schema.fields:

@@ -23,17 +23,12 @@ from ...streams.dlsn import DLSN
 from ...streams.errors import SegmentFormatError
 from ...types import MAX_LEDGER_ID
 from ..errors import OptionError
-from ..values import choice, flag, number
+from ..option_table import OptionValues
 from .offsets import FORMAT, LEDGERS, STREAMS
 from .subscription import NAMING as NAMING_TOPICS
 from .subscription import topic_partition
 
 EARLIEST, LATEST = "earliest", "latest"
-BY_TIME = (
-    "startingtimestamp", "startingoffsetsbytimestamp", "startingtxid", "startingoffsetsbytimestampstrategy",
-    "endingtimestamp", "endingoffsetsbytimestamp", "endingtxid",
-)  # fmt: skip
-"""Options that streams have and raw ledgers have not."""
 
 
 class AtTxid(NamedTuple):
@@ -80,34 +75,30 @@ class Starting:
         return replace(self, places=places)
 
 
-def parse_starting(
-    given: Mapping[str, str], side: str, default: str, kind: str, names: Iterable[str] | None
-) -> Starting:
+def parse_starting(given: OptionValues, side: str, default: str, kind: str, names: Iterable[str] | None) -> Starting:
     """Parse the offset options of one `side`, "starting" or "ending". Raises `OptionError`.
 
     Per-stream offsets must cover exactly `names`, unless that is None because the streams are discovered later.
     """
-    strategy = choice(given, "startingOffsetsByTimestampStrategy", ("error", LATEST))
-    must_exist = side == "starting" and strategy == "error"
+    must_exist = side == "starting" and given["startingOffsetsByTimestampStrategy"] == "error"
     by_time = f"{side}OffsetsByTimestamp"
-    timestamp = number(given, f"{side}Timestamp", None, least=0)
-    txid = number(given, f"{side}Txid", None, least=0)
-    if (timestamp is not None or by_time.lower() in given) and not flag(given, "txidAsTimestamp", True):
+    timestamp, txid = given[f"{side}Timestamp"], given[f"{side}Txid"]
+    if (timestamp is not None or by_time in given) and not given["txidAsTimestamp"]:
         raise OptionError(f"{side}Timestamp requires txidAsTimestamp=true")
     if timestamp is not None:
         return Starting(AtTxid(timestamp), must_exist=must_exist, by_time=True)
-    if by_time.lower() in given:
+    if by_time in given:
         times = _each(given, by_time, names, 'JSON such as {"clicks": 1700000000000}', lambda it: AtTxid(_place(it)))
         return Starting(default, times, must_exist, by_time=True)
     if txid is not None:
         return Starting(AtTxid(txid), must_exist=must_exist)
     option = f"{side}Offsets"
-    text = given.get(option.lower(), default).strip().lower()
+    text = given[option].strip().lower() if option in given else default
     if text in (EARLIEST, LATEST):
         return Starting(text)
     if kind == STREAMS and not text.startswith("{"):
         with suppress(ValueError, SegmentFormatError):  # reported below
-            begin = _begin(given[option.lower()].strip(), kind)
+            begin = _begin(given[option].strip(), kind)
             if names is None or len(set(names)) != 1:
                 raise OptionError(f'{option}: with several streams, give a position for each: {{"clicks": "1/0/5"}}')
             return Starting(begin)
@@ -117,14 +108,14 @@ def parse_starting(
 
 
 def _each(
-    given: Mapping[str, str],
+    given: OptionValues,
     option: str,
     names: Iterable[str] | None,
     wanted: str,
     place: Callable[[Any], Begin],
 ) -> dict[str, Begin]:
     """Parse a JSON option that gives an offset for each stream or ledger."""
-    text = given[option.lower()]
+    text = given[option]
     try:
         found = json.loads(text)
         if not isinstance(found, dict):

@@ -1,7 +1,4 @@
-"""The options of reads of streams and of `readStream`: what they are called, what goes together (spec streams §17).
-
-What they have in common with reads of ledgers is parsed by `spark.options`.
-"""
+"""Validates the options of stream reads and of `readStream` (spec streams §17). `option_table` lists them."""
 
 from __future__ import annotations
 
@@ -15,19 +12,18 @@ from ...streams.rows.schema import StreamSchema
 from ...streams.rows.types import DataType, leaves
 from ...streams.topics.topic import OFFSETS_TOPIC
 from ..errors import OptionError
-from ..options import STREAMS as STREAM_OPTIONS
-from ..options import TRIGGERS, ReadOptions
-from ..values import choice, flag, number, seconds, size
-from .admission import IMPATIENT, UNLIMITED, Limits, Patience
+from ..option_table import Operation, OptionValues
+from ..options import ReadOptions, check_columns, listed_columns
+from .admission import Limits, Patience
 from .conditions import EVERY, Conditions
 from .offsets import LEDGERS, STREAMS
 from .row_filter import RowCondition
-from .starting import BY_TIME, EARLIEST, LATEST, Starting, parse_starting
+from .starting import EARLIEST, LATEST, Starting, parse_starting
 from .subscription import NAMING as NAMING_TOPICS
 from .subscription import Subscription
 
 MOST_LOGS = 5000
-"""Streams or ledgers of one query: their places are stored with each of its batches."""
+"""The maximum number of streams or ledgers in a query, whose checkpoint stores an offset for each in every batch."""
 
 RECORD_COLUMNS = (
     "stream", "segment", "ledger_id", "entry_id", "slot", "dlsn", "txid", "sequence_id", "timestamp", "payload",
@@ -35,16 +31,9 @@ RECORD_COLUMNS = (
 KAFKA_COLUMNS = ("key", "value", "topic", "partition", "offset", "timestamp", "timestampType")
 KEY, HEADERS = "key", "headers"
 NATIVE_COLUMNS = (*RECORD_COLUMNS, KEY, HEADERS)
-READ_FROM = ("auto", "ledger", "archive")
 
-NAMING = ("stream", "streams", "streampattern", *NAMING_TOPICS)
-"""Options that name what is read; one of them makes it a read of streams."""
-
-_OF_STREAMS = ("rowmode", "includeheaders", "txidastimestamp", "readfrom", "waitforstream", "malformedrows", *BY_TIME)
-_OF_LEDGERS = (
-    "ledgers", "path", "ledgersfrom", "ledgersto", "entriesfrom", "entriesto", "openledgers", "verify", "passwords",
-)  # fmt: skip
-"""Options of reads of ledgers that make no sense for streams."""
+NAMING = ("stream", "streams", "streamPattern", *NAMING_TOPICS)
+"""The options that select streams or topics instead of ledgers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,15 +41,15 @@ class TypedRead:
     """The columns of a read of typed streams."""
 
     row: DataType
-    """Those that are decoded from the rows."""
+    """The columns to decode from the stored rows."""
     names: tuple[str, ...]
-    """All of them in order, with record columns such as `_txid`."""
+    """The output columns in order, including record columns such as `_txid`."""
     loaded: DataType | None = None
     """The stored columns at load time, widened to those of `row`."""
     selected: bool = False
     """Whether the option `columns` leaves out the columns that it does not name."""
     conditions: tuple[RowCondition, ...] = ()
-    """Their columns are in `row`, but need not be in `names`."""
+    """The filters on stored columns, which are in `row` but need not be in `names`."""
 
     def check(self, stream: str, schema: StreamSchema | None) -> StreamSchema:
         """Return a stream's schema. Raises `SchemaError` unless its rows can be read as these columns."""
@@ -73,7 +62,7 @@ class TypedRead:
         return schema
 
     def check_width(self, stream: str, schema: StreamSchema) -> None:
-        """Raises `SchemaError` for a column that is declared narrower than it is stored."""
+        """Raise `SchemaError` for a column that is declared narrower than it is stored."""
         if any(changes(self.row, schema.row, added=False)):
             stored, declared = dict(leaves(schema.row)), dict(leaves(self.row))
             path = next(
@@ -85,94 +74,79 @@ class TypedRead:
             )
 
     def check_names(self, stored: DataType) -> None:
-        """Raises `OptionError` for a column that no stream has."""
-        check_record_columns([name for name, _ in self.row.fields], tuple(name for name, _ in stored.fields))
+        """Raise `OptionError` for a column that no stream has."""
+        check_columns([name for name, _ in self.row.fields], tuple(name for name, _ in stored.fields))
 
 
 @dataclass(frozen=True)
 class StreamOptions:
-    """What a read of streams, or a streaming read, is to do."""
+    """The validated options of a batch read of streams, or of any streaming read. Durations are in seconds."""
 
     reads: ReadOptions
-    """How ledgers are read. Its address is the namespace's or, for raw ledgers, the cluster's."""
+    """The options for reading the underlying ledgers. For streams, their `uri` is the namespace URI."""
     kind: str
-    """`offsets.STREAMS` or `offsets.LEDGERS`."""
+    """The kind of source: `offsets.STREAMS` or `offsets.LEDGERS`."""
     logs: tuple[str, ...]
-    """Names of streams, or ids of ledgers."""
+    """The stream names or ledger ids to read. Empty if `pattern` or `topics` selects the streams."""
+    pattern: str | None
+    topics: Subscription | None
     columns: tuple[str, ...]
     every: tuple[str, ...]
-    """Those that a schema may name."""
+    """The columns that a user's schema may name."""
     starting: Starting
     ending: Starting
-    pattern: str | None = None
-    """All streams whose whole name fits this regular expression, in place of `logs`."""
-    limits: Limits = UNLIMITED
-    patience: Patience = IMPATIENT
-    min_poll: float = 1.0
-    """Seconds between two looks at the ends of the logs, at least."""
-    txid_as_timestamp: bool = True
-    read_from: str = "auto"
-    """Which copy of a segment that was offloaded: `ledger`, `archive`, or the ledger as long as it is there."""
-    source_id: str | None = None
-    """The subscriber of each stream that the query's progress is stored for."""
-    where: Conditions = EVERY
-    """Which records are given."""
-    wait_for_streams: float = 0.0
-    """Seconds that streams which are named and not there yet are waited for."""
-    strict_rows: bool = True
+    limits: Limits
+    patience: Patience
+    min_poll: float
+    txid_as_timestamp: bool
+    read_from: str
+    source_id: str | None
+    where: Conditions
+    wait_for_streams: float
+    strict_rows: bool
     """Whether a record that is not a valid row fails a typed read."""
+    fail_on_source_change: bool
     typed: TypedRead | None = None
-    """If set, `columns` are the input of the row decoder."""
-    fail_on_source_change: bool = False
-    topics: Subscription | None = None
-    """Their partitions are read, in place of `logs`."""
+    """The output of a typed read. If it is set, `columns` are the input of the row decoder."""
 
     @classmethod
     def parse(cls, options: Mapping[str, str], *, streaming: bool | None, typed: bool = False) -> StreamOptions:
-        """`streaming`: None if not known yet. `typed`: `where` may name stored columns. Raises `OptionError`."""
-        given = {key.lower(): value for key, value in options.items()}
-        of_streams = is_of_streams(options)
-        own = {*STREAM_OPTIONS, *TRIGGERS, *(("columns", "where") if of_streams else ())}
-        rest = {key: value for key, value in options.items() if key.lower() not in own}
-        if streaming is False:
-            _refuse(given, TRIGGERS, "valid only with readStream")
-        if streaming:
-            endings = [name for name in STREAM_OPTIONS if name.startswith("ending")]
-            _refuse(given, endings, "valid only with read; a streaming query has no end")
-        if of_streams:
-            _refuse(given, _OF_LEDGERS, "applies to ledgers, not to streams")
-            reads = ReadOptions.parse({**rest, "ledgers": "all"})
-            pattern, names = _pattern(given), _names(given)
-            columns, every = _columns(given)
+        """Validate the options of a read. Raises `OptionError`.
+
+        `streaming` is None while Spark only asks for the schema. With `typed`, `where` may name stored columns.
+        """
+        given = OptionValues(options)
+        kind = STREAMS if is_of_streams(options) else LEDGERS
+        if kind == STREAMS:
+            operations = {None: Operation.STREAMS, True: Operation.STREAM_QUERY, False: Operation.STREAM_BATCH}
+            given.validate(operations[streaming])
+            reads, names = ReadOptions.common(given), _names(given)
+            columns, every = _columns(options)
         else:
-            _refuse(given, _OF_STREAMS, "requires the stream option")
-            reads = ReadOptions.parse(rest)
-            pattern, names = None, _ledgers(reads)
+            reads = ReadOptions.parse(options, Operation.LEDGER_QUERY)
+            names = _ledgers(reads)
             columns = every = reads.columns
         check_count(names)
-        kind = STREAMS if of_streams else LEDGERS
-        topics = Subscription.parse(given)
-        known = names if pattern is None and topics is None else None
         return cls(
-            reads,
-            kind,
-            names,
-            columns,
-            every,
-            parse_starting(given, "starting", LATEST if streaming else EARLIEST, kind, known),
-            parse_starting(given, "ending", LATEST, kind, known),
-            pattern,
-            _limits(given),
-            _patience(given),
-            seconds(given, "minPollInterval", 1.0),
-            flag(given, "txidAsTimestamp", True),
-            choice(given, "readFrom", READ_FROM),
-            _source_id(given, kind),
-            Conditions.parse(given["where"], typed=typed) if of_streams and "where" in given else EVERY,
-            _wait(given),
-            choice(given, "malformedRows", ("fail", "null")) == "fail",
-            fail_on_source_change=flag(given, "failOnSourceChange", False),
-            topics=topics,
+            reads=reads,
+            kind=kind,
+            logs=names,
+            pattern=given["streamPattern"],
+            topics=Subscription.parse(given),
+            columns=columns,
+            every=every,
+            starting=parse_starting(given, "starting", LATEST if streaming else EARLIEST, kind, names or None),
+            ending=parse_starting(given, "ending", LATEST, kind, names or None),
+            limits=Limits(given["maxEntriesPerTrigger"], given["maxBytesPerTrigger"], given["maxRecordsPerTrigger"]),
+            patience=_minimum_batch(given),
+            min_poll=given["minPollInterval"],
+            txid_as_timestamp=given["txidAsTimestamp"],
+            read_from=given["readFrom"],
+            source_id=_source_id(given, kind),
+            where=Conditions.parse(given["where"], typed=typed) if kind == STREAMS and "where" in given else EVERY,
+            wait_for_streams=_wait(given),
+            strict_rows=given["malformedRows"] == "fail",
+            fail_on_source_change=given["failOnSourceChange"],
         )
 
     @property
@@ -181,7 +155,7 @@ class StreamOptions:
         return self.pattern is not None or self.topics is not None
 
     def reads_stream(self, name: str) -> bool:
-        """Whether a stream is one of those that are read."""
+        """Return whether the options select this stream."""
         if self.topics is not None:
             return self.topics.has_stream(name)
         if self.pattern is None:
@@ -189,75 +163,54 @@ class StreamOptions:
         return re.fullmatch(self.pattern, name) is not None and not name.startswith(f"{OFFSETS_TOPIC}/")
 
     def with_columns(self, columns: tuple[str, ...]) -> StreamOptions:
-        """The same for other columns."""
+        """Return a copy that reads these columns."""
         return replace(self, columns=columns)
 
 
 def row_mode(options: Mapping[str, str]) -> str:
-    given = {key.lower(): value for key, value in options.items()}
-    return choice(given, "rowMode", ("auto", "native", "kafka", "typed"))
+    return str(OptionValues(options)["rowMode"])
 
 
 def columns_of(options: Mapping[str, str]) -> tuple[str, ...]:
-    """Those of a read of streams. Raises `OptionError`."""
-    return _columns({key.lower(): value for key, value in options.items()})[0]
+    """Return the columns of an untyped read of streams. Raises `OptionError`."""
+    return _columns(options)[0]
 
 
 def check_count(names: Iterable[str]) -> None:
-    """Raises `OptionError` for more streams or ledgers than a query can have."""
+    """Raise `OptionError` for more streams or ledgers than a query can have."""
     count = len(tuple(names))
     if count > MOST_LOGS:
         raise OptionError(f"{count} streams or ledgers in one query are too many: {MOST_LOGS} at most")
 
 
-def is_of_streams(options: Iterable[str]) -> bool:
-    """Whether these options are for streams, and not for ledgers."""
-    return any(key.lower() in NAMING for key in options)
+def is_of_streams(options: Mapping[str, str]) -> bool:
+    """Return whether the options select streams or topics instead of ledgers."""
+    return any(name in OptionValues(options) for name in NAMING)
 
 
-def is_of_topics(options: Iterable[str]) -> bool:
-    return any(key.lower() in NAMING_TOPICS for key in options)
+def is_of_topics(options: Mapping[str, str]) -> bool:
+    return any(name in OptionValues(options) for name in NAMING_TOPICS)
 
 
-def is_of_queries(options: Iterable[str]) -> bool:
-    """Whether there are options that only `readStream`, or reads of streams, take."""
-    return any(key.lower() in (*STREAM_OPTIONS, *TRIGGERS) for key in options)
-
-
-def _refuse(given: Mapping[str, str], names: Iterable[str], why: str) -> None:
-    for name in names:
-        if name in given:
-            raise OptionError(f"{name}: {why}")
-
-
-def _limits(given: Mapping[str, str]) -> Limits:
-    return Limits(
-        number(given, "maxEntriesPerTrigger", None, least=1),
-        size(given, "maxBytesPerTrigger", 0) or None,
-        number(given, "maxRecordsPerTrigger", None, least=1),
-    )
-
-
-def _patience(given: Mapping[str, str]) -> Patience:
-    least = number(given, "minEntriesPerTrigger", None, least=1)
+def _minimum_batch(given: OptionValues) -> Patience:
+    least, most = given["minEntriesPerTrigger"], given["maxEntriesPerTrigger"]
     if least is None:
-        _refuse(given, ("maxtriggerdelay",), "requires minEntriesPerTrigger")
-    most = number(given, "maxEntriesPerTrigger", None, least=1)
-    if least is not None and most is not None and least > most:
+        given.refuse("maxTriggerDelay", "requires minEntriesPerTrigger")
+    elif most is not None and least > most:
         raise OptionError(f"minEntriesPerTrigger={least} is more than maxEntriesPerTrigger={most}")
-    return Patience(least or 0, seconds(given, "maxTriggerDelay", 900.0))
+    return Patience(least or 0, given["maxTriggerDelay"])
 
 
-def _wait(given: Mapping[str, str]) -> float:
-    if "streampattern" in given:
-        _refuse(given, ("waitforstream",), "requires stream or streams; streamPattern discovers new streams itself")
-    if "subscribepattern" in given:
-        _refuse(given, ("waitforstream",), "requires subscribe; subscribePattern discovers new topics itself")
-    return seconds(given, "waitForStream", 0.0)
+def _wait(given: OptionValues) -> float:
+    if "streamPattern" in given:
+        given.refuse("waitForStream", "requires stream or streams; streamPattern discovers new streams itself")
+    if "subscribePattern" in given:
+        given.refuse("waitForStream", "requires subscribe; subscribePattern discovers new topics itself")
+    return given["waitForStream"] or 0.0
 
 
-def _source_id(given: Mapping[str, str], kind: str) -> str | None:
-    name = given.get("sourceid")
+def _source_id(given: OptionValues, kind: str) -> str | None:
+    name: str | None = given["sourceId"]
     if name is None:
         return None
     if kind != STREAMS:
@@ -267,32 +220,16 @@ def _source_id(given: Mapping[str, str], kind: str) -> str | None:
     return name
 
 
-def _pattern(given: Mapping[str, str]) -> str | None:
-    pattern = given.get("streampattern")
-    if pattern is None:
-        return None
-    try:
-        re.compile(pattern)
-    except re.error as error:
-        raise OptionError(f"streamPattern={pattern!r} is not a valid regular expression: {error}") from None
-    return pattern
-
-
-def _names(given: Mapping[str, str]) -> tuple[str, ...]:
-    named = [name for name in NAMING if name in given]
-    if len(named) > 1:
-        raise OptionError(
-            "streams are named twice: give one of the options stream, streams, streamPattern, topic, subscribe and "
-            "subscribePattern"
-        )
-    if named not in (["stream"], ["streams"]):
+def _names(given: OptionValues) -> tuple[str, ...]:
+    option, *others = (name for name in NAMING if name in given)
+    if others:
+        raise OptionError(f"streams are named twice: give one of the options {', '.join(NAMING)}")
+    if option not in ("stream", "streams"):
         return ()
-    one = "stream" in given
-    names = [given["stream"]] if one else given["streams"].split(",")
-    found = tuple(dict.fromkeys(name.strip() for name in names if name.strip()))
-    if not found:
-        raise OptionError("the option stream names no stream" if one else "the option streams names no stream")
-    return found
+    names = [given["stream"].strip()] if option == "stream" else given["streams"]
+    if not any(names):
+        raise OptionError(f"the option {option} names no stream")
+    return tuple(dict.fromkeys(names))
 
 
 def _ledgers(reads: ReadOptions) -> tuple[str, ...]:
@@ -310,31 +247,15 @@ def _ledgers(reads: ReadOptions) -> tuple[str, ...]:
     return tuple(str(ledger_id) for ledger_id in selection.ids)
 
 
-def _columns(given: Mapping[str, str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
-    """Those that are read, and those that a schema may name."""
-    if row_mode(given) == "kafka" or (row_mode(given) == "auto" and is_of_topics(given)):
-        usual: tuple[str, ...]
+def _columns(options: Mapping[str, str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the columns to read, and the columns that a user's schema may name."""
+    given = OptionValues(options)
+    if given["rowMode"] == "kafka" or (given["rowMode"] == "auto" and is_of_topics(options)):
         every: tuple[str, ...] = (*KAFKA_COLUMNS, HEADERS)
-        usual = every if flag(given, "includeHeaders", False) else KAFKA_COLUMNS
+        columns = every if given["includeHeaders"] else KAFKA_COLUMNS
     else:
-        _refuse(
-            given, ("includeheaders",), "requires rowMode=kafka; in native mode, list headers in the columns option"
-        )
-        every, usual = NATIVE_COLUMNS, RECORD_COLUMNS
-    if "columns" not in given:
-        return usual, every
-    names = [name.strip() for name in given["columns"].split(",") if name.strip()]
-    if not names:
-        raise OptionError("columns names no column")
-    named = check_record_columns(names, every)
-    return named, named
-
-
-def check_record_columns(names: list[str], every: tuple[str, ...]) -> tuple[str, ...]:
-    """Raises `OptionError` for a column that does not exist or is named twice."""
-    for name in names:
-        if name not in every:
-            raise OptionError(f"there is no column {name!r}; the columns are {', '.join(every)}")
-        if names.count(name) > 1:
-            raise OptionError(f"the column {name} is named twice")
-    return tuple(names)
+        given.refuse("includeHeaders", "requires rowMode=kafka; in native mode, list headers in the columns option")
+        every, columns = NATIVE_COLUMNS, RECORD_COLUMNS
+    if "columns" in given:
+        columns = every = listed_columns(given, every)
+    return columns, every

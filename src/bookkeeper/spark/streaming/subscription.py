@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
 from dataclasses import dataclass
 
 from ...streams.topics.errors import InvalidTopicError
 from ...streams.topics.topic import check_topic_name, is_topic_name
 from ..errors import OptionError
+from ..option_table import OptionValues
 
-NAMING = ("topic", "subscribe", "subscribepattern")
+NAMING = ("topic", "subscribe", "subscribePattern")
 
 
 def topic_partition(stream: str) -> tuple[str, int]:
@@ -27,19 +27,15 @@ class Subscription:
     pattern: str | None = None
 
     @classmethod
-    def parse(cls, given: Mapping[str, str]) -> Subscription | None:
+    def parse(cls, given: OptionValues) -> Subscription | None:
         """Return the subscription that the options request, or None without topics. Raises `OptionError`."""
-        if (pattern := given.get("subscribepattern")) is not None:
-            try:
-                re.compile(pattern)
-            except re.error as error:
-                raise OptionError(f"subscribePattern={pattern!r} is not a valid regular expression: {error}") from None
-            return cls(pattern=pattern)
-        if (listed := given.get("subscribe", given.get("topic"))) is None:
+        if "subscribePattern" in given:
+            return cls(pattern=given["subscribePattern"])
+        if (listed := given["subscribe" if "subscribe" in given else "topic"]) is None:
             return None
-        names = tuple(dict.fromkeys(name.strip() for name in listed.split(",") if name.strip()))
+        names = tuple(dict.fromkeys(listed))
         try:
-            for name in names or [listed]:
+            for name in names or [""]:
                 check_topic_name(name)
         except InvalidTopicError as error:
             raise OptionError(f"{error}. To read a stream or a single partition, use the option stream") from None

@@ -23,6 +23,7 @@ from ...streams.rows.evolution import merge
 from ...streams.rows.schema import StreamSchema
 from ...streams.rows.types import DataType, struct_of
 from ..errors import OptionError
+from ..options import check_columns
 from ..rows import gathered
 from ..typed import spark_type, stored_type
 from .records import TYPES, adopt_record_schema, record_schema
@@ -32,7 +33,6 @@ from .stream_options import (
     NATIVE_COLUMNS,
     StreamOptions,
     TypedRead,
-    check_record_columns,
     columns_of,
     is_of_topics,
     row_mode,
@@ -113,7 +113,7 @@ def default_schema(given: Mapping[str, str], schemas: Schemas) -> StructType:
     stored = {name: spark_type(kind) for name, kind in row.fields}
     every = stored | {name: TYPES[native][0] for name, native in METADATA.items() if name not in stored}
     names = [name for part in _listed(given) for name in (stored if part == "*" else [part])]
-    return StructType([StructField(name, every[name]) for name in check_record_columns(names, tuple(every))])
+    return StructType([StructField(name, every[name]) for name in check_columns(names, tuple(every))])
 
 
 def read_options(given: Mapping[str, str], schema: StructType, schemas: Schemas, *, streaming: bool) -> StreamOptions:

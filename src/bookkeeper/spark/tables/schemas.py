@@ -25,8 +25,8 @@ from pyspark.sql.types import (
 )
 
 from ..errors import OptionError
-from ..options import CLIENT, METADATA, ReadOptions
-from ..values import choice
+from ..option_table import Operation, OptionValues
+from ..options import ReadOptions
 
 _LONG = (LongType(), pa.int64())
 _INT = (IntegerType(), pa.int32())
@@ -94,10 +94,6 @@ TABLES: Mapping[str, Columns] = {
 OF_NAMESPACES = ("streams", "segments", "sinks")
 """The tables whose `uri` is a namespace URI. The others take the metadata service URI."""
 
-_OF_LEDGERS = ("ledgers", "fragments")
-_SELECTING = ("ledgers", "ledgersfrom", "ledgersto")
-_COMMON = ("uri", "metadatatimeout")
-
 
 @dataclass(frozen=True)
 class TableOptions:
@@ -111,20 +107,12 @@ class TableOptions:
     @classmethod
     def parse(cls, options: Mapping[str, str]) -> Self:
         """Validate the options of a table read. Raises `OptionError`."""
-        given = {key.lower(): value for key, value in options.items()}
-        name = choice(given, "table", tuple(TABLES))
-        rest = {key: value for key, value in options.items() if key.lower() not in ("table", "columns")}
-        selecting = [key for key in rest if key.lower() in _SELECTING or key.lower().startswith(METADATA)]
-        allowed = selecting if name in _OF_LEDGERS else []
-        for key in rest:
-            if key.lower() not in _COMMON and not key.lower().startswith(CLIENT) and key not in allowed:
-                raise OptionError(f"{key}: not supported with table={name}")
-        if not selecting:
-            rest["ledgers"] = "all"
-        made = cls(name, ReadOptions.parse(rest), tuple(TABLES[name]))
-        if "columns" not in given:
-            return made
-        return made.with_columns(tuple(each.strip() for each in given["columns"].split(",") if each.strip()))
+        given = OptionValues(options)
+        name = given["table"]
+        operation = Operation.LEDGER_TABLE if name in ("ledgers", "fragments") else Operation.OTHER_TABLE
+        given.validate(operation, f"not supported with table={name}")
+        parsed = cls(name, ReadOptions.common(given), tuple(TABLES[name]))
+        return parsed.with_columns(given["columns"]) if "columns" in given else parsed
 
     def with_columns(self, names: tuple[str, ...]) -> Self:
         """Return a copy that reads these columns. Raises `OptionError` for unknown or repeated names."""

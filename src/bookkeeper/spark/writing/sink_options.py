@@ -1,4 +1,4 @@
-"""The options of a sink: what they are called, and what goes together (spec streams §17.6)."""
+"""Validates the sink's options, and maps a DataFrame's columns to record fields (spec streams §17.6)."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from ...streams.rows.types import DataType, struct_of
 from ...streams.topics.errors import InvalidTopicError
 from ...streams.topics.topic import check_topic_name
 from ..errors import OptionError
-from ..options import CATALOG, TABLES, client_configuration, client_setting, similar
-from ..values import choice, flag, number, seconds, size
+from ..option_table import Operation, OptionValues
+from ..options import client_configuration, client_settings
 
 if TYPE_CHECKING:
     from ...config import ClientConfiguration
@@ -30,45 +30,6 @@ ROLES = {
 }
 """Options that name a column of typed rows, and the types that it may have."""
 
-NAMES = {
-    name.lower(): name
-    for name in (
-        "uri",
-        "stream",
-        "topic",
-        "sinkId",
-        "epoch",
-        "sinkIdReset",
-        "createStreams",
-        "compression",
-        "maxLedgersPerTask",
-        "mergeTargetBytes",
-        "mergeMaxBytes",
-        "delivery",
-        "commitTimeout",
-        "metadataTimeout",
-        "checkpointLocation",
-        "queryName",
-        "rowMode",
-        "omitColumns",
-        "fingerprint",
-        "skipEpoch",
-        "strictReplay",
-        *ROLES,
-    )
-}
-OF_EXACTLY_ONCE = (
-    "sinkId",
-    "epoch",
-    "sinkIdReset",
-    "fingerprint",
-    "skipEpoch",
-    "strictReplay",
-    "mergeTargetBytes",
-    "mergeMaxBytes",
-)
-"""Options without a meaning where tasks append."""
-
 PAYLOADS = ("payload", "value")
 TXID = "txid"
 TARGETS = ("stream", "topic")
@@ -79,145 +40,131 @@ TYPES = {
     "timestamp": ("timestamp",),
     TXID: ("bigint",),
 }
-"""What columns may be."""
+"""The columns of untyped records, and the Spark types that each may have."""
 
 OF_KAFKA = ("partition", "offset", "timestampType")
-"""Columns of rows as Kafka's source gives them, which are not stored."""
+"""The columns of Spark's Kafka source that the sink accepts but does not store."""
 
 OF_KAFKA_SINK = ("key", "value", "headers", "topic", "partition")
 """The only columns that `rowMode=kafka` uses."""
 
+_DEFAULTS = OptionValues({}, write=True)
+
 
 @dataclass(frozen=True, slots=True)
 class MergePolicy:
-    """Which small drafts of a batch become one segment. Bytes, as they are stored."""
+    """The limits for merging a batch's small draft segments, in stored bytes."""
 
-    target: int = 16 << 20
-    """Drafts below it are small, and merged until they are not. 0: nothing is merged."""
-    most: int = 64 << 20
-    """That one commit copies."""
+    target: int = _DEFAULTS["mergeTargetBytes"]
+    """Smaller drafts are merged until they reach this size. 0 disables merging."""
+    most: int = _DEFAULTS["mergeMaxBytes"]
+    """The maximum number of bytes that one commit copies."""
     compression: Compression = Compression.NONE
 
 
 class Delivery(StrEnum):
     EXACTLY_ONCE = "exactly-once"
-    """All rows of a batch are visible at once, and once."""
+    """A batch becomes visible atomically, without duplicates."""
     AT_LEAST_ONCE = "at-least-once"
-    """Each row is visible as soon as it is stored; those of a task that is repeated are there twice."""
+    """Each row is visible as soon as it is stored. A retried task writes duplicates."""
 
 
 @dataclass(frozen=True)
 class SinkOptions:
-    """What a write is to do. Times in seconds."""
+    """The validated options of a write, which `option_table` describes. Durations are in seconds."""
 
     uri: str
-    """Of the namespace."""
-    stream: str | None = None
-    """Where rows go that do not name a stream themselves."""
-    sink_id: str | None = None
-    """Whose epochs are counted. None: those of the query; a batch write is not counted then."""
-    epoch: int | None = None
-    """Of a batch write."""
-    reset: bool = False
-    create_streams: bool = True
-    compression: Compression = Compression.NONE
-    max_ledgers: int = 64
-    """Of one task: streams that it writes to."""
-    commit_timeout: float = 600.0
-    metadata_timeout: float = 30.0
-    checkpoint: str | None = None
-    client: tuple[tuple[str, str], ...] = field(default=(), repr=False)
-    merge: MergePolicy = MergePolicy()
-    delivery: Delivery = Delivery.EXACTLY_ONCE
-    row_mode: str = "auto"
-    roles: tuple[tuple[str, str], ...] = ()
-    """Those of `ROLES` that are set, with their columns."""
-    omitted: tuple[str, ...] = ()
-    fingerprint: str | None = None
-    """The user's identifier of a batch write's input."""
-    skip_epoch: int | None = None
-    """An epoch that the user declares to be a replay, whatever its rows."""
-    strict_replay: bool = True
-    """Whether a replay with an unknown input must have the same rows, even after the restart of a query."""
-    to_topics: bool = False
-    """The option `topic` gave `stream`: all targets are topics, also new ones."""
+    stream: str | None
+    """The default target, from the option `stream` or `topic`."""
+    to_topics: bool
+    """Whether the option `topic` is set, which makes every target a topic, even a new one."""
+    sink_id: str | None
+    epoch: int | None
+    reset: bool
+    create_streams: bool
+    compression: Compression
+    max_ledgers: int
+    commit_timeout: float
+    metadata_timeout: float
+    checkpoint: str | None
+    client: tuple[tuple[str, str], ...] = field(repr=False)
+    merge: MergePolicy
+    delivery: Delivery
+    row_mode: str
+    roles: tuple[tuple[str, str], ...]
+    """The options such as `keyColumn` that are set, each with the column that it names."""
+    omitted: tuple[str, ...]
+    fingerprint: str | None
+    skip_epoch: int | None
+    strict_replay: bool
 
     @classmethod
     def parse(cls, options: Mapping[str, str], *, streaming: bool) -> SinkOptions:
-        """Raises `OptionError` that says what is wrong with which option."""
-        given, client = _sort_out(options)
-        uri = given.get("uri", "").strip()
-        if not uri:
+        """Validate the options of a batch or streaming write. Raises `OptionError`."""
+        given = OptionValues(options, write=True)
+        delivery = Delivery(given["delivery"])
+        given.validate(Operation[delivery.name])
+        if not given["uri"].strip():
             raise OptionError(
                 "the option uri is missing: set it to the namespace URI, such as distributedlog://host:2181/orders"
             )
-        delivery = _delivery(given)
         sink_id, epoch = _identity(given, streaming=streaming)
-        compression = Compression[choice(given, "compression", ("none", "lz4")).upper()]
-        made = cls(
-            uri,
-            _target(given),
-            sink_id,
-            epoch,
-            flag(given, "sinkIdReset", False),
-            flag(given, "createStreams", True),
-            compression,
-            number(given, "maxLedgersPerTask", 64, least=1),
-            seconds(given, "commitTimeout", 600.0),
-            seconds(given, "metadataTimeout", 30.0),
-            given.get("checkpointlocation"),
-            tuple(sorted(client.items())),
-            _merge(given, compression),
-            delivery,
-            _row_mode(given),
-            tuple((name, given[name.lower()]) for name in ROLES if name.lower() in given),
-            tuple(name.strip() for name in given.get("omitcolumns", "").split(",") if name.strip()),
-            given.get("fingerprint") or None,
-            number(given, "skipEpoch", None, least=0),
-            flag(given, "strictReplay", True),
-            "topic" in given,
+        compression = Compression[given["compression"].upper()]
+        parsed = cls(
+            uri=given["uri"].strip(),
+            stream=_target(given),
+            to_topics="topic" in given,
+            sink_id=sink_id,
+            epoch=epoch,
+            reset=given["sinkIdReset"],
+            create_streams=given["createStreams"],
+            compression=compression,
+            max_ledgers=given["maxLedgersPerTask"],
+            commit_timeout=given["commitTimeout"],
+            metadata_timeout=given["metadataTimeout"],
+            checkpoint=given["checkpointLocation"],
+            client=tuple(sorted(client_settings(given).items())),
+            merge=MergePolicy(given["mergeTargetBytes"], given["mergeMaxBytes"], compression),
+            delivery=delivery,
+            row_mode=_row_mode(given),
+            roles=tuple((name, given[name]) for name in ROLES if name in given),
+            omitted=given["omitColumns"],
+            fingerprint=given["fingerprint"] or None,
+            skip_epoch=given["skipEpoch"],
+            strict_replay=given["strictReplay"],
         )
-        if client:
-            made.configuration()
-        return made
+        if parsed.client:
+            parsed.configuration()
+        return parsed
 
     def configuration(self) -> ClientConfiguration:
-        """The client's settings. Raises `OptionError`."""
+        """Build the client's configuration. Raises `OptionError`."""
         return client_configuration(dict(self.client))
 
 
-def _target(given: Mapping[str, str]) -> str | None:
+def _target(given: OptionValues) -> str | None:
     if "topic" not in given:
-        return given.get("stream") or None
+        return given["stream"] or None
     if "stream" in given:
         raise OptionError("set either stream or topic")
     try:
         check_topic_name(given["topic"])
     except InvalidTopicError as error:
         raise OptionError(str(error)) from None
-    return given["topic"]
+    return str(given["topic"])
 
 
-def _row_mode(given: Mapping[str, str]) -> str:
-    mode = choice(given, "rowMode", ("auto", "native", "typed", "kafka"))
-    typed = [name for name in (*ROLES, "omitColumns") if name.lower() in given]
+def _row_mode(given: OptionValues) -> str:
+    mode: str = given["rowMode"]
+    typed = [name for name in (*ROLES, "omitColumns") if name in given]
     if typed and mode in ("native", "kafka"):
         raise OptionError(f"{typed[0]}: applies to typed rows, not to rowMode={mode}")
     return "typed" if typed else mode
 
 
-def _delivery(given: Mapping[str, str]) -> Delivery:
-    found = Delivery(choice(given, "delivery", tuple(Delivery)))
-    wrong = [name for name in OF_EXACTLY_ONCE if name.lower() in given]
-    if found is Delivery.AT_LEAST_ONCE and wrong:
-        raise OptionError(f"{wrong[0]}: not supported with delivery={found}")
-    return found
-
-
-def _identity(given: Mapping[str, str], *, streaming: bool) -> tuple[str | None, int | None]:
-    """The sink's name and the epoch."""
-    epoch = number(given, "epoch", None, least=0)
-    sink_id = given.get("sinkid")
+def _identity(given: OptionValues, *, streaming: bool) -> tuple[str | None, int | None]:
+    """Return the `sinkId` and `epoch` options. Raises `OptionError` for an invalid combination."""
+    sink_id, epoch = given["sinkId"], given["epoch"]
     if streaming and epoch is not None:
         raise OptionError("epoch: valid only with df.write; a streaming query numbers its own batches")
     if not streaming and (epoch is None) != (sink_id is None):
@@ -229,21 +176,14 @@ def _identity(given: Mapping[str, str], *, streaming: bool) -> tuple[str | None,
     return sink_id, epoch
 
 
-def _merge(given: Mapping[str, str], compression: Compression) -> MergePolicy:
-    default = MergePolicy()
-    nothing = given.get("mergetargetbytes", "").strip() == "0"
-    target = 0 if nothing else size(given, "mergeTargetBytes", default.target)
-    return MergePolicy(target, size(given, "mergeMaxBytes", default.most), compression)
-
-
 @dataclass(frozen=True, slots=True)
 class Layout:
-    """Which columns of the rows are what."""
+    """The DataFrame column that supplies each field of a record."""
 
     payload: str | None
-    """With `row`: the column whose values, unless null, are stored untyped instead of their rows."""
+    """The value column. For typed rows it is `rawColumn`, whose non-null values replace their rows."""
     stream: str | None
-    """None: all rows go to the stream of the options."""
+    """The column with each row's target stream, or None to use the `stream` option."""
     key: str | None = None
     headers: str | None = None
     timestamp: str | None = None
@@ -254,7 +194,7 @@ class Layout:
 
 
 def is_typed(columns: Sequence[tuple[str, str]], options: SinkOptions) -> bool:
-    """Return whether columns, given as for `layout`, are ordinary ones and not the fields of a record."""
+    """Return whether rows with these (name, type) columns are written as typed rows instead of plain records."""
     if options.row_mode != "auto":
         return options.row_mode == "typed"
     types = dict(columns)
@@ -263,7 +203,7 @@ def is_typed(columns: Sequence[tuple[str, str]], options: SinkOptions) -> bool:
 
 
 def typed_layout(columns: DataType, options: SinkOptions) -> Layout:
-    """Raises `OptionError`."""
+    """Map the columns of typed rows to record fields. Raises `OptionError` for a missing or mistyped column."""
     types, roles = dict(columns.fields), dict(options.roles)
     for option, name in (*options.roles, *(("omitColumns", name) for name in options.omitted)):
         if name not in types:
@@ -281,7 +221,7 @@ def typed_layout(columns: DataType, options: SinkOptions) -> Layout:
 
 
 def layout(columns: Sequence[tuple[str, str]], options: SinkOptions) -> Layout:
-    """From the names and types of the columns, as `binary`. Raises `OptionError` for what cannot be written."""
+    """Map (name, type) columns to the fields of untyped records. Raises `OptionError` if they do not fit."""
     types = {name: kind for name, kind in columns if options.row_mode != "kafka" or name in OF_KAFKA_SINK}
     if options.row_mode == "kafka" and "value" not in types:
         raise OptionError(f"rowMode=kafka needs a column value; the columns are {', '.join(dict(columns))}")
@@ -306,20 +246,3 @@ def layout(columns: Sequence[tuple[str, str]], options: SinkOptions) -> Layout:
         raise OptionError(f"the column partition is {types['partition']}: cast it to int")
     optional["partition"] = "partition" if types.get("partition") in INTEGERS else None
     return Layout(payloads[0], targets[0] if targets else None, row=None, **optional)
-
-
-def _sort_out(options: Mapping[str, str]) -> tuple[dict[str, str], dict[str, str]]:
-    given: dict[str, str] = {}
-    client: dict[str, str] = {}
-    for key, value in options.items():
-        name = key.lower()
-        setting = client_setting(key)
-        if setting is not None:
-            client[setting] = value
-        elif name in CATALOG:
-            raise OptionError(TABLES)
-        elif name in NAMES:
-            given[name] = value
-        else:
-            raise OptionError(f"a write has no option {key}{similar(name, NAMES)}")
-    return given, client

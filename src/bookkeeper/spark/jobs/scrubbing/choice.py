@@ -14,20 +14,20 @@ import math
 import random
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from hashlib import blake2b
 from typing import Any
 
 from ....metadata.ledger_metadata import LedgerMetadata
+from ....units import parse_duration
 from ...errors import OptionError
 
 RUN = 32
 """The number of consecutive entries that are sampled together."""
 
 LAST = "last"
-
-_SPANS = {"m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,10 +101,8 @@ def _milliseconds(text: str) -> int:
 
     Raises `OptionError`.
     """
-    span = re.fullmatch(r"(\d+)([mhdw])", text.strip())
-    now = datetime.now(UTC).timestamp()
-    if span is not None:
-        return max(0, round(1000 * (now - int(span[1]) * _SPANS[span[2]])))
+    with suppress(ValueError):
+        return max(0, round(1000 * (datetime.now(UTC).timestamp() - parse_duration(text, default_unit=None))))
     try:
         at = datetime.fromisoformat(text.strip())
     except ValueError:
