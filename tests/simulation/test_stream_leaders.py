@@ -72,7 +72,7 @@ async def scenario(s: Scenario) -> None:
         assert stalling.ledger not in {segment.ledger_id for segment in segments}
         assert stalling.ledger is not None
         with pytest.raises(NoSuchLedgerOnMetadataError):
-            await two._client.get_ledger_metadata(stalling.ledger)
+            await two.client.get_ledger_metadata(stalling.ledger)
 
     leading = s.begin("l1", lead())
     await s.until(stalling.reached.is_set)
