@@ -15,7 +15,7 @@ ORPHAN_AGE_MS = 60_000
 
 
 async def orphan_findings(namespace: Namespace) -> list[Finding]:
-    intents, now = await read_intents(namespace._tree, namespace.path) or (), namespace._runtime.wall_ms()
+    intents, now = await read_intents(namespace.context.tree, namespace.path) or (), namespace.context.runtime.wall_ms()
     kept, unused, found = Kind(), Kind(), []
     for each in intents:
         if each.intent.has_entries:

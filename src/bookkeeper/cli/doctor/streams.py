@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import shlex
 from collections.abc import Awaitable, Callable, Sequence
-from functools import partial
 
 from ...client.client import BookKeeper
 from ...doctor.findings import Finding, Severity
@@ -14,6 +13,7 @@ from ...streams.maintenance import RECOVERED_AT_ONCE
 from ...streams.names.windows import NEWEST
 from ...streams.namespace import Namespace
 from ...streams.opening import open_namespace
+from ...streams.stream import Stream
 from ..metadata.namespaces import find_namespaces
 from ..output import counted, text_of
 from .orphans import orphan_findings
@@ -37,19 +37,22 @@ async def stream_findings(client: BookKeeper, max_lag: int = MAX_LAG, *, open_le
                     found += await orphan_findings(namespace)
                     if open_ledgers and (stuck := await _stuck(namespace)):
                         found.append(_hidden_records(path, stuck))
-                    if lacking := await _streams_where(namespace, partial(_lacks_ledger, namespace)):
+                    if lacking := await _streams_where(namespace, _lacks_ledger):
                         found.append(_missing_ledgers(path, lacking))
     except (BookKeeperError, TimeoutError) as error:
         found.append(Finding("streams-unchecked", Severity.NOTE, f"not all streams were checked: {text_of(error)}"))
     return found
 
 
-async def _streams_where(namespace: Namespace, holds: Callable[[str], Awaitable[object]]) -> list[str]:
-    names = [] if namespace._federation is not None else [name async for name in namespace.list(recursive=True)]
+async def _streams_where(namespace: Namespace, holds: Callable[[Stream], Awaitable[object]]) -> list[str]:
+    async def check(name: str) -> object:
+        return await holds(await Stream.load(namespace.context, name))
+
+    names = [] if namespace.context.federation is not None else [name async for name in namespace.list(recursive=True)]
     found = []
     for start in range(0, len(names), RECOVERED_AT_ONCE):
         some = names[start : start + RECOVERED_AT_ONCE]
-        results = await asyncio.gather(*map(holds, some), return_exceptions=True)
+        results = await asyncio.gather(*map(check, some), return_exceptions=True)
         for name, result in zip(some, results, strict=True):
             if isinstance(result, BookKeeperError):
                 continue  # other findings report the outage behind an error
@@ -61,18 +64,18 @@ async def _streams_where(namespace: Namespace, holds: Callable[[str], Awaitable[
 
 
 async def _stuck(namespace: Namespace) -> list[str]:
-    return await _streams_where(namespace, lambda name: namespace._abandoned(name).stuck())
+    return await _streams_where(namespace, lambda stream: stream.abandoned().stuck())
 
 
-async def _lacks_ledger(namespace: Namespace, name: str) -> bool:
+async def _lacks_ledger(stream: Stream) -> bool:
     """Whether the ledger of an open segment does not exist."""
-    for segment in await namespace._segments(name).listed(NEWEST):
+    for segment in await stream.segments.listed(NEWEST):
         if not segment.completed:
             try:
-                await namespace._ledgers.fresh_metadata(segment.ledger_id)
+                await stream.context.ledgers.fresh_metadata(segment.ledger_id)
             except NoSuchLedgerOnMetadataError:
                 # An empty segment is removed before its ledger, and may have been since the listing.
-                return segment in await namespace._segments(name).listed(NEWEST)
+                return segment in await stream.segments.listed(NEWEST)
     return False
 
 

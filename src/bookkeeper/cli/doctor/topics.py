@@ -98,7 +98,9 @@ def _states(path: str, topics: Collection[Topic]) -> Iterator[Finding]:
 
 async def _missing(namespace: Namespace, catalog: Topics, topics: Collection[Topic]) -> list[Finding]:
     streams = [(topic, stream) for topic in topics if topic.origin is Origin.CREATED for stream in topic.streams]
-    roots = await namespace._tree.get_many([namespace._logs.paths(stream).segments for _, stream in streams])
+    roots = await namespace.context.tree.get_many(
+        [namespace.context.logs.paths(stream).segments for _, stream in streams]
+    )
     now = await catalog.stored()  # a deletion changes the list first
     gone = [
         stream

@@ -78,7 +78,8 @@ class NamespaceOptions:
 
 async def announce_wait(namespace: Namespace, name: str, seconds: float = 30.0) -> None:
     """Say so if the command is about to wait for another writer."""
-    owner = await namespace._lock_in(namespace._logs.paths(name).lock).owner()
+    context = namespace.context  # no `Stream`: it may not exist yet, or be half renamed
+    owner = await context.new_lock(context.logs.paths(name).lock).owner()
     if owner is not None and seconds:
         remark(f"waiting up to {seconds:g} s for {owner}, which is writing to {name}")
 

@@ -14,6 +14,7 @@ from ...streams.namespace import Namespace, StreamInfo
 from ...streams.reading.cursor import after
 from ...streams.retention.truncation import Retained
 from ...streams.rows.schema import StreamSchema
+from ...streams.stream import Stream
 from ..options import JsonOption, grouped
 from ..output import console, counted, date_text, fail, print_json, print_table, remark, sure
 from .common import ForceOption, NamespaceOptions, StreamName, announce_wait, parse_position
@@ -67,8 +68,8 @@ def list_(
 
     async def work(namespace: Namespace, _: Runtime) -> tuple[list[str], list[str]]:
         names = [name async for name in namespace.list(prefix, recursive=recursive)]
-        complete = recursive or namespace._federation is not None
-        return names, [] if complete else await namespace._logs.parents(prefix, names)
+        complete = recursive or namespace.context.federation is not None
+        return names, [] if complete else await namespace.context.logs.parents(prefix, names)
 
     names, parents = at.run(work)
     if as_json:
@@ -163,7 +164,7 @@ def truncate(
     before, stream = parse_position(position), at.describe(name)
 
     async def find(namespace: Namespace, _: Runtime) -> tuple[int, DLSN]:
-        return await namespace._life(name), after((await namespace.info(name)).segments)
+        return await _identity(namespace, name), after((await namespace.info(name)).segments)
 
     life, end = at.run(find)
     if before > end:
@@ -175,7 +176,7 @@ def truncate(
             _ask(f"Truncate all of {stream}?", force)
 
     async def work(namespace: Namespace, _: Runtime) -> Retained:
-        return await namespace._truncate(name, before, delete=delete_now, life=life)
+        return await (await Stream.load(namespace.context, name, life)).truncate(before, delete=delete_now)
 
     _say_retained(name, at.target(), at.run(work, doing=f"truncating {name}"), as_json)
 
@@ -253,16 +254,23 @@ def rename(name: StreamName, new: Annotated[str, typer.Argument(help="New name."
 def delete(name: StreamName, at: NamespaceOptions, force: ForceOption = False) -> None:
     """Delete a stream that has no writer, and its ledgers."""
     stream = at.describe(name)
-    life = None if force else at.run(lambda namespace, _: namespace._life(name))
+    life = None if force else at.run(lambda namespace, _: _identity(namespace, name))
     _ask(f"Delete {stream} and all its records?", force)
 
     async def work(namespace: Namespace, _: Runtime) -> None:
         await refuse_partition(namespace, name)
         await announce_wait(namespace, name)
-        await namespace._delete_locked(name, await namespace._locked(name, 30.0), life)
+        namespace.context.check_writable()
+        found = await Stream.load(namespace.context, name, life)
+        await found.delete(await found.lock(30.0))
 
     at.run(work, doing=f"deleting {name}")
     remark(f"{name} is deleted from {at.target()}")
+
+
+async def _identity(namespace: Namespace, name: str) -> int:
+    """Identify a stream before a prompt, so that the answer never applies to a later stream of the same name."""
+    return (await Stream.load(namespace.context, name)).records.life
 
 
 def _ask(question: str, force: bool) -> None:

@@ -20,6 +20,7 @@ from ...streams.namespace import Namespace
 from ...streams.policy import Visibility, WritePolicy
 from ...streams.retention.choice import RetentionMode, RetentionPolicy
 from ...streams.retention.policies import StreamPolicy, encode_policy
+from ...streams.stream import Stream
 from ...streams.topics import Topics
 from ..options import JsonOption, grouped
 from ..output import EXIT_USAGE, fail, print_json, print_table, remark
@@ -128,9 +129,9 @@ def policy(
     target = (at.target() if name is None else at.describe(name)) if values or reset else None
 
     async def work(namespace: Namespace, _: Runtime) -> StreamPolicy:
-        inherited = DEFAULTS
+        inherited, settings = DEFAULTS, namespace.context.defaults
         if name is not None:
-            await namespace.info(name)
+            settings = (await Stream.load(namespace.context, name)).settings
             inherited = _over(await namespace.policy(), DEFAULTS)
         own = await namespace.policy(name)
         if target is not None:
@@ -138,7 +139,8 @@ def policy(
             if sets_retention := any(each.name in values for each in fields(RetentionPolicy)):
                 own = await _with_topic_limits(namespace, name, own)
             own = _changed(StreamPolicy(codec=own.codec) if reset else own, inherited, values)
-            await namespace._set_policy(own, name, sets_retention=sets_retention)
+            namespace.context.check_writable()
+            await settings.set_policy(own, sets_retention=sets_retention)
             remark(f"changed the policy of {target}")
         return _over(await _with_topic_limits(namespace, name, own), inherited)
 
@@ -158,7 +160,7 @@ async def _with_topic_limits(namespace: Namespace, name: str | None, own: Stream
     """Give a partition the retention that its broker applies, which can include limits of the namespace."""
     if name is None or own.retention is None:
         return own
-    topics, stream = Topics(namespace), namespace._logs.paths(name).name
+    topics, stream = Topics(namespace), namespace.context.logs.paths(name).name
     topic = await topics.get(stream.partition("/")[0])
     if topic is None or stream not in topic.streams:
         return own
