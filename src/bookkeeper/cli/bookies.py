@@ -16,7 +16,7 @@ from ..errors import BookKeeperError, ConfigurationError, IncorrectParameterErro
 from ..runtime import Runtime
 from ..types import BookieId, parse_bookie_id
 from . import remote
-from .options import JsonOption, grouped
+from .options import JsonOption, duration_option, grouped
 from .output import EXIT_USAGE, execute, fail, human_bytes, print_json, print_table, remark
 from .session import client_of, store_of
 from .settings import ClusterOptions
@@ -32,7 +32,7 @@ RETRY_SECONDS = 0.2
 def list_(
     cluster: ClusterOptions,
     wait: Annotated[int, typer.Option("--wait", "-w", min=0, help="First wait until N bookies are writable.")] = 0,
-    timeout: Annotated[float, typer.Option("--timeout", min=0, help="Timeout for --wait, in seconds.")] = 60.0,
+    timeout: Annotated[float, duration_option("--timeout", help="Timeout for --wait, in seconds.")] = 60.0,
     as_json: JsonOption = False,
 ) -> None:
     """List all bookies with their state, disk space and assigned groups and racks. Exits with 1 if there are none."""

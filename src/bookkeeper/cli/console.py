@@ -14,7 +14,7 @@ from ..metadata.tree import check_path
 from ..runtime import Runtime
 from ..streams.names.address import parse_namespace
 from . import output
-from .options import grouped
+from .options import duration_option, grouped
 from .session import stoppable
 from .settings import ClusterOptions
 
@@ -35,7 +35,7 @@ def console(
             help="Stream namespace to show, as a path or an address. Repeatable. Default: /streams.",
         ),
     ] = None,
-    interval: Annotated[int, typer.Option(min=1, max=60, help="Seconds between refreshes.")] = int(DEFAULTS.interval),
+    interval: Annotated[float, duration_option(min=1, max=60, help="Seconds between refreshes.")] = DEFAULTS.interval,
 ) -> None:
     """Serve a read-only web console for a cluster.
 

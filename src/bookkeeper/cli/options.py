@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import Annotated, Any, get_type_hints
 
 import typer
 
+from ..units import parse_duration, parse_rate, parse_size
 from .output import EXIT_USAGE, fail
 
 PasswordOption = Annotated[
@@ -48,6 +50,46 @@ class PasswordOptions:
         except OSError as error:
             fail(f"cannot read {self.password_file}: {error.strerror}", EXIT_USAGE)
         return lines[0] if lines else b""
+
+
+def duration_option(
+    *flags: str, unit: str = "s", whole: bool = False, min: float = 0, max: float = math.inf, **options: Any
+) -> Any:
+    """Declare an option that takes a number of `unit`, or a duration such as `5m`. `whole`: refuse fractions."""
+
+    def parse(text: str) -> float:
+        value = round(parse_duration(text, default_unit=unit) / parse_duration(f"1{unit}"), 9)
+        if whole and not value.is_integer():
+            raise ValueError(f"{text!r} is not a multiple of 1{unit}")
+        return value
+
+    return typer.Option(*flags, parser=_parser(int if whole else float, parse, min, max), metavar="TIME", **options)
+
+
+def size_option(*flags: str, help: str) -> Any:
+    """Declare an option that takes a number of bytes, or a size such as `64KiB`."""
+    return typer.Option(*flags, parser=_parser(int, parse_size, 0, math.inf), metavar="SIZE", help=help)
+
+
+def rate_option(*flags: str, help: str) -> Any:
+    """Declare an option that takes bytes per second, such as `50MB`. The command interprets 0 and negative numbers."""
+    return typer.Option(*flags, parser=_parser(int, parse_rate, -math.inf, math.inf), metavar="RATE", help=help)
+
+
+def _parser(number: type[float], with_unit: Callable[[str], float], low: float, high: float) -> Callable[[str], float]:
+    def parse(text: str) -> float:
+        try:
+            value = number(text)  # also defaults, and forms such as -1, 1e3 and inf
+        except ValueError:
+            try:
+                value = number(with_unit(text))
+            except ValueError as error:
+                raise typer.BadParameter(str(error)) from None
+        if not low <= value <= high:
+            raise typer.BadParameter(f"{text} must be at least {low:g}" + f" and at most {high:g}" * (high < math.inf))
+        return value
+
+    return parse
 
 
 def pairs(flag: str, texts: list[str] | None) -> list[tuple[str, str]]:

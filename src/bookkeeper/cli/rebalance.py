@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
@@ -22,6 +21,7 @@ from ..errors import ConfigurationError, MetadataError
 from ..metadata.rebalance_status import RebalanceStatus
 from ..runtime import Runtime
 from ..types import BookieId, parse_bookie_id
+from ..units import parse_rate
 from .options import JsonOption, grouped
 from .output import (
     EXIT_ERROR,
@@ -42,7 +42,6 @@ from .session import store_of
 from .settings import ClusterOptions
 from .target import require_cluster
 
-UNITS = {"": 1, "B": 1, "KB": 10**3, "MB": 10**6, "GB": 10**9, "KIB": 1 << 10, "MIB": 1 << 20, "GIB": 1 << 30}
 MIN_RATE = 1000
 LOG_SECONDS = 10
 """Between progress lines when stderr is not a terminal."""
@@ -59,22 +58,24 @@ class GoalOptions:
         float,
         typer.Option("--tolerance", metavar="PERCENT", help="Allowed difference from the fullest bookie's usage."),
     ] = 100 * DEFAULT_TOLERANCE
-    rate: Annotated[str, typer.Option("--rate", help="Bytes to copy per second, such as 50MB; 0 for no limit.")] = (
-        f"{DEFAULT_RATE // 10**6}MB"
-    )
+    rate: Annotated[
+        str, typer.Option("--rate", metavar="RATE", help="Bytes to copy per second, such as 50MB; 0 for no limit.")
+    ] = f"{DEFAULT_RATE // 10**6}MB"
 
     def goal(self) -> Goal:
         if not 1 <= self.tolerance < 100:
             fail(f"invalid --tolerance {self.tolerance:g}: expected a percentage from 1 to below 100", EXIT_USAGE)
-        match = re.fullmatch(r"([0-9]{1,15}(?:\.[0-9]+)?) ?([A-Z]*)(?:/S)?", self.rate.upper())
-        rate = float(match[1]) * UNITS[match[2]] if match and match[2] in UNITS else -1
+        try:
+            rate = parse_rate(self.rate)
+        except ValueError as error:
+            fail(f"invalid --rate: {error}", EXIT_USAGE)
         if rate and rate < MIN_RATE:
             fail(f"invalid --rate {self.rate!r}: expected 0, or at least 1KB with a unit such as MB or MiB", EXIT_USAGE)
         try:
             drain = sorted({parse_bookie_id(each.strip()) for some in self.drain or () for each in some.split(",")})
         except ConfigurationError as error:
             fail(f"invalid --drain: {error}", EXIT_USAGE)
-        return Goal(self.tolerance / 100, drain, int(rate))
+        return Goal(self.tolerance / 100, drain, rate)
 
 
 @grouped

@@ -34,6 +34,9 @@ Exit codes, unless a command states its own: 0 success, 1 failure, 2 invalid usa
 [Settings](settings.md) explains how a command finds its cluster. The options that `shell` shares with Java's shell
 also work with one dash (`-force`).
 
+A `TIME` is a number in the unit that the option states, or has its own: `500ms`, `90s`, `5m`, `12h`, `7d`. A `SIZE` is
+a number of bytes, or has a unit: `MB` is decimal, while `m` and `MiB` are binary. A `RATE` is a size per second.
+
 Destructive commands print their target, even with `--force`. Tools for a stopped bookie refuse to rely on a
 metadata store whose instance id differs from the one in the bookie's directories.
 

@@ -12,11 +12,12 @@ import typer
 
 from ...runtime import Runtime
 from ..latency import Latencies
+from ..options import duration_option
 from ..output import console, execute, human_bytes, print_json, print_table, progress_bar, remark
 from ..session import Stop
 
 SecondsOption = Annotated[
-    float, typer.Option("--seconds", "-s", min=0.1, help="Duration of the measurement, in seconds.")
+    float, duration_option("--seconds", "-s", min=0.1, help="Duration of the measurement, in seconds.")
 ]
 
 

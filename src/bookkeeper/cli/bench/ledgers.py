@@ -20,7 +20,7 @@ from ...client.writer import LedgerWriter
 from ...errors import BackpressureError, BookKeeperError
 from ...runtime import Runtime
 from ..ledger import quorums
-from ..options import JsonOption, PasswordFileOption, PasswordOptions, grouped
+from ..options import JsonOption, PasswordFileOption, PasswordOptions, duration_option, grouped, size_option
 from ..output import EXIT_USAGE, console, fail
 from ..session import Stop, client_of, open_reader, stoppable
 from ..settings import ClusterOptions
@@ -48,7 +48,7 @@ T = TypeVar("T")
 ProtocolOption = Annotated[
     str | None, typer.Option("--protocol", help="Wire protocol: auto, v2 or v3. Default: from the settings.")
 ]
-SizeOption = Annotated[int, typer.Option("--size", min=0, help="Entry size in bytes.")]
+SizeOption = Annotated[int, size_option("--size", help="Entry size in bytes.")]
 EnsembleOption = Annotated[int, typer.Option("--ensemble", "-e", min=1, help="Ensemble size.")]
 WriteQuorumOption = Annotated[
     int | None, typer.Option("--write-quorum", "-w", min=1, help="Write quorum. Default: the ensemble size, at most 3.")
@@ -96,7 +96,7 @@ def write(
         int, typer.Option("--window", min=1, help="Maximum appends in flight across all ledgers.")
     ] = 5000,
     seconds: SecondsOption = 10.0,
-    warm: Annotated[float, typer.Option("--warm", min=0, help="Warm-up time in seconds.")] = 3.0,
+    warm: Annotated[float, duration_option("--warm", help="Warm-up time in seconds.")] = 3.0,
     rate: Annotated[int | None, typer.Option("--rate", "-r", min=1, help="Maximum appends per second.")] = None,
     ensemble: EnsembleOption = 3,
     write_quorum: WriteQuorumOption = None,

@@ -21,7 +21,7 @@ from ...streams.namespace import Namespace
 from ...streams.policy import WritePolicy
 from ...streams.reading.reader import StreamReader
 from ...streams.writer import StreamWriter
-from ..options import JsonOption, grouped
+from ..options import JsonOption, grouped, size_option
 from ..session import Stop, stoppable
 from ..stream.common import NamespaceOptions, StreamName
 from .common import Result, SecondsOption, all_done, report
@@ -31,7 +31,7 @@ app = typer.Typer(no_args_is_help=True, help="Measure a stream: appends, reads a
 BATCHES_UNDER_WAY = 4
 """So many batches are not acknowledged at a time."""
 
-SizeOption = Annotated[int, typer.Option("--size", min=0, help="Record size in bytes.")]
+SizeOption = Annotated[int, size_option("--size", help="Record size in bytes.")]
 NewStream = Annotated[str, typer.Argument(metavar="STREAM", help="Name of a new stream, which is kept afterwards.")]
 
 

@@ -14,7 +14,7 @@ from ...doctor.look import look
 from ...doctor.picture import Picture, Worth
 from ...errors import BookKeeperError, NotInitialized
 from ...runtime import Runtime
-from ..options import JsonOption, grouped
+from ..options import JsonOption, duration_option, grouped
 from ..output import (
     EXIT_ERROR,
     EXIT_USAGE,
@@ -50,10 +50,9 @@ DiskFullOption = Annotated[
 
 SlowOption = Annotated[
     float,
-    typer.Option(
+    duration_option(
         "--slow",
         envvar="BOOKKEEPER_DOCTOR_SLOW",
-        min=0,
         help="Warn when a bookie takes longer than this many seconds to respond.",
     ),
 ]

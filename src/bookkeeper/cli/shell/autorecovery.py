@@ -9,7 +9,7 @@ import typer
 from ...autorecovery import manual
 from ...errors import AlreadyDisabled, AlreadyEnabled
 from ...metadata.api import CheckKind, MetadataDriver, UnderreplicatedLedger
-from ..options import JsonOption, grouped
+from ..options import JsonOption, duration_option, grouped
 from ..output import EXIT_USAGE, console, execute, fail, print_json
 from .common import ClusterOptions, in_cluster
 
@@ -147,7 +147,9 @@ def queryautorecoverystatus(cluster: ClusterOptions, as_json: JsonOption = False
 def lostbookierecoverydelay(
     cluster: ClusterOptions,
     get: Annotated[bool, typer.Option("--get", "-get", "-g", help="Print the delay.")] = False,
-    seconds: Annotated[int | None, typer.Option("--set", "-set", "-s", min=0, help="New delay in seconds.")] = None,
+    seconds: Annotated[
+        int | None, duration_option("--set", "-set", "-s", whole=True, help="New delay in seconds.")
+    ] = None,
     as_json: JsonOption = False,
 ) -> None:
     """Get or set the delay before a lost bookie's ledgers are re-replicated.

@@ -19,7 +19,7 @@ from ...metadata.api import MetadataDriver
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...runtime import Runtime
 from ...types import BookieId, parse_bookie_id
-from ..options import JsonOption, grouped
+from ..options import JsonOption, grouped, rate_option
 from ..output import EXIT_ERROR, EXIT_USAGE, complain, console, execute, fail, print_json, remark
 from ..target import Target, announce
 from .common import ClusterOptions, sure
@@ -86,7 +86,7 @@ class RecoverOptions:
     ] = False
     rate: Annotated[
         int | None,
-        typer.Option(
+        rate_option(
             "--replicationRate", "-replicationRate", "-rate", help="Maximum bytes per second; -1 for no limit."
         ),
     ] = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Annotated
@@ -15,7 +16,7 @@ from ...metadata.api import MetadataDriver, Mode
 from ...runtime import Runtime
 from ...runtime.waiting.rate_limit import RateLimit
 from ...types import BookieId, parse_bookie_id
-from ..options import JsonOption, grouped
+from ..options import JsonOption, duration_option, grouped
 from ..output import EXIT_ERROR, EXIT_USAGE, complain, console, fail, print_json, remark
 from ..target import announce
 from .common import ClusterOptions, agreed, timed_in_cluster
@@ -46,7 +47,15 @@ class PaceOptions:
         typer.Option("--verbose", "-verbose", "-v", metavar="true|false", help="Report progress on stderr."),
     ] = "false"
     every: Annotated[
-        int, typer.Option("--printprogress", "-printprogress", "-p", help="Seconds between progress reports.")
+        int,
+        duration_option(
+            "--printprogress",
+            "-printprogress",
+            "-p",
+            whole=True,
+            min=-math.inf,
+            help="Seconds between progress reports.",
+        ),
     ] = 10
     dry_run: Annotated[
         bool,

@@ -14,7 +14,7 @@ from ...errors import ConfigurationError
 from ...metadata.api import MetadataDriver
 from ...runtime import Runtime
 from ...types import BookieId
-from ..options import JsonOption, grouped
+from ..options import JsonOption, duration_option, grouped
 from ..output import console, fail, print_json
 from .common import ClusterOptions, with_client
 from .places import required
@@ -63,7 +63,10 @@ def bookiesanity(
     cluster: ClusterOptions,
     count: Annotated[int, typer.Option("--entries", "-entries", "-e", min=1, help="Number of entries.")] = 10,
     timeout: Annotated[
-        int, typer.Option("--timeout", "-timeout", "-t", min=1, help="Timeout for the whole test, in seconds.")
+        int,
+        duration_option(
+            "--timeout", "-timeout", "-t", whole=True, min=1, help="Timeout for the whole test, in seconds."
+        ),
     ] = 60,
     as_json: JsonOption = False,
 ) -> None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ...spark.launch import require_java, require_packages
-from ..options import PasswordOptions, grouped, pairs
+from ..options import PasswordOptions, duration_option, grouped, pairs
 from ..output import cli_errors, console, counted, execute, fail, human_bytes, print_json, print_table, remark
 from ..settings import SparkClusterOptions
 from .common import (
@@ -198,7 +198,9 @@ def ingest(
     follow: Annotated[
         bool, typer.Option("--follow", help="Keep running, and take new files and lines until Ctrl-C or SIGTERM.")
     ] = False,
-    interval: Annotated[float, typer.Option("--interval", help="With --follow: seconds between two listings.")] = 10.0,
+    interval: Annotated[
+        float, duration_option("--interval", help="With --follow: seconds between two listings.")
+    ] = 10.0,
 ) -> None:
     """Append files or a JDBC table to a stream.
 

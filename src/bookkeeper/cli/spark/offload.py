@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from ..options import grouped
+from ..options import duration_option, grouped
 from ..output import EXIT_USAGE, cli_errors, console, counted, fail, human_bytes, print_json, print_table, remark
 from ..settings import SparkClusterOptions
 from .common import NamespaceOption, OptionOption, SparkOptions, check_namespace, storage, with_settings
@@ -27,9 +27,7 @@ class Segments:
 
     older_than: Annotated[
         float,
-        typer.Option(
-            "--older-than", min=0, help="Copy and delete only segments completed at least this many seconds ago."
-        ),
+        duration_option("--older-than", help="Copy and delete only segments completed at least this many seconds ago."),
     ] = 0.0
     keep: Annotated[
         int, typer.Option("--keep", min=0, help="Neither copy nor delete the newest N completed segments.")

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ...types import parse_bookie_id
-from ..options import grouped
+from ..options import grouped, rate_option
 from ..output import EXIT_ERROR, cli_errors, complain, console, counted, human_bytes, print_json
 from ..settings import SparkClusterOptions
 from .common import (
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from ...spark.jobs.rereplicate import RereplicatePlan, RereplicateReport
 
 ApplyOption = Annotated[bool, typer.Option("--apply", help="Make the changes. Without it, only show the plan.")]
-RateOption = Annotated[int, typer.Option("--rate", help="Maximum bytes per second read by each task; -1 for no limit.")]
+RateOption = Annotated[int, rate_option("--rate", help="Maximum bytes per second read by each task; -1 for no limit.")]
 AtOnceOption = Annotated[int | None, typer.Option("--max-tasks", min=1, help="Maximum number of concurrent tasks.")]
 
 

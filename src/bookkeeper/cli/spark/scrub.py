@@ -40,8 +40,8 @@ class PartOptions:
         str | None,
         typer.Option(
             "--since",
-            metavar="TIME",
-            help="Only ledgers that are open or were created since TIME (24h, 7d, 2026-05-01). With --state, "
+            metavar="WHEN",
+            help="Only ledgers that are open or were created since WHEN (24h, 7d, 2026-05-01). With --state, "
             "'last' selects those not yet verified.",
         ),
     ] = None

@@ -26,7 +26,7 @@ from ...streams.formats.records import LARGEST_PAYLOAD
 from ...streams.namespace import Namespace
 from ...streams.writer import StreamWriter
 from ..append import BadInput, Input, LineSource, TextInput
-from ..options import JsonOption, grouped, pairs
+from ..options import JsonOption, duration_option, grouped, pairs
 from ..output import EXIT_USAGE, activity, complain, counted, fail, print_json, remark, text_of
 from ..session import Stop, stoppable
 from .common import NamespaceOptions, StreamName, announce_wait
@@ -83,7 +83,7 @@ def append(
     files: Annotated[list[Path] | None, typer.Argument(help="Files to append. Default: standard input.")] = None,
     raw: Annotated[bool, typer.Option("--raw", help="Each file is one record.")] = False,
     create: Annotated[bool, typer.Option("--create", help="Create the stream if it does not exist.")] = False,
-    wait: Annotated[float, typer.Option("--wait", min=0, help="Seconds to wait for another writer to leave.")] = 30.0,
+    wait: Annotated[float, duration_option("--wait", help="Seconds to wait for another writer to leave.")] = 30.0,
     reopen: Annotated[bool, typer.Option("--reopen", help="Retry through outages of up to five minutes.")] = False,
     text: Annotated[
         bool, typer.Option("--text", help="Decompress, convert UTF-16 to UTF-8, and drop the BOM and CR line ends.")

@@ -14,7 +14,7 @@ from ...streams.maintenance import Maintained
 from ...streams.namespace import Namespace
 from ...streams.orphans import GRACE_SECONDS, Orphans
 from ...streams.reading.verify import CheckedSegment
-from ..options import JsonOption, grouped
+from ..options import JsonOption, duration_option, grouped
 from ..output import EXIT_ERROR, complain, console, counted, print_json, print_table, progress_bar, remark, text_of
 from ..session import stoppable
 from .common import NamespaceOptions
@@ -94,15 +94,13 @@ def maintain(
     at: NamespaceOptions,
     every: Annotated[
         float | None,
-        typer.Option(
+        duration_option(
             "--every", min=0.1, help="Repeat at this interval in seconds. Of several processes, one is elected."
         ),
     ] = None,
     orphan_grace: Annotated[
         float,
-        typer.Option(
-            "--orphan-grace", min=0, help="Seconds to keep a crashed writer's unused ledger after finding it."
-        ),
+        duration_option("--orphan-grace", help="Seconds to keep a crashed writer's unused ledger after finding it."),
     ] = GRACE_SECONDS,
     create: Annotated[bool, typer.Option("--create", help="Create the namespace if it does not exist.")] = False,
     as_json: JsonOption = False,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from enum import StrEnum
 from typing import Annotated, Any
@@ -22,20 +22,11 @@ from ...streams.retention.choice import RetentionMode, RetentionPolicy
 from ...streams.retention.policies import StreamPolicy, encode_policy
 from ...streams.stream import Stream
 from ...streams.topics import Topics
-from ..options import JsonOption, grouped
+from ...units import parse_duration, parse_size
+from ..options import JsonOption, duration_option, grouped, size_option
 from ..output import EXIT_USAGE, fail, print_json, print_table, remark
 from .common import NamespaceOptions
 
-SECONDS = {"": 1.0, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
-BYTES = {"": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40}
-BYTES |= {"KB": 10**3, "MB": 10**6, "GB": 10**9, "TB": 10**12}
-UNITS: dict[str, Mapping[str, float]] = {
-    "max_age": SECONDS,
-    "roll_age": SECONDS,
-    "max_bytes": BYTES,
-    "roll_bytes": BYTES,
-    "roll_records": {"": 1},
-}
 DEFAULTS = StreamPolicy(RetentionPolicy(), Replication(), WritePolicy(), Codec.RAW, BookieGroups(ALL))
 
 
@@ -53,10 +44,11 @@ class Changes:
         typer.Option("--retention", help="Delete nothing, only truncated segments, or also by age and size."),
     ] = None
     max_age: Annotated[
-        str | None, typer.Option("--max-age", help="Expire older records: 90s, 30m, 12h, 7d or none.")
+        str | None, typer.Option("--max-age", metavar="TIME", help="Expire older records: 90s, 30m, 12h, 7d or none.")
     ] = None
     max_bytes: Annotated[
-        str | None, typer.Option("--max-bytes", help="Expire the oldest segments beyond this size: 10GiB or none.")
+        str | None,
+        typer.Option("--max-bytes", metavar="SIZE", help="Expire the oldest segments beyond this size: 10GiB or none."),
     ] = None
     min_segments: Annotated[
         int | None, typer.Option("--min-segments", min=0, help="Always keep this many completed segments.")
@@ -65,14 +57,18 @@ class Changes:
         bool | None,
         typer.Option("--protect-subscribers/--no-protect-subscribers", help="Keep records that a subscriber needs."),
     ] = None
-    roll_age: Annotated[str | None, typer.Option("--roll-age", help="Roll segments at this age, or none.")] = None
-    roll_bytes: Annotated[str | None, typer.Option("--roll-bytes", help="Roll segments at this size, or none.")] = None
+    roll_age: Annotated[
+        str | None, typer.Option("--roll-age", metavar="TIME", help="Roll segments at this age, or none.")
+    ] = None
+    roll_bytes: Annotated[
+        str | None, typer.Option("--roll-bytes", metavar="SIZE", help="Roll segments at this size, or none.")
+    ] = None
     roll_records: Annotated[
         str | None, typer.Option("--roll-records", help="Roll segments at this record count, or none.")
     ] = None
-    buffer_bytes: Annotated[int | None, typer.Option("--buffer-bytes", help="Target size of an entry.")] = None
+    buffer_bytes: Annotated[int | None, size_option("--buffer-bytes", help="Target size of an entry.")] = None
     linger: Annotated[
-        float | None, typer.Option("--linger", help="Seconds that a record may wait for its entry to fill.")
+        float | None, duration_option("--linger", help="Seconds that a record may wait for its entry to fill.")
     ] = None
     visibility: Annotated[
         Visibility | None, typer.Option("--visibility", help="When acknowledged records become visible.")
@@ -95,18 +91,30 @@ class Changes:
             given["compression"] = Compression[self.compression.name]
         for name in given.keys() & {"primary", "secondary"}:
             given[name] = [part.strip() for part in given[name].split(",") if part.strip()]
-        return {name: _quantity(name, value) if name in UNITS else value for name, value in given.items()}
+        return {name: _quantity(name, value) if name in PARSERS else value for name, value in given.items()}
+
+
+def _parse_count(text: str) -> int:
+    if not re.fullmatch(r"[0-9]{1,18}(\.[0-9]+)? ?", text):
+        raise ValueError(f"{text!r} is not a number")
+    return int(float(text))
+
+
+PARSERS: dict[str, Callable[[str], float]] = {
+    "max_age": parse_duration,
+    "roll_age": parse_duration,
+    "max_bytes": parse_size,
+    "roll_bytes": parse_size,
+    "roll_records": _parse_count,
+}
+"""The parser of each limit that `none` removes."""
 
 
 def _quantity(name: str, text: str) -> float | None:
-    if text == "none":
-        return None
-    units, match = UNITS[name], re.fullmatch(r"([0-9]{1,18}(?:\.[0-9]+)?) ?([A-Za-z]*)", text)
-    if match is None or match[2] not in units:
-        known = f" with an optional unit ({', '.join(filter(None, units))})" if len(units) > 1 else ""
-        fail(f"invalid --{name.replace('_', '-')} {text!r}: expected none, or a number{known}", EXIT_USAGE)
-    value = float(match[1]) * units[match[2]]
-    return value if units is SECONDS else int(value)
+    try:
+        return None if text == "none" else PARSERS[name](text)
+    except ValueError as error:
+        fail(f"invalid --{name.replace('_', '-')}: {error}; `none` removes the limit", EXIT_USAGE)
 
 
 @grouped

@@ -16,7 +16,7 @@ from ....bookie.storage.index_files.catalog import CATALOG
 from ....errors import ConfigurationError, NoSuchLedger
 from ....metadata import configured_service_uri
 from ....runtime import Runtime
-from ...options import JsonOption
+from ...options import JsonOption, duration_option
 from ...output import EXIT_USAGE, execute, fail, print_json
 from ...session import driver_of
 from ...settings import ConfOption
@@ -81,7 +81,10 @@ def activeledgers(
     log_id: Annotated[int, typer.Option("--logId", "-logId", "--logid", "-l", min=0, help="Entry log id (decimal).")],
     conf: ConfOption = None,
     timeout: Annotated[
-        int, typer.Option("--timeout", "-timeout", "-t", min=1, help="Metadata store timeout in milliseconds.")
+        int,
+        duration_option(
+            "--timeout", "-timeout", "-t", unit="ms", whole=True, min=1, help="Metadata store timeout in milliseconds."
+        ),
     ] = 10_000,
     as_json: JsonOption = False,
 ) -> None:
