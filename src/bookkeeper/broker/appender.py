@@ -66,13 +66,16 @@ class _Append:
 
 
 class Appender:
-    """Lives as long as its writer. `records.end` must be the end of the stream, and `table` the state at that point."""
+    """Deduplicates and appends the batches of one partition, for the lifetime of one writer.
+
+    `partition_log.end` must be the end of the stream, and `table` the producer state at that offset.
+    """
 
     def __init__(
         self,
         runtime: Runtime,
         writer: StreamWriter,
-        records: Log,
+        partition_log: Log,
         table: ProducerTable,
         cache: TailCache,
         epoch: LeaderEpoch,
@@ -80,12 +83,12 @@ class Appender:
     ) -> None:
         self.writer = writer
         self._runtime = runtime
-        self._log = records
+        self._log = partition_log
         self._accepted, self._logged = table, table.copy()
         self._cache = cache
         self._epoch = epoch
         self._expiration_ms = expiration_ms
-        self._next_offset = records.end
+        self._next_offset = partition_log.end
         self._latest: asyncio.Future[Positions] | None = None
         self._bytes_to_snapshot = self._snapshot_entry = 0
         self.written = (0, 0)
@@ -99,7 +102,7 @@ class Appender:
         """Queue a batch that has no `refusal`. The writer must be open. Accepted batches complete in order."""
         try:
             if self.writer.last_txid == END_TXID:
-                raise kafka_error(EndOfStreamError(f"stream {self._log.stream} is sealed"), Code.POLICY_VIOLATION)
+                raise kafka_error(EndOfStreamError(f"stream {self._log.name} is sealed"), Code.POLICY_VIOLATION)
             stored, offset = 0, -1
             if batch.producer_id >= 0:
                 identity = batch.producer_id, batch.producer_epoch, batch.sequence, batch.record_count
@@ -117,7 +120,7 @@ class Appender:
         floor = max(self.writer.last_txid, 0)
         txids = max(floor, batch.summary.first_time), max(floor, batch.summary.max_time)
         append = _Append(batch, marker, self._next_offset, batch.record_count - stored, batch.size, *txids, self)
-        self._latest = self.writer._append_encoded(append)
+        self._latest = self.writer.core.append_encoded(append)
         self._next_offset += append.count
         offset = append.offset
         if batch.producer_id >= 0:
@@ -126,8 +129,8 @@ class Appender:
 
     def refusal(self, batch: ProducedBatch) -> KafkaError | None:
         """Return the error for a batch that does not suit the codec and schema that the writer opened with."""
-        stream, schema = self._log.stream, self.writer._schema
-        if not (self.writer._keyed or batch.summary.values_only):
+        stream, schema = self._log.name, self.writer.core.schema
+        if not (self.writer.core.keyed or batch.summary.values_only):
             return KafkaError(
                 Code.INVALID_RECORD,
                 f"stream {stream} cannot store keys, headers or null values; convert it with `bookkeeper stream policy "
@@ -150,7 +153,7 @@ class Appender:
             return
         positions, end = future.result(), append.offset + append.count
         assert positions.sequence_ids == range(append.offset, end)
-        if not append.marker.skipped and self.writer._keyed:  # otherwise a read from the bookies gives other records
+        if not append.marker.skipped and self.writer.core.keyed:  # otherwise the stored records differ from the batch
             self._cache.put(self._log.key, append.offset, end, with_offset(append.batch, append.offset, append.epoch))
         self.written = positions.first.segment, append.segment_bytes
         self._log.advance(end, positions.runs[-1].first)
@@ -159,7 +162,7 @@ class Appender:
     def encode(self, append: _Append, position: int, entry: int) -> list[tuple[bytes, int]]:
         """Return the entries of a batch, after a snapshot if one is due. Every segment starts with a snapshot."""
         batch, entries, prefix = append.batch, [], b""
-        segment = self.writer._sender.segment
+        segment = self.writer.core.sender.segment
         assert segment is not None
         append.epoch = self._epoch.issued(segment.metadata.ledger_id)
         tiny = self._runtime.buggify("broker: an entry for each record", 0.2)
@@ -173,10 +176,10 @@ class Appender:
             if tiny or len(batch.records) >= INLINE_MARKER_BELOW:
                 entries.append((prefix, 0))
                 prefix = b""
-        builder = EntryBuilder(self.writer._keyed, position, append.first_txid, prefix, 1 if tiny else ENTRY_BYTES)
+        builder = EntryBuilder(self.writer.core.keyed, position, append.first_txid, prefix, 1 if tiny else ENTRY_BYTES)
         skip, same_time = append.marker.skipped, batch.append_time >= 0
         entries += builder.convert(batch.records, batch.start, skip, batch.base_time, same_time)
-        plain = self.writer._policy.compression is Compression.NONE  # otherwise the size is not known yet
+        plain = self.writer.core.policy.compression is Compression.NONE  # otherwise the size is not known yet
         append.segment_bytes = segment.size + plain * sum(len(body) for body, _ in entries)
         return entries
 
@@ -195,19 +198,19 @@ def _failure(future: asyncio.Future[Positions]) -> KafkaError | None:
     return None if error is None else kafka_error(error, Code.REQUEST_TIMED_OUT)
 
 
-async def load_producers(records: Log, now_ms: int, forgotten: Callable[[bool], Awaitable[int]]) -> ProducerTable:
+async def load_producers(partition_log: Log, now_ms: int, forgotten: Callable[[bool], Awaitable[int]]) -> ProducerTable:
     """Rebuild the producer table from the newest segment that a broker wrote. All segments must be completed.
 
     `forgotten(lost)` gives the value for a new table, where `lost` says whether state may have been deleted.
     """
-    segments = records.ledger_segments
+    segments = partition_log.ledger_segments
     segment = next((each for each in reversed(segments) if each.status & PRODUCER_STATE), None)
     if segment is None:
         return ProducerTable(await forgotten(bool(segments) and segments[0].number > 1))
     try:
-        (_, snapshot), *markers = await _since_last_snapshot(records, segment)
+        (_, snapshot), *markers = await _since_last_snapshot(partition_log, segment)
     except (NoSuchLedgerError, NoSuchEntryError) as error:
-        log.info("%s: the producer state in segment %d is gone: %s", records.stream, segment.number, error)
+        log.info("%s: the producer state in segment %d is gone: %s", partition_log.name, segment.number, error)
         return ProducerTable(await forgotten(True))
     table = ProducerTable.decode(snapshot)
     for position, payload in markers:
@@ -217,10 +220,10 @@ async def load_producers(records: Log, now_ms: int, forgotten: Callable[[bool], 
     return table
 
 
-async def _since_last_snapshot(records: Log, segment: SegmentMetadata) -> list[tuple[int, bytes]]:
+async def _since_last_snapshot(partition_log: Log, segment: SegmentMetadata) -> list[tuple[int, bytes]]:
     """Return the position and payload of a segment's last snapshot, and of the markers after it."""
     found = []
-    async with await records.history.store.open(segment) as ledger:
+    async with await partition_log.stream.segments.open(segment) as ledger:
         end, count = ledger.last_add_confirmed + 1, REPLAY_ENTRIES
         while end > 0:
             start = max(end - count, 0)
@@ -233,5 +236,5 @@ async def _since_last_snapshot(records: Log, segment: SegmentMetadata) -> list[t
                     return found[::-1]
             end, count = start, min(4 * count, SNAPSHOT_ENTRIES)
     raise StreamStateError(
-        f"segment {segment.number} of {records.stream} has producer state that needs a newer release"
+        f"segment {segment.number} of {partition_log.name} has producer state that needs a newer release"
     )

@@ -83,12 +83,12 @@ class Cluster:
         """The topics' names by id."""
         self._level = LEVEL
         """The lowest among the running brokers."""
-        self._node_ids = Table(namespace._tree, f"{namespace.path}/{DIRECTORY}/node-ids")
+        self._node_ids = Table(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/node-ids")
         frame = namespace.client.context.config.nettyMaxFrameSizeBytes
         self._largest_record = min(LARGEST_RECORD, frame - frame // 200 - 512)  # LZ4 can enlarge an entry
         self._reading_factors = asyncio.Lock()
         self._namespace = namespace
-        self._tree = namespace._tree
+        self._tree = namespace.context.tree
         self._directory = f"{namespace.path}/{DIRECTORY}/brokers"
         self._fixed_id = node_id is not None
         self._endpoints: dict[str, Endpoint] = {}
@@ -97,7 +97,7 @@ class Cluster:
         self._changed = asyncio.Event()
         self._refreshing = asyncio.Lock()
         self._refreshes_started = self._refreshes_done = 0
-        self._tasks = TaskScope(namespace._runtime, "broker cluster")
+        self._tasks = TaskScope(namespace.context.runtime, "broker cluster")
 
     @property
     def active(self) -> bool:
@@ -221,7 +221,7 @@ class Cluster:
 
     async def _register(self) -> None:
         await self._tree.make(self._directory)
-        self.leader_epoch.issued(await self._namespace._ledgers.reserve_id())
+        self.leader_epoch.issued(await self._namespace.context.ledgers.reserve_id())
         await self.leader_epoch.synchronise()
         await self.refresh_factors()
         for _ in range(MAX_ATTEMPTS):
@@ -316,8 +316,8 @@ class ProducerIds:
     """
 
     def __init__(self, namespace: Namespace) -> None:
-        self._tree = namespace._tree
-        self._runtime = namespace._runtime
+        self._tree = namespace.context.tree
+        self._runtime = namespace.context.runtime
         self._path = f"{namespace.path}/{DIRECTORY}/producer-ids"
         self._next = self._block_end = 0
         self._block_expiry = 0.0

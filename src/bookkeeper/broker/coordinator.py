@@ -18,6 +18,7 @@ from ..runtime import TaskScope
 from ..runtime.tasks import first_completed
 from ..streams.dlsn import DLSN
 from ..streams.errors import SegmentLimitError
+from ..streams.stream import Stream
 from ..streams.topics import StoredGroup, Topic
 from ..streams.topics.catalog import LOCK_SECONDS
 from ..streams.topics.groups import (
@@ -58,8 +59,8 @@ class Coordinator:
         self.groups: dict[str, Group] = {}
         """The groups that have members, or had requests lately."""
         self._shared = shared
-        self._runtime = shared.namespace._runtime
-        self._stream = topic.stream(index)
+        self._runtime = shared.runtime
+        self._name = topic.stream(index)
         self._writer: StreamWriter | None = None
         """Set while the state is loaded."""
         self._latest: asyncio.Future[DLSN] | None = None
@@ -71,7 +72,7 @@ class Coordinator:
         self._clock_offset_ms = 0
         self._failed_at = -math.inf
         self._tasks = TaskScope(self._runtime, f"coordinator {index}")
-        self._tasks.spawn(repeat(f"coordinating the groups in {self._stream}", self._run, 0.05), name="run")
+        self._tasks.spawn(repeat(f"coordinating the groups in {self._name}", self._run, 0.05), name="run")
 
     async def close(self) -> None:
         await self._tasks.close()
@@ -173,19 +174,18 @@ class Coordinator:
         await self._shared.cluster.refresh()
         if not self._shared.cluster.leads(self.topic, self.index):
             return
-        lock = await namespace._locked(self._stream, LOCK_SECONDS)
-        writer = await namespace._writer(
-            self._stream, lock, lambda stored: replace(writer_policy(stored), pending_bytes=UNBOUNDED)
-        )
+        stream = await Stream.load(namespace.context, self._name)
+        lock = await stream.lock(LOCK_SECONDS)
+        writer = await stream.open_writer(lock, lambda stored: replace(writer_policy(stored), pending_bytes=UNBOUNDED))
         try:
-            self.stored, size, self._first_segment = await replay(namespace, self._stream)
+            self.stored, size, self._first_segment = await replay(namespace, self._name)
             self._bytes_to_snapshot = SNAPSHOT_BYTES - size
             await self._read_clock()
             self._writer, self._latest = writer, None
             for group_id in self.stored:
                 self.group(group_id)
             self._loaded.set()
-            await first_completed([writer.ownership_lost(in_doubt=True), self._maintain(writer)])
+            await first_completed([writer.ownership_lost(in_doubt=True), self._maintain(stream, writer)])
         finally:
             self._writer, groups, self.groups, self.stored = None, self.groups, {}, {}
             self._loaded.clear()
@@ -194,12 +194,12 @@ class Coordinator:
             await close_writer(writer)
 
     async def _read_clock(self) -> bool:
-        reading = await self._shared.namespace._ledgers.clock.read()
+        reading = await self._shared.namespace.context.ledgers.clock.read()
         now_ms = self._runtime.wall_ms() if reading is None else reading.earliest
         self._clock_offset_ms = now_ms - round(self._runtime.now() * 1000)
         return reading is not None
 
-    async def _maintain(self, writer: StreamWriter) -> None:
+    async def _maintain(self, stream: Stream, writer: StreamWriter) -> None:
         config = self._shared.config
         interval = (config.offsets_retention_check_interval_ms or config.log_retention_check_interval_ms) / 1000
 
@@ -207,17 +207,15 @@ class Coordinator:
             await first_completed([asyncio.sleep(interval), self._snapshot_due.wait()])
             self._snapshot_due.clear()
             await self._expire()
-            segments = await self._shared.namespace._last_segment(self._stream)
+            segments = await stream.context.logs.max_segment(self._name)
             self._first_segment = self._first_segment or segments
             if self._bytes_to_snapshot <= 0 or segments - self._first_segment >= SNAPSHOT_SEGMENTS:
-                await self._snapshot(writer)
+                await self._snapshot(stream, writer)
 
-        await repeat(f"compacting {self._stream}", step, min(interval, 1.0))
+        await repeat(f"compacting {self._name}", step, min(interval, 1.0))
 
-    async def _snapshot(self, writer: StreamWriter) -> None:
+    async def _snapshot(self, stream: Stream, writer: StreamWriter) -> None:
         """Only completed segments can be truncated, so the snapshot starts a new one."""
-        truncation = self._shared.namespace._truncation(self._stream)
-        await truncation.pin()
         try:
             await writer.roll()
         except (NotEnoughBookiesError, SegmentLimitError):
@@ -227,7 +225,7 @@ class Coordinator:
         self._bytes_to_snapshot = max(SNAPSHOT_BYTES, 2 * sum(map(len, records)))
         await writer.flush()
         self._first_segment = writes[0].result().segment
-        await truncation.truncate(DLSN(self._first_segment, 0, 0))
+        await stream.truncate(DLSN(self._first_segment, 0, 0))
 
     async def _expire(self) -> None:
         """Drop the offsets of deleted topics, and groups that have had no members and no commits for too long."""
@@ -265,7 +263,7 @@ class Coordinators:
         for index, coordinator in list(self.open.items()):
             if not cluster.leads(coordinator.topic, index):
                 del self.open[index]
-                task = self._shared.namespace._runtime.spawn(coordinator.close(), name=f"closing coordinator {index}")
+                task = self._shared.runtime.spawn(coordinator.close(), name=f"closing coordinator {index}")
                 self._closing[task] = None
                 task.add_done_callback(self._closing.pop)
         if (topic := cluster.topics.get(OFFSETS_TOPIC)) is not None:

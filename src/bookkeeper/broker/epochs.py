@@ -27,7 +27,7 @@ class LeaderEpoch:
     def __init__(self, namespace: Namespace) -> None:
         self.value = 0
         self._namespace = namespace
-        self._table = Table(namespace._tree, f"{namespace.path}/{DIRECTORY}/epoch")
+        self._table = Table(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/epoch")
         self._raised = asyncio.Event()
         self._reading = asyncio.Lock()
         self._reads_started = self._reads_done = 0
@@ -69,6 +69,6 @@ class LeaderEpoch:
         await self.synchronise()
 
     async def follow(self) -> None:
-        async with aclosing(self._namespace._tree.watch(self._table.path)) as nodes:
+        async with aclosing(self._namespace.context.tree.watch(self._table.path)) as nodes:
             async for node in nodes:
                 self.value = max(self.value, self._table.decode(node).get("epoch", 0))

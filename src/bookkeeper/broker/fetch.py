@@ -77,7 +77,7 @@ class _Fetch:
         """The bytes in the response, and those reserved for this round's reads."""
         self._first_is_unread = False
         self._cached_batches = 0
-        self._now = shared.namespace._runtime.now
+        self._now = shared.runtime.now
         self._failed = self._expired = False
         self._changed = asyncio.Event()
 
@@ -194,7 +194,7 @@ class _Fetch:
                 self._fail(cursor, KafkaError(Code.OFFSET_OUT_OF_RANGE))
                 return
             if partition.stopped is None:
-                log.warning("cannot read %s at offset %d: %s", partition.log.stream, cursor.offset, error)
+                log.warning("cannot read %s at offset %d: %s", partition.log.name, cursor.offset, error)
             known = self._version >= FIRST_VERSION_WITH_STORAGE_ERROR
             self._fail(cursor, kafka_error(error, Code.KAFKA_STORAGE_ERROR if known else Code.NOT_LEADER_OR_FOLLOWER))
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_right
 from collections import OrderedDict
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -21,17 +21,16 @@ from ..client.entry import LedgerEntry
 from ..client.reader import LedgerReader
 from ..errors import BKError, NoSuchEntryError, NoSuchLedgerError, StreamStateError
 from ..runtime import TaskScope
+from ..streams.context import NamespaceContext
 from ..streams.dlsn import DLSN
 from ..streams.errors import CorruptEntryError
 from ..streams.formats.entry import open_entry
 from ..streams.formats.records import encode_records
 from ..streams.formats.segment import PRODUCER_STATE, SegmentMetadata, Truncation
 from ..streams.formats.stored import StoredRecords
-from ..streams.namespace import Namespace
-from ..streams.reading.history import Entries, History, StillOpen
-from ..streams.reading.records import batch_type
+from ..streams.reading.history import Entries
 from ..streams.reading.search import decode_stored
-from ..streams.reading.starts import CLOCK_TXIDS, shown_time
+from ..streams.stream import Stream
 from ..streams.topics.offsets import epoch_of, start_offset, with_offsets
 from .batches import HEADER_SIZE, build_batch
 from .cluster import repeat
@@ -41,9 +40,6 @@ from .transcode import RecordsBuilder, has_record_sets
 MAX_HINTS = 64
 MAX_READ_ENTRIES = 4096
 MAX_ARCHIVE_CURSORS = 8
-
-ARCHIVE_SEEK_ENTRIES = 32
-"""A search in an offloaded file stops this close to its target, because each probe decodes a row group."""
 
 
 @dataclass(slots=True)
@@ -86,13 +82,13 @@ class Log:
 
     def __init__(
         self,
-        namespace: Namespace,
-        stream: str,
+        context: NamespaceContext,
+        name: str,
         epoch: LeaderEpoch,
         archives: ArchiveCursors,
         on_change: Callable[[], None],
     ) -> None:
-        self.stream = stream
+        self.name = name
         self.key = object()
         """Identifies this log in the tail cache, which must not keep it alive."""
         self.loaded = False
@@ -105,11 +101,12 @@ class Log:
         """Those whose first offset is known, including offloaded ones."""
         self.ledger_segments: Sequence[SegmentMetadata] = ()
         """Those in the stream's own list, whose ledgers normally exist."""
-        self._namespace = namespace
+        self._context = context
         self._epoch = epoch
         self._archives = archives
         self._on_change = on_change
-        self._history: History | None = None
+        self._stream: Stream | None = None
+        self._loading = asyncio.Lock()
         self._keyed = False
         self._first: SegmentMetadata | None = None
         """The segment that `start` was computed from."""
@@ -123,13 +120,19 @@ class Log:
         self._closed = False
 
     @property
-    def history(self) -> History:
-        assert self._history is not None
-        return self._history
+    def stream(self) -> Stream:
+        assert self._stream is not None
+        return self._stream
 
     @property
     def has_open_broker_segment(self) -> bool:
         return any(not each.completed and each.status & PRODUCER_STATE for each in self.ledger_segments[-2:])
+
+    async def load_stream(self) -> Stream:
+        """Return the stream, loading it on the first call. The partition's reads and writers share this handle."""
+        async with self._loading:
+            self._stream = self._stream or await Stream.load(self._context, self.name)
+        return self._stream
 
     async def close(self) -> None:
         self._closed = True
@@ -140,15 +143,14 @@ class Log:
 
     async def follow(self) -> None:
         """Refresh now and whenever the segments change. Raises `StreamNotFoundError` once the stream is deleted."""
-        directory = self._namespace._logs.paths(self.stream).segments
-        async with aclosing(self._namespace._tree.watch_children(directory)) as changes:
+        async with aclosing((await self.load_stream()).segment_changes()) as changes:
             async for _ in changes:
                 await self.refresh()
 
     async def refresh(self) -> None:
         """Reload the segments, and the end of a native writer's open segment."""
         async with self._refreshing:
-            self._history = history = self._history or await self._namespace._history(self.stream)
+            history = (await self.load_stream()).history
             before, end = (self.loaded, self.start, self.segments[-2:]), self.end
             own = (await history.store.load()).segments
             segments = with_offsets(await history.with_offloaded(own))
@@ -183,15 +185,15 @@ class Log:
         if segment is None:
             return
         if self._tailing is None and not self._closed:
-            tasks = TaskScope(self._namespace._runtime, f"tail of {self.stream}")
+            tasks = TaskScope(self._context.runtime, f"tail of {self.name}")
             self._tailing = segment.ledger_id, tasks
-            tasks.spawn(repeat(f"tailing {self.stream}", partial(self._poll, segment), 1.0), name="poll")
-            tasks.spawn(self._namespace._abandoned(self.stream).follow(), name="abandoned")
+            tasks.spawn(repeat(f"tailing {self.name}", partial(self._poll, segment), 1.0), name="poll")
+            tasks.spawn(self.stream.abandoned().follow(), name="abandoned")
         with suppress(NoSuchEntryError, NoSuchLedgerError):
             self._saw(segment, await (await self._open(segment)).read_last_entry())
 
     async def _poll(self, segment: SegmentMetadata) -> None:
-        async with await self.history.store.open(segment) as ledger:
+        async with await self.stream.segments.open(segment) as ledger:
             entries = ledger.tail(max(ledger.last_add_confirmed, 0))
             async with aclosing(entries):
                 async for entry in entries:
@@ -237,7 +239,9 @@ class Log:
             try:
                 await self._read_ledger(segment, batches, max_bytes)
             except BKError as error:
-                archive = None if batches.offset > offset else await self._open_archive(segment, offset, error)
+                if batches.offset == offset:
+                    position = offset - segment.sequence_id + 1
+                    archive = _Archive(await self.stream.history.seek_archived(segment, position, error))
         if archive is not None:
             await self._read_archive(archive, segment, batches)
         if batches.offset == offset:
@@ -263,7 +267,7 @@ class Log:
         entry = self._hints.get((segment.ledger_id, first_offset))
         if entry is None:
             position = first_offset - segment.sequence_id + 1
-            entry = 0 if position == 1 else (await self.history.find_record(segment, position)).entry
+            entry = 0 if position == 1 else (await self.stream.history.find_record(segment, position)).entry
         while entry <= last and batches.offset == first_offset:
             count = min(last - entry + 1, MAX_READ_ENTRIES)
             for each in await ledger.batch_read_unconfirmed(entry, max_count=count, max_size=max(max_bytes, 1)):
@@ -278,7 +282,7 @@ class Log:
     async def _open(self, segment: SegmentMetadata) -> LedgerReader:
         if self._ledger is not None and self._ledger[0] == segment:
             return self._ledger[1]
-        ledger = await self.history.store.open(segment)
+        ledger = await self.stream.segments.open(segment)
         await self._keep_ledger((segment, ledger))
         if self._closed:
             await self._keep_ledger(None)
@@ -289,17 +293,6 @@ class Log:
         old, self._ledger = self._ledger, ledger
         if old is not None:
             await old[1].close()
-
-    async def _open_archive(self, segment: SegmentMetadata, offset: int, error: BKError) -> _Archive:
-        """Seek in the file of a segment whose ledger failed with `error`. Without a file, raise that error."""
-        low, high = segment.first.entry, segment.last_entry + 1
-        while high - low > ARCHIVE_SEEK_ENTRIES and offset > segment.sequence_id:
-            middle = (low + high) // 2
-            async with aclosing(self.history.archived(segment, DLSN(segment.number, middle, 0), error)) as probe:
-                found = await anext(probe, None)
-            before = found is not None and segment.sequence_id + found[1].positions[0] - 1 <= offset
-            low, high = (middle, high) if before else (low, middle)
-        return _Archive(self.history.archived(segment, max(DLSN(segment.number, low, 0), segment.first), error))
 
     async def _read_archive(self, cursor: _Archive, segment: SegmentMetadata, batches: _Batches) -> None:
         try:
@@ -315,64 +308,6 @@ class Log:
             await self._archives.put(segment.ledger_id, batches.offset, cursor)
         else:
             await cursor.entries.aclose()
-
-    async def position_of(self, offset: int) -> DLSN:
-        """Return the position of a visible record, or the position after the last segment for the end of the log."""
-        segment = self.segments[bisect_right(self.segments, offset, key=lambda each: each.sequence_id) - 1]
-        if segment.completed and offset >= segment.sequence_id + segment.records:
-            return DLSN(segment.number + 1, 0, 0)
-        if offset == segment.sequence_id:
-            return DLSN(segment.number, 0, 0)
-        return await self.history.find_record(segment, offset - segment.sequence_id + 1)
-
-    async def find_time(self, time_ms: int) -> tuple[int, int] | None:
-        """Return the offset and timestamp of the first visible record whose timestamp is at least `time_ms`.
-
-        No record is later than its transaction id, if that is a time. So a search by id finds where to start scanning.
-        """
-        for segment in self.segments:
-            earlier = _is_clocked(segment) and segment.completed and segment.last_txid < time_ms
-            if earlier or segment.truncation is Truncation.TRUNCATED:
-                continue
-            start = await self.history.find_txid(segment, time_ms) if _is_clocked(segment) else segment.first
-            async with aclosing(self._times(segment, start)) as times:
-                async for offset, time in times:
-                    if time >= time_ms:
-                        return offset, time
-        return None
-
-    async def find_latest_time(self, last_txid: int) -> tuple[int, int] | None:
-        """Return the offset and timestamp of the first visible record with the highest timestamp.
-
-        That is the last transaction id, unless its record was deleted or written natively. Then the log is scanned.
-        """
-        written = all(each.status & PRODUCER_STATE for each in self.segments[-1:])
-        if written and (found := await self.find_time(last_txid)) is not None:
-            return found
-        best = (-1, 0)
-        for segment in reversed(self.segments):
-            earlier = _is_clocked(segment) and segment.completed and segment.last_txid < best[0]
-            if not earlier and segment.truncation is not Truncation.TRUNCATED:
-                async with aclosing(self._times(segment, segment.first)) as times:
-                    async for offset, time in times:
-                        best = max(best, (time, -offset))
-        return (-best[1], best[0]) if best[0] >= 0 else None
-
-    async def _times(self, segment: SegmentMetadata, start: DLSN) -> AsyncGenerator[tuple[int, int], None]:
-        """Yield the offset and timestamp of a segment's visible records."""
-        with suppress(StillOpen):
-            async with aclosing(self.history.entries(segment, start, tail=False)) as entries:
-                async for entry, stored in entries:
-                    users = stored.users(start.slot if entry == start.entry else 0)
-                    for record in batch_type(self._keyed, None)(segment, entry, users).records():
-                        with suppress(CorruptEntryError):
-                            if (time := shown_time(record)) is not None:
-                                yield record.sequence_id, time
-                    await asyncio.sleep(0)
-
-
-def _is_clocked(segment: SegmentMetadata) -> bool:
-    return segment.first_txid in CLOCK_TXIDS or bool(segment.status & PRODUCER_STATE)
 
 
 def _lacks_records(segments: Sequence[SegmentMetadata], earlier: Sequence[SegmentMetadata], end: int) -> bool:

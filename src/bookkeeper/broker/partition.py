@@ -18,13 +18,13 @@ from dataclasses import dataclass, replace
 
 from ..errors import BookKeeperError, NotOwnerError, StreamNotFoundError
 from ..metadata.walking import gather_bounded
-from ..runtime import TaskScope
+from ..runtime import Runtime, TaskScope
 from ..runtime.tasks import first_completed
-from ..streams.formats.keyed import Codec
 from ..streams.formats.segment import PRODUCER_STATE, SegmentMetadata
 from ..streams.formats.segment import Truncation as Marking
 from ..streams.namespace import Namespace
 from ..streams.policy import WritePolicy
+from ..streams.reading import seek
 from ..streams.retention.policies import StreamPolicy
 from ..streams.topics import Topic
 from ..streams.topics.catalog import LOCK_SECONDS
@@ -71,6 +71,7 @@ CONCURRENT_OPENS = 128
 class Shared:
     """What the partitions of a broker have in common."""
 
+    runtime: Runtime
     namespace: Namespace
     config: BrokerConfiguration
     cluster: Cluster
@@ -101,13 +102,13 @@ class Partition:
         self.topic = topic
         self.index = index
         self.log = Log(
-            shared.namespace, topic.stream(index), shared.cluster.leader_epoch, shared.archives, self._changed
+            shared.namespace.context, topic.stream(index), shared.cluster.leader_epoch, shared.archives, self._changed
         )
         self.stopped: KafkaError | None = None
         self.appender: Appender | None = None
         self.waiters: dict[asyncio.Event, None] = {}
         """Set whenever the end of the log or the state of the partition changes."""
-        self.used_at = self.opened_at = shared.namespace._runtime.now()
+        self.used_at = self.opened_at = shared.runtime.now()
         self.was_written = False
         """Whether a producer has sent it a batch."""
         self._writer_expected = False
@@ -120,9 +121,9 @@ class Partition:
         self._settings_wanted = asyncio.Event()
         self._settings_expiry = 0.0
         self._failed_at = -math.inf
-        self._tasks = TaskScope(shared.namespace._runtime, f"partition {self.log.stream}")
-        self._tasks.spawn(repeat(f"reading the segments of {self.log.stream}", self._follow, 0.1), name="follow")
-        self._tasks.spawn(repeat(f"opening {self.log.stream} for writing", self._write), name="write")
+        self._tasks = TaskScope(shared.runtime, f"partition {self.log.name}")
+        self._tasks.spawn(repeat(f"reading the segments of {self.log.name}", self._follow, 0.1), name="follow")
+        self._tasks.spawn(repeat(f"opening {self.log.name} for writing", self._write), name="write")
 
     def stop(self, reason: KafkaError) -> None:
         """Refuse further requests. Accepted batches are still written until `close`."""
@@ -147,7 +148,7 @@ class Partition:
             log.warning(
                 "%s has lost records below offset %d, and their offsets are used again: reset the consumer groups that "
                 "had read them, or they skip new records",
-                self.log.stream,
+                self.log.name,
                 self.log.end,
             )
             self._retire(self, Code.NOT_LEADER_OR_FOLLOWER)
@@ -170,7 +171,7 @@ class Partition:
     @property
     def is_unwritable(self) -> bool:
         """Whether a writer has failed lately, or could not be opened, and no batch was stored since."""
-        recent = self._shared.namespace._runtime.now() - self._failed_at < UNWRITABLE_SECONDS
+        recent = self._shared.runtime.now() - self._failed_at < UNWRITABLE_SECONDS
         return recent and not (self.appender and self.appender.written[0])
 
     async def ready(self) -> None:
@@ -186,7 +187,7 @@ class Partition:
                     changed.clear()
                     await changed.wait()
         except TimeoutError:
-            raise KafkaError(Code.NOT_LEADER_OR_FOLLOWER, f"{self.log.stream} is still being recovered") from None
+            raise KafkaError(Code.NOT_LEADER_OR_FOLLOWER, f"{self.log.name} is still being recovered") from None
         finally:
             del self.waiters[changed]
         if self.stopped is not None:
@@ -201,15 +202,13 @@ class Partition:
         elif self.appender is not None and not self._waiting and self.appender.writer.is_owner:
             if (refusal := self.appender.refusal(batch)) is None:
                 self.appender.append(batch, done)
-            elif self._shared.namespace._runtime.now() < self._settings_expiry:
+            elif self._shared.runtime.now() < self._settings_expiry:
                 done(refusal)
             else:
                 self._wait(batch, done)
                 self._settings_wanted.set()
         elif self._waiting and self._waiting_bytes + batch.size > MAX_WAITING_BYTES:
-            done(
-                KafkaError(Code.NOT_ENOUGH_REPLICAS, f"too many batches are waiting for the lock of {self.log.stream}")
-            )
+            done(KafkaError(Code.NOT_ENOUGH_REPLICAS, f"too many batches are waiting for the lock of {self.log.name}"))
         else:
             self._wait(batch, done)
 
@@ -259,7 +258,7 @@ class Partition:
             writer = await self._open_writer()
             await self._serve(writer)
         except Exception as error:
-            self._failed_at = self._shared.namespace._runtime.now()
+            self._failed_at = self._shared.runtime.now()
             self._refuse_waiting(kafka_error(error, Code.NOT_ENOUGH_REPLICAS))
             if not isinstance(error, KafkaError | StreamNotFoundError):
                 raise
@@ -270,21 +269,22 @@ class Partition:
             self._changed()
 
     async def _open_writer(self) -> StreamWriter:
-        namespace, cluster, stream = self._shared.namespace, self._shared.cluster, self.log.stream
+        cluster = self._shared.cluster
         await cluster.confirm(self.topic, self.index)  # a deposed broker must not make the leader give up the lock
+        stream = await self.log.load_stream()
         try:
-            lock = await namespace._locked(stream, LOCK_SECONDS)
+            lock = await stream.lock(LOCK_SECONDS)
         except NotOwnerError as error:
-            raise NotOwnerError(f"stream {stream} is locked by {error.owner or 'another writer'}") from None
+            raise NotOwnerError(f"stream {stream.name} is locked by {error.owner or 'another writer'}") from None
         try:
             await cluster.confirm(self.topic, self.index)  # the topic may have been deleted and created again
         except BaseException:
             await lock.release()
             raise
-        return await namespace._writer(stream, lock, writer_policy, status=PRODUCER_STATE)
+        return await stream.open_writer(lock, writer_policy, status=PRODUCER_STATE)
 
     async def _serve(self, writer: StreamWriter) -> None:
-        shared, runtime = self._shared, self._shared.namespace._runtime
+        shared, runtime = self._shared, self._shared.runtime
         await self.log.refresh()
         table = await load_producers(self.log, runtime.wall_ms(), self._forgotten)
         await writer.confirm_ownership()  # so the segments just read are those that the writer recovered
@@ -308,27 +308,24 @@ class Partition:
             self._reconfigured.clear()
             if self.topic.configs:
                 rolling = writer_policy(await self._shared.cluster.catalog.policy(self.topic, self.index))
-                writer._sender.set_policy(
-                    replace(writer._policy, roll_age=rolling.roll_age, roll_bytes=rolling.roll_bytes)
-                )
+                writer.core.set_rolling(rolling.roll_age, rolling.roll_bytes)
             await self._reconfigured.wait()
 
     async def _until_settings_differ(self, appender: Appender) -> None:
         """Clients do not retry INVALID_RECORD, so such a batch waits while the codec and schema are read again."""
-        namespace, stream, writer = self._shared.namespace, self.log.stream, appender.writer
+        settings, writer = self.log.stream.settings, appender.writer
         while True:
             await self._settings_wanted.wait()
-            keyed, schema = await namespace.codec(stream) is Codec.KV1, await namespace.schema(stream)
-            if (keyed, schema) != (writer._keyed, writer._schema) or not writer.is_owner:
+            keyed, schema = await settings.keyed(), await settings.schema()
+            if (keyed, schema) != (writer.core.keyed, writer.core.schema) or not writer.is_owner:
                 return
             self._settings_wanted.clear()
-            self._settings_expiry = namespace._runtime.now() + SETTINGS_SECONDS
+            self._settings_expiry = self._shared.runtime.now() + SETTINGS_SECONDS
             self._append_waiting(appender)
 
     async def _forgotten(self, lost: bool) -> int:
         """Producers of a deleted topic continue with their sequence numbers in the next topic of that name."""
-        namespace = self._shared.namespace
-        if lost or await namespace._tree.get(namespace._logs.paths(self.log.stream).retired) is not None:
+        if lost or await self.log.stream.name_was_used():
             return await self._shared.producer_ids.highest()
         return -1
 
@@ -353,15 +350,17 @@ class Partition:
         await self.ready()
         flushed = 0 if self.appender is None else await self.appender.writer.flush()
         await self.log.refresh()
+        history, segments = self.log.stream.history, self.log.segments
         if time_ms is not None:
-            return await self.log.find_time(time_ms)
-        return await self.log.find_latest_time(max([flushed, *(each.last_txid for each in self.log.segments[-2:])]))
+            return await seek.find_offset_at_time(history, segments, time_ms)
+        last_txid = max([flushed, *(each.last_txid for each in segments[-2:])])
+        return await seek.find_offset_at_latest_time(history, segments, last_txid)
 
     async def size(self) -> int:
         """Return the bytes in one copy of the ledgers, without a native writer's open segment."""
         await self.latest()
         number, size = (0, 0) if self.appender is None else self.appender.written
-        ledgers = self._shared.namespace._ledgers
+        ledgers = self._shared.namespace.context.ledgers
         sizes = [await ledgers.size(each.ledger_id) for each in self.log.ledger_segments if each.completed]
         return sum(sizes) + size * all(each.number < number for each in self.log.ledger_segments if each.completed)
 
@@ -373,26 +372,25 @@ class Partition:
         offset = end if offset == -1 else offset
         if not 0 <= offset <= end:
             raise KafkaError(Code.OFFSET_OUT_OF_RANGE)
-        truncation = self._shared.namespace._truncation(self.log.stream)
-        await truncation.pin()
-        await self.log.refresh()  # fails unless the pinned stream is this log's
+        stream, truncation = self.log.stream, self.log.stream.truncation()
+        await self.log.refresh()
         if offset > self.log.start:
             if self._in_open_segment(offset) and self.appender is not None:
                 await self.appender.writer.roll()
                 await self.log.refresh()
             if self._in_open_segment(offset):
-                log.warning("cannot delete records of %s: they are in another writer's open segment", self.log.stream)
+                log.warning("cannot delete records of %s: they are in another writer's open segment", self.log.name)
                 raise KafkaError(Code.POLICY_VIOLATION)
-            await truncation.truncate(await self.log.position_of(max(offset, self.log.start)))
+            position = await seek.position_of(stream.history, self.log.segments, max(offset, self.log.start))
+            await truncation.truncate(position)
         if offset >= self.log.start:  # also for a repeated request, whose first attempt may have ended here
             await truncation.delete_truncated()
             await self.log.refresh()
             if (left := self.log.ledger_segments) and left[0].truncation is Marking.TRUNCATED:
                 if await self._may_hold_producers(left[0]) and not self._has_snapshot_after(left[0]):
-                    spared = {SPARED_LEDGER: left[0].ledger_id}
-                    await self._shared.cluster.catalog._change_settings(self.log.stream, lambda own: {**own, **spared})
+                    await stream.settings.update(lambda own: {**own, SPARED_LEDGER: left[0].ledger_id})
                 else:
-                    await truncation._delete_ledger_of(left[0])
+                    await truncation.delete_ledger_of(left[0])
         return self.log.start
 
     async def _may_hold_producers(self, segment: SegmentMetadata) -> bool:
@@ -400,7 +398,7 @@ class Partition:
             return False
         if self.log.has_open_broker_segment:
             return True
-        return len(await load_producers(self.log, self._shared.namespace._runtime.wall_ms(), self._forgotten)) > 0
+        return len(await load_producers(self.log, self._shared.runtime.wall_ms(), self._forgotten)) > 0
 
     def _has_snapshot_after(self, segment: SegmentMetadata) -> bool:
         return self.appender is not None and self.appender.written[0] > segment.number
@@ -416,7 +414,7 @@ class Partitions:
     def __init__(self, shared: Shared) -> None:
         self.open: dict[tuple[str, int], Partition] = {}
         self._shared = shared
-        self._runtime = shared.namespace._runtime
+        self._runtime = shared.runtime
         self._tasks = TaskScope(self._runtime, "partitions")
         self._closing: dict[asyncio.Task[None], None] = {}
         self._cold_writes: Counter[str] = Counter()
@@ -484,7 +482,7 @@ class Partitions:
         if partition.stopped is None:
             del self.open[partition.topic.name, partition.index]
             partition.stop(KafkaError(code))
-            task = self._runtime.spawn(partition.close(), name=f"closing {partition.log.stream}")
+            task = self._runtime.spawn(partition.close(), name=f"closing {partition.log.name}")
             self._closing[task] = None
             task.add_done_callback(self._closing.pop)
 

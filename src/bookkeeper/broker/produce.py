@@ -58,7 +58,7 @@ class ProducerApis:
         self._partitions = partitions
         self._pool = pool
         self._traffic = traffic
-        self._wall_ms = shared.namespace._runtime.wall_ms
+        self._wall_ms = shared.runtime.wall_ms
         self._decompressor = Decompressor(shared.config.decompressed_max_bytes)
         self._work = 0
 

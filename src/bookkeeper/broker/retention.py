@@ -19,6 +19,7 @@ from ..metadata.walking import gather_bounded
 from ..runtime import TaskScope
 from ..streams.formats.segment import PRODUCER_STATE, SegmentMetadata, Truncation
 from ..streams.retention.choice import RetentionMode, RetentionPolicy
+from ..streams.stream import Stream
 from ..streams.topics import Topic
 from ..streams.topics.configs import upgraded_settings
 from ..streams.topics.topic import State
@@ -46,7 +47,7 @@ class Retention:
 
     def __init__(self, shared: Shared, partitions: Partitions) -> None:
         self._namespace = shared.namespace
-        self._runtime = shared.namespace._runtime
+        self._runtime = shared.runtime
         self._cluster = shared.cluster
         self._interval = shared.config.log_retention_check_interval_ms / 1000
         self._partitions = partitions
@@ -110,12 +111,12 @@ class Retention:
 
     async def _maintain(self, topic: Topic, index: int, schedule: _Schedule) -> float:
         """Return the seconds for which nothing more can expire unless something changes."""
-        namespace, stream = self._namespace, topic.stream(index)
+        settings = self._namespace.context.settings(topic.stream(index))
         schedule.watches = {name: watch for name, watch in schedule.watches.items() if not watch.done()}
-        await self._watch(schedule, "policy", namespace._settings.watch(stream))
-        own = found.value if (found := await namespace._settings.get(stream)) else {}
+        await self._watch(schedule, "policy", settings.watch())
+        own = await settings.own()
         if upgraded_settings(topic, own) != own:  # for `stream maintain`, which knows no topics
-            await self._cluster.catalog._change_settings(stream, partial(upgraded_settings, topic))
+            await settings.update(partial(upgraded_settings, topic))
         seconds = await self._purge(topic, index, schedule) if topic.configs or not topic.adopted else math.inf
         if SPARED_LEDGER in own:
             seconds = min(seconds, await self._delete_spared(topic, index, own[SPARED_LEDGER]))
@@ -123,37 +124,35 @@ class Retention:
 
     async def _delete_spared(self, topic: Topic, index: int, ledger_id: int) -> float:
         """Delete the ledger that DeleteRecords kept, or return the seconds until its producer state expires."""
-        stream = topic.stream(index)
-        segments = (await (await self._namespace._history(stream)).store.load()).segments
+        stream = await Stream.load(self._namespace.context, topic.stream(index))
+        segments = (await stream.segments.load()).segments
         snapshots = [each.number for each in segments if each.completed and each.status & PRODUCER_STATE]
         newest = max([*snapshots, (self._written(topic, index) or (0, 0))[0]])
         if segment := next((each for each in segments if each.ledger_id == ledger_id), None):
             left_ms = segment.completed_ms + self._producer_expiration_ms - self._runtime.wall_ms()
             if newest <= segment.number and left_ms > 0:
                 return left_ms / 1000
-            await self._namespace._truncation(stream)._delete_ledger_of(segment)
-        await self._cluster.catalog._change_settings(
-            stream, lambda own: dict(item for item in own.items() if item != (SPARED_LEDGER, ledger_id))
+            await stream.truncation().delete_ledger_of(segment)
+        await stream.settings.update(
+            lambda own: dict(item for item in own.items() if item != (SPARED_LEDGER, ledger_id))
         )
         return math.inf
 
     async def _purge(self, topic: Topic, index: int, schedule: _Schedule) -> float:
         """Apply the policy, and return the seconds until the next segment can expire."""
-        namespace, stream = self._namespace, topic.stream(index)
-        truncation = namespace._truncation(stream)
-        await truncation.pin()
+        stream = await Stream.load(self._namespace.context, topic.stream(index))
         policy = (await self._cluster.catalog.policy(topic, index)).retention
         if policy is None or policy.mode is RetentionMode.NONE:
             return math.inf
-        await self._watch(schedule, "segments", namespace._tree.watch_children(namespace._logs.paths(stream).segments))
-        store = (await namespace._history(stream)).store
+        await self._watch(schedule, "segments", stream.segment_changes())
         number, size = self._written(topic, index) or (0, 0)
 
         async def with_open_segment(policy: RetentionPolicy | None) -> RetentionPolicy | None:
             """Kafka counts the open segment too. Once that is completed, it must not count twice."""
             if policy is None or policy.keep_bytes is None:
                 return policy
-            is_open = any(each.number == number and not each.completed for each in (await store.load()).segments)
+            listed = (await stream.segments.load()).segments
+            is_open = any(each.number == number and not each.completed for each in listed)
             return replace(policy, keep_bytes=max(policy.keep_bytes - size * is_open, 0))
 
         async def in_force() -> bool:
@@ -162,13 +161,13 @@ class Retention:
             return now == applied and self._cluster.topics.get(topic.name) == topic
 
         applied = await with_open_segment(policy) or policy
-        await namespace._retain(stream, truncation, applied, in_force)
+        await stream.retain(applied, in_force)
         only_by_age = policy.max_age is not None and policy.max_bytes is None
-        if not only_by_age and await truncation.unread() is not None:
+        if not only_by_age and await stream.truncation().unread() is not None:
             return 0  # a subscriber may be holding segments, and its progress is not watched
-        segments = [*(await store.load()).segments]
+        segments = [*(await stream.segments.load()).segments]
         newest_truncated = [each.truncation for each in segments if each.completed] == [Truncation.TRUNCATED]
-        if newest_truncated and not await namespace._ledgers.size(segments[0].ledger_id):
+        if newest_truncated and not await stream.context.ledgers.size(segments[0].ledger_id):
             del segments[0]  # only its record is left, which always stays
         return _seconds_left(segments, policy, self._runtime.wall_ms(), self._written(topic, index) is not None)
 

@@ -52,10 +52,10 @@ class Broker:
 
     def __init__(self, namespace: Namespace, config: BrokerConfiguration | None = None) -> None:
         self.config = config = config or BrokerConfiguration()
-        self.runtime = runtime = namespace._runtime
+        self.runtime = runtime = namespace.context.runtime
         self.cluster = Cluster(namespace, config.node_id, self._cluster_changed)
         self.cache = TailCache(config.tail_cache_bytes)
-        shared = Shared(namespace, config, self.cluster, ProducerIds(namespace), self.cache, ArchiveCursors())
+        shared = Shared(runtime, namespace, config, self.cluster, ProducerIds(namespace), self.cache, ArchiveCursors())
         self.partitions = Partitions(shared)
         self._retention = Retention(shared, self.partitions)
         self.coordinators = Coordinators(shared)

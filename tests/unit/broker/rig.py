@@ -22,7 +22,7 @@ class Rig:
         self.sim, self.brokers, self.ns = sim, brokers, namespace
         self.topics = Topics(namespace)
         self.client = brokers.client(CLIENT)
-        self.now_ms = namespace._runtime.wall_ms
+        self.now_ms = namespace.context.runtime.wall_ms
 
     async def call(self, name, version=None, /, **body):
         """Send a request to the first running broker."""
@@ -86,7 +86,9 @@ class Rig:
     async def register_old_broker(self):
         """Add node 9 as release 0.2.0 registers it, and return its membership."""
         data = b'{"v": 1, "id": 9, "endpoints": {"PLAINTEXT": ["k9", 9092]}}'
-        member = await self.ns._tree.enter(f"{self.ns.path}/.kafka/brokers", lambda each: f"broker-{each:x}-", data)
+        member = await self.ns.context.tree.enter(
+            f"{self.ns.path}/.kafka/brokers", lambda each: f"broker-{each:x}-", data
+        )
         await asyncio.sleep(1)
         return member
 

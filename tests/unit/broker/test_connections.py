@@ -39,7 +39,7 @@ class Raw(Connection):
 
 
 async def raw(k, data):
-    transport, connection = await k.ns._runtime.network.connect(*K1, Raw, timeout=1)
+    transport, connection = await k.ns.context.runtime.network.connect(*K1, Raw, timeout=1)
     transport.write(data)
     return connection
 

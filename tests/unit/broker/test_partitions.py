@@ -25,6 +25,8 @@ from bookkeeper.simulation.workloads.broker.client import (
 from bookkeeper.simulation.workloads.streams.base import namespace_on
 from bookkeeper.streams.formats.keyed import Codec
 from bookkeeper.streams.retention.offloaded import Offloaded
+from bookkeeper.streams.settings import StreamSettings
+from bookkeeper.streams.stream import Stream
 from bookkeeper.streams.topics.configs import LARGEST_RECORD
 from tests.support.long_streams import publish_batch
 from tests.support.scale import scaled
@@ -175,7 +177,7 @@ async def test_delete_records_moves_the_start_for_all_readers(k):
     assert await k.values() == numbers(4, 12)
     assert (await k.ns.first("t/0")).sequence_id == 4
     assert await delete_records(k, -1) == 12
-    assert not any([await k.ns._ledgers.size(each.ledger_id) for each in (await k.ns.info("t/0")).segments])
+    assert not any([await k.ns.context.ledgers.size(each.ledger_id) for each in (await k.ns.info("t/0")).segments])
     assert (await k.values(), await k.send(b"next"), await k.values()) == ([], 12, [b"next"])
 
 
@@ -281,7 +283,7 @@ async def test_segments_can_be_published_while_a_producer_writes(k):
 
 @simulated()
 async def test_offloaded_segments_are_fetched_from_their_files(k, tmp_path, monkeypatch):
-    monkeypatch.setattr("bookkeeper.broker.log.ARCHIVE_SEEK_ENTRIES", 2)
+    monkeypatch.setattr("bookkeeper.streams.reading.history.ARCHIVE_SEEK_ENTRIES", 2)
     await k.create(segment_bytes=2000)
     me, base = await k.producer_id(), k.now_ms() - 1000
     sent = [KafkaRecord(b"%d" % number, b"key", base + number) for number in range(90)]
@@ -374,7 +376,7 @@ async def test_a_partition_forgets_the_records_of_a_dropped_segment(k, native, m
     await k.restart()
     await k.send(b"lost", b"lost", b"lost")
     await asyncio.sleep(1)
-    await k.ns._ledgers.delete((await k.ns.info("t/0")).segments[-1].ledger_id)
+    await k.ns.context.ledgers.delete((await k.ns.info("t/0")).segments[-1].ledger_id)
     await asyncio.sleep(1)
     async with k.brokers.running["k1"].partitions.open["t", 0].log._refreshing if native else nullcontext():
         await k.ns.recover("t/0", drop_missing=True, lock_timeout=60)
@@ -411,11 +413,25 @@ async def test_a_new_codec_or_schema_applies_to_an_open_partition(k):
 
 
 @simulated()
+async def test_a_takeover_loads_the_stream_once_for_reading_writing_and_truncating(k, monkeypatch):
+    await k.create()
+    await k.send(b"a")
+    await k.restart()
+    await asyncio.sleep(1)  # the first retention pass loads the stream for itself
+    loads, load = [], Stream.load
+    monkeypatch.setattr(Stream, "load", lambda context, name: loads.append(name) or load(context, name))
+    assert await k.send(b"b") == 1
+    await k.call("DeleteRecords", topics=[{"name": "t", "partitions": [{"partition_index": 0, "offset": 1}]}])
+    assert await k.values() == [b"b"]
+    assert len(loads) == 1
+
+
+@simulated()
 async def test_refused_batches_cost_few_reads_of_the_settings_and_no_segment(k, monkeypatch):
     await k.ns.create("t")
     await k.send(b"first")
-    reads, schema = [], type(k.ns).schema
-    monkeypatch.setattr(type(k.ns), "schema", lambda self, name: reads.append(name) or schema(self, name))
+    reads, schema = [], StreamSettings.schema
+    monkeypatch.setattr(StreamSettings, "schema", lambda self: reads.append(self._name) or schema(self))
     connection = await k.client.new_connection(k.brokers.address("k1"))
     for _ in range(3):
         values = KafkaRecord(b"v", b"key"), b"valid"
@@ -469,7 +485,7 @@ async def test_deleting_all_records_keeps_the_producer_state_until_a_later_segme
     assert await k.send(b"a", producer=(producer, 0, 0)) == 0
     assert (await delete_records(k, 1), await k.send(b"b")) == (1, 1)
     await asyncio.sleep(1)
-    assert await k.ns._ledgers.size(segment.ledger_id) == 0
+    assert await k.ns.context.ledgers.size(segment.ledger_id) == 0
     await k.restart()
     assert (await k.send(b"a", producer=(producer, 0, 0)), await k.values()) == (0, [b"b"])
 
@@ -484,10 +500,10 @@ async def test_the_next_leader_deletes_a_ledger_that_was_kept_for_its_producer_s
     assert await delete_records(k, 1) == 1
     await k.restart()
     await asyncio.sleep(3)
-    assert await k.ns._ledgers.size(segment.ledger_id) > 0
+    assert await k.ns.context.ledgers.size(segment.ledger_id) > 0
     await (k.send(b"b") if written else asyncio.sleep(30))
     await asyncio.sleep(3)
-    assert await k.ns._ledgers.size(segment.ledger_id) == 0
+    assert await k.ns.context.ledgers.size(segment.ledger_id) == 0
     assert await k.values() == [b"b"] * written
 
 

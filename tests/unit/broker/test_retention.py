@@ -62,10 +62,10 @@ async def test_small_segments_expire_by_size_and_the_open_one_counts(k):
 @simulated(log_retention_check_interval_ms=1000)
 async def test_a_subscriber_holds_segments_until_it_is_gone(k):
     await k.create(retention_bytes=1000, segment_bytes=1024)
-    await k.ns._tree.make(subscriber := k.ns._logs.paths("t/0").subscribers + "/s")
+    await k.ns.context.tree.make(subscriber := k.ns.context.logs.paths("t/0").subscribers + "/s")
     await k.send(bytes(2000)), await k.send(bytes(2000))
     assert await start_after(k, 5) == 0
-    await k.ns._tree.delete(subscriber)
+    await k.ns.context.tree.delete(subscriber)
     assert await start_after(k, 5) == 1
 
 
@@ -122,7 +122,7 @@ async def test_a_retention_that_is_set_natively_inherits_no_limit(k):
     await k.ns.set_policy(unlimited, "t/0")
     await k.send(b"a")
     assert await start_after(k, 30) == 0
-    await k.ns._set_policy(unlimited, "t/1", sets_retention=False)
+    await k.ns.context.settings("t/1").set_policy(unlimited, sets_retention=False)
     await k.send(b"a", partition=1)
     assert await start_after(k, 30, partition=1) == 1
 
@@ -152,7 +152,7 @@ def test_stream_policy_shows_inherited_limits_and_only_retention_options_end_tha
     async def run(k):
         await k.ns.set_policy(StreamPolicy(auto(max_age=5)))
         await k.create(retention_bytes=-1)
-        assert (await works[0](k.ns, k.ns._runtime)).retention.age_limit == shown
+        assert (await works[0](k.ns, k.ns.context.runtime)).retention.age_limit == shown
         await k.ns.set_policy(StreamPolicy(auto(max_age=9)))
         assert (await k.topics.policy(await k.topics.get("t"), 0)).retention.age_limit == later
 
