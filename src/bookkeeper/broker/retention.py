@@ -1,7 +1,7 @@
 """Applies retention to the partitions that this broker leads (spec broker §2.3).
 
-After a purge, a partition is left alone until a watch reports a change of its policy or segments, records are added
-under a size limit, or its oldest segment is old enough. So an idle partition costs no metadata request.
+After a purge, a partition is left alone until a watch reports a change of its policy, segments or subscribers, records
+are added under a size limit, or its oldest segment is old enough. So an idle partition costs no metadata request.
 """
 
 from __future__ import annotations
@@ -145,6 +145,9 @@ class Retention:
         if policy is None or policy.mode is RetentionMode.NONE:
             return math.inf
         await self._watch(schedule, "segments", stream.segment_changes())
+        only_by_age = policy.max_age is not None and policy.max_bytes is None
+        if not only_by_age:  # a subscriber may hold segments during this purge, and leave before the check below
+            await self._watch(schedule, "subscribers", stream.context.tree.watch_children(stream.paths.subscribers))
         number, size = self._written(topic, index) or (0, 0)
 
         async def with_open_segment(policy: RetentionPolicy | None) -> RetentionPolicy | None:
@@ -162,7 +165,6 @@ class Retention:
 
         applied = await with_open_segment(policy) or policy
         await stream.retain(applied, in_force)
-        only_by_age = policy.max_age is not None and policy.max_bytes is None
         if not only_by_age and await stream.truncation().unread() is not None:
             return 0  # a subscriber may be holding segments, and its progress is not watched
         segments = [*(await stream.segments.load()).segments]

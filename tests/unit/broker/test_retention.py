@@ -11,6 +11,7 @@ from bookkeeper.cli.app import app
 from bookkeeper.cli.stream.common import NamespaceOptions
 from bookkeeper.cli.stream.policy import DEFAULTS
 from bookkeeper.client.store import Calls
+from bookkeeper.streams.stream import Stream
 
 from .rig import simulated
 from .test_topics import configs_of
@@ -66,6 +67,21 @@ async def test_a_subscriber_holds_segments_until_it_is_gone(k):
     await k.send(bytes(2000)), await k.send(bytes(2000))
     assert await start_after(k, 5) == 0
     await k.ns.context.tree.delete(subscriber)
+    assert await start_after(k, 5) == 1
+
+
+@simulated(log_retention_check_interval_ms=1000)
+async def test_a_subscriber_that_leaves_during_a_purge_causes_another_purge(k, monkeypatch):
+    async def retain_then_unsubscribe(stream, *arguments, retain=Stream.retain):
+        monkeypatch.setattr(Stream, "retain", retain)
+        await retain(stream, *arguments)
+        await stream.context.tree.delete(subscriber)
+
+    await k.create(retention_bytes=1000, segment_bytes=1024)
+    await k.ns.context.tree.make(subscriber := k.ns.context.logs.paths("t/0").subscribers + "/s")
+    await k.send(bytes(2000)), await k.send(bytes(2000))
+    assert await start_after(k, 5) == 0
+    monkeypatch.setattr(Stream, "retain", retain_then_unsubscribe)
     assert await start_after(k, 5) == 1
 
 
