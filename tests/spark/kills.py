@@ -279,7 +279,7 @@ async def records(namespace: Namespace, name: str) -> int:
 
 async def runs(namespace: Namespace, sink: str) -> list[str]:
     """What the tasks of a sink have staged."""
-    found = await namespace._tree.children(f"{namespace.path}/.sinks/{sink}/staging", fresh=True)
+    found = await namespace.context.tree.children(f"{namespace.path}/.sinks/{sink}/staging", fresh=True)
     return list(found.names) if found is not None else []
 
 

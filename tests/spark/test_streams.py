@@ -428,9 +428,9 @@ def leftovers(streams: Streams) -> list[str]:
 
     async def find(namespace: Namespace) -> list[str]:
         found = []
-        sinks = await namespace._tree.children(f"{namespace.path}/.sinks", fresh=True)
+        sinks = await namespace.context.tree.children(f"{namespace.path}/.sinks", fresh=True)
         for sink in sinks.names if sinks is not None else ():
-            runs = await namespace._tree.children(f"{namespace.path}/.sinks/{sink}/staging", fresh=True)
+            runs = await namespace.context.tree.children(f"{namespace.path}/.sinks/{sink}/staging", fresh=True)
             found += [f"{sink}: {run}" for run in (runs.names if runs is not None else ())]
         return found
 

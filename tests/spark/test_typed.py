@@ -203,7 +203,7 @@ def test_sql_inserts_into_a_view(spark, streams):
 
 def test_the_blocking_api_and_the_cli_keep_a_stream_typed(streams, tmp_path):
     streams.do(lambda namespace: namespace.create("sync"))
-    streams.do(lambda namespace: namespace._add_schema("sync", row_type(id="int")))
+    streams.do(lambda namespace: namespace.context.settings("sync").evolve_schema(row_type(id="int")))
     with bookkeeper.sync.open_namespace(streams.where) as namespace, namespace.open_writer("sync") as writer:
         for name in "append", "append_nowait", "append_soon", "append_batch", "append_many":
             with pytest.raises(SchemaError):

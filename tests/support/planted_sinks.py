@@ -41,7 +41,7 @@ def _abort_deletes_what_it_is_told_of(monkeypatch: pytest.MonkeyPatch) -> None:
     async def deleting(namespace: Namespace, messages: Sequence[Written | None], *others: Any) -> None:
         for drafts in committing.drafts_of(messages).values():
             for draft in drafts:
-                await namespace._ledgers.delete(draft.ledger_id)
+                await namespace.context.ledgers.delete(draft.ledger_id)
         await end_runs(namespace, messages, *others)
 
     monkeypatch.setattr(exactly_once, "end_runs", deleting)

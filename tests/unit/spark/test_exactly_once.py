@@ -124,7 +124,7 @@ async def test_a_reset_takes_the_sink_over_once(namespace, owner, successor, epo
 async def test_markers_without_a_digest_are_compared_with_the_stream(namespace, stored, given):
     await send(namespace, "ab", query="q")
     marker = replace(await namespace.last_published("job"), fingerprint=stored)
-    await namespace._tree.write(sink_path("/ns", "job"), encode_marker(marker))
+    await namespace.context.tree.write(sink_path("/ns", "job"), encode_marker(marker))
     await send(namespace, "b", "a", query="q", fingerprint=given)
     with pytest.raises(EpochConflictError, match="its rows were different"):
         await send(namespace, "ac", query="q", fingerprint=given)

@@ -102,7 +102,7 @@ class TaskAppender:
         if self._create and stream not in self._partitions:
             await self._namespace.create(stream, exist_ok=True)
         if (row := self._framing.types.get(stream)) is not None:
-            await self._namespace._add_schema(stream, row)
+            await self._namespace.context.settings(stream).evolve_schema(row)
         if stream in self._framing.made:
             await self._make_keyed(stream)
         if len(self._open) >= self._most:

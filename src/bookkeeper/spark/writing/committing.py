@@ -27,8 +27,10 @@ from ...streams.names.naming import stream_name
 from ...streams.namespace import Namespace
 from ...streams.publishing.drafts import SegmentDraft
 from ...streams.publishing.marker import Decision, PublishKey, State, decide
+from ...streams.publishing.publisher import Publisher
 from ...streams.publishing.staging import run_path, sink_path
 from ...streams.rows.types import DataType
+from ...streams.stream import Stream
 from ..errors import JobError
 from .framing import check_schema, make_keyed
 from .merging import Drafts, merge_small
@@ -166,7 +168,7 @@ async def _key(
     key = PublishKey(batch.sink, batch.epoch, str(identity), batch.query)
     marker = await namespace.last_published(batch.sink)
     if marker is not None and marker.state is State.PUBLISHING:
-        await namespace._publisher().finish(batch.sink, how.lock_timeout)
+        await Publisher(namespace.context).finish(batch.sink, how.lock_timeout)
         marker = await namespace.last_published(batch.sink)
     if marker is None or decide(marker, replace(key, fingerprint=None), reset=how.reset) is not Decision.DONE:
         return key
@@ -234,7 +236,7 @@ async def _prepare_streams(namespace: Namespace, drafts: Drafts, messages: Seque
             await namespace.create(name, exist_ok=True)
     for name, row in types:
         if row is not None:
-            await namespace._add_schema(name, row)
+            await namespace.context.settings(name).evolve_schema(row)
     for name in sorted({name for each in filter(None, messages) for name in each.keyed}):
         await make_keyed(namespace, name)
 
@@ -249,15 +251,15 @@ async def _empty_stale_streams(namespace: Namespace, drafts: Drafts, key: Publis
     names = set(marker.streams if marker is not None and marker.query == key.query else ())
     if how.target is not None:
         names = {stream_name(how.target[0])}
-    ends = {}
+    ends = []
     for name in sorted(names - set(map(stream_name, drafts))):
         with suppress(StreamNotFoundError):
-            ends[name] = await namespace._life(name), await namespace._last_segment(name)
+            ends.append((await Stream.load(namespace.context, name), await namespace.context.logs.max_segment(name)))
     if ends and decide(await namespace.last_published(key.sink), key, reset=how.reset) is Decision.PUBLISH:
-        for name, (life, last) in ends.items():
+        for stream, last in ends:
             if last:
-                await namespace.recover(name, lock_timeout=how.lock_timeout)  # open segments cannot be truncated
-                await namespace._truncate(name, DLSN(last + 1, 0, 0), life=life)
+                await stream.recover(how.lock_timeout)  # open segments cannot be truncated
+                await stream.truncate(DLSN(last + 1, 0, 0))
 
 
 def _run_of(messages: Sequence[Written | None]) -> str | None:

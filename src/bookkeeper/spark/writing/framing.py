@@ -61,7 +61,7 @@ class Framing:
         codec = await self._namespace.codec(stream)
         if codec is Codec.KV1 or not fields.wants_keys:
             return codec
-        if await self._namespace._last_segment(stream) and (await self._namespace.info(stream)).segments:
+        if await self._namespace.context.logs.max_segment(stream) and (await self._namespace.info(stream)).segments:
             if fields.row is None and fields.times is not None:
                 log.warning("stream %s cannot store the column timestamp; %s", stream, _convert_hint(stream))
             return codec
@@ -109,7 +109,7 @@ async def check_schema(namespace: Namespace, stream: str, row: DataType | None) 
             row = row if schema is None else schema.conform(row)
         except SchemaError as error:
             raise SchemaError(f"stream {stream}: {error}") from None
-        await namespace._evolved_schema(stream, row)
+        await namespace.context.settings(stream).schema_for(row)
     elif schema is not None:
         raise SchemaError(
             f"stream {stream} has typed rows with the columns {', '.join(schema.columns)}; write those columns with "

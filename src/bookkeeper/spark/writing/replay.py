@@ -27,6 +27,7 @@ from ...streams.dlsn import DLSN
 from ...streams.errors import TruncatedError
 from ...streams.namespace import Namespace
 from ...streams.publishing.marker import Marker, State
+from ...streams.stream import Stream
 
 log = logging.getLogger(__name__)
 
@@ -127,9 +128,9 @@ async def difference(namespace: Namespace, marker: Marker, batch: Identity) -> s
 
 async def _still_exists(namespace: Namespace, marker: Marker, name: str) -> bool:
     last = marker.streams[name][1]
-    if await namespace._last_segment(name) < last:
+    if await namespace.context.logs.max_segment(name) < last:
         return False
-    segments = await (await namespace._history(name)).segments()
+    segments = await (await Stream.load(namespace.context, name)).history.segments()
     return marker.parts > 0 or all(each.completed_ms == marker.time for each in segments if each.number == last)
 
 

@@ -230,7 +230,7 @@ class TaskWriter:
         """Return the stream's highest transaction id, or 0 if it is missing or sealed."""
         if not await self._namespace.exists(stream):
             return 0
-        last = (await self._namespace._logs.load(stream)).max_txid.value
+        last = (await self._namespace.context.logs.load(stream)).max_txid.value
         return 0 if last == END_TXID else last  # the publisher reports a sealed stream
 
     async def _begin(self, stream: str) -> StagedSegment:
