@@ -94,7 +94,7 @@ async def test_a_batch_without_rows_counts(namespace: Namespace) -> None:
 
 @pytest.mark.parametrize("rows", [0, 1])
 async def test_a_run_is_heard_of_while_a_task_waits_for_rows(namespace: Namespace, rows: int) -> None:
-    """Its next ones, or its first ones: the run is that of other tasks then."""
+    """Even before its first rows, a task keeps the staging run of the other tasks alive."""
     path = (await namespace.stage("sink", 7, query="query", run="0a")).path
     tree = namespace.client.context.driver.tree
     task = TaskWriter(namespace, BATCH, beat_seconds=0.02)
@@ -102,7 +102,7 @@ async def test_a_run_is_heard_of_while_a_task_waits_for_rows(namespace: Namespac
     await task.add([("a", [b"x"] * rows)])
     for _ in range(2):
         silent = replace(await load_run(tree, path), time=5)
-        await tree.write(path, encode_run(silent), silent.version)
+        await tree.write(path, encode_run(silent))  # any version: a heartbeat may come in between
         while (await load_run(tree, path)).time == 5:
             await asyncio.sleep(0.01)
     await task.finish(0)
