@@ -34,7 +34,7 @@ async def write(namespace, *partitions, query=None, overwrite=False, properties=
             messages.append(replace(await task.finish(number), origin=origin, topics=topics.partitions))
         finally:
             await task.abort()
-    writers._warn_of_avro(options, layout, messages)
+    writers._log_results(options, layout, messages)
     if options.delivery is Delivery.EXACTLY_ONCE:
         await writers._commit(namespace, options, layout, overwrite, batch.epoch, options.fingerprint, messages)
 

@@ -7,7 +7,9 @@ and calls `publish`. On other file systems durability is whatever the store guar
 from __future__ import annotations
 
 import errno
+import json
 import os
+import uuid
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -133,3 +135,12 @@ def publish(files: fs.FileSystem, temporary: str, path: str) -> None:
     """Durably give a synced file its final name."""
     files.move(temporary, path)
     sync_name(files, path)
+
+
+def write_json(files: fs.FileSystem, path: str, content: Mapping[str, object]) -> None:
+    """Write a JSON file durably, through a temporary file in the same directory."""
+    temporary = f"{path.rpartition('/')[0]}/.{uuid.uuid4()}.tmp"
+    with files.open_output_stream(temporary) as stream:
+        stream.write(json.dumps(content, indent=2).encode() + b"\n")
+    sync_file(files, temporary)
+    publish(files, temporary, path)

@@ -21,7 +21,6 @@ from typing import Any, NamedTuple
 
 from pyarrow import fs
 from pyspark.sql import SparkSession
-from pyspark.sql.types import ArrayType, LongType, StringType, StructField, StructType
 
 from ..errors import ExportError, OptionError
 from ..files import for_spark, join, location_of, make_directory, open_files, publish, reach
@@ -36,19 +35,10 @@ from .running import Counter, OnProgress, connected, on_units, spark_job, watche
 log = logging.getLogger(__name__)
 
 SET_ASIDE = "_interrupted"
-COLUMNS = ("ledger_id", "entry_id", "payload", "length", "last_confirmed")
 
-SCHEMA = StructType(
-    [
-        StructField("path", StringType()),
-        StructField("payload_bytes", LongType()),
-        StructField("file_bytes", LongType()),
-        StructField("sums", StringType()),
-        StructField("damaged_copies", LongType()),
-        StructField("ledgers", ArrayType(LongType())),
-        StructField("ledger_rows", ArrayType(LongType())),
-        StructField("ledger_bytes", ArrayType(LongType())),
-    ]
+SCHEMA = (
+    "path string, payload_bytes long, file_bytes long, sums string, damaged_copies long, ledgers array<long>, "
+    "ledger_rows array<long>, ledger_bytes array<long>"
 )
 
 
@@ -298,7 +288,7 @@ def _listed(files: fs.FileSystem, root: str) -> list[fs.FileInfo]:
 
 
 def _columns(options: ReadOptions) -> tuple[str, ...]:
-    columns = options.columns if options.columns_given else COLUMNS
+    columns = options.columns
     for needed in ("entry_id", "payload"):
         if needed not in columns:
             raise OptionError(f"an export needs the column {needed} for verification")

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import re
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
@@ -188,14 +188,19 @@ def _write_rows(
         files.open_output_stream(path) as stream,
         pq.ParquetWriter(stream, maker.schema, compression=compression, write_page_checksum=True) as writer,
     ):
-        waiting: list[pa.RecordBatch] = []
-        size = 0
-        for batch in maker.batches(summed(here.stream(reader.pieces()))):
-            waiting.append(batch)
-            size += batch.nbytes
-            if size >= ROW_GROUP_BYTES:
-                writer.write_table(pa.Table.from_batches(waiting))
-                waiting, size = [], 0
-        if waiting:
-            writer.write_table(pa.Table.from_batches(waiting))
+        for table in row_groups(maker.batches(summed(here.stream(reader.pieces())))):
+            writer.write_table(table)
         writer.add_key_value_metadata({SUMS.decode(): str(sums)})
+
+
+def row_groups(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.Table]:
+    """Combine Arrow batches into tables of about `ROW_GROUP_BYTES`."""
+    waiting, size = [], 0
+    for batch in filter(len, batches):
+        waiting.append(batch)
+        size += batch.nbytes
+        if size >= ROW_GROUP_BYTES:
+            yield pa.Table.from_batches(waiting)
+            waiting, size = [], 0
+    if waiting:
+        yield pa.Table.from_batches(waiting)

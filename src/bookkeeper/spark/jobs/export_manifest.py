@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import json
 import re
-import uuid
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -21,7 +20,7 @@ import pyarrow.parquet as pq
 from pyarrow import fs
 
 from ..errors import ExportError
-from ..files import make_directory, make_durable, publish, sync_file
+from ..files import make_directory, make_durable, write_json
 
 FORMAT = 2
 """Version of the manifest. 1 was one JSON file, and a directory for each ledger."""
@@ -117,13 +116,8 @@ class Manifest:
         make_directory(self._files, self._root)
         for kind, schema, rows in (("ledgers.parquet", LEDGERS, ledgers), ("files.parquet", FILES, files)):
             self._write(self._path(generation, kind), pa.Table.from_pylist(list(rows), schema))
-        content = json.dumps({"format": FORMAT, "generation": generation, **summary}, indent=2).encode() + b"\n"
-        temporary = f"{self._root}/.{uuid.uuid4()}.tmp"
-        with self._files.open_output_stream(temporary) as stream:
-            stream.write(content)
         path = self._path(generation, "json")
-        sync_file(self._files, temporary)
-        publish(self._files, temporary, path)
+        write_json(self._files, path, {"format": FORMAT, "generation": generation, **summary})
         self.generations.append(generation)
         return path
 

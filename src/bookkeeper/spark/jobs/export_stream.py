@@ -25,7 +25,7 @@ from ..files import make_directory, open_files, publish, sync_file
 from ..session import namespace_session
 from ..streaming.stream_options import StreamOptions
 from .export import ExportReport, Output
-from .export_file import ROW_GROUP_BYTES, TEMPORARY
+from .export_file import TEMPORARY, row_groups
 from .running import dataframe_job, spark_errors
 
 _PART = re.compile(r"part-\d{19}-\d{19}\.parquet")
@@ -135,20 +135,8 @@ def _write_files(
     location: str, position: str, compression: str, batches: Iterable[pa.RecordBatch]
 ) -> Iterator[pa.RecordBatch]:
     with plain_errors():
-        for table in _tables(batches):
+        for table in row_groups(batches):
             yield pa.RecordBatch.from_pylist([_write_file(location, position, compression, table)])
-
-
-def _tables(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.Table]:
-    waiting, size = [], 0
-    for batch in filter(len, batches):
-        waiting.append(batch)
-        size += batch.nbytes
-        if size >= ROW_GROUP_BYTES:
-            yield pa.Table.from_batches(waiting)
-            waiting, size = [], 0
-    if waiting:
-        yield pa.Table.from_batches(waiting)
 
 
 def _write_file(location: str, position: str, compression: str, table: pa.Table) -> dict[str, Any]:

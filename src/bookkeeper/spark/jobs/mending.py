@@ -30,7 +30,6 @@ from typing import Any, NamedTuple
 
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F  # noqa: N812
-from pyspark.sql.types import LongType, StringType, StructField, StructType
 
 from ...autorecovery.checker import Damage
 from ...autorecovery.fragments import fragments_of
@@ -59,18 +58,9 @@ PARTS_PER_CORE = 4
 
 SHOWN = 1000
 
-SCHEMA = StructType(
-    [
-        StructField("ledger_id", LongType()),
-        StructField("bookie", StringType()),
-        StructField("first_entry", LongType()),
-        StructField("last_entry", LongType()),
-        StructField("found", StringType()),
-        StructField("status", StringType()),
-        StructField("copies", LongType()),
-        StructField("bytes", LongType()),
-        StructField("detail", StringType()),
-    ]
+SCHEMA = (
+    "ledger_id long, bookie string, first_entry long, last_entry long, found string, status string, copies long, "
+    "bytes long, detail string"
 )
 
 

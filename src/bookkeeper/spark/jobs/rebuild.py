@@ -32,7 +32,6 @@ from typing import Any
 import numpy as np
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F  # noqa: N812
-from pyspark.sql.types import LongType, StringType, StructField, StructType
 
 from ...client.reads.replicas import Replicas
 from ...client.wire.results import OK, READ, result_code
@@ -64,21 +63,9 @@ MOST_ENTRIES = 20_000_000
 
 SHOWN = 1000
 
-SCHEMA = StructType(
-    [
-        StructField("run_id", StringType()),
-        StructField("ledger_id", LongType()),
-        StructField("status", StringType()),
-        StructField("confidence", StringType()),
-        StructField("ensemble_size", LongType()),
-        StructField("write_quorum", LongType()),
-        StructField("ack_quorum", LongType()),
-        StructField("digest", StringType()),
-        StructField("last_entry", LongType()),
-        StructField("length", LongType()),
-        StructField("ensembles", StringType()),
-        StructField("detail", StringType()),
-    ]
+SCHEMA = (
+    "run_id string, ledger_id long, status string, confidence string, ensemble_size long, write_quorum long, "
+    "ack_quorum long, digest string, last_entry long, length long, ensembles string, detail string"
 )
 
 Row = tuple[Any, ...]

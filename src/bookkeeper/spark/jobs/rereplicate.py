@@ -26,7 +26,6 @@ from typing import Any
 
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F  # noqa: N812
-from pyspark.sql.types import ArrayType, DoubleType, LongType, StringType, StructField, StructType
 
 from ...autorecovery.fragments import Fragment, fragments_of
 from ...autorecovery.manual import LedgerOutcome, Move, Recovery, ledgers_of
@@ -46,20 +45,9 @@ LEDGERS_PER_UNIT = 500
 SHOWN = 1000
 """The maximum number of unrepaired fragments that a report lists. Its rows have all of them."""
 
-SCHEMA = StructType(
-    [
-        StructField("run_id", StringType()),
-        StructField("ledger_id", LongType()),
-        StructField("first_entry", LongType()),
-        StructField("last_entry", LongType()),
-        StructField("lost", ArrayType(StringType())),
-        StructField("target", ArrayType(StringType())),
-        StructField("copies", LongType()),
-        StructField("bytes", LongType()),
-        StructField("status", StringType()),
-        StructField("seconds", DoubleType()),
-        StructField("detail", StringType()),
-    ]
+SCHEMA = (
+    "run_id string, ledger_id long, first_entry long, last_entry long, lost array<string>, target array<string>, "
+    "copies long, bytes long, status string, seconds double, detail string"
 )
 
 Row = tuple[Any, ...]
@@ -190,10 +178,7 @@ def plan_rereplicate(
 
 def selected(record: LedgerMetadata, selection: Selection) -> bool:
     """Return whether a ledger matches the selection's ids and custom metadata."""
-    ledger_id = record.ledger_id
-    named = selection.everything or not (selection.ids or selection.ranges)
-    within = ledger_id in selection.ids or any(first <= ledger_id <= last for first, last in selection.ranges)
-    return (named or within) and fits(record, selection)
+    return (selection.names(record.ledger_id) or not (selection.ids or selection.ranges)) and fits(record, selection)
 
 
 # --- execution ---

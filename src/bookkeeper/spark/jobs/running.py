@@ -185,7 +185,7 @@ def on_units(
     units: Sequence[T],
     work: Callable[[Session, T], Iterator[tuple[Any, ...]]],
     options: ReadOptions,
-    schema: StructType,
+    schema: StructType | str,
 ) -> DataFrame:
     """Return a lazy DataFrame of the rows that `work(session, unit)` yields, with one task per unit."""
     if not units:
@@ -203,7 +203,7 @@ def on_parts(
     parts: RDD[T],
     work: Callable[[Session, Iterable[T]], Iterator[tuple[Any, ...]]],
     options: ReadOptions,
-    schema: StructType,
+    schema: StructType | str,
 ) -> DataFrame:
     """Return a lazy DataFrame of the rows that `work(session, elements)` yields for each RDD partition."""
 

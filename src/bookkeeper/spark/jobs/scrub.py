@@ -73,14 +73,7 @@ SCHEMA = StructType(
     ]
 )
 
-UNLISTED = StructType(
-    [
-        StructField("ledger_id", LongType()),
-        StructField("bookie", StringType()),
-        StructField("first", LongType()),
-        StructField("last", LongType()),
-    ]
-)
+UNLISTED = "ledger_id long, bookie string, first long, last long"
 
 KEPT = pa.schema(
     [(field.name, pa.int64() if isinstance(field.dataType, LongType) else pa.string()) for field in SCHEMA]

@@ -14,7 +14,6 @@ from typing import Any
 
 from pyspark.sql import DataFrame, SparkSession
 from pyspark.sql import functions as F  # noqa: N812
-from pyspark.sql.types import BooleanType, IntegerType, LongType, StringType, StructField, StructType
 
 from ...client.client import BookieInfo, BookKeeper
 from ...errors import BKError, NoSuchLedgerOnMetadataError
@@ -33,19 +32,9 @@ LEDGERS_PER_TASK = 1000
 SHOWN = 20
 """The number of largest ledgers that a report lists. Its rows have all ledgers."""
 
-SCHEMA = StructType(
-    [
-        StructField("ledger_id", LongType()),
-        StructField("state", StringType()),
-        StructField("ledger_entries", LongType()),
-        StructField("ledger_bytes", LongType()),
-        StructField("bookie", StringType()),
-        StructField("fragments", IntegerType()),
-        StructField("entries", LongType()),
-        StructField("bytes", LongType()),
-        StructField("stored_bytes", LongType()),
-        StructField("estimated", BooleanType()),
-    ]
+SCHEMA = (
+    "ledger_id long, state string, ledger_entries long, ledger_bytes long, bookie string, fragments int, "
+    "entries long, bytes long, stored_bytes long, estimated boolean"
 )
 
 Row = tuple[int, str, int, int, str, int, int, int, int, bool]
@@ -67,14 +56,7 @@ class UsageReport:
 
     def as_dict(self) -> dict[str, Any]:
         """Return a JSON-serializable summary."""
-        return {
-            "ledgers": self.ledgers,
-            "entries": self.entries,
-            "bytes": self.bytes,
-            "stored_bytes": self.stored_bytes,
-            "bookies": self.bookies,
-            "largest": self.largest,
-        }
+        return {name: value for name, value in vars(self).items() if name != "rows"}
 
 
 async def _plan(bk: BookKeeper, selection: Selection) -> list[int]:

@@ -96,17 +96,10 @@ async def table_rows(
         yield waiting
 
 
-async def _rows(
-    client: BookKeeper | Namespace, options: TableOptions, work: ReadRecords
-) -> AsyncIterator[Sequence[Row]]:
+def _rows(client: BookKeeper | Namespace, options: TableOptions, work: ReadRecords) -> AsyncIterator[Sequence[Row]]:
     if isinstance(client, BookKeeper):
-        rows = _bookie_rows(client) if options.table == "bookies" else _ledger_rows(client, options, work)
-    elif options.table == "sinks":
-        rows = _sink_rows(client)
-    else:
-        rows = _stream_rows(client, options.table, work.streams)
-    async for some in rows:
-        yield some
+        return _bookie_rows(client) if options.table == "bookies" else _ledger_rows(client, options, work)
+    return _sink_rows(client) if options.table == "sinks" else _stream_rows(client, options.table, work.streams)
 
 
 async def _ledger_rows(bk: BookKeeper, options: TableOptions, work: ReadRecords) -> AsyncIterator[Sequence[Row]]:

@@ -128,6 +128,13 @@ def _told(messages: Sequence[WriterCommitMessage | None]) -> list[Written | None
     return [message.written if isinstance(message, TaskMessage) else None for message in messages]
 
 
+def _log_results(options: SinkOptions, columns: Layout, told: Sequence[Written | None]) -> None:
+    """Log, on the driver, what the user should know about the rows that the tasks wrote."""
+    _warn_of_avro(options, columns, told)
+    if options.delivery is Delivery.AT_LEAST_ONCE:
+        log.info("tasks appended %d rows", sum(each.rows for each in filter(None, told)))
+
+
 def _warn_of_avro(options: SinkOptions, columns: Layout, told: Sequence[Written | None]) -> None:
     """Warn if rows that look like Kafka's go to a topic as typed rows, without that having been asked for."""
     types = dict(columns.row.fields) if columns.row is not None and options.row_mode == "auto" else {}
@@ -139,14 +146,6 @@ def _warn_of_avro(options: SinkOptions, columns: Layout, told: Sequence[Written 
             options.stream,
             f"the extra columns {extra}" if extra else f"a value of type {types['value']}",
         )
-
-
-def _is_done(options: SinkOptions, messages: Sequence[WriterCommitMessage | None]) -> bool:
-    """Whether there is nothing to commit, because tasks have appended."""
-    if options.delivery is Delivery.EXACTLY_ONCE:
-        return False
-    log.info("tasks appended %d rows", sum(each.rows for each in _told(messages) if each is not None))
-    return True
 
 
 async def _commit(
@@ -205,8 +204,8 @@ class RecordWriter(DataSourceArrowWriter):
     def commit(self, messages: list[WriterCommitMessage | None]) -> None:
         """Publish the segments that the tasks wrote, on the driver."""
         options, told = self._options, _told(messages)
-        _warn_of_avro(options, self._columns, _told(messages))
-        if _is_done(options, messages):
+        _log_results(options, self._columns, told)
+        if options.delivery is Delivery.AT_LEAST_ONCE:
             return
         with plain_errors(), _connected(options) as connected:
             if self._overwrite and not any(each is None or each.rows or each.skipped for each in told):
@@ -243,16 +242,14 @@ class QueryWriter(DataSourceStreamArrowWriter):
 
     def commit(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: N803
         """Publish the segments of a micro-batch, unless it is a replay."""
-        options = self._options
-        _warn_of_avro(options, self._columns, _told(messages))
-        if _is_done(options, messages):
+        options, told = self._options, _told(messages)
+        _log_results(options, self._columns, told)
+        if options.delivery is Delivery.AT_LEAST_ONCE:
             return
         fingerprint = read_fingerprint(options.checkpoint, batchId)
         with plain_errors(), _connected(options) as connected:
             connected.run(
-                _commit(
-                    connected.client, options, self._columns, self._overwrite, batchId, fingerprint, _told(messages)
-                )
+                _commit(connected.client, options, self._columns, self._overwrite, batchId, fingerprint, told)
             )
 
     def abort(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: ARG002, N803

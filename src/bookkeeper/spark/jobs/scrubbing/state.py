@@ -31,7 +31,7 @@ from pyarrow import fs
 
 from ...bounds import ALL
 from ...errors import JobError, OptionError
-from ...files import location_of, make_directory, make_durable, publish, reach, sync_file
+from ...files import location_of, make_directory, make_durable, publish, reach, sync_file, write_json
 from .plan import NOTHING_SEEN, Looked, Piece, ScrubPlan, Seen
 
 FORMAT = 1
@@ -145,8 +145,9 @@ class Scrub:
         self._write("ledgers.parquet", pa.table(_columns(plan.ledgers, LEDGERS), LEDGERS))
         units = [(number, *piece) for number, unit in enumerate(plan.units) for piece in unit]
         self._write("units.parquet", pa.table(_columns(units, UNITS), UNITS))
-        self._write_json(
-            "plan.json",
+        write_json(
+            self._files,
+            f"{self.root}/plan.json",
             {
                 "format": FORMAT,
                 "run_id": str(uuid.uuid4()),
@@ -196,7 +197,7 @@ class Scrub:
                 self._files.delete_file(info.path)
         columns = [pa.array(column) for column in (clean.ids, clean.last, clean.bookies)]
         self._write("clean.parquet", pa.table(columns, LEDGERS))
-        self._write_json("report.json", report)
+        write_json(self._files, f"{self.root}/report.json", report)
 
     def clean(self) -> Seen:
         """Load the ledgers that this scrub and earlier ones verified."""
@@ -214,13 +215,6 @@ class Scrub:
         with self._files.open_output_stream(f"{self.root}/{name}") as stream:
             pq.write_table(table, stream)
         make_durable(self._files, f"{self.root}/{name}")
-
-    def _write_json(self, name: str, content: Mapping[str, Any]) -> None:
-        temporary = f"{self.root}/.{uuid.uuid4()}{TEMPORARY}"
-        with self._files.open_output_stream(temporary) as stream:
-            stream.write(json.dumps(content, indent=2).encode() + b"\n")
-        sync_file(self._files, temporary)
-        publish(self._files, temporary, f"{self.root}/{name}")
 
 
 def _columns(rows: Iterable[tuple[Any, ...]], schema: pa.Schema) -> list[pa.Array]:
