@@ -21,6 +21,7 @@ from bookkeeper.streams.formats.codec import Compression
 from bookkeeper.streams.formats.keyed import Codec, KeyedRecord
 from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.publishing.staging import encode_run, load_run
+from tests.support import sink
 from tests.support.fake_bookie import FakeCluster
 
 BATCH = Batch("sink", 7, "0a", "query", counted=True)
@@ -318,3 +319,16 @@ async def test_a_column_of_values_is_written_as_its_objects_are(namespace: Names
 def test_a_column_is_a_sequence() -> None:
     column = Column(pa.array([b"a", None, b"c"], pa.binary()))
     assert (len(column), list(column), column[0], column[1:]) == (3, [b"a", None, b"c"], b"a", [None, b"c"])
+
+
+@pytest.mark.parametrize("options", [{}, {"timestampColumn": "timestamp"}, {"delivery": "at-least-once"}])
+async def test_event_times_that_spark_cannot_read_back_cause_one_warning(namespace, caplog, options):
+    def rows(*times):
+        return {"timestamp": pa.array(times, pa.timestamp("ms", "UTC")), "value": ["x"] * len(times)}
+
+    year_10000 = 253_402_300_800_000
+    await sink.write(namespace, rows(0, None, year_10000 - 1), **options)
+    assert "event time" not in caplog.text
+    await sink.write(namespace, rows(-1, 5, None), rows(year_10000), **options)
+    assert caplog.text.count("stream a: the event time of 2 rows is outside the years 1970 to 9999") == 1
+    assert len(await sink.records(namespace)) == 7

@@ -70,7 +70,7 @@ class TaskAppender:
     async def finish(self, partition: int) -> Written:
         """Close the writers and return the task's commit message. Raises the errors of `add`."""
         await self._give_back()
-        return Written(self._batch, partition, rows=self._rows)
+        return Written(self._batch, partition, rows=self._rows, invalid_times=self._framing.invalid_times)
 
     async def abort(self) -> None:
         """Abort all writers to release their locks. Appended rows remain."""

@@ -9,16 +9,21 @@ from __future__ import annotations
 
 import logging
 import shlex
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import repeat
 
+import numpy as np
+
 from ...streams.errors import SchemaError
+from ...streams.formats import buffers
 from ...streams.formats.columns import join_keyed
 from ...streams.formats.keyed import Codec, encode_keyed
 from ...streams.namespace import Namespace
 from ...streams.rows.types import DataType
 from ..errors import OptionError
+from ..streaming.record_columns import LATEST_MS
 from .shapes import Column, Fields
 
 log = logging.getLogger(__name__)
@@ -37,6 +42,8 @@ class Framing:
         """New streams whose codec must be stored before they are read."""
         self.types: dict[str, DataType | None] = {}
         """The row type written to each stream; None for untyped records."""
+        self.invalid_times: Counter[str] = Counter()
+        """The number of records in each stream whose event time Spark will read as null."""
 
     async def records(self, stream: str, given: Given) -> tuple[Sequence[bytes], Sequence[int] | None]:
         """Return the encoded payloads and their transaction ids. Raises `OptionError` and `SchemaError`."""
@@ -55,7 +62,12 @@ class Framing:
             raise OptionError(f"stream {stream} would get both typed rows and values of rawColumn; use two streams")
         if row is not None:
             fields = fields.encoded(row)
-        return framed(fields) if codec is Codec.KV1 else plain(stream, fields)
+        if codec is not Codec.KV1:
+            return plain(stream, fields)
+        if isinstance(fields.times, Column):
+            millis = buffers.unwrap(fields.times.array, np.int64)[buffers.validity(fields.times.array)]
+            self.invalid_times[stream] += int(((millis < 0) | (millis > LATEST_MS)).sum())
+        return framed(fields)
 
     async def _codec(self, stream: str, fields: Fields) -> Codec:
         codec = await self._namespace.codec(stream)

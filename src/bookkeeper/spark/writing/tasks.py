@@ -95,6 +95,8 @@ class Written:
     origin: MicroBatch | None = None
     topics: Mapping[str, str] = field(default_factory=dict)
     """The topic of each partition's stream, for all partitions of the topics that got rows."""
+    invalid_times: Mapping[str, int] = field(default_factory=dict)
+    """The number of rows of each stream with an event time outside the years 1970 to 9999."""
 
 
 def is_published(marker: Marker | None, batch: Batch) -> bool:
@@ -199,9 +201,10 @@ class TaskWriter:
         await self._tasks.close()
         path = self._staging.path if self._staging is not None else None
         keyed, types = sorted(self._framing.made), self._framing.types
-        return Written(
+        result = Written(
             self._batch, partition, path, drafts, self._rows, keyed, self.skips, self._sums, types, self._counts
         )
+        return replace(result, invalid_times=self._framing.invalid_times)
 
     async def abort(self) -> None:
         """Delete the unfinished draft segments. Finished ones are deleted with the staging run."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import uuid
+from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import replace
@@ -131,6 +132,17 @@ def _told(messages: Sequence[WriterCommitMessage | None]) -> list[Written | None
 def _log_results(options: SinkOptions, columns: Layout, told: Sequence[Written | None]) -> None:
     """Log, on the driver, what the user should know about the rows that the tasks wrote."""
     _warn_of_avro(options, columns, told)
+    invalid: Counter[str] = Counter()
+    for result in filter(None, told):
+        invalid += Counter(result.invalid_times)
+    for stream, count in invalid.items():
+        log.warning(
+            "stream %s: the event time of %d rows is outside the years 1970 to 9999, so Spark will read their record "
+            "timestamp as null; correct the column %s, or choose another event time",
+            stream,
+            count,
+            columns.timestamp,
+        )
     if options.delivery is Delivery.AT_LEAST_ONCE:
         log.info("tasks appended %d rows", sum(each.rows for each in filter(None, told)))
 
