@@ -41,7 +41,7 @@ def _is_done_before_it_is_acknowledged(monkeypatch: pytest.MonkeyPatch) -> None:
             await self._open.popitem()[1].abort()
 
     monkeypatch.setattr(TaskAppender, "_append", soon)
-    monkeypatch.setattr(TaskAppender, "_give_back", let_go)
+    monkeypatch.setattr(TaskAppender, "_close_writers", let_go)
 
 
 def _waits_with_a_stream_in_hand(monkeypatch: pytest.MonkeyPatch) -> None:

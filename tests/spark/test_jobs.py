@@ -34,7 +34,7 @@ def payloads(count: int, tag: str) -> list[bytes]:
 
 
 @pytest.mark.long
-def test_an_export_is_read_back_by_anybody(spark: SparkSession, cluster: LiveCluster, tmp_path: Path) -> None:
+def test_an_export_is_plain_parquet(spark: SparkSession, cluster: LiveCluster, tmp_path: Path) -> None:
     data = {cluster.write(payloads(n, "x"), password=b"p", custom_metadata={"k": b"v"}): n for n in (2000, 1, 0, 7000)}
     heard = []
     first, last = min(data), max(data)
@@ -78,7 +78,7 @@ def test_many_small_ledgers_share_a_file(spark: SparkSession, cluster: LiveClust
 
 
 @pytest.mark.long
-def test_an_export_is_added_to(spark: SparkSession, cluster: LiveCluster, tmp_path: Path) -> None:
+def test_append_extends_an_export(spark: SparkSession, cluster: LiveCluster, tmp_path: Path) -> None:
     out = tmp_path / "out"
     first = cluster.write(payloads(2000, "a"))
     with bookkeeper.sync.connect(cluster.uri) as bk, bk.create_ledger() as writer:
@@ -123,8 +123,8 @@ def test_an_export_is_added_to(spark: SparkSession, cluster: LiveCluster, tmp_pa
 
 
 @pytest.mark.long
-def test_an_export_of_some_entries_is_added_to(spark: SparkSession, cluster: LiveCluster, tmp_path: Path) -> None:
-    """What was not asked for is not missed when the ledger is closed at last."""
+def test_append_extends_a_filtered_export(spark: SparkSession, cluster: LiveCluster, tmp_path: Path) -> None:
+    """Filtered entries do not count as missing once the ledger is closed."""
     with bookkeeper.sync.connect(cluster.uri) as bk, bk.create_ledger() as writer:
         writer.append_many(payloads(100, "f"))
         writer.append(b"confirms those before")
@@ -137,7 +137,7 @@ def test_an_export_of_some_entries_is_added_to(spark: SparkSession, cluster: Liv
 
 
 @pytest.mark.long
-def test_an_export_that_stopped_goes_on(spark: SparkSession, cluster: LiveCluster, tmp_path: Path) -> None:
+def test_an_interrupted_export_resumes(spark: SparkSession, cluster: LiveCluster, tmp_path: Path) -> None:
     ledger_id = cluster.write(payloads(3000, "y"))
     out = tmp_path / "out"
 
@@ -230,7 +230,7 @@ def test_a_scrub_finds_every_planted_fault_and_nothing_else(spark: SparkSession,
 
 
 @pytest.mark.long
-def test_a_scrub_tells_what_it_could_not_ask_from_what_is_not_there(spark: SparkSession, cluster: LiveCluster) -> None:
+def test_a_scrub_distinguishes_unreachable_from_missing_replicas(spark: SparkSession, cluster: LiveCluster) -> None:
     ledger_id = cluster.write(payloads(500, "away"))
     victim = cluster.bookie(cluster.metadata(ledger_id).last_ensemble[1][1])
     cluster.kill(victim)
@@ -287,7 +287,7 @@ def test_dry_runs_start_no_spark(cluster: LiveCluster, tmp_path: Path) -> None:
     assert command(cluster, "usage", "-l", ledger_id, "-n")[1] == "1 ledger would be measured\n"
 
 
-def test_mistakes_are_one_line(cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_usage_errors_are_one_line(cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     assert command(cluster, "scrub", "-l", "nine")[::2] == (
         2,
         "error: ledgers='nine': 'nine' is neither an id, nor a range such as 10-20\n",
@@ -309,7 +309,7 @@ def test_mistakes_are_one_line(cluster: LiveCluster, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.long
-def test_a_session_that_is_there_does_not_become_another(cluster: LiveCluster, spark: SparkSession) -> None:
+def test_an_active_session_is_not_reconfigured(cluster: LiveCluster, spark: SparkSession) -> None:
     ledger_id = str(cluster.write(payloads(3, "there")))
     for other in (["--master", "local[7]"], ["--conf", "spark.sql.shuffle.partitions=3"]):
         code, _, told = command(cluster, "usage", "-l", ledger_id, *other)

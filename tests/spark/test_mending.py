@@ -1,4 +1,4 @@
-"""A scrub tells what is wrong, and with --repair nothing is wrong afterwards."""
+"""A scrub reports bad replicas, and --repair rewrites them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import bookkeeper.spark
 import bookkeeper.sync
 from bookkeeper.protocol.digest import Digest, digest_for
 from bookkeeper.protocol.entry import HEADER, header
-from bookkeeper.spark.jobs.mending import WHOLE
+from bookkeeper.spark.jobs.mending import RESOLVED
 from bookkeeper.types import DigestType
 
 from .support import FULL, LiveCluster, lose, rewrite, truncate
@@ -46,7 +46,7 @@ def flipped(at: int) -> Change:
 
 
 def packaged(**other: int) -> Change:
-    """The entry with a right digest of something wrong."""
+    """Return an entry with wrong content and a valid digest."""
 
     def change(digest: Digest, entry: bytes) -> bytes:
         ledger_id, entry_id, lac, length = header(entry)
@@ -126,7 +126,7 @@ def test_100_faults_of_all_kinds_are_found_and_mended(spark: SparkSession, clust
     before = {ledger_id: cluster.metadata(ledger_id) for ledger_id in ledgers}
     mended = bookkeeper.spark.mend(spark, cluster.uri, report)
     assert mended.done, mended.problems
-    assert mended.statuses.keys() <= WHOLE
+    assert mended.statuses.keys() <= RESOLVED
     assert mended.copies == len(planted)
     assert {ledger_id: cluster.metadata(ledger_id) for ledger_id in ledgers} == before  # it was mended where it lies
     again = bookkeeper.spark.scrub(spark, cluster.uri, only)
@@ -134,7 +134,7 @@ def test_100_faults_of_all_kinds_are_found_and_mended(spark: SparkSession, clust
 
 
 @pytest.mark.long
-def test_what_cannot_be_mended_is_said(spark: SparkSession, cluster: LiveCluster) -> None:
+def test_unrepairable_replicas_are_reported(spark: SparkSession, cluster: LiveCluster) -> None:
     ledger_id = cluster.write(payloads(77)[:200])
     ensemble = cluster.metadata(ledger_id).last_ensemble[1]
     with cluster.stopped():

@@ -155,7 +155,7 @@ def test_keys_and_headers_come_back(spark: SparkSession, streams: Streams, tmp_p
 
 @pytest.mark.skipif(not HAS_ADMISSION_CONTROL, reason="readStream needs Spark 4.2; test_typed.py checks the refusal")
 @pytest.mark.long
-def test_a_query_goes_on_from_files_to_ledgers(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
+def test_a_query_continues_from_files_to_ledgers(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     streams.append("followed", numbers(0, 300), roll=50)
     query = Query(
         following(spark, streams.where, stream="followed", startingOffsets="earliest", maxRecordsPerTrigger=70),
@@ -172,7 +172,7 @@ def test_a_query_goes_on_from_files_to_ledgers(spark: SparkSession, streams: Str
 
 
 @pytest.mark.long
-def test_only_what_is_old_enough_and_read_goes(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
+def test_only_old_and_consumed_segments_are_deleted(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     streams.append("young", numbers(0, 300), roll=50)
     segments = live(streams, "young")
     assert offload(None, streams, tmp_path, "young", older_than=3600).planned == []
@@ -188,7 +188,7 @@ def test_only_what_is_old_enough_and_read_goes(spark: SparkSession, streams: Str
 
 
 @pytest.mark.long
-def test_a_file_that_is_gone_or_damaged_is_said(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
+def test_a_missing_or_damaged_file_is_reported(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     streams.append("fragile", numbers(0, 200), roll=100)
     offload(spark, streams, tmp_path, "fragile", apply=True)
     first = sorted(tmp_path.rglob("*.parquet"))[0]
@@ -206,8 +206,8 @@ def test_a_file_that_is_gone_or_damaged_is_said(spark: SparkSession, streams: St
 
 
 @pytest.mark.long
-def test_a_job_that_was_killed_is_begun_again(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
-    """Of a killed task there is a temporary file, a damaged one, or a whole one that the index does not name."""
+def test_a_killed_job_can_be_rerun(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
+    """A killed task leaves a temporary file, a damaged one, or a complete one that is not indexed."""
     streams.append("killed", numbers(0, 300), roll=100)
     other = tmp_path / "other"
     offload(spark, streams, other, "killed", apply=True)  # the same stream in another place: its files are copied
@@ -235,7 +235,7 @@ def test_a_job_that_was_killed_is_begun_again(spark: SparkSession, streams: Stre
 
 
 @pytest.mark.long
-def test_what_was_overwritten_does_not_come_back(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
+def test_overwritten_records_do_not_reappear(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     streams.append("replaced", numbers(0, 200), roll=100)
     offload(spark, streams, tmp_path, "replaced", apply=True)
     frame = spark.range(3).selectExpr("cast(id as string) as payload").selectExpr("cast(payload as binary) as payload")

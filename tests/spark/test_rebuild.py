@@ -1,4 +1,4 @@
-"""Records that the metadata store has lost are written again from what the bookies hold."""
+"""Rebuilding lost ledger metadata from the bookies."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ def test_one_lost_record_is_rebuilt(spark: SparkSession, cluster: LiveCluster) -
 
 
 @pytest.mark.long
-def test_lost_copies_are_told(spark: SparkSession, wiped: LiveCluster) -> None:
+def test_lost_replicas_are_reported(spark: SparkSession, wiped: LiveCluster) -> None:
     gap, thin = (wiped.write(payloads(100, tag)) for tag in (70, 71))
     with wiped.stopped():
         for name in wiped.metadata(gap).last_ensemble[1]:

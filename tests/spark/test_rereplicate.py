@@ -1,4 +1,4 @@
-"""Re-replication on Spark, beside whoever else repairs."""
+"""Re-replication on Spark, concurrently with other repairs."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ async def marked(driver: MetadataDriver) -> list[int]:
 
 
 @pytest.mark.long
-def test_what_lost_bookies_held_is_copied(spark: SparkSession, losing: LiveCluster, tmp_path: Path) -> None:
+def test_the_data_of_lost_bookies_is_rereplicated(spark: SparkSession, losing: LiveCluster, tmp_path: Path) -> None:
     shapes = [(3, 3), (4, 2), (2, 2), (4, 3)]
     ledgers = {}
     for number in range(12):

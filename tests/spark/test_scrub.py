@@ -1,4 +1,4 @@
-"""A scrub looks at a sample, or at what is new; it goes on where it was when it died, and hands over what it found."""
+"""Sampled, incremental and resumed scrubs, and the repair of their findings."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def test_a_sample(spark: SparkSession, cluster: LiveCluster) -> None:
 
 
 @pytest.mark.long
-def test_what_is_new_since_the_last_scrub(spark: SparkSession, cluster: LiveCluster, tmp_path: Path) -> None:
+def test_since_last_selects_unverified_ledgers(spark: SparkSession, cluster: LiveCluster, tmp_path: Path) -> None:
     first = cluster.write(payloads(300, "old"))
     damaged = cluster.write(payloads(300, "damaged"))
     with cluster.stopped():
@@ -78,7 +78,7 @@ def test_what_is_new_since_the_last_scrub(spark: SparkSession, cluster: LiveClus
 
 
 @pytest.mark.long
-def test_a_scrub_that_is_killed_goes_on(spark: SparkSession, cluster: LiveCluster, tmp_path: Path) -> None:
+def test_a_killed_scrub_resumes(spark: SparkSession, cluster: LiveCluster, tmp_path: Path) -> None:
     ledger_id = cluster.write(payloads(30_000, "killed"))
     state = tmp_path / "state"
     scrub = ["scrub", "-l", str(ledger_id), "--state", str(state), "-o", "targetPartitionBytes=20k"]
@@ -104,7 +104,7 @@ def test_a_scrub_that_is_killed_goes_on(spark: SparkSession, cluster: LiveCluste
 
 
 @pytest.mark.long
-def test_findings_are_handed_over(cluster: LiveCluster, tmp_path: Path, spark: SparkSession) -> None:
+def test_findings_can_be_repaired_later(cluster: LiveCluster, tmp_path: Path, spark: SparkSession) -> None:
     ledger_id = cluster.write(payloads(300, "handed"))
     holder = cluster.bookie(cluster.metadata(ledger_id).last_ensemble[1][0])
     with cluster.stopped():
@@ -128,7 +128,7 @@ def test_findings_are_handed_over(cluster: LiveCluster, tmp_path: Path, spark: S
     assert "nowhere" in told.splitlines()[0]
 
 
-def test_mistakes_are_one_line(cluster: LiveCluster, tmp_path: Path) -> None:
+def test_usage_errors_are_one_line(cluster: LiveCluster, tmp_path: Path) -> None:
     def command(*arguments: str) -> tuple[int, str]:
         code, _, told = spark_command("scrub", *arguments, uri=cluster.uri)
         return code, told

@@ -73,6 +73,8 @@ def test_streams_segments_and_sinks(spark: SparkSession, cluster: LiveCluster) -
     ],
 )
 @pytest.mark.long
-def test_what_is_wrong(spark: SparkSession, cluster: LiveCluster, options: dict[str, str], why: str) -> None:
+def test_invalid_options_are_refused(
+    spark: SparkSession, cluster: LiveCluster, options: dict[str, str], why: str
+) -> None:
     with pytest.raises(PySparkException, match=why):
         spark.read.format("bookkeeper").options(uri=cluster.uri, **options).load().count()

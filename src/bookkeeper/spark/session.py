@@ -102,7 +102,7 @@ def session_once(uri: str, config: ClientConfiguration, timeout: float) -> Itera
         once.close()
 
 
-class _Kept:
+class _CachedSession:
     """A cached session with its reference count and idle timer."""
 
     def __init__(self, session: Connected[Any]) -> None:
@@ -117,7 +117,7 @@ class _Cache:
     def __init__(self) -> None:
         self._owner = os.getpid()
         self._lock = threading.Lock()
-        self._kept: dict[tuple[object, ...], _Kept] = {}
+        self._sessions: dict[tuple[object, ...], _CachedSession] = {}
         self._to_freeze = _is_of_spark()
 
     @contextmanager
@@ -125,24 +125,24 @@ class _Cache:
         if self._owner != os.getpid():
             self.__init__()  # type: ignore[misc]  # forked: the parent's loops do not run here
         with self._lock:
-            kept = self._kept.get(key)
-            if kept is None:
-                kept = self._kept[key] = _Kept(make())
+            cached = self._sessions.get(key)
+            if cached is None:
+                cached = self._sessions[key] = _CachedSession(make())
                 self._freeze()
             else:
-                kept.users += 1
-                if kept.timer is not None:
-                    kept.timer.cancel()
-                    kept.timer = None
+                cached.users += 1
+                if cached.timer is not None:
+                    cached.timer.cancel()
+                    cached.timer = None
         try:
-            yield kept.session
+            yield cached.session
         finally:
             with self._lock:
-                kept.users -= 1
-                if kept.users == 0:
-                    kept.timer = threading.Timer(IDLE_SECONDS, self._expire, (key, kept))
-                    kept.timer.daemon = True
-                    kept.timer.start()
+                cached.users -= 1
+                if cached.users == 0:
+                    cached.timer = threading.Timer(IDLE_SECONDS, self._expire, (key, cached))
+                    cached.timer.daemon = True
+                    cached.timer.start()
 
     def _freeze(self) -> None:
         """Exempt loaded objects from garbage collection. Runs only once, because frozen cycles are never freed."""
@@ -150,22 +150,22 @@ class _Cache:
             self._to_freeze = False
             RealRuntime().freeze_memory()
 
-    def _expire(self, key: tuple[object, ...], kept: _Kept) -> None:
+    def _expire(self, key: tuple[object, ...], cached: _CachedSession) -> None:
         with self._lock:
-            if kept.users or self._kept.get(key) is not kept:
+            if cached.users or self._sessions.get(key) is not cached:
                 return
-            del self._kept[key]
-        kept.session.close()
+            del self._sessions[key]
+        cached.session.close()
 
     def close(self) -> None:
         """Close the sessions that are not in use."""
         with self._lock:
-            idle = [key for key, kept in self._kept.items() if not kept.users]
-            sessions = [self._kept.pop(key) for key in idle]
-        for kept in sessions:
-            if kept.timer is not None:
-                kept.timer.cancel()
-            kept.session.close()
+            idle = [key for key, cached in self._sessions.items() if not cached.users]
+            sessions = [self._sessions.pop(key) for key in idle]
+        for cached in sessions:
+            if cached.timer is not None:
+                cached.timer.cancel()
+            cached.session.close()
 
 
 def _is_of_spark() -> bool:

@@ -1,4 +1,4 @@
-"""Tasks that append to the streams themselves: nothing lost, perhaps something twice (spec streams §17.6)."""
+"""The at-least-once sink, whose tasks append directly (spec streams §17.6)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def contents(namespace: Namespace, name: str) -> list[bytes]:
         return [record.payload async for record in reader]
 
 
-async def test_a_row_is_there_before_its_task_is_done(namespace: Namespace) -> None:
+async def test_rows_are_visible_before_the_task_finishes(namespace: Namespace) -> None:
     task = TaskAppender(namespace, BATCH)
     await task.begin()
     await task.add([("a", [b"1", b"2"]), ("b", [b"3"])])
@@ -48,7 +48,7 @@ async def test_a_row_is_there_before_its_task_is_done(namespace: Namespace) -> N
     assert await contents(namespace, "b") == [b"3"]
 
 
-async def test_what_a_repeated_task_had_appended_is_there_twice_and_nothing_is_lost(namespace: Namespace) -> None:
+async def test_a_retried_task_duplicates_rows_and_loses_none(namespace: Namespace) -> None:
     for done in (False, True):
         task = TaskAppender(namespace, BATCH)
         await task.begin()
@@ -61,7 +61,7 @@ async def test_what_a_repeated_task_had_appended_is_there_twice_and_nothing_is_l
     assert await contents(namespace, "a") == [b"1", b"2", b"1", b"2", b"3"]
 
 
-async def test_tasks_for_the_same_streams_do_not_wait_for_each_other_for_ever(namespace: Namespace) -> None:
+async def test_tasks_writing_the_same_streams_do_not_deadlock(namespace: Namespace) -> None:
     """Each has the stream that the other one wants next."""
     tasks = [TaskAppender(namespace, BATCH, timeout=20.0) for _ in range(2)]
     streams = ["a", "b"]
@@ -78,8 +78,8 @@ async def test_tasks_for_the_same_streams_do_not_wait_for_each_other_for_ever(na
         assert await contents(namespace, stream) == [b"first", b"second"]
 
 
-async def test_a_task_has_so_many_streams_at_once_and_writes_to_any_number(namespace: Namespace) -> None:
-    task = TaskAppender(namespace, BATCH, most_streams=2)
+async def test_the_limit_on_open_writers_does_not_limit_target_streams(namespace: Namespace) -> None:
+    task = TaskAppender(namespace, BATCH, max_streams=2)
     await task.begin()
     for name in "abcab":
         await task.add([(name, [name.encode()])])
@@ -88,7 +88,7 @@ async def test_a_task_has_so_many_streams_at_once_and_writes_to_any_number(names
     assert [len(await contents(namespace, name)) for name in "abc"] == [2, 2, 1]
 
 
-async def test_a_stream_that_is_written_by_somebody_else_ends_the_task_at_last(namespace: Namespace) -> None:
+async def test_a_task_times_out_on_a_locked_stream(namespace: Namespace) -> None:
     async with namespace.open_writer("a", create=True) as writer:
         await writer.append(b"theirs")
         task = TaskAppender(namespace, BATCH, timeout=0.05)
@@ -98,7 +98,7 @@ async def test_a_stream_that_is_written_by_somebody_else_ends_the_task_at_last(n
     assert await contents(namespace, "a") == [b"theirs"]
 
 
-async def test_a_stream_that_cannot_be_given_back_does_not_keep_the_others(
+async def test_abort_releases_other_locks_if_one_writer_fails(
     namespace: Namespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     task = TaskAppender(namespace, BATCH)
@@ -144,7 +144,7 @@ async def test_new_streams_have_keys_if_rows_do(namespace: Namespace) -> None:
     assert len(await contents(namespace, "a")) == 2
 
 
-async def test_rows_may_bring_their_transaction_ids(namespace: Namespace) -> None:
+async def test_rows_can_supply_transaction_ids(namespace: Namespace) -> None:
     task = TaskAppender(namespace, BATCH)
     await task.add([("a", Fields("value", [b"x", b"y"], txids=[5, 7]))])
     with pytest.raises(TxidOrderError, match="stream a, row 3 of the task: transaction id 6 comes after 7"):

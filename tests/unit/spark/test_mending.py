@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from bookkeeper.autorecovery.stats import WorkerStats
 from bookkeeper.errors import ReadError
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
-from bookkeeper.spark.jobs.mending import Finding, _Mending
+from bookkeeper.spark.jobs.mending import Finding, _LedgerRepair
 
 
 async def test_entries_written_before_a_lost_one_are_counted_once():
@@ -24,7 +24,7 @@ async def test_entries_written_before_a_lost_one_are_counted_once():
     tools = SimpleNamespace(
         repair=SimpleNamespace(read=read, locked=lambda _, work: work(None), stats=stats, mend=mend)
     )
-    job = _Mending(tools, [Finding(7, "a:1", 48, 52, "missing"), Finding(7, "a:1", 60, 60, "missing")])
+    job = _LedgerRepair(tools, [Finding(7, "a:1", 48, 52, "missing"), Finding(7, "a:1", 60, 60, "missing")])
     await job.run(7)
     assert written == {48, 49, 51, 52, 60}
     assert [row[5:8] for row in job.rows] == [("lost", 4, 40), ("mended", 1, 10)]

@@ -63,9 +63,7 @@ def test_small_neighbours_are_merged_until_they_are_large_enough(
 
 
 @given(st.dictionaries(st.sampled_from("ab"), st.lists(st.integers(0, 12))), st.integers(0, 10), st.integers(1, 60))
-def test_a_commit_copies_so_much_at_most_and_each_draft_once(
-    sizes: dict[str, list[int]], target: int, most: int
-) -> None:
+def test_merges_respect_the_copy_budget_and_do_not_overlap(sizes: dict[str, list[int]], target: int, most: int) -> None:
     drafts = {name: [draft(number, size) for number, size in enumerate(some)] for name, some in sizes.items()}
     found = plan(drafts, MergePolicy(target, most))
     copied = [(merge.stream, number) for merge in found for number in range(merge.first, merge.end)]
@@ -75,18 +73,18 @@ def test_a_commit_copies_so_much_at_most_and_each_draft_once(
     assert sum(sizes[stream][number] for stream, number in copied) == sum(merge.size for merge in found) <= most
 
 
-def test_what_saves_most_for_its_bytes_is_merged_first() -> None:
+def test_the_cheapest_merges_are_chosen_first() -> None:
     drafts = {"a": [draft(0, 9), draft(1, 9)], "b": [draft(2, 4), draft(3, 4), draft(4, 4)]}
     assert plan(drafts, MergePolicy(target=20, most=25)) == [Merge("b", 0, 3, 12)]
 
 
-def test_a_segment_has_no_more_records_than_it_may() -> None:
+def test_merges_respect_the_record_limit_of_a_segment() -> None:
     drafts = {"a": [draft(0, 1, MOST_RECORDS - 1), draft(1, 1), draft(2, 1), draft(3, 1)]}
     assert sorted(plan(drafts, MergePolicy(target=20))) == [Merge("a", 0, 2, 2), Merge("a", 2, 4, 2)]
 
 
 async def written(namespace: Namespace, *streams: str) -> list[Written]:
-    """By the tasks of a batch, the last one first."""
+    """Write a batch, running its tasks in reverse order."""
     messages = []
     for part in reversed(range(PARTS)):
         task = TaskWriter(namespace, BATCH)
@@ -101,7 +99,7 @@ def rows(name: str, part: int) -> list[bytes]:
 
 
 async def check(namespace: Namespace, name: str, segments: int) -> None:
-    """The stream is whole, and in order."""
+    """Check that the stream is complete and in order."""
     assert len((await namespace.info(name)).segments) == segments
     async with namespace.open_reader(name, tail=False) as reader:
         found = [record async for record in reader]
@@ -111,7 +109,7 @@ async def check(namespace: Namespace, name: str, segments: int) -> None:
 
 
 async def ledgers_of(namespace: Namespace, *names: str) -> None:
-    """There are none but those of segments."""
+    """Check that every ledger belongs to a segment."""
     segments = [segment for name in names for segment in (await namespace.info(name)).segments]
     there = [ledger async for ledger in namespace.client.list_ledgers()]
     assert sorted(there) == sorted(segment.ledger_id for segment in segments)
@@ -126,13 +124,13 @@ async def test_a_batch_adds_one_segment_to_each_stream(namespace: Namespace, com
     await ledgers_of(namespace, "a", "b")
 
 
-async def test_nothing_is_merged_if_that_is_wanted(namespace: Namespace) -> None:
+async def test_merging_can_be_disabled(namespace: Namespace) -> None:
     await commit(namespace, 7, await written(namespace, "a"), merge=MergePolicy(target=0))
     await check(namespace, "a", PARTS)
     await ledgers_of(namespace, "a")
 
 
-async def test_what_cannot_be_merged_is_published_as_it_is(namespace: Namespace, cluster: FakeCluster) -> None:
+async def test_a_failed_merge_publishes_the_original_drafts(namespace: Namespace, cluster: FakeCluster) -> None:
     messages = await written(namespace, "a")
 
     def refuse(request: object) -> Status | None:
@@ -147,7 +145,7 @@ async def test_what_cannot_be_merged_is_published_as_it_is(namespace: Namespace,
     await ledgers_of(namespace, "a")
 
 
-async def test_a_run_that_was_given_up_is_not_published_in_another_form(namespace: Namespace) -> None:
+async def test_merging_does_not_revive_an_abandoned_run(namespace: Namespace) -> None:
     messages = await written(namespace, "a")
     await namespace.collect_staged(lost_after=-1)
     with pytest.raises(StagingLostError):
@@ -167,7 +165,7 @@ async def test_transaction_ids_are_kept(namespace: Namespace) -> None:
     assert merged.size < sum(each.size for each in drafts)
 
 
-async def test_a_ledger_that_has_not_what_its_draft_says_is_not_merged(namespace: Namespace) -> None:
+async def test_a_ledger_that_differs_from_its_draft_is_not_merged(namespace: Namespace) -> None:
     staging = await namespace.stage("sink", 0)
     segment = await staging.open_segment("a")
     await segment.append_batch([b"x", b"y"])

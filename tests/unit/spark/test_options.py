@@ -1,4 +1,4 @@
-"""Options: what goes together, and what is told about what does not."""
+"""Validation of the options for reading ledgers, and error messages."""
 
 from __future__ import annotations
 
@@ -87,7 +87,7 @@ def test_all_options() -> None:
         ({"bk.readTimeout": "x"}, "bk.*: readTimeout"),
     ],
 )
-def test_mistakes(options: dict[str, str], told: str) -> None:
+def test_invalid_options_are_refused(options: dict[str, str], told: str) -> None:
     with pytest.raises(OptionError) as caught:
         parse(**options)
     assert told in str(caught.value)
@@ -137,7 +137,7 @@ def test_errors_survive_pickling(error: BookKeeperError) -> None:
     assert str(again) == str(error)
 
 
-def test_the_driver_is_told_one_line() -> None:
+def test_spark_errors_are_reduced_to_one_line() -> None:
     ours = RuntimeError(
         "Job aborted: Lost task 0.0: PythonException: bookkeeper.spark.errors.DataLossError: ledger 1, entry 2: gone\n"
         "\tat org.apache.spark.Something\n"

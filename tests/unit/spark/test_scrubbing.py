@@ -1,4 +1,4 @@
-"""Which part of the ledgers a scrub looks at, and what its state keeps."""
+"""A scrub's sampling, planning and state directory."""
 
 from __future__ import annotations
 
@@ -22,9 +22,18 @@ from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.spark.bounds import ALL
 from bookkeeper.spark.errors import JobError, OptionError
 from bookkeeper.spark.jobs.running import Counter
-from bookkeeper.spark.jobs.scrub import KEPT, Work, _in_tasks, _of_unit
-from bookkeeper.spark.jobs.scrubbing.choice import RUN, Amount, Choice, joined, sampled_ids, sampled_runs
-from bookkeeper.spark.jobs.scrubbing.plan import NOTHING_SEEN, Looked, Piece, ScrubPlan, Seen, Unlisted, looked, plan_of
+from bookkeeper.spark.jobs.scrub import STORED_SCHEMA, Work, _task_function, _unlisted_in
+from bookkeeper.spark.jobs.scrubbing.choice import RUN, Choice, SampleSize, merge_overlapping, sampled_ids, sampled_runs
+from bookkeeper.spark.jobs.scrubbing.plan import (
+    NONE_VERIFIED,
+    LedgerVersion,
+    ScrubPlan,
+    ScrubRange,
+    Unlisted,
+    VerifiedLedgers,
+    ledger_version,
+    plan_of,
+)
 from bookkeeper.spark.jobs.scrubbing.state import State, clean_after
 from bookkeeper.spark.options import ReadOptions
 from bookkeeper.spark.session import Session
@@ -48,20 +57,20 @@ NONE = np.array([], np.int64)
         ("1", 0, 0),
     ],
 )
-def test_a_part_is_a_share_or_a_number(text: str, total: int, count: int) -> None:
-    assert Amount.parse("sample", text).of(total) == count
+def test_a_sample_size_is_a_fraction_or_a_count(text: str, total: int, count: int) -> None:
+    assert SampleSize.parse("sample", text).of(total) == count
 
 
 @pytest.mark.parametrize("text", ["0", "0%", "101%", "1.5", "-3", "all", "", "5 %%"])
-def test_what_is_no_part_is_refused(text: str) -> None:
+def test_invalid_sample_sizes_are_refused(text: str) -> None:
     with pytest.raises(OptionError, match=r"sample='.*' must be a fraction such as 5% or 0\.05, or a count"):
-        Amount.parse("sample", text)
+        SampleSize.parse("sample", text)
 
 
 @given(st.integers(1, 300), st.data(), st.integers(0, 5))
-def test_as_many_ledgers_as_were_asked_for_and_always_the_same(count: int, data: st.DataObject, seed: int) -> None:
+def test_a_ledger_sample_has_the_requested_size_and_is_repeatable(count: int, data: st.DataObject, seed: int) -> None:
     ids = sorted(data.draw(st.sets(st.integers(0, 1 << 62), min_size=count, max_size=count)))
-    amount = Amount(number=data.draw(st.integers(1, 300)))
+    amount = SampleSize(number=data.draw(st.integers(1, 300)))
     drawn = sampled_ids(ids, amount, seed)
     assert drawn == sampled_ids(list(reversed(ids)), amount, seed) == sorted(drawn)
     assert len(set(drawn)) == min(count, amount.number or 0)
@@ -70,13 +79,15 @@ def test_as_many_ledgers_as_were_asked_for_and_always_the_same(count: int, data:
 
 def test_other_seeds_draw_other_ledgers_until_all_were_drawn() -> None:
     ids = range(100)
-    drawn = [frozenset(sampled_ids(ids, Amount(0.1), seed)) for seed in range(200)]
+    drawn = [frozenset(sampled_ids(ids, SampleSize(0.1), seed)) for seed in range(200)]
     assert len(set(drawn)) > 190
     assert frozenset.union(*drawn) == set(ids)
 
 
 @given(st.integers(0, 10_000), st.integers(1, 5000), st.data())
-def test_as_many_entries_as_were_asked_for_spread_over_all(first: int, total: int, data: st.DataObject) -> None:
+def test_an_entry_sample_has_the_requested_size_and_is_spread_evenly(
+    first: int, total: int, data: st.DataObject
+) -> None:
     count = data.draw(st.integers(1, total))
     last = first + total - 1
     runs = sampled_runs(first, last, count, random.Random(count))
@@ -90,14 +101,14 @@ def test_as_many_entries_as_were_asked_for_spread_over_all(first: int, total: in
 
 
 @given(st.lists(st.tuples(st.integers(0, 60), st.integers(0, 9)).map(lambda run: (run[0], sum(run)))))
-def test_runs_that_lie_over_each_other_become_one(runs: list[tuple[int, int]]) -> None:
-    found = joined(runs)
+def test_overlapping_ranges_are_merged(runs: list[tuple[int, int]]) -> None:
+    found = merge_overlapping(runs)
     assert {n for a, b in found for n in range(a, b + 1)} == {n for a, b in runs for n in range(a, b + 1)}
     assert all(before[1] < after[0] for before, after in pairwise(found))
 
 
-def test_a_sample_of_entries_has_all_that_is_not_listed() -> None:
-    piece = Piece(5, 100, 1099, 10_000, 3, wanted=64)
+def test_an_entry_sample_includes_all_unlisted_replicas() -> None:
+    piece = ScrubRange(5, 100, 1099, 10_000, 3, wanted=64)
     unlisted = {5: [("b1:3181", 0, 99), ("b1:3181", 90, 110), ("b2:3181", 700, 700)], 6: [("b1:3181", 0, 500)]}
     mine = piece.within(unlisted)
     assert mine == [("b1:3181", 100, 110), ("b2:3181", 700, 700)]
@@ -131,22 +142,26 @@ def test_since_a_time() -> None:
         Choice.parse(since="yesterday")
 
 
-def test_a_ledger_is_new_when_anything_of_it_is() -> None:
-    seen = Seen.of([looked(ledger(n), 9) for n in (9, 7, 3)])
-    assert looked(ledger(7), 9) in seen
-    assert looked(ledger(8), 9) not in seen
-    assert looked(ledger(10), 9) not in seen
-    assert looked(ledger(7), 8) not in seen
+def test_any_change_makes_a_ledger_unverified() -> None:
+    seen = VerifiedLedgers.of([ledger_version(ledger(n), 9) for n in (9, 7, 3)])
+    assert ledger_version(ledger(7), 9) in seen
+    assert ledger_version(ledger(8), 9) not in seen
+    assert ledger_version(ledger(10), 9) not in seen
+    assert ledger_version(ledger(7), 8) not in seen
     moved = {0: tuple(BookieId(f"b{n}:3181") for n in (0, 1, 5))}
-    assert looked(ledger(7, ensembles=moved), 9) not in seen
-    later = seen.then(Seen.of([Looked(7, 20, 1), Looked(8, 5, 1), Looked(11, 5, 1)]), np.array([8, 3]))
+    assert ledger_version(ledger(7, ensembles=moved), 9) not in seen
+    later = seen.updated(
+        VerifiedLedgers.of([LedgerVersion(7, 20, 1), LedgerVersion(8, 5, 1), LedgerVersion(11, 5, 1)]), np.array([8, 3])
+    )
     assert later.ids.tolist() == [7, 9, 11]
-    assert Looked(7, 20, 1) in later
-    assert looked(ledger(9), 9) in later
+    assert LedgerVersion(7, 20, 1) in later
+    assert ledger_version(ledger(9), 9) in later
 
 
 PLAN = ScrubPlan(
-    (Looked(3, 9, 1), Looked(4, -1, 1)), ((Piece(3, 0, 4, 40, 3, 5),), (Piece(3, 5, 9, 40, 3, 2),)), seed=17
+    (LedgerVersion(3, 9, 1), LedgerVersion(4, -1, 1)),
+    ((ScrubRange(3, 0, 4, 40, 3, 5),), (ScrubRange(3, 5, 9, 40, 3, 2),)),
+    seed=17,
 )
 ASKED = {"ledgers": "all", "sample": 0.05}
 
@@ -155,11 +170,11 @@ def row(entry: int) -> tuple[Any, ...]:
     return ("run", 3, 0, entry, entry, "b1:3181", "ok", 1, 10, None)
 
 
-def test_a_scrub_that_died_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_an_interrupted_scrub_resumes(tmp_path: Path) -> None:
     place = tmp_path / "state"
     scrub = State(str(place)).begin(ASKED, PLAN)
-    assert list(scrub.keep(1, iter([row(5), row(6)]), KEPT)) == [row(5), row(6)]
-    half = scrub.keep(0, iter([row(0), row(1)]), KEPT)
+    assert list(scrub.keep(1, iter([row(5), row(6)]), STORED_SCHEMA)) == [row(5), row(6)]
+    half = scrub.keep(0, iter([row(0), row(1)]), STORED_SCHEMA)
     assert next(half) == row(0)
     half.close()  # killed
     again = State(str(place)).unfinished(ASKED)
@@ -168,7 +183,7 @@ def test_a_scrub_that_died_goes_on_where_it_was(tmp_path: Path) -> None:
     assert again.done() == {1}
     assert again.rows(0) is None
     assert list(again.rows(1) or ()) == [row(5), row(6)]
-    again.finish({"clean": True}, Seen.of(PLAN.ledgers))
+    again.finish({"clean": True}, VerifiedLedgers.of(PLAN.ledgers))
     assert sorted(path.name for path in (place / "00000000" / "rows").iterdir()) == ["000001.parquet"]
     after = State(str(place))
     assert after.unfinished(ASKED) is None
@@ -177,20 +192,20 @@ def test_a_scrub_that_died_goes_on_where_it_was(tmp_path: Path) -> None:
     assert State(str(place)).seen().ids.tolist() == [3, 4]  # the one that is not finished has seen nothing yet
 
 
-def test_another_scrub_does_not_go_on_with_it(tmp_path: Path) -> None:
+def test_resuming_with_other_options_is_refused(tmp_path: Path) -> None:
     State(str(tmp_path)).begin(ASKED, PLAN)
     with pytest.raises(JobError, match=r"used different options \(ledgers=all, no since\): rerun it"):
         State(str(tmp_path)).unfinished({**ASKED, "ledgers": "5-9", "since": "last"})
 
 
-def test_a_plan_that_was_not_written_whole_is_not_there(tmp_path: Path) -> None:
+def test_a_partly_written_plan_is_ignored(tmp_path: Path) -> None:
     State(str(tmp_path)).begin(ASKED, PLAN)
     (tmp_path / "00000000" / "plan.json").unlink()
     assert State(str(tmp_path)).unfinished(ASKED) is None
     assert State(str(tmp_path)).begin(ASKED, PLAN).name == "00000000"
 
 
-def test_places_that_are_no_state(tmp_path: Path) -> None:
+def test_invalid_state_directories_are_refused(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     for place, why in (
         (tmp_path, "holds other files"),
@@ -204,7 +219,9 @@ def test_places_that_are_no_state(tmp_path: Path) -> None:
         State(str(tmp_path / "new"), rows_too=True).newest()
 
 
-async def planned(cluster: FakeCluster, ledgers: str = "all", seen: Seen = NOTHING_SEEN, **choice: Any) -> ScrubPlan:
+async def planned(
+    cluster: FakeCluster, ledgers: str = "all", seen: VerifiedLedgers = NONE_VERIFIED, **choice: Any
+) -> ScrubPlan:
     options = ReadOptions.parse({"uri": "memory://x", "ledgers": ledgers, "password": "s", "openLedgers": "skip"})
     return await plan_of(await cluster.connect(), options, Choice.parse(**choice, seed=1), seen)
 
@@ -213,7 +230,7 @@ def ids(plan: ScrubPlan) -> list[int]:
     return [one.ledger_id for one in plan.ledgers]
 
 
-async def test_a_plan_has_what_was_chosen(cluster: FakeCluster) -> None:
+async def test_a_plan_follows_the_sampling_and_age_options(cluster: FakeCluster) -> None:
     made = [await make_ledger(cluster, 100) for _ in range(6)]
     every = [each.id for each in made]
     whole = await planned(cluster)
@@ -228,14 +245,14 @@ async def test_a_plan_has_what_was_chosen(cluster: FakeCluster) -> None:
     pieces = [piece for unit in few.units for piece in unit]
     assert sorted((piece.ledger_id, piece.first, piece.last) for piece in pieces) == [(one, 0, 99) for one in every]
 
-    seen = Seen.of(whole.ledgers[:4])
+    seen = VerifiedLedgers.of(whole.ledgers[:4])
     assert ids(await planned(cluster, seen=seen, since="last")) == every[4:]
-    assert ids(await planned(cluster, seen=Seen.of(whole.ledgers), since="last", sample="5")) == []
+    assert ids(await planned(cluster, seen=VerifiedLedgers.of(whole.ledgers), since="last", sample="5")) == []
     only = await planned(cluster, f"{every[1]},{every[5]}", seen, since="last")
     assert ids(only) == [every[5]]
 
 
-async def test_a_ledger_that_was_named_must_be_there(cluster: FakeCluster) -> None:
+async def test_a_named_ledger_must_exist(cluster: FakeCluster) -> None:
     made = await make_ledger(cluster, 3)
     assert ids(await planned(cluster, f"{made.id}-{made.id + 9}", sample="1")) == [made.id]
     for choice in ({"sample": "100%"}, {"since": "1d"}, {}):
@@ -244,7 +261,7 @@ async def test_a_ledger_that_was_named_must_be_there(cluster: FakeCluster) -> No
 
 
 class Here:
-    """What a task has: a client, whose loop runs beside it."""
+    """A task's session, with the client's event loop in another thread."""
 
     def __init__(self, client: BookKeeper, loop: asyncio.AbstractEventLoop) -> None:
         self.client = client
@@ -265,17 +282,17 @@ class Count:
 async def looked_at(work: Work, client: BookKeeper, unlisted: Unlisted) -> tuple[list[tuple[Any, ...]], int]:
     """All rows of a scrub, without Spark, and the good copies that were counted."""
     count = Count()
-    task = _in_tasks(work, cast(Counter, count))
+    task = _task_function(work, cast(Counter, count))
     here = cast(Session, Here(client, asyncio.get_running_loop()))
 
     def run() -> list[tuple[Any, ...]]:
         units = enumerate(work.plan.units)
-        return [row for number, unit in units for row in task(here, (number, unit, _of_unit(unlisted, unit)))]
+        return [row for number, unit in units for row in task(here, (number, unit, _unlisted_in(unlisted, unit)))]
 
     return await asyncio.to_thread(run), count.rows
 
 
-async def test_tasks_find_what_is_bad_and_give_it_again(cluster: FakeCluster, tmp_path: Path) -> None:
+async def test_tasks_find_bad_replicas_and_reuse_stored_results(cluster: FakeCluster, tmp_path: Path) -> None:
     ledger = await make_ledger(cluster, 400)
     damaged, lacking = ledger.replicas(7)[1], ledger.replicas(90)[0]
     ledger.corrupt(damaged, 7)
@@ -326,8 +343,10 @@ async def test_a_sample_of_entries_reads_few_and_finds_what_is_not_listed(cluste
         ({"ledgers": "all", "entries": [5, None]}, {2, 4, 50}),
     ],
 )
-def test_what_is_old_after_a_scrub(asked: dict[str, Any], old: set[int]) -> None:
-    before = Seen.of([Looked(2, 9, 1), Looked(3, 9, 1), Looked(4, 9, 1), Looked(50, 9, 1)])
-    ledgers = [Looked(ledger_id, 20, 1) for ledger_id in (1, 2, 3, 4)]
+def test_verified_ledgers_after_a_scrub(asked: dict[str, Any], old: set[int]) -> None:
+    before = VerifiedLedgers.of(
+        [LedgerVersion(2, 9, 1), LedgerVersion(3, 9, 1), LedgerVersion(4, 9, 1), LedgerVersion(50, 9, 1)]
+    )
+    ledgers = [LedgerVersion(ledger_id, 20, 1) for ledger_id in (1, 2, 3, 4)]
     after = clean_after({"where": repr(ALL), "entries": [0, None, repr(ALL)], **asked}, before, ledgers, [3])
     assert set(after.ids.tolist()) == old

@@ -1,4 +1,4 @@
-"""The clients that a process of Spark keeps."""
+"""The client cache of a Spark worker."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from bookkeeper.spark import session
 
 
 class Silent:
-    """A session with nobody."""
+    """A stub without a connection."""
 
     def close(self) -> None:
         pass
@@ -24,11 +24,10 @@ class Silent:
 @pytest.mark.parametrize(
     ("started_as", "times"), [("pyspark.daemon", 1), ("pyspark.worker", 1), ("pytest.__main__", 0), (None, 0)]
 )
-def test_what_a_process_of_spark_has_loaded_is_left_out_of_collections(
+def test_only_spark_workers_freeze_loaded_objects(
     monkeypatch: pytest.MonkeyPatch, started_as: str | None, times: int
 ) -> None:
-    """Spark collects all garbage after each task. It is not for us to change what a program that uses Spark collects,
-    and done again it would keep for good what a closed client was."""
+    """A user's program is left alone, and a second freeze would leak closed clients."""
     frozen: list[RealRuntime] = []
     monkeypatch.setattr(RealRuntime, "freeze_memory", lambda self: frozen.append(self))
     spec = started_as and ModuleSpec(started_as, None)

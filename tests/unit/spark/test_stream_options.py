@@ -38,7 +38,7 @@ def test_ledgers() -> None:
     assert found.starting.of("7") == "earliest"
 
 
-def test_places() -> None:
+def test_starting_offsets() -> None:
     text = json.dumps({"a": str(DLSN(3, 4, 5)), "b": {"l": 2, "e": 4}, "c": -1})
     starting = parse(streams="a,b,c", startingOffsets=text).starting
     assert [starting.of(name) for name in "abc"] == [(3, 4, 5), (2, 4, 0), LATEST]
@@ -52,7 +52,7 @@ def test_places() -> None:
         ({"startingTxid": "7", "startingOffsets": "latest"}, AtTxid(7)),
     ],
 )
-def test_of_several_starts_the_first_counts(options: dict[str, str], begin: AtTxid) -> None:
+def test_precedence_of_starting_options(options: dict[str, str], begin: AtTxid) -> None:
     starting = parse(stream="a", **options).starting
     assert starting.of("a") == begin
     assert starting.must_exist
@@ -60,7 +60,7 @@ def test_of_several_starts_the_first_counts(options: dict[str, str], begin: AtTx
     assert not latest.must_exist
 
 
-def test_a_pattern_fits_whole_names() -> None:
+def test_a_pattern_matches_full_names() -> None:
     found = parse(streamPattern="log-[ab]", startingOffsets='{"log-a": -2}')
     assert [name for name in ("log-a", "log-b", "log-ab", "x/log-a") if found.reads_stream(name)] == ["log-a", "log-b"]
     assert (found.starting.of("log-a"), found.starting.of("log-b")) == ("earliest", LATEST)
@@ -103,6 +103,6 @@ def test_a_pattern_fits_whole_names() -> None:
         (False, {"stream": "a", "sourceId": "x"}, "valid only with readStream"),
     ],
 )
-def test_what_is_wrong(streaming: bool, options: dict[str, str], why: str) -> None:
+def test_invalid_options_are_refused(streaming: bool, options: dict[str, str], why: str) -> None:
     with pytest.raises(OptionError, match=why):
         parse(streaming, **options)

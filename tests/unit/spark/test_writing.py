@@ -1,4 +1,4 @@
-"""What tasks write, and what the driver makes of it, once (spec streams §17.6)."""
+"""The tasks and the commit of the exactly-once sink (spec streams §17.6)."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def test_a_batch_for_several_streams_is_published_once(namespace: Namespac
             assert await contents(namespace, name) == [f"{part} {n}".encode() for part in range(2) for n in range(3)]
 
 
-async def test_a_batch_whose_driver_died_is_written_anew_and_nothing_is_left(namespace: Namespace) -> None:
+async def test_a_batch_is_rewritten_after_a_driver_crash_without_leaking_ledgers(namespace: Namespace) -> None:
     await written(namespace, replace(BATCH, run="0a"), 0, "a")  # nobody commits it
     await commit(namespace, 7, [await written(namespace, replace(BATCH, run="0b"), 0, "a")])
     assert await contents(namespace, "a") == [b"0 0", b"0 1", b"0 2"]
@@ -64,7 +64,7 @@ async def test_a_batch_whose_driver_died_is_written_anew_and_nothing_is_left(nam
     assert [ledger async for ledger in namespace.client.list_ledgers()] == [segments[0].ledger_id]
 
 
-async def test_what_is_aborted_is_deleted_unless_it_is_published(namespace: Namespace) -> None:
+async def test_abort_deletes_only_unpublished_ledgers(namespace: Namespace) -> None:
     message = await written(namespace, BATCH, 0, "a")
     await end_runs(namespace, [None], BATCH)
     assert [ledger async for ledger in namespace.client.list_ledgers()] == []
@@ -82,8 +82,8 @@ async def test_an_older_epoch_and_other_data_are_refused(namespace: Namespace) -
     assert len(await contents(namespace, "a")) == 3
 
 
-async def test_a_batch_without_rows_counts(namespace: Namespace) -> None:
-    """Else two copies of a checkpoint go on, one that found no rows and one that found some, and write those twice."""
+async def test_an_empty_batch_is_recorded(namespace: Namespace) -> None:
+    """Otherwise a restored checkpoint could reuse its epoch, and write rows twice."""
     first, other, following = replace(BATCH, run="0a"), replace(BATCH, run="0b"), replace(BATCH, epoch=8, run="0c")
     await commit(namespace, 7, [await written(namespace, first, 0)], fingerprint="no rows")
     with pytest.raises(EpochConflictError):
@@ -94,7 +94,7 @@ async def test_a_batch_without_rows_counts(namespace: Namespace) -> None:
 
 
 @pytest.mark.parametrize("rows", [0, 1])
-async def test_a_run_is_heard_of_while_a_task_waits_for_rows(namespace: Namespace, rows: int) -> None:
+async def test_a_task_sends_heartbeats_while_it_waits_for_rows(namespace: Namespace, rows: int) -> None:
     """Even before its first rows, a task keeps the staging run of the other tasks alive."""
     path = (await namespace.stage("sink", 7, query="query", run="0a")).path
     tree = namespace.client.context.driver.tree
@@ -112,7 +112,7 @@ async def test_a_run_is_heard_of_while_a_task_waits_for_rows(namespace: Namespac
     assert await load_run(tree, path) == silent, "a task that is over says no more"
 
 
-async def test_a_task_of_any_length_says_once_that_its_run_is_alive(namespace: Namespace) -> None:
+async def test_even_a_short_task_sends_a_heartbeat(namespace: Namespace) -> None:
     tree = namespace.client.context.driver.tree
     path = (await namespace.stage("sink", 7, query="query", run="0a")).path
     run = replace(await load_run(tree, path), time=5)
@@ -124,7 +124,7 @@ async def test_a_task_of_any_length_says_once_that_its_run_is_alive(namespace: N
     await task.abort()
 
 
-async def test_a_task_whose_run_was_given_up_ends_with_its_next_rows(namespace: Namespace) -> None:
+async def test_a_task_of_an_abandoned_run_fails_at_its_next_rows(namespace: Namespace) -> None:
     task = TaskWriter(namespace, BATCH, beat_seconds=0.02)
     await task.begin()
     await task.add([("a", [b"x"])])
@@ -141,7 +141,7 @@ async def test_a_task_whose_run_was_given_up_ends_with_its_next_rows(namespace: 
     assert [ledger async for ledger in namespace.client.list_ledgers()] == []
 
 
-async def test_a_batch_whose_run_was_given_up_is_not_published(namespace: Namespace) -> None:
+async def test_a_batch_of_an_abandoned_run_is_not_published(namespace: Namespace) -> None:
     message = await written(namespace, BATCH, 0, "a")
     await namespace.collect_staged(lost_after=-1)
     with pytest.raises(StagingLostError):
@@ -149,7 +149,7 @@ async def test_a_batch_whose_run_was_given_up_is_not_published(namespace: Namesp
     assert await namespace.last_published("sink") is None
 
 
-async def test_a_task_writes_to_so_many_streams_only(namespace: Namespace) -> None:
+async def test_the_streams_per_task_are_limited(namespace: Namespace) -> None:
     task = TaskWriter(namespace, BATCH, max_ledgers=1)
     await task.begin()
     with pytest.raises(OptionError, match="maxLedgersPerTask"):
@@ -170,8 +170,8 @@ async def write(namespace: Namespace, epoch: int, *rows: tuple[str, Fields]) -> 
         raise
 
 
-async def test_rows_have_the_transaction_ids_that_they_bring(namespace: Namespace) -> None:
-    """And those of several partitions are merged with them."""
+async def test_supplied_transaction_ids_are_stored(namespace: Namespace) -> None:
+    """They also survive the merging of several partitions."""
     messages = []
     for part in range(3):
         task = TaskWriter(namespace, BATCH)
@@ -193,17 +193,17 @@ async def test_rows_have_the_transaction_ids_that_they_bring(namespace: Namespac
         ([2, 3], "row 1 of the task: transaction id 2 comes after 3"),
     ],
 )
-async def test_transaction_ids_that_fall_are_refused_with_their_row(
+async def test_decreasing_transaction_ids_are_refused_with_their_row(
     namespace: Namespace, txids: list[int], why: str
 ) -> None:
-    """In a task, and behind what the stream has."""
+    """Both within a task and relative to the stream's last record."""
     await write(namespace, 0, ("a", Fields("value", [b"x"], txids=[3])))
     with pytest.raises(TxidOrderError, match=f"stream a, {why}"):
         await write(namespace, 1, ("a", Fields("value", [b"x", b"y"], txids=txids)))
     assert await contents(namespace, "a") == [b"x"]
 
 
-async def test_transaction_ids_that_fall_from_partition_to_partition_are_refused(namespace: Namespace) -> None:
+async def test_transaction_ids_must_not_decrease_across_partitions(namespace: Namespace) -> None:
     messages = []
     for part, txid in enumerate((9, 5)):
         task = TaskWriter(namespace, BATCH)
@@ -231,7 +231,7 @@ async def test_a_new_stream_has_keys_if_its_first_rows_do(namespace: Namespace) 
     assert not await namespace.exists("nothing")
 
 
-async def test_a_stream_without_keys_takes_none(namespace: Namespace) -> None:
+async def test_an_unkeyed_stream_refuses_keys(namespace: Namespace) -> None:
     await write(namespace, 0, ("a", Fields("value", [b"x"])))
     await write(namespace, 1, ("a", Fields("value", [b"y"], [None], [()], [7])))
     assert await contents(namespace, "a") == [b"x", b"y"]
@@ -255,12 +255,12 @@ async def test_a_stream_without_keys_takes_none(namespace: Namespace) -> None:
         [Written(replace(BATCH, epoch=8), 0)],
     ],
 )
-def test_messages_that_do_not_fit_together_are_refused(messages: list[Written | None]) -> None:
+def test_inconsistent_commit_messages_are_refused(messages: list[Written | None]) -> None:
     with pytest.raises(JobError):
         check(messages, 7)
 
 
-def test_a_fingerprint_is_of_the_offsets_and_not_of_the_time() -> None:
+def test_a_fingerprint_covers_the_offsets_but_not_the_time() -> None:
     one = fingerprint_of(b'v1\n{"batchTimestampMs":1}\n{"s":1}')
     assert one == fingerprint_of(b'v1\n{"batchTimestampMs":2}\n{"s":1}')
     assert one != fingerprint_of(b'v1\n{"batchTimestampMs":1}\n{"s":2}')
@@ -299,8 +299,8 @@ def test_columns() -> None:
             layout(wrong, options)
 
 
-async def test_a_column_of_values_is_written_as_its_objects_are(namespace: Namespace) -> None:
-    """Enough of them at once become entries without objects; few, and those with keys, as any others."""
+async def test_bulk_encoding_matches_encoding_by_record(namespace: Namespace) -> None:
+    """Large columns are encoded in bulk; small ones record by record."""
     large = [bytes([n % 251]) * (n % 700) for n in range(1000)]
     task = TaskWriter(namespace, BATCH)
     await task.begin()

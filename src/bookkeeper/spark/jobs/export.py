@@ -27,7 +27,7 @@ from ..files import for_spark, join, location_of, make_directory, open_files, pu
 from ..options import ReadOptions
 from ..planning import EntryRange, Plan, plan_read
 from ..session import Session
-from .export_check import added_up
+from .export_check import reconcile
 from .export_file import PART, TEMPORARY, part_name, write_part
 from .export_manifest import DIRECTORY, OLD_MANIFEST, Exported, Manifest
 from .running import Counter, OnProgress, connected, on_units, spark_job, watched
@@ -86,7 +86,7 @@ class Output:
             return {}
         if not append:
             raise ExportError(f"{self.root} holds a finished export: use --append, choose another output, or remove it")
-        before, now = self.manifest.summary(), _shape(options)
+        before, now = self.manifest.summary(), _fixed_options(options)
         for what in now:
             if before.get(what) != now[what]:
                 raise ExportError(f"{self.root} was exported with {what}={before.get(what)!r}, and not {now[what]!r}")
@@ -134,14 +134,14 @@ class Output:
             if not info.size:
                 raise ExportError(f"{info.path} is missing: the driver and all executors must share the output")
 
-    def tidy(self) -> None:
+    def remove_temporary_files(self) -> None:
         """Delete the temporary files of killed or retried tasks."""
         for info in self.files.get_file_info(fs.FileSelector(self.root, allow_not_found=True)):
             if info.path.endswith(TEMPORARY):
                 self.files.delete_file(info.path)
 
 
-def _shape(options: ReadOptions) -> dict[str, Any]:
+def _fixed_options(options: ReadOptions) -> dict[str, Any]:
     """Return the columns and entry filters, which must be the same in all generations of an export."""
     entries = [options.entries_from, options.entries_to, repr(options.where.entries)]
     return {"columns": list(_columns(options)), "entries": entries}
@@ -156,14 +156,18 @@ class _Prepared(NamedTuple):
     instance_id: str | None
 
 
-def _prepare(options: ReadOptions, here: Output | None, append: bool, resume: bool) -> _Prepared:
-    exported = here.exported(options, append) if here else {}
+def _prepare(options: ReadOptions, target: Output | None, append: bool, resume: bool) -> _Prepared:
+    exported = target.exported(options, append) if target else {}
     with connected(options) as session:
         instance_id = session.run(session.client.context.driver.instance_id())
-        if here and here.manifest.generations and here.manifest.summary().get("instance_id") not in (None, instance_id):
-            raise ExportError(f"{here.root} holds an export of another cluster: choose another output")
-        plan = session.run(plan_read(session.client, options, _already(exported)))
-    return _Prepared(plan, exported, here.check(plan, append, resume) if here else [], instance_id)
+        if (
+            target
+            and target.manifest.generations
+            and target.manifest.summary().get("instance_id") not in (None, instance_id)
+        ):
+            raise ExportError(f"{target.root} holds an export of another cluster: choose another output")
+        plan = session.run(plan_read(session.client, options, _resume_points(exported)))
+    return _Prepared(plan, exported, target.check(plan, append, resume) if target else [], instance_id)
 
 
 def plan_export(options: ReadOptions, output: str = "", *, append: bool = False, resume: bool = False) -> Plan:
@@ -171,7 +175,7 @@ def plan_export(options: ReadOptions, output: str = "", *, append: bool = False,
     return _prepare(options.without_recovery(), Output(output) if output else None, append, resume).plan
 
 
-def _already(exported: Mapping[int, Exported]) -> dict[int, int | None]:
+def _resume_points(exported: Mapping[int, Exported]) -> dict[int, int | None]:
     return {ledger_id: None if found.closed else found.last_entry for ledger_id, found in exported.items()}
 
 
@@ -188,20 +192,22 @@ def export(
 ) -> ExportReport:
     """Export the selected ledgers to `output`. `bookkeeper.spark.export` describes the arguments and errors."""
     columns = _columns(options)
-    here = Output(output)
-    plan, exported, outdated, instance_id = _prepare(options, here, append, resume)
-    here.set_aside(outdated)
+    target = Output(output)
+    plan, exported, outdated, instance_id = _prepare(options, target, append, resume)
+    target.set_aside(outdated)
     run_id = str(uuid.uuid4())
-    rows = _written(spark, options.with_columns(columns), plan, here.location, compression, resume, on_progress)
-    ledgers = added_up(plan, rows, exported, options.fail_on_data_loss)
-    here.tidy()
+    rows = _written(spark, options.with_columns(columns), plan, target.location, compression, resume, on_progress)
+    ledgers = reconcile(plan, rows, exported, options.fail_on_data_loss)
+    target.remove_temporary_files()
     files = _files(plan, rows)
-    here.check_visible(files)
+    target.check_visible(files)
     totals = _totals(ledgers, files)
     manifest = ""
-    if ledgers or not here.manifest.generations:
-        manifest = here.manifest.add({**_about(run_id, options), "instance_id": instance_id, **totals}, ledgers, files)
-    return ExportReport(run_id, here.location, manifest=manifest, **totals)
+    if ledgers or not target.manifest.generations:
+        manifest = target.manifest.add(
+            {**_run_summary(run_id, options), "instance_id": instance_id, **totals}, ledgers, files
+        )
+    return ExportReport(run_id, target.location, manifest=manifest, **totals)
 
 
 def _written(
@@ -262,21 +268,21 @@ def _totals(ledgers: Sequence[Any], files: Sequence[Mapping[str, Any]]) -> dict[
     }
 
 
-def _about(run_id: str, options: ReadOptions) -> dict[str, Any]:
+def _run_summary(run_id: str, options: ReadOptions) -> dict[str, Any]:
     """Return a run's id, time, source and options for the manifest."""
     return {
         "run_id": run_id,
         "written": datetime.now(UTC).isoformat(timespec="seconds"),
         "source": options.uri,
         "selection": str(options.selection),
-        **_shape(options),
+        **_fixed_options(options),
     }
 
 
 def exported_paths(output: str) -> list[str]:
     """Return the files of all finished exports, which `spark.read.parquet` can read even while another one runs."""
-    here = Output(output)
-    return [for_spark(join(here.location, name)) for name in here.manifest.paths()]
+    target = Output(output)
+    return [for_spark(join(target.location, name)) for name in target.manifest.paths()]
 
 
 def _listed(files: fs.FileSystem, root: str) -> list[fs.FileInfo]:

@@ -10,7 +10,7 @@ from ..planning import Plan, Snapshot
 from .export_manifest import NONE, Exported
 
 
-class Wanted(NamedTuple):
+class Planned(NamedTuple):
     """The entries of one ledger that an export plans to write."""
 
     entries: int
@@ -25,7 +25,7 @@ class Written(NamedTuple):
     payload_bytes: int
 
 
-def added_up(
+def reconcile(
     plan: Plan, rows: Iterable[Any], exported: Mapping[int, Exported], fail_on_data_loss: bool
 ) -> list[dict[str, Any]]:
     """Check the tasks' results (`rows`) against the plan and earlier exports, and return the manifest's ledger list.
@@ -34,12 +34,12 @@ def added_up(
     `fail_on_data_loss`.
     """
     written = _written(rows)
-    wanted = _wanted(plan)
+    wanted = _planned(plan)
     listed = []
     for snapshot in plan.snapshots:
         ledger_id = snapshot.ledger_id
         got = written.pop(ledger_id, Written(0, 0))
-        want = wanted.get(ledger_id, Wanted(0, 0, snapshot.last))
+        want = wanted.get(ledger_id, Planned(0, 0, snapshot.last))
         before = exported.get(ledger_id)
         if got.entries > want.entries or (fail_on_data_loss and got.entries != want.entries):
             raise ExportError(f"ledger {ledger_id}: exported {got.entries} entries, expected {want.entries}")
@@ -61,11 +61,11 @@ def _written(rows: Iterable[Any]) -> dict[int, Written]:
     return written
 
 
-def _wanted(plan: Plan) -> dict[int, Wanted]:
-    wanted: dict[int, Wanted] = {}
+def _planned(plan: Plan) -> dict[int, Planned]:
+    wanted: dict[int, Planned] = {}
     for piece in (piece for ranges in plan.partitions for piece in ranges):
-        so_far = wanted.get(piece.ledger_id, Wanted(0, piece.first, piece.last))
-        wanted[piece.ledger_id] = Wanted(so_far.entries + piece.entries, so_far.first, piece.last)
+        so_far = wanted.get(piece.ledger_id, Planned(0, piece.first, piece.last))
+        wanted[piece.ledger_id] = Planned(so_far.entries + piece.entries, so_far.first, piece.last)
     return wanted
 
 
@@ -79,7 +79,7 @@ def _check_bytes(snapshot: Snapshot, got: Written, earlier: Exported) -> None:
         )
 
 
-def _row(snapshot: Snapshot, want: Wanted, got: Written) -> dict[str, Any]:
+def _row(snapshot: Snapshot, want: Planned, got: Written) -> dict[str, Any]:
     return {
         "ledger_id": snapshot.ledger_id,
         "closed": snapshot.metadata.closed,

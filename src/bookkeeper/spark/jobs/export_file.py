@@ -87,7 +87,7 @@ def part_name(ranges: Sequence[EntryRange]) -> str:
 
 
 def write_part(
-    here: Session,
+    session: Session,
     options: ReadOptions,
     files: fs.FileSystem,
     root: str,
@@ -99,7 +99,7 @@ def write_part(
     name = part_name(ranges)
     path = f"{root}/{name}"
     wanted = sum(piece.entries for piece in ranges)
-    found = whole(files, path) if resume else None
+    found = verified_sums(files, path) if resume else None
     if found is not None and (found.rows == wanted or not options.fail_on_data_loss):
         return Part(name, found, files.get_file_info(path).size, 0)
     make_directory(files, root)
@@ -107,12 +107,12 @@ def write_part(
     sums = Sums()
     tally = Tally()
     try:
-        _write_rows(here, options, files, temporary, ranges, compression, sums, tally)
+        _write_rows(session, options, files, temporary, ranges, compression, sums, tally)
         sync_file(files, temporary)
         again = read_back(files, temporary)
         if str(again) != str(sums):
             raise ExportError(f"{name} failed verification (wrote {sums}, read {again}): check the storage")
-        found = whole(files, path)
+        found = verified_sums(files, path)
         if found is not None and found.rows >= sums.rows:
             sums = found
             files.delete_file(temporary)
@@ -126,7 +126,7 @@ def write_part(
     return Part(name, sums, files.get_file_info(path).size, len(tally.damaged))
 
 
-def whole(files: fs.FileSystem, path: str) -> Sums | None:
+def verified_sums(files: fs.FileSystem, path: str) -> Sums | None:
     """Verify a file against its footer and return its checksums, or None if it is missing or damaged."""
     try:
         with files.open_input_file(path) as stream:
@@ -165,7 +165,7 @@ def _sum_up(batch: pa.RecordBatch, sums: Sums) -> None:
 
 
 def _write_rows(
-    here: Session,
+    session: Session,
     options: ReadOptions,
     files: fs.FileSystem,
     path: str,
@@ -174,7 +174,7 @@ def _write_rows(
     sums: Sums,
     tally: Tally,
 ) -> None:
-    reader = RangeReader(here.client, ranges, options, tally)
+    reader = RangeReader(session.client, ranges, options, tally)
     maker = BatchMaker(options)
 
     def summed(pieces: Iterator[Piece]) -> Iterator[Piece]:
@@ -188,7 +188,7 @@ def _write_rows(
         files.open_output_stream(path) as stream,
         pq.ParquetWriter(stream, maker.schema, compression=compression, write_page_checksum=True) as writer,
     ):
-        for table in row_groups(maker.batches(summed(here.stream(reader.pieces())))):
+        for table in row_groups(maker.batches(summed(session.stream(reader.pieces())))):
             writer.write_table(table)
         writer.add_key_value_metadata({SUMS.decode(): str(sums)})
 

@@ -118,7 +118,7 @@ def _export(spark: SparkSession, plan: StreamExport, compression: str) -> Export
             f"{plan.stream}: read {counts['rows']:,} records between the sequence ids {first} and {end - 1}. If the "
             "others were truncated, skip them with --resume and failOnDataLoss=false"
         )
-    output.tidy()
+    output.remove_temporary_files()
     output.check_visible(files)
     # A retried task may have cut its files at other rows.
     stale = Output(output.location).unlisted(resume=True) - {file["path"] for file in files}

@@ -41,14 +41,14 @@ from ..errors import JobError
 from ..files import join, locate
 from ..options import ReadOptions
 from ..session import Session
-from .repairing import Tools, tools
+from .repairing import RepairContext, repair_context
 from .running import Counter, OnProgress, materialize, on_parts, spark_errors, spark_job, watched
 from .scrubbing.state import State
 
 BAD = ("missing", "digest_mismatch", "divergent", "unreadable", "unreachable")
 """The scrub statuses that report a bad replica on a specific bookie."""
 
-WHOLE = frozenset({"mended", "moved", "superseded"})
+RESOLVED = frozenset({"mended", "moved", "superseded"})
 """The outcomes that need no further repair."""
 
 FINDINGS_AT_ONCE = 10_000
@@ -94,7 +94,7 @@ class MendReport:
     @property
     def done(self) -> bool:
         """Whether no finding needs further repair."""
-        return not self.statuses.keys() - WHOLE
+        return not self.statuses.keys() - RESOLVED
 
     def as_dict(self) -> dict[str, Any]:
         """Return a JSON-serializable summary."""
@@ -168,8 +168,8 @@ def mend(
     counter = Counter(spark)
     bad = found.where(F.col("status").isin(*BAD))
 
-    def work(here: Session, findings: Iterable[Any]) -> Iterator[Row]:
-        for row in here.stream(_mended(here, options, findings, rate)):
+    def work(session: Session, findings: Iterable[Any]) -> Iterator[Row]:
+        for row in session.stream(_repair_findings(session, options, findings, rate)):
             counter.add(row[6], row[7])
             yield row
 
@@ -181,12 +181,14 @@ def mend(
         return _report(materialize(on_parts(spark, sorted_.rdd, work, options, SCHEMA)))
 
 
-async def _mended(here: Session, options: ReadOptions, findings: Iterable[Any], rate: int) -> AsyncGenerator[Row, None]:
+async def _repair_findings(
+    session: Session, options: ReadOptions, findings: Iterable[Any], rate: int
+) -> AsyncGenerator[Row, None]:
     """Repair findings, which must be sorted by ledger, and yield a result row for each. Runs in a task."""
-    async with tools(here, options, rate) as mine:
+    async with repair_context(session, options, rate) as context:
         for ledger_id, group in groupby(findings, attrgetter("ledger_id")):
             while some := [Finding(*row) for row in islice(group, FINDINGS_AT_ONCE)]:
-                for row in await _Mending(mine, some).run(ledger_id):
+                for row in await _LedgerRepair(context, some).run(ledger_id):
                     yield row
 
 
@@ -194,11 +196,11 @@ def _row(finding: Finding, status: str, copies: int = 0, size: int = 0, detail: 
     return *finding, status, copies, size, detail
 
 
-class _Mending:
+class _LedgerRepair:
     """Repairs the findings of one ledger in turn, under its replication lock."""
 
-    def __init__(self, mine: Tools, findings: list[Finding]) -> None:
-        self._tools = mine
+    def __init__(self, context: RepairContext, findings: list[Finding]) -> None:
+        self._repairs = context
         self._findings = findings
         self.rows: list[Row] = []
         """The result rows of the findings handled so far."""
@@ -207,13 +209,13 @@ class _Mending:
     async def run(self, ledger_id: int) -> list[Row]:
         """Lock and repair the ledger, and return a result row for each finding."""
         try:
-            await self._tools.repair.locked(ledger_id, self._mend_all)
+            await self._repairs.repair.locked(ledger_id, self._repair_all)
         except (LockHeld, LockLostError):
             return self._unfinished("locked", "another process is repairing the ledger")
         except (BKError, CopyMissingError) as error:
             return self._unfinished("failed", str(error))
-        if all(row[5] in WHOLE for row in self.rows):
-            await self._tools.repair.settle(ledger_id)
+        if all(row[5] in RESOLVED for row in self.rows):
+            await self._repairs.repair.settle(ledger_id)
         return self.rows
 
     def _unfinished(self, status: str, detail: str) -> list[Row]:
@@ -223,16 +225,16 @@ class _Mending:
             for finding, row in zip_longest(self._findings, self.rows)
         ]
 
-    async def _mend_all(self, mover: Mover) -> None:
+    async def _repair_all(self, mover: Mover) -> None:
         for finding in self._findings:
             self._copies = self._bytes = 0
-            status, detail = await self._mend(mover, finding)
+            status, detail = await self._repair_finding(mover, finding)
             self.rows.append(_row(finding, status, self._copies, self._bytes, detail))
 
-    async def _mend(self, mover: Mover, finding: Finding) -> tuple[str, str | None]:
+    async def _repair_finding(self, mover: Mover, finding: Finding) -> tuple[str, str | None]:
         """Repair one finding, and return its outcome and the reason for a failure."""
         try:
-            return await self._try(mover, finding), None
+            return await self._rewrite(mover, finding), None
         except NoSuchLedgerOnMetadataError:
             return "superseded", "the ledger was deleted"
         except MetadataError:
@@ -243,61 +245,61 @@ class _Mending:
             await self._mark(finding)
             return "failed", str(error)
 
-    async def _try(self, mover: Mover, finding: Finding) -> str:
+    async def _rewrite(self, mover: Mover, finding: Finding) -> str:
         if finding.status == "unreachable":
             await self._mark(finding)
             return "marked"
-        metadata, last_confirmed = await self._tools.repair.read(finding.ledger_id)
+        metadata, last_confirmed = await self._repairs.repair.read(finding.ledger_id)
         pieces = fragments_of(metadata, last_confirmed)
         fragment = next((piece for piece in pieces if piece.first <= finding.first_entry <= piece.last), None)
         if fragment is None or finding.bookie not in fragment.ensemble:
             return "superseded"
         index = fragment.ensemble.index(finding.bookie)
         try:
-            await self._give(finding, partial(self._tools.repair.mend, metadata, fragment, index))
+            await self._copy_readable(finding, partial(self._repairs.repair.mend, metadata, fragment, index))
         except ReadError:
             raise
         except BKError:
             if not fragment.settled:
                 raise
             damage = Damage(fragment, frozenset({index}))
-            await self._counted(self._tools.repair.repair_fragment(mover, metadata, damage))
+            await self._counted(self._repairs.repair.repair_fragment(mover, metadata, damage))
             return "moved"
         return "mended"
 
-    async def _give(self, finding: Finding, give: Callable[[int, int], Awaitable[None]]) -> None:
+    async def _copy_readable(self, finding: Finding, copy_range: Callable[[int, int], Awaitable[None]]) -> None:
         """Copy all readable entries of a finding to its bookie. Then raise `ReadError` for the first unreadable one."""
         first: int = finding.first_entry
-        none_has: ReadError | None = None
+        first_error: ReadError | None = None
         while first <= finding.last_entry:
             try:
-                await self._counted(give(first, finding.last_entry))
+                await self._counted(copy_range(first, finding.last_entry))
                 break
             except ReadError as error:
                 if error.entry_id is None or error.entry_id < first:
                     raise
-                none_has = none_has or error
+                first_error = first_error or error
                 if error.entry_id > first:
-                    await self._counted(give(first, error.entry_id - 1))
+                    await self._counted(copy_range(first, error.entry_id - 1))
                 first = error.entry_id + 1
-        if none_has is not None:
-            raise none_has
+        if first_error is not None:
+            raise first_error
 
     async def _counted(self, copy: Awaitable[object]) -> None:
         """Await a copy and count its replicas only if it succeeds, because those of a failed one are written again."""
-        stats = self._tools.repair.stats
+        stats = self._repairs.repair.stats
         copies, size = stats.NUM_ENTRIES_WRITTEN, stats.NUM_BYTES_WRITTEN.total
         await copy
         self._copies += stats.NUM_ENTRIES_WRITTEN - copies
         self._bytes += int(stats.NUM_BYTES_WRITTEN.total - size)
 
     async def _mark(self, finding: Finding) -> None:
-        await self._tools.driver.underreplication.mark(finding.ledger_id, [finding.bookie])
+        await self._repairs.driver.underreplication.mark(finding.ledger_id, [finding.bookie])
 
 
 def _report(rows: DataFrame) -> MendReport:
     totals = rows.groupBy("status").agg(F.count("*").alias("n"), F.sum("copies"), F.sum("bytes")).collect()
-    bad = rows.where(~F.col("status").isin(*sorted(WHOLE))).orderBy("ledger_id", "first_entry").limit(SHOWN)
+    bad = rows.where(~F.col("status").isin(*sorted(RESOLVED))).orderBy("ledger_id", "first_entry").limit(SHOWN)
     return MendReport(
         {row[0]: row[1] for row in sorted(totals)},
         sum(row[2] for row in totals),

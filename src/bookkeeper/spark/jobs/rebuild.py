@@ -48,17 +48,17 @@ from ..planning import gather_bounded
 from ..replicas import listed_mask
 from ..session import Session
 from .inference import MOST_BOOKIES, Inferred, infer
-from .repairing import Tools, with_tools
+from .repairing import RepairContext, run_repair
 from .running import Counter, OnProgress, connected, materialize, on_units, spark_job, watched
 
 IDS_PER_TASK = 500
-MOST_IDS = 50_000_000
+MAX_IDS = 50_000_000
 """The maximum size of a range of ids to search. Each id costs a request to every bookie."""
 
 AT_ONCE = 8
 """The number of ledgers that a task examines concurrently."""
 
-MOST_ENTRIES = 20_000_000
+MAX_ENTRIES = 20_000_000
 """The maximum number of entries in a rebuilt ledger. Each takes 8 bytes of memory per bookie."""
 
 SHOWN = 1000
@@ -132,14 +132,14 @@ def rebuild(
     run_id = str(uuid.uuid4())
     counter = Counter(spark)
 
-    def work(here: Session, some: range) -> Iterator[Row]:
-        async def search(mine: Tools) -> list[Row | None]:
-            async def look(ledger_id: int) -> Row | None:
-                return await _Search(mine, ledger_id, bookies, known, apply).row()
+    def work(session: Session, some: range) -> Iterator[Row]:
+        async def search(context: RepairContext) -> list[Row | None]:
+            async def examine(ledger_id: int) -> Row | None:
+                return await _LedgerRebuild(context, ledger_id, bookies, known, apply).row()
 
-            return await gather_bounded(look, some, AT_ONCE)
+            return await gather_bounded(examine, some, AT_ONCE)
 
-        for row in with_tools(here, options, search):
+        for row in run_repair(session, options, search):
             counter.add(1, 0)
             if row is not None:
                 yield (run_id, *row)
@@ -152,20 +152,20 @@ def rebuild(
 def _ids(options: ReadOptions) -> list[range]:
     chosen = options.selection
     parts = [range(one, one + 1) for one in chosen.ids] + [range(first, last + 1) for first, last in chosen.ranges]
-    if chosen.everything or not parts or any(part.stop - part.start > MOST_IDS for part in parts):
-        raise OptionError(f"specify which ids to search, such as ledgers=0-99999 (at most {MOST_IDS:,} per range)")
+    if chosen.everything or not parts or any(part.stop - part.start > MAX_IDS for part in parts):
+        raise OptionError(f"specify which ids to search, such as ledgers=0-99999 (at most {MAX_IDS:,} per range)")
     return parts
 
 
 def _bookies(options: ReadOptions, expected: int) -> tuple[BookieId, ...]:
     """Return the registered bookies. Raises `JobError` if there are fewer than `expected`."""
 
-    async def registered(mine: Tools) -> frozenset[BookieId]:
-        discovery = mine.driver.discovery
+    async def registered(context: RepairContext) -> frozenset[BookieId]:
+        discovery = context.driver.discovery
         return (await discovery.list(Mode.WRITABLE)).value | (await discovery.list(Mode.READ_ONLY)).value
 
-    with connected(options) as here:
-        found = sorted(with_tools(here, options, registered))
+    with connected(options) as session:
+        found = sorted(run_repair(session, options, registered))
     if len(found) < expected:
         raise JobError(f"{len(found)} bookies are running, expected {expected}: start all bookies before a rebuild")
     return tuple(found)
@@ -175,12 +175,14 @@ class _UndecidedError(Exception):
     """A ledger's metadata cannot be inferred. The message gives the reason."""
 
 
-class _Search:
+class _LedgerRebuild:
     """Rebuilds the metadata of one ledger."""
 
-    def __init__(self, mine: Tools, ledger_id: int, bookies: Sequence[BookieId], known: Known, apply: bool) -> None:
-        self._tools = mine
-        self._context = mine.client.context
+    def __init__(
+        self, context: RepairContext, ledger_id: int, bookies: Sequence[BookieId], known: Known, apply: bool
+    ) -> None:
+        self._repairs = context
+        self._context = context.client.context
         self._ledger_id = ledger_id
         self._bookies = bookies
         self._known = known
@@ -192,23 +194,23 @@ class _Search:
         """Rebuild the ledger and return its result row without the run id, or None if no bookie has it."""
         nothing = (None,) * 8
         try:
-            await self._tools.driver.ledgers.read(self._ledger_id)
+            await self._repairs.driver.ledgers.read(self._ledger_id)
             return self._ledger_id, "present", *nothing, None
         except NoSuchLedger:
             pass
         try:
-            return await self._found()
+            return await self._rebuild()
         except _UndecidedError as error:
             return self._ledger_id, "undecided", *nothing, str(error)
 
-    async def _found(self) -> Row | None:
-        holders, held = await self._listed()
+    async def _rebuild(self) -> Row | None:
+        holders, held = await self._list_entries()
         if not holders:
             return None
         kind, digest, password = await self._digest(holders, held)
         if self._apply:
             password = await self._fence(holders, [password] if kind is DigestType.MAC else self._known.passwords)
-            holders, held = await self._listed()
+            holders, held = await self._list_entries()
         held = await self._without_tail(holders, held, digest)
         inferred = infer(held, len(holders), ensemble=self._known.ensemble, quorum=self._known.quorum)
         if inferred is None:
@@ -217,7 +219,7 @@ class _Search:
         record = self._record(inferred, holders, kind, password, len(held) - 1, length)
         return self._row_of(await self._write(record), inferred, record)
 
-    async def _listed(self) -> tuple[list[BookieId], list[int]]:
+    async def _list_entries(self) -> tuple[list[BookieId], list[int]]:
         """Return the bookies that store the ledger, and for each entry a bit mask of those that list it."""
         lists = await asyncio.gather(*(self._replicas.listed(bookie) for bookie in self._bookies))
         for bookie, listed in zip(self._bookies, lists, strict=True):
@@ -229,8 +231,8 @@ class _Search:
         if len(some) > MOST_BOOKIES:
             raise _UndecidedError(f"{len(some)} bookies hold its entries; the limit is {MOST_BOOKIES}")
         last = max((listed.groups[-1][1] + listed.groups[-1][2] - 1 for _, listed in some), default=-1)
-        if last >= MOST_ENTRIES:
-            raise _UndecidedError(f"it has {last + 1} entries; the limit is {MOST_ENTRIES}")
+        if last >= MAX_ENTRIES:
+            raise _UndecidedError(f"it has {last + 1} entries; the limit is {MAX_ENTRIES}")
         held = np.zeros(last + 1, np.int64)
         for number, (_, listed) in enumerate(some):
             held |= listed_mask(listed, 0, last).astype(np.int64) << number
@@ -257,7 +259,7 @@ class _Search:
             for password in (self._known.passwords if kind is DigestType.MAC else self._known.passwords[:1])
         ]
         entry = await self._entry(0, holders, held, [digest for _, digest, _ in candidates])
-        return next(one for one in candidates if self._protects(one[1], 0, entry))
+        return next(one for one in candidates if self._verifies(one[1], 0, entry))
 
     async def _entry(
         self, entry_id: int, holders: Sequence[BookieId], held: Sequence[int], digests: Sequence[Digest]
@@ -266,11 +268,11 @@ class _Search:
         for number, bookie in enumerate(holders):
             if held[entry_id] >> number & 1:
                 reply = await self._replicas.one(bookie, entry_id)
-                if reply.ok and any(self._protects(digest, entry_id, reply.body) for digest in digests):
+                if reply.ok and any(self._verifies(digest, entry_id, reply.body) for digest in digests):
                     return reply.body
         raise _UndecidedError(f"entry {entry_id} is unreadable, or no given password matches its digest")
 
-    def _protects(self, digest: Digest, entry_id: int, entry: bytes) -> bool:
+    def _verifies(self, digest: Digest, entry_id: int, entry: bytes) -> bool:
         if entry_id == 0 and length_of(entry) != len(entry) - HEADER_SIZE - digest.size:
             return False
         try:
@@ -325,7 +327,7 @@ class _Search:
         if not self._apply:
             return "proposed"
         try:
-            await self._tools.driver.ledgers.create(self._ledger_id, record)
+            await self._repairs.driver.ledgers.create(self._ledger_id, record)
         except LedgerExists:
             return "present"
         return "rebuilt"

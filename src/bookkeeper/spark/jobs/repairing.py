@@ -25,7 +25,7 @@ T = TypeVar("T")
 
 
 @dataclass(frozen=True)
-class Tools:
+class RepairContext:
     """The metadata driver, client and `Repair` with which a task repairs ledgers."""
 
     driver: MetadataDriver
@@ -34,25 +34,25 @@ class Tools:
 
 
 @asynccontextmanager
-async def tools(here: Session, options: ReadOptions, rate: int = -1) -> AsyncIterator[Tools]:
+async def repair_context(session: Session, options: ReadOptions, rate: int = -1) -> AsyncIterator[RepairContext]:
     """Open the connections for repairs, which read at most `rate` bytes per second; -1 means no limit."""
-    runtime = here.client.context.runtime
+    runtime = session.client.context.runtime
     config = ServerConfiguration.from_mapping({**dict(options.client), "replicationRateByBytes": rate})
     async with connected(runtime, config, options.uri) as (driver, client):
-        yield Tools(driver, client, repair_with(runtime, config, driver, client))
+        yield RepairContext(driver, client, repair_with(runtime, config, driver, client))
 
 
-def with_tools(here: Session, options: ReadOptions, work: Callable[[Tools], Awaitable[T]]) -> T:
+def run_repair(session: Session, options: ReadOptions, work: Callable[[RepairContext], Awaitable[T]]) -> T:
     """Run `work` with a temporary repair context, and wait for its result."""
 
     async def run() -> T:
-        async with tools(here, options) as mine:
-            return await work(mine)
+        async with repair_context(session, options) as context:
+            return await work(context)
 
-    return here.run(run())
+    return session.run(run())
 
 
-def dealt(units: Sequence[T], at_once: int | None) -> list[list[T]]:
+def assign_to_tasks(units: Sequence[T], at_once: int | None) -> list[list[T]]:
     """Assign units to tasks: one each, or round-robin to at most `at_once` tasks."""
     count = min(len(units), at_once) if at_once else len(units)
     return [list(units[start::count]) for start in range(count)]

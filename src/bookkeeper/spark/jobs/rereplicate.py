@@ -34,10 +34,10 @@ from ...types import BookieId, LedgerState
 from ..options import ReadOptions, Selection
 from ..planning import fits
 from ..session import Session
-from .repairing import Tools, dealt, tools, with_tools
+from .repairing import RepairContext, assign_to_tasks, repair_context, run_repair
 from .running import Counter, OnProgress, connected, materialize, on_units, spark_job, watched
 
-MOST_LEDGERS = 1_000_000
+MAX_LEDGERS = 1_000_000
 """The maximum number of ledgers that one run repairs."""
 
 LEDGERS_PER_UNIT = 500
@@ -152,13 +152,13 @@ class RereplicateReport:
 
 
 def plan_rereplicate(
-    options: ReadOptions, lost: Sequence[BookieId], *, recover_open: bool = False, most: int = MOST_LEDGERS
+    options: ReadOptions, lost: Sequence[BookieId], *, recover_open: bool = False, most: int = MAX_LEDGERS
 ) -> RereplicatePlan:
     """Find the ledgers that have replicas on the lost bookies. Only reads metadata."""
 
-    async def work(mine: Tools) -> RereplicatePlan:
+    async def work(context: RepairContext) -> RereplicatePlan:
         plan = RereplicatePlan(tuple(dict.fromkeys(lost)))
-        async with aclosing(ledgers_of(mine.driver, plan.lost)) as ledgers:
+        async with aclosing(ledgers_of(context.driver, plan.lost)) as ledgers:
             async for record in ledgers:
                 if not selected(record, options.selection):
                     continue
@@ -172,8 +172,8 @@ def plan_rereplicate(
                 plan.add(record, [piece for piece in pieces if set(piece.ensemble) & set(plan.lost)])
         return plan
 
-    with connected(options) as here:
-        return with_tools(here, options, work)
+    with connected(options) as session:
+        return run_repair(session, options, work)
 
 
 def selected(record: LedgerMetadata, selection: Selection) -> bool:
@@ -201,19 +201,19 @@ def rereplicate(
     run_id = str(uuid.uuid4())
     counter = Counter(spark)
 
-    def work(here: Session, units: list[list[int]]) -> Iterator[Row]:
+    def work(session: Session, units: list[list[int]]) -> Iterator[Row]:
         ids = [ledger_id for unit in units for ledger_id in unit]
-        for row in here.stream(_recovered(here, options, plan.lost, ids, not recover_open, rate)):
+        for row in session.stream(_recover_ledgers(session, options, plan.lost, ids, not recover_open, rate)):
             counter.add(row[5], row[6])
             yield (run_id, *row)
 
-    tasks = dealt(plan.units(options.target_partition_bytes), at_once)
+    tasks = assign_to_tasks(plan.units(options.target_partition_bytes), at_once)
     with watched(counter, plan.total_copies, plan.total_bytes, on_progress):
         return _report(run_id, plan, materialize(on_units(spark, tasks, work, options, SCHEMA)))
 
 
-async def _recovered(
-    here: Session, options: ReadOptions, lost: Sequence[BookieId], ids: Sequence[int], skip_open: bool, rate: int
+async def _recover_ledgers(
+    session: Session, options: ReadOptions, lost: Sequence[BookieId], ids: Sequence[int], skip_open: bool, rate: int
 ) -> AsyncGenerator[Row, None]:
     """Re-replicate ledgers in a task, and yield the result rows of each as it finishes."""
 
@@ -221,8 +221,8 @@ async def _recovered(
         for ledger_id in ids:
             yield ledger_id
 
-    async with tools(here, options, rate) as mine:
-        recovery = Recovery(mine.client, mine.repair, lost, skip_open=skip_open, dry_run=False, lock_seconds=0)
+    async with repair_context(session, options, rate) as context:
+        recovery = Recovery(context.client, context.repair, lost, skip_open=skip_open, dry_run=False, lock_seconds=0)
         async with aclosing(recovery.recover_all(ledger_ids())) as outcomes:
             async for outcome in outcomes:
                 for row in _rows(outcome, lost):

@@ -43,7 +43,7 @@ from ..replicas import RangeCheck, check_copies, unlisted_copies
 from ..session import Session
 from .running import Counter, OnProgress, connected, materialize, on_units, spark_job, watched
 from .scrubbing.choice import EVERYTHING, Choice
-from .scrubbing.plan import NOTHING_SEEN, Piece, ScrubPlan, Seen, Unlisted, plan_of
+from .scrubbing.plan import NONE_VERIFIED, ScrubPlan, ScrubRange, Unlisted, VerifiedLedgers, plan_of
 from .scrubbing.state import Scrub, State, clean_after
 
 CHECK_BYTES = 16 << 20
@@ -75,18 +75,18 @@ SCHEMA = StructType(
 
 UNLISTED = "ledger_id long, bookie string, first long, last long"
 
-KEPT = pa.schema(
+STORED_SCHEMA = pa.schema(
     [(field.name, pa.int64() if isinstance(field.dataType, LongType) else pa.string()) for field in SCHEMA]
 )
 """The Arrow schema of the result rows in a state directory."""
 
-_Unit = tuple[int, Sequence[Piece], Unlisted]
+_Unit = tuple[int, Sequence[ScrubRange], Unlisted]
 """A task's input: the unit's number, its entry ranges, and their replicas that bookies do not list."""
 
 Row = tuple[Any, ...]
 
 
-class _Found(NamedTuple):
+class _Finding(NamedTuple):
     """A problem with one entry, before consecutive entries are merged into a row."""
 
     entry_id: int
@@ -142,7 +142,7 @@ class Work:
     plan: ScrubPlan
     kept: Scrub | None = None
     """The directory that stores the results of finished units."""
-    before: Seen = NOTHING_SEEN
+    before: VerifiedLedgers = NONE_VERIFIED
     """The ledgers that earlier scrubs verified."""
     done: frozenset[int] = frozenset()
     """The numbers of the units that are already finished."""
@@ -156,26 +156,26 @@ def plan_scrub(
 
     Raises `OptionError`, `JobError` if the unfinished scrub used other options, and the errors of `plan_read`.
     """
-    looking = options.without_recovery() if dry_run else options
+    planning = options.without_recovery() if dry_run else options
     if state is None:
         if choice.since_last:
             raise OptionError("since=last needs a state directory (--state) with the results of earlier scrubs")
-        with connected(options) as here:
-            return Work(options, here.run(plan_of(here.client, looking, choice)))
-    kept, asked = State(state), _asked(options, choice)
+        with connected(options) as session:
+            return Work(options, session.run(plan_of(session.client, planning, choice)))
+    kept, asked = State(state), _scope_options(options, choice)
     before = kept.seen()
     scrub = kept.unfinished(asked)
     if scrub is not None:
-        return Work(options, scrub.plan(), scrub, before, scrub.done(), scrub.about()["run_id"])
-    with connected(options) as here:
-        plan = here.run(plan_of(here.client, looking, choice, before))
+        return Work(options, scrub.plan(), scrub, before, scrub.done(), scrub.read_header()["run_id"])
+    with connected(options) as session:
+        plan = session.run(plan_of(session.client, planning, choice, before))
     if dry_run:
         return Work(options, plan)
     scrub = kept.begin(asked, plan)
-    return Work(options, plan, scrub, before, run_id=scrub.about()["run_id"])
+    return Work(options, plan, scrub, before, run_id=scrub.read_header()["run_id"])
 
 
-def _asked(options: ReadOptions, choice: Choice) -> dict[str, Any]:
+def _scope_options(options: ReadOptions, choice: Choice) -> dict[str, Any]:
     """Return the options that define a scrub's scope, which must be the same to resume it."""
     entries = [options.entries_from, options.entries_to, repr(options.where.entries)]
     ledgers = {"uri": options.uri, "ledgers": str(options.selection), "where": repr(options.where.ledgers)}
@@ -198,35 +198,35 @@ def scrub(
     plan = mine.plan
     with watched(counter, plan.total_copies, plan.total_bytes, on_progress):
         unlisted = _find_unlisted(spark, mine)
-        units = [(number, unit, _of_unit(unlisted, unit)) for number, unit in enumerate(plan.units)]
-        rows = materialize(on_units(spark, units, _in_tasks(mine, counter), options, SCHEMA))
+        units = [(number, unit, _unlisted_in(unlisted, unit)) for number, unit in enumerate(plan.units)]
+        rows = materialize(on_units(spark, units, _task_function(mine, counter), options, SCHEMA))
         report = _report(mine, rows)
     if mine.kept is not None:
         mine.kept.finish(report.as_dict(), _clean(mine, rows))
     return report
 
 
-def _in_tasks(work: Work, counter: Counter) -> Callable[[Session, _Unit], Iterator[Row]]:
+def _task_function(work: Work, counter: Counter) -> Callable[[Session, _Unit], Iterator[Row]]:
     """Return the task function, which verifies a unit or yields its stored results."""
     options, run_id, seed, kept = work.options, work.run_id, work.plan.seed, work.kept
 
-    def look(here: Session, pieces: Sequence[Piece], unlisted: Unlisted) -> Iterator[Row]:
-        rate = RateLimit(here.client.context.runtime, options.max_bytes_per_second)
+    def verify(session: Session, pieces: Sequence[ScrubRange], unlisted: Unlisted) -> Iterator[Row]:
+        rate = RateLimit(session.client.context.runtime, options.max_bytes_per_second)
         for piece in pieces:
             missing = piece.within(unlisted)
             for first, last in piece.runs(seed, missing):
                 for part in piece.steps(first, last, CHECK_BYTES, CHECK_ENTRIES):
-                    rows = here.run(_check(here.client, options, part, missing, run_id))
-                    here.run(rate.take(max((row[8] or 0 for row in rows), default=0)))  # the limit is per bookie
+                    rows = session.run(_check(session.client, options, part, missing, run_id))
+                    session.run(rate.take(max((row[8] or 0 for row in rows), default=0)))  # the limit is per bookie
                     yield from rows
 
-    def rows_of(here: Session, unit: _Unit) -> Iterator[Row]:
+    def rows_of(session: Session, unit: _Unit) -> Iterator[Row]:
         number, pieces, unlisted = unit
         found = kept.rows(number) if kept is not None else None
         if found is None:
-            found = look(here, pieces, unlisted)
+            found = verify(session, pieces, unlisted)
             if kept is not None:
-                found = kept.keep(number, found, KEPT)
+                found = kept.keep(number, found, STORED_SCHEMA)
         for row in found:
             if row[6] == "ok":
                 counter.add(row[7], row[8])
@@ -242,16 +242,16 @@ def _find_unlisted(spark: SparkSession, work: Work) -> Unlisted:
     ledgers = [(one.ledger_id, one.last) for one in work.plan.ledgers if one.ledger_id in left]
     units = [ledgers[start : start + LEDGERS_PER_LIST] for start in range(0, len(ledgers), LEDGERS_PER_LIST)]
 
-    def ask(here: Session, unit: list[tuple[int, int]]) -> Iterator[tuple[int, str, int, int]]:
+    def ask(session: Session, unit: list[tuple[int, int]]) -> Iterator[tuple[int, str, int, int]]:
         async def look_up(ledger: tuple[int, int]) -> list[tuple[str, int, int]]:
             try:
-                metadata = await here.client.get_ledger_metadata(ledger[0])
+                metadata = await session.client.get_ledger_metadata(ledger[0])
             except NoSuchLedgerOnMetadataError:
                 return []
-            replicas = Replicas(here.client.context, metadata, digest_of(metadata, options))
+            replicas = Replicas(session.client.context, metadata, digest_of(metadata, options))
             return await unlisted_copies(replicas, fragments(metadata, ledger[1]))
 
-        for (ledger_id, _), found in zip(unit, here.run(gather_bounded(look_up, unit, LISTS_AT_ONCE)), strict=True):
+        for (ledger_id, _), found in zip(unit, session.run(gather_bounded(look_up, unit, LISTS_AT_ONCE)), strict=True):
             for bookie, first, last in found:
                 yield ledger_id, bookie, first, last
 
@@ -261,7 +261,7 @@ def _find_unlisted(spark: SparkSession, work: Work) -> Unlisted:
     return unlisted
 
 
-def _of_unit(unlisted: Unlisted, unit: Sequence[Piece]) -> Unlisted:
+def _unlisted_in(unlisted: Unlisted, unit: Sequence[ScrubRange]) -> Unlisted:
     """Select the unlisted replicas that lie within a unit's entry ranges."""
     mine: Unlisted = {}
     for piece in unit:
@@ -270,11 +270,11 @@ def _of_unit(unlisted: Unlisted, unit: Sequence[Piece]) -> Unlisted:
     return mine
 
 
-def _clean(work: Work, rows: DataFrame) -> Seen:
+def _clean(work: Work, rows: DataFrame) -> VerifiedLedgers:
     """Return the ledgers that count as verified after this scrub, including those of earlier scrubs."""
     bad = [row[0] for row in rows.where(F.col("status") != "ok").select("ledger_id").distinct().collect()]
     assert work.kept is not None
-    return clean_after(work.kept.about()["asked"], work.before, work.plan.ledgers, bad)
+    return clean_after(work.kept.read_header()["asked"], work.before, work.plan.ledgers, bad)
 
 
 async def _check(
@@ -296,18 +296,18 @@ async def _check(
         for bookie, (copies, size) in check.good.items()
         if copies
     ]
-    for first, found in _runs([*_of_copies(check.problems), *_of_entries(check, metadata)]):
+    for first, found in _runs([*_replica_findings(check.problems), *_entry_findings(check, metadata)]):
         entries = found.entry_id - first + 1
         rows.append((*head, first, found.entry_id, found.bookie, found.status, entries, None, found.detail))
     return rows
 
 
-def _of_copies(problems: Iterable[Problem]) -> Iterator[_Found]:
+def _replica_findings(problems: Iterable[Problem]) -> Iterator[_Finding]:
     for problem in problems:
-        yield _Found(problem.entry_id, str(problem.bookie), problem.status.value, problem.detail)
+        yield _Finding(problem.entry_id, str(problem.bookie), problem.status.value, problem.detail)
 
 
-def _of_entries(check: RangeCheck, metadata: LedgerMetadata) -> Iterator[_Found]:
+def _entry_findings(check: RangeCheck, metadata: LedgerMetadata) -> Iterator[_Finding]:
     wanted = metadata.write_quorum
     unsure = (CopyStatus.UNREACHABLE, CopyStatus.UNREADABLE)
     unknown = {problem.entry_id for problem in check.problems if problem.status in unsure}
@@ -315,13 +315,13 @@ def _of_entries(check: RangeCheck, metadata: LedgerMetadata) -> Iterator[_Found]
         entry_id = check.first + row
         copies = int(check.good_copies[row])
         gap = copies == 0 and entry_id not in unknown
-        yield _Found(entry_id, None, "gap" if gap else "underreplicated", f"{copies} of {wanted} copies are good")
+        yield _Finding(entry_id, None, "gap" if gap else "underreplicated", f"{copies} of {wanted} copies are good")
 
 
-def _runs(found: list[_Found]) -> Iterator[tuple[int, _Found]]:
+def _runs(found: list[_Finding]) -> Iterator[tuple[int, _Finding]]:
     """Merge consecutive entries with the same finding, and yield each run's first entry id and last finding."""
 
-    def kind(numbered: tuple[int, _Found]) -> tuple[str, str, str, int]:
+    def kind(numbered: tuple[int, _Finding]) -> tuple[str, str, str, int]:
         number, one = numbered
         return one.bookie or "", one.status, one.detail, one.entry_id - number
 

@@ -65,8 +65,8 @@ async def _plan(bk: BookKeeper, selection: Selection) -> list[int]:
 
 def plan_usage(options: ReadOptions) -> list[int]:
     """Return the ids of the selected ledgers. Tasks apply the filter on custom metadata later."""
-    with connected(options) as here:
-        return here.run(_plan(here.client, options.selection))
+    with connected(options) as session:
+        return session.run(_plan(session.client, options.selection))
 
 
 @spark_job
@@ -78,16 +78,16 @@ def usage(
     units = [ids[start : start + LEDGERS_PER_TASK] for start in range(0, len(ids), LEDGERS_PER_TASK)]
     counter = Counter(spark)
 
-    def work(here: Session, ledger_ids: list[int]) -> Iterator[Row]:
+    def work(session: Session, ledger_ids: list[int]) -> Iterator[Row]:
         async def look_up(ledger_id: int) -> list[Row]:
-            return await _usage_of(here.client, options, ledger_id)
+            return await _usage_of(session.client, options, ledger_id)
 
-        for rows in here.run(gather_bounded(look_up, ledger_ids, AT_ONCE)):
+        for rows in session.run(gather_bounded(look_up, ledger_ids, AT_ONCE)):
             counter.add(1, 0)
             yield from rows
 
-    with connected(options) as here:
-        disks = here.run(here.client.bookie_info())
+    with connected(options) as session:
+        disks = session.run(session.client.bookie_info())
     with watched(counter, len(ids), 0, on_progress):
         rows = materialize(on_units(spark, units, work, options, SCHEMA))
         return _report(rows, disks)

@@ -88,7 +88,9 @@ def parse_starting(given: OptionValues, side: str, default: str, kind: str, name
     if timestamp is not None:
         return Starting(AtTxid(timestamp), must_exist=must_exist, by_time=True)
     if by_time in given:
-        times = _each(given, by_time, names, 'JSON such as {"clicks": 1700000000000}', lambda it: AtTxid(_place(it)))
+        times = _offsets_from_json(
+            given, by_time, names, 'JSON such as {"clicks": 1700000000000}', lambda it: AtTxid(_integer(it))
+        )
         return Starting(default, times, must_exist, by_time=True)
     if txid is not None:
         return Starting(AtTxid(txid), must_exist=must_exist)
@@ -98,16 +100,16 @@ def parse_starting(given: OptionValues, side: str, default: str, kind: str, name
         return Starting(text)
     if kind == STREAMS and not text.startswith("{"):
         with suppress(ValueError, SegmentFormatError):  # reported below
-            begin = _begin(given[option].strip(), kind)
+            begin = _parse_offset(given[option].strip(), kind)
             if names is None or len(set(names)) != 1:
                 raise OptionError(f'{option}: with several streams, give a position for each: {{"clicks": "1/0/5"}}')
             return Starting(begin)
     example = '{"clicks": "1/0/5"}' if kind == STREAMS else '{"5": 17}'
     wanted = f"earliest, latest, or JSON such as {example}"
-    return Starting(default, _each(given, option, names, wanted, lambda value: _begin(value, kind)))
+    return Starting(default, _offsets_from_json(given, option, names, wanted, lambda value: _parse_offset(value, kind)))
 
 
-def _each(
+def _offsets_from_json(
     given: OptionValues,
     option: str,
     names: Iterable[str] | None,
@@ -146,18 +148,18 @@ def _by_partition(found: dict[str, Any]) -> dict[str, Any]:
     return flat
 
 
-def _begin(value: Any, kind: str) -> Begin:
+def _parse_offset(value: Any, kind: str) -> Begin:
     if value in (-1, -2):
         return LATEST if value == -1 else EARLIEST
     if kind != STREAMS:
-        return (0, _place(value["e"] if isinstance(value, dict) else value), 0)
+        return (0, _integer(value["e"] if isinstance(value, dict) else value), 0)
     if isinstance(value, dict) and set(value) == {"0"}:  # Kafka's form, with the only partition
-        return _begin(value["0"], kind)
+        return _parse_offset(value["0"], kind)
     if isinstance(value, int) or (isinstance(value, str) and value.isdecimal()):
-        return AtSequenceId(_place(int(value) if isinstance(value, str) else value))
+        return AtSequenceId(_integer(int(value) if isinstance(value, str) else value))
     tag = None
     if isinstance(value, dict) and {"l", "e"} <= set(value) <= {"l", "e", "o", "a"}:
-        tag = _place(value["a"]) if "a" in value else None
+        tag = _integer(value["a"]) if "a" in value else None
         value = [value["l"], value["e"], value.get("o", 0)]
     elif isinstance(value, str):
         if value.lower() in (EARLIEST, LATEST):
@@ -167,11 +169,15 @@ def _begin(value: Any, kind: str) -> Begin:
     if not isinstance(value, list) or len(value) != len(DLSN._fields):
         raise ValueError(f"{value!r} is not a position")
     segment, entry, slot = value
-    place = (_place(segment), _place(entry), 0 if slot == -1 else _place(slot))  # slot -1: before the first record
+    place = (
+        _integer(segment),
+        _integer(entry),
+        0 if slot == -1 else _integer(slot),
+    )  # slot -1: before the first record
     return EARLIEST if place == (0, 0, 0) else DLSN(*place).tagged(tag)
 
 
-def _place(value: Any) -> int:
+def _integer(value: Any) -> int:
     if not isinstance(value, int) or isinstance(value, bool) or not 0 <= value <= MAX_LEDGER_ID:
         raise ValueError(f"{value!r} is not a position")
     return value

@@ -14,7 +14,7 @@ from ...streams.publishing.marker import Marker
 from ..streaming.record_columns import LATEST_MS
 
 Row = dict[str, Any]
-_BEGINNING = datetime(1970, 1, 1, tzinfo=UTC)
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 def ledger_row(metadata: LedgerMetadata) -> Row:
@@ -29,7 +29,7 @@ def ledger_row(metadata: LedgerMetadata) -> Row:
         "write_quorum": metadata.write_quorum,
         "ack_quorum": metadata.ack_quorum,
         "digest": metadata.digest_type.name.lower() if metadata.digest_type is not None else None,
-        "created": _moment(metadata.ctime),
+        "created": _timestamp(metadata.ctime),
         "fragments": len(metadata.ensembles),
         "custom_metadata": list(metadata.custom_metadata.items()),
     }
@@ -70,7 +70,7 @@ def segment_row(stream: str, segment: SegmentMetadata) -> Row:
         "sequence_id": segment.sequence_id if completed else None,
         "first_txid": segment.first_txid,
         "last_txid": segment.last_txid if completed else None,
-        "completed": _moment(segment.completed_ms) if completed else None,
+        "completed": _timestamp(segment.completed_ms) if completed else None,
         "truncation": segment.truncation.name.lower(),
         "first_dlsn": str(segment.first),
         "version": segment.version,
@@ -85,10 +85,10 @@ def sink_row(sink: str, marker: Marker) -> Row:
         "query": marker.query,
         "state": marker.state.value,
         "streams": sorted(marker.streams),
-        "published": _moment(marker.time),
+        "published": _timestamp(marker.time),
     }
 
 
-def _moment(milliseconds: int) -> datetime | None:
+def _timestamp(milliseconds: int) -> datetime | None:
     """Convert epoch milliseconds to a timestamp, or to None if they are unset or outside Spark's range."""
-    return _BEGINNING + timedelta(milliseconds=milliseconds) if 0 < milliseconds <= LATEST_MS else None
+    return _EPOCH + timedelta(milliseconds=milliseconds) if 0 < milliseconds <= LATEST_MS else None

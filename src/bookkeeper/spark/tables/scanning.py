@@ -20,7 +20,7 @@ from ..errors import plain_errors
 from ..planning import AT_ONCE, fits, gather_bounded, selected_ids
 from ..session import Connected, namespace_session, session
 from .rows import Row, fragment_rows, ledger_row, segment_row, sink_row, stream_row
-from .schemas import OF_NAMESPACES, TableOptions
+from .schemas import NAMESPACE_TABLES, TableOptions
 
 LEDGERS_PER_TASK = 10_000
 STREAMS_PER_TASK = 100
@@ -28,7 +28,7 @@ ROWS_PER_BATCH = 4096
 """The rows in an Arrow batch, and the number of ledgers whose metadata a task holds at a time."""
 
 
-class ReadRecords(InputPartition):
+class TablePartition(InputPartition):
     """A partition of a metadata table: packed 64-bit ledger ids, stream names, or neither for a one-task table."""
 
     def __init__(self, ledgers: bytes = b"", streams: Sequence[str] = ()) -> None:
@@ -50,7 +50,7 @@ class TableReader(DataSourceReader):
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         """Yield the rows of one partition, on an executor."""
-        if not isinstance(partition, ReadRecords):
+        if not isinstance(partition, TablePartition):
             return  # Spark passes None if there are no partitions
         options = self._options
         schema = options.arrow_schema
@@ -61,29 +61,29 @@ class TableReader(DataSourceReader):
 
 def _connected(options: TableOptions) -> AbstractContextManager[Connected[Any]]:
     reads = options.reads
-    opened = namespace_session if options.table in OF_NAMESPACES else session
+    opened = namespace_session if options.table in NAMESPACE_TABLES else session
     return opened(reads.uri, reads.configuration(), reads.metadata_timeout)
 
 
-async def plan_table(client: BookKeeper | Namespace, options: TableOptions) -> list[ReadRecords]:
+async def plan_table(client: BookKeeper | Namespace, options: TableOptions) -> list[TablePartition]:
     """Split a metadata table into partitions. `client` is a namespace for the stream, segment and sink tables."""
     if isinstance(client, BookKeeper):
         if options.table == "bookies":
-            return [ReadRecords()]
+            return [TablePartition()]
         ids = array("q")
         async for ledger_id in selected_ids(client, options.reads.selection):
             ids.append(ledger_id)
         starts = range(0, len(ids), LEDGERS_PER_TASK)
-        return [ReadRecords(ids[start : start + LEDGERS_PER_TASK].tobytes()) for start in starts]
+        return [TablePartition(ids[start : start + LEDGERS_PER_TASK].tobytes()) for start in starts]
     if options.table == "sinks":
-        return [ReadRecords()]
+        return [TablePartition()]
     names = [name async for name in client.list(recursive=True)]
     starts = range(0, len(names), STREAMS_PER_TASK)
-    return [ReadRecords(streams=names[start : start + STREAMS_PER_TASK]) for start in starts]
+    return [TablePartition(streams=names[start : start + STREAMS_PER_TASK]) for start in starts]
 
 
 async def table_rows(
-    client: BookKeeper | Namespace, options: TableOptions, work: ReadRecords
+    client: BookKeeper | Namespace, options: TableOptions, work: TablePartition
 ) -> AsyncGenerator[list[Row], None]:
     """Yield a partition's rows in batches of at most `ROWS_PER_BATCH`."""
     waiting: list[Row] = []
@@ -96,13 +96,13 @@ async def table_rows(
         yield waiting
 
 
-def _rows(client: BookKeeper | Namespace, options: TableOptions, work: ReadRecords) -> AsyncIterator[Sequence[Row]]:
+def _rows(client: BookKeeper | Namespace, options: TableOptions, work: TablePartition) -> AsyncIterator[Sequence[Row]]:
     if isinstance(client, BookKeeper):
         return _bookie_rows(client) if options.table == "bookies" else _ledger_rows(client, options, work)
     return _sink_rows(client) if options.table == "sinks" else _stream_rows(client, options.table, work.streams)
 
 
-async def _ledger_rows(bk: BookKeeper, options: TableOptions, work: ReadRecords) -> AsyncIterator[Sequence[Row]]:
+async def _ledger_rows(bk: BookKeeper, options: TableOptions, work: TablePartition) -> AsyncIterator[Sequence[Row]]:
     async def look_up(ledger_id: int) -> list[Row]:
         try:
             metadata = await bk.get_ledger_metadata(ledger_id)

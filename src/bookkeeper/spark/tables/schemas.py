@@ -91,7 +91,7 @@ TABLES: Mapping[str, Columns] = {
         "published": _TIME,
     },
 }
-OF_NAMESPACES = ("streams", "segments", "sinks")
+NAMESPACE_TABLES = ("streams", "segments", "sinks")
 """The tables whose `uri` is a namespace URI. The others take the metadata service URI."""
 
 

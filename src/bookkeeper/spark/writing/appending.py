@@ -34,7 +34,7 @@ class TaskAppender:
         *,
         compression: Compression = Compression.NONE,
         create_streams: bool = True,
-        most_streams: int = 64,
+        max_streams: int = 64,
         timeout: float = 600.0,
         partitions: Collection[str] = (),
     ) -> None:
@@ -47,7 +47,7 @@ class TaskAppender:
         self._batch = batch
         self._policy = WritePolicy(compression=compression)
         self._create = create_streams
-        self._most = most_streams
+        self._max_streams = max_streams
         self._timeout = timeout
         self._framing = Framing(namespace)
         self._open: dict[str, StreamWriter] = {}
@@ -69,7 +69,7 @@ class TaskAppender:
 
     async def finish(self, partition: int) -> Written:
         """Close the writers and return the task's commit message. Raises the errors of `add`."""
-        await self._give_back()
+        await self._close_writers()
         return Written(self._batch, partition, rows=self._rows, invalid_times=self._framing.invalid_times)
 
     async def abort(self) -> None:
@@ -103,10 +103,10 @@ class TaskAppender:
             await self._namespace.create(stream, exist_ok=True)
         if (row := self._framing.types.get(stream)) is not None:
             await self._namespace.context.settings(stream).evolve_schema(row)
-        if stream in self._framing.made:
+        if stream in self._framing.newly_keyed:
             await self._make_keyed(stream)
-        if len(self._open) >= self._most:
-            await self._give_back()
+        if len(self._open) >= self._max_streams:
+            await self._close_writers()
         try:
             return await self._namespace.open_writer(
                 stream, policy=self._policy, lock_timeout=0 if self._open else self._timeout
@@ -114,7 +114,7 @@ class TaskAppender:
         except NotOwnerError:
             if not self._open:
                 raise
-        await self._give_back()
+        await self._close_writers()
         return await self._namespace.open_writer(stream, policy=self._policy, lock_timeout=self._timeout)
 
     async def _make_keyed(self, stream: str) -> None:
@@ -125,7 +125,7 @@ class TaskAppender:
             if await self._namespace.codec(stream) is not Codec.KV1:
                 raise
 
-    async def _give_back(self) -> None:
+    async def _close_writers(self) -> None:
         while self._open:
             _, writer = self._open.popitem()
             await writer.close()

@@ -18,7 +18,7 @@ from ...streams.formats.columns import FIELDS
 from ...streams.formats.records import HEADER_SIZE, LARGEST_PAYLOAD
 from ...streams.publishing.drafts import UNSTAMPED
 
-WORTH = 64 << 10
+MIN_BULK_BYTES = 64 << 10
 """The minimum size of a column that is encoded in bulk. Smaller ones are buffered record by record."""
 
 _STEP = 1 << 16
@@ -33,7 +33,7 @@ def lengths_of(values: pa.BinaryArray) -> Int64s:
 def are_worth_it(values: pa.BinaryArray) -> bool:
     """Return whether the payloads are enough to encode in bulk, and none exceeds the record size limit."""
     lengths = lengths_of(values)
-    return bool(lengths.sum() >= WORTH and lengths.max() <= LARGEST_PAYLOAD)
+    return bool(lengths.sum() >= MIN_BULK_BYTES and lengths.max() <= LARGEST_PAYLOAD)
 
 
 def bodies(values: pa.BinaryArray, first_position: int, wanted: int) -> Iterator[tuple[memoryview, int]]:

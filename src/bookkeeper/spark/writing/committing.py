@@ -40,14 +40,14 @@ from .tasks import Batch, Written
 
 log = logging.getLogger(__name__)
 
-PAUSE = 1.0
+RETRY_SECONDS = 1.0
 """Seconds between two attempts to commit."""
 
-MERGED = MergePolicy()
+DEFAULT_MERGE = MergePolicy()
 
 TOPIC_OVERWRITE = "a topic cannot be overwritten: use the mode append or update, or write to a stream"
 
-PASSING = (ServiceUnavailable, NotOwnerError, StreamConflictError)
+TRANSIENT_ERRORS = (ServiceUnavailable, NotOwnerError, StreamConflictError)
 """Errors after which a commit is retried: a metadata outage, a locked stream, or a concurrent update."""
 
 
@@ -98,7 +98,7 @@ async def commit(
     reset: bool = False,
     create_streams: bool = True,
     overwrite: bool = False,
-    merge: MergePolicy = MERGED,
+    merge: MergePolicy = DEFAULT_MERGE,
     timeout: float = 600.0,
     skip: bool = False,
     target: tuple[str, DataType | None] | None = None,
@@ -120,29 +120,29 @@ async def commit(
         raise JobError(TOPIC_OVERWRITE)
     drafts: Drafts = drafts_of(messages)
     check_order(drafts)
-    if (run := _run_of(messages)) is not None:
+    if (run := _staging_path(messages)) is not None:
         drafts = await merge_small(namespace, run, drafts, merge)
     runtime = namespace.client.context.runtime
     deadline = runtime.now() + timeout
     while True:
         try:
-            left = max(deadline - runtime.now(), PAUSE)
-            how = _How(reset, create_streams, overwrite, left, skip, target)
-            key = await _key(namespace, batch, fingerprint, messages, how) if batch.counted else None
-            await _publish(namespace, drafts, key, messages, how)
+            left = max(deadline - runtime.now(), RETRY_SECONDS)
+            attempt = _Attempt(reset, create_streams, overwrite, left, skip, target)
+            key = await _publish_key(namespace, batch, fingerprint, messages, attempt) if batch.counted else None
+            await _publish(namespace, drafts, key, messages, attempt)
             break
-        except PASSING as error:
-            if runtime.now() + PAUSE >= deadline:
+        except TRANSIENT_ERRORS as error:
+            if runtime.now() + RETRY_SECONDS >= deadline:
                 raise
             log.warning("sink %s, epoch %d: retrying the commit: %s", batch.sink, epoch, error)
-            await asyncio.sleep(PAUSE)
+            await asyncio.sleep(RETRY_SECONDS)
     try:
         await end_runs(namespace, messages)
     except BookKeeperError as error:
         log.warning("sink %s, epoch %d: cleanup of unpublished ledgers is deferred: %s", batch.sink, epoch, error)
 
 
-class _How(NamedTuple):
+class _Attempt(NamedTuple):
     """The settings of one attempt to commit."""
 
     reset: bool
@@ -153,8 +153,8 @@ class _How(NamedTuple):
     target: tuple[str, DataType | None] | None
 
 
-async def _key(
-    namespace: Namespace, batch: Batch, fingerprint: str | None, messages: Sequence[Written | None], how: _How
+async def _publish_key(
+    namespace: Namespace, batch: Batch, fingerprint: str | None, messages: Sequence[Written | None], attempt: _Attempt
 ) -> PublishKey:
     """Return the batch's publish key, which for a replay is the stored one. Raises `EpochConflictError`."""
     sums: Counter[str] = Counter()
@@ -168,15 +168,15 @@ async def _key(
     key = PublishKey(batch.sink, batch.epoch, str(identity), batch.query)
     marker = await namespace.last_published(batch.sink)
     if marker is not None and marker.state is State.PUBLISHING:
-        await Publisher(namespace.context).finish(batch.sink, how.lock_timeout)
+        await Publisher(namespace.context).finish(batch.sink, attempt.lock_timeout)
         marker = await namespace.last_published(batch.sink)
-    if marker is None or decide(marker, replace(key, fingerprint=None), reset=how.reset) is not Decision.DONE:
+    if marker is None or decide(marker, replace(key, fingerprint=None), reset=attempt.reset) is not Decision.DONE:
         return key
-    why = None if how.skip else await difference(namespace, marker, identity)
+    why = None if attempt.skip else await difference(namespace, marker, identity)
     if why is None:
         log.warning("sink %s: skipping epoch %d, which is already published", batch.sink, batch.epoch)
         return replace(key, fingerprint=marker.fingerprint)
-    if how.reset and batch.query is None:
+    if attempt.reset and batch.query is None:
         return replace(key, fingerprint=f"{identity} reset={batch.run}")
     if batch.query is None:
         remedy = "Use a separate sinkId for each write, a higher epoch, or sinkIdReset=true"
@@ -195,28 +195,30 @@ async def _publish(
     drafts: Drafts,
     key: PublishKey | None,
     messages: Sequence[Written | None],
-    how: _How,
+    attempt: _Attempt,
 ) -> None:
     if key is not None and any(message is not None and message.skipped for message in messages):
-        decision = decide(await namespace.last_published(key.sink), key, reset=how.reset)
+        decision = decide(await namespace.last_published(key.sink), key, reset=attempt.reset)
         if decision is not Decision.DONE:
             raise EpochConflictError(
                 f"sink {key.sink}: the marker of published epoch {key.epoch} changed during the write"
             )
         return
-    await _prepare_streams(namespace, drafts, messages, how)
-    if how.overwrite and key is not None and key.query is not None:
-        await _empty_stale_streams(namespace, drafts, key, how)
+    await _prepare_streams(namespace, drafts, messages, attempt)
+    if attempt.overwrite and key is not None and key.query is not None:
+        await _empty_stale_streams(namespace, drafts, key, attempt)
     if key is None and not drafts:
         return
-    run = _run_of(messages) if drafts else None
+    run = _staging_path(messages) if drafts else None
     done = await namespace.publish_segments(
-        drafts, key, staging=run, reset=how.reset, supersede=how.overwrite, lock_timeout=how.lock_timeout
+        drafts, key, staging=run, reset=attempt.reset, supersede=attempt.overwrite, lock_timeout=attempt.lock_timeout
     )
     log.info("%s: %s", key or "a batch", "already published" if done.already else done.streams)
 
 
-async def _prepare_streams(namespace: Namespace, drafts: Drafts, messages: Sequence[Written | None], how: _How) -> None:
+async def _prepare_streams(
+    namespace: Namespace, drafts: Drafts, messages: Sequence[Written | None], attempt: _Attempt
+) -> None:
     """Create the streams, and store their schemas and codecs before any row is visible."""
     # Tasks differ in their types if the schema changed while they ran.
     types = list(dict.fromkeys(pair for each in filter(None, messages) for pair in each.types.items()))
@@ -229,9 +231,9 @@ async def _prepare_streams(namespace: Namespace, drafts: Drafts, messages: Seque
         if row is None and name in typed:
             raise JobError(f"stream {name} would get both typed rows and values of rawColumn; use two streams")
         await check_schema(namespace, name, row)
-    if how.target is not None and how.target[1] is not None and not types:
-        types.append((how.target[0], await check_schema(namespace, *how.target)))
-    for name in (*drafts, *sorted({name for name, _ in types} - set(drafts))) if how.create else ():
+    if attempt.target is not None and attempt.target[1] is not None and not types:
+        types.append((attempt.target[0], await check_schema(namespace, *attempt.target)))
+    for name in (*drafts, *sorted({name for name, _ in types} - set(drafts))) if attempt.create else ():
         if name not in topics:  # a deleted topic must not come back as plain streams
             await namespace.create(name, exist_ok=True)
     for name, row in types:
@@ -241,7 +243,7 @@ async def _prepare_streams(namespace: Namespace, drafts: Drafts, messages: Seque
         await make_keyed(namespace, name)
 
 
-async def _empty_stale_streams(namespace: Namespace, drafts: Drafts, key: PublishKey, how: _How) -> None:
+async def _empty_stale_streams(namespace: Namespace, drafts: Drafts, key: PublishKey, attempt: _Attempt) -> None:
     """In complete mode, truncate the streams whose part of the result has become empty.
 
     This precedes the publish, so a crash in between repeats it. The ends are read before the marker is checked, so a
@@ -249,20 +251,20 @@ async def _empty_stale_streams(namespace: Namespace, drafts: Drafts, key: Publis
     """
     marker = await namespace.last_published(key.sink)
     names = set(marker.streams if marker is not None and marker.query == key.query else ())
-    if how.target is not None:
-        names = {stream_name(how.target[0])}
+    if attempt.target is not None:
+        names = {stream_name(attempt.target[0])}
     ends = []
     for name in sorted(names - set(map(stream_name, drafts))):
         with suppress(StreamNotFoundError):
             ends.append((await Stream.load(namespace.context, name), await namespace.context.logs.max_segment(name)))
-    if ends and decide(await namespace.last_published(key.sink), key, reset=how.reset) is Decision.PUBLISH:
+    if ends and decide(await namespace.last_published(key.sink), key, reset=attempt.reset) is Decision.PUBLISH:
         for stream, last in ends:
             if last:
-                await stream.recover(how.lock_timeout)  # open segments cannot be truncated
+                await stream.recover(attempt.lock_timeout)  # open segments cannot be truncated
                 await stream.truncate(DLSN(last + 1, 0, 0))
 
 
-def _run_of(messages: Sequence[Written | None]) -> str | None:
+def _staging_path(messages: Sequence[Written | None]) -> str | None:
     """Return the path of the batch's staging run, or None if no task wrote or any skipped its rows as a replay."""
     written = [message for message in messages if message is not None]
     if any(message.skipped for message in written):

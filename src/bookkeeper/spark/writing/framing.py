@@ -28,7 +28,7 @@ from .shapes import Column, Fields
 
 log = logging.getLogger(__name__)
 
-Given = Fields | Sequence[bytes]
+Records = Fields | Sequence[bytes]
 """Records to write: either their fields, or payloads that are already encoded."""
 
 
@@ -38,14 +38,14 @@ class Framing:
     def __init__(self, namespace: Namespace) -> None:
         self._namespace = namespace
         self._codecs: dict[str, Codec] = {}
-        self.made: set[str] = set()
+        self.newly_keyed: set[str] = set()
         """New streams whose codec must be stored before they are read."""
         self.types: dict[str, DataType | None] = {}
         """The row type written to each stream; None for untyped records."""
         self.invalid_times: Counter[str] = Counter()
         """The number of records in each stream whose event time Spark will read as null."""
 
-    async def records(self, stream: str, given: Given) -> tuple[Sequence[bytes], Sequence[int] | None]:
+    async def records(self, stream: str, given: Records) -> tuple[Sequence[bytes], Sequence[int] | None]:
         """Return the encoded payloads and their transaction ids. Raises `OptionError` and `SchemaError`."""
         return (await self.payloads(stream, given), given.txids) if isinstance(given, Fields) else (given, None)
 
@@ -63,11 +63,11 @@ class Framing:
         if row is not None:
             fields = fields.encoded(row)
         if codec is not Codec.KV1:
-            return plain(stream, fields)
+            return unkeyed_payloads(stream, fields)
         if isinstance(fields.times, Column):
             millis = buffers.unwrap(fields.times.array, np.int64)[buffers.validity(fields.times.array)]
             self.invalid_times[stream] += int(((millis < 0) | (millis > LATEST_MS)).sum())
-        return framed(fields)
+        return keyed_payloads(fields)
 
     async def _codec(self, stream: str, fields: Fields) -> Codec:
         codec = await self._namespace.codec(stream)
@@ -77,11 +77,11 @@ class Framing:
             if fields.row is None and fields.times is not None:
                 log.warning("stream %s cannot store the column timestamp; %s", stream, _convert_hint(stream))
             return codec
-        self.made.add(stream)
+        self.newly_keyed.add(stream)
         return Codec.KV1
 
 
-def framed(fields: Fields) -> Sequence[bytes]:
+def keyed_payloads(fields: Fields) -> Sequence[bytes]:
     """Encode values with their keys, headers and timestamps in the kv1 format."""
     columns = (fields.values, fields.keys, fields.times)
     if fields.headers is None and all(isinstance(each, Column | None) for each in columns):
@@ -91,7 +91,7 @@ def framed(fields: Fields) -> Sequence[bytes]:
     return list(map(encode_keyed, fields.values, keys, headers, times))
 
 
-def plain(stream: str, fields: Fields) -> Sequence[bytes]:
+def unkeyed_payloads(stream: str, fields: Fields) -> Sequence[bytes]:
     """Return the payloads for an unkeyed stream. Raises `OptionError` for keys, headers or null values."""
     if any(key is not None for key in fields.keys or ()) or any(fields.headers or ()):
         raise OptionError(

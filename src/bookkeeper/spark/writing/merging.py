@@ -24,7 +24,7 @@ from .tasks import BEAT_SECONDS, ENTRY_BYTES
 
 log = logging.getLogger(__name__)
 
-MERGED_AT_ONCE = 4
+MAX_CONCURRENT_MERGES = 4
 """The maximum number of concurrent merges."""
 
 
@@ -44,7 +44,7 @@ Drafts = Mapping[str, Sequence[SegmentDraft]]
 
 def plan(drafts: Drafts, policy: MergePolicy) -> list[Merge]:
     """Choose merges within the copy budget, preferring those that copy the fewest bytes per segment saved."""
-    found = [merge for stream, some in drafts.items() for merge in _neighbours(stream, some, policy.target)]
+    found = [merge for stream, some in drafts.items() for merge in _adjacent_groups(stream, some, policy.target)]
     chosen, room = [], policy.most
     for merge in sorted(found, key=lambda each: each.size / (each.end - each.first - 1)):
         if merge.size <= room:
@@ -53,7 +53,7 @@ def plan(drafts: Drafts, policy: MergePolicy) -> list[Merge]:
     return chosen
 
 
-def _neighbours(stream: str, drafts: Sequence[SegmentDraft], target: int) -> list[Merge]:
+def _adjacent_groups(stream: str, drafts: Sequence[SegmentDraft], target: int) -> list[Merge]:
     """Group adjacent small drafts until each group reaches `target` bytes."""
     found: list[Merge] = []
     first, size, records = 0, 0, 0
@@ -75,9 +75,9 @@ async def merge_small(namespace: Namespace, run: str, drafts: Drafts, policy: Me
     """Merge small draft segments, and return all drafts in their original order."""
     merges = plan(drafts, policy)
     made: list[SegmentDraft | None] = []
-    for start in range(0, len(merges), MERGED_AT_ONCE):
-        some = merges[start : start + MERGED_AT_ONCE]
-        made += await asyncio.gather(*(_merged(namespace, run, drafts, merge, policy) for merge in some))
+    for start in range(0, len(merges), MAX_CONCURRENT_MERGES):
+        some = merges[start : start + MAX_CONCURRENT_MERGES]
+        made += await asyncio.gather(*(_merge(namespace, run, drafts, merge, policy) for merge in some))
     result = {stream: list(some) for stream, some in drafts.items()}
     for merge, draft in sorted(zip(merges, made, strict=True), key=lambda each: each[0], reverse=True):
         if draft is not None:  # in reverse, so that earlier indexes stay valid
@@ -85,7 +85,7 @@ async def merge_small(namespace: Namespace, run: str, drafts: Drafts, policy: Me
     return result
 
 
-async def _merged(
+async def _merge(
     namespace: Namespace, run: str, drafts: Drafts, merge: Merge, policy: MergePolicy
 ) -> SegmentDraft | None:
     """Copy a range of drafts into a new one. Logs a warning and returns None if that fails."""

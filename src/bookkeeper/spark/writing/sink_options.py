@@ -42,10 +42,10 @@ TYPES = {
 }
 """The columns of untyped records, and the Spark types that each may have."""
 
-OF_KAFKA = ("partition", "offset", "timestampType")
+KAFKA_SOURCE_COLUMNS = ("partition", "offset", "timestampType")
 """The columns of Spark's Kafka source that the sink accepts but does not store."""
 
-OF_KAFKA_SINK = ("key", "value", "headers", "topic", "partition")
+KAFKA_SINK_COLUMNS = ("key", "value", "headers", "topic", "partition")
 """The only columns that `rowMode=kafka` uses."""
 
 _DEFAULTS = OptionValues({}, write=True)
@@ -198,7 +198,7 @@ def is_typed(columns: Sequence[tuple[str, str]], options: SinkOptions) -> bool:
     if options.row_mode != "auto":
         return options.row_mode == "typed"
     types = dict(columns)
-    known = {*TYPES, *(OF_KAFKA if "value" in types else ())}
+    known = {*TYPES, *(KAFKA_SOURCE_COLUMNS if "value" in types else ())}
     return not (set(types) <= known and any(types.get(name) in BYTES for name in PAYLOADS))
 
 
@@ -222,12 +222,12 @@ def typed_layout(columns: DataType, options: SinkOptions) -> Layout:
 
 def layout(columns: Sequence[tuple[str, str]], options: SinkOptions) -> Layout:
     """Map (name, type) columns to the fields of untyped records. Raises `OptionError` if they do not fit."""
-    types = {name: kind for name, kind in columns if options.row_mode != "kafka" or name in OF_KAFKA_SINK}
+    types = {name: kind for name, kind in columns if options.row_mode != "kafka" or name in KAFKA_SINK_COLUMNS}
     if options.row_mode == "kafka" and "value" not in types:
         raise OptionError(f"rowMode=kafka needs a column value; the columns are {', '.join(dict(columns))}")
     payloads = [name for name in PAYLOADS if name in types]
     targets = [name for name in TARGETS if name in types]
-    others = sorted(set(types) - {*TYPES, *(OF_KAFKA if "value" in types else ())})
+    others = sorted(set(types) - {*TYPES, *(KAFKA_SOURCE_COLUMNS if "value" in types else ())})
     if len(payloads) != 1 or len(targets) > 1 or others:
         what = f"{', '.join(others)} cannot be written" if others else "the columns do not match"
         raise OptionError(

@@ -34,7 +34,7 @@ from ...streams.publishing.staging import run_path, sink_path
 from ...streams.rows.types import DataType
 from ..errors import OptionError
 from .bodies import are_worth_it, bodies
-from .framing import Framing, Given
+from .framing import Framing, Records
 from .replay import MicroBatch, row_sum
 from .shapes import Column
 
@@ -49,7 +49,7 @@ MIN_ENTRY_BYTES = 32 << 10
 BEAT_SECONDS = 600.0
 """The interval between heartbeats of a staging run."""
 
-Rows = Sequence[tuple[str, Given]]
+Rows = Sequence[tuple[str, Records]]
 """Pairs of a target stream and its records."""
 
 UNCOUNTED = "spark-batch"
@@ -200,7 +200,7 @@ class TaskWriter:
         drafts = [(name, (await segment.finish()).to_json()) for name, segment in self._open.items()]
         await self._tasks.close()
         path = self._staging.path if self._staging is not None else None
-        keyed, types = sorted(self._framing.made), self._framing.types
+        keyed, types = sorted(self._framing.newly_keyed), self._framing.types
         result = Written(
             self._batch, partition, path, drafts, self._rows, keyed, self.skips, self._sums, types, self._counts
         )

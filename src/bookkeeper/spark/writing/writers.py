@@ -33,7 +33,7 @@ from .fingerprint import read_fingerprint
 from .partitioning import Partitioner, listed_topic
 from .replay import MicroBatch
 from .shapes import rows_of
-from .sink_options import OF_KAFKA_SINK, Delivery, Layout, SinkOptions, is_typed, layout, typed_layout
+from .sink_options import KAFKA_SINK_COLUMNS, Delivery, Layout, SinkOptions, is_typed, layout, typed_layout
 from .tasks import UNCOUNTED, Batch, TaskWriter, Written
 
 log = logging.getLogger(__name__)
@@ -82,7 +82,7 @@ def _task(
             batch,
             compression=options.compression,
             create_streams=options.create_streams,
-            most_streams=options.max_ledgers,
+            max_streams=options.max_ledgers,
             timeout=options.commit_timeout,
             partitions=partitions,
         )
@@ -125,15 +125,15 @@ def _write(options: SinkOptions, columns: Layout, batch: Batch, rows: Iterator[p
             raise
 
 
-def _told(messages: Sequence[WriterCommitMessage | None]) -> list[Written | None]:
+def _results(messages: Sequence[WriterCommitMessage | None]) -> list[Written | None]:
     return [message.written if isinstance(message, TaskMessage) else None for message in messages]
 
 
-def _log_results(options: SinkOptions, columns: Layout, told: Sequence[Written | None]) -> None:
+def _log_results(options: SinkOptions, columns: Layout, results: Sequence[Written | None]) -> None:
     """Log, on the driver, what the user should know about the rows that the tasks wrote."""
-    _warn_of_avro(options, columns, told)
+    _warn_of_avro(options, columns, results)
     invalid: Counter[str] = Counter()
-    for result in filter(None, told):
+    for result in filter(None, results):
         invalid += Counter(result.invalid_times)
     for stream, count in invalid.items():
         log.warning(
@@ -144,14 +144,14 @@ def _log_results(options: SinkOptions, columns: Layout, told: Sequence[Written |
             columns.timestamp,
         )
     if options.delivery is Delivery.AT_LEAST_ONCE:
-        log.info("tasks appended %d rows", sum(each.rows for each in filter(None, told)))
+        log.info("tasks appended %d rows", sum(each.rows for each in filter(None, results)))
 
 
-def _warn_of_avro(options: SinkOptions, columns: Layout, told: Sequence[Written | None]) -> None:
+def _warn_of_avro(options: SinkOptions, columns: Layout, results: Sequence[Written | None]) -> None:
     """Warn if rows that look like Kafka's go to a topic as typed rows, without that having been asked for."""
     types = dict(columns.row.fields) if columns.row is not None and options.row_mode == "auto" else {}
-    if "value" in types and (options.to_topics or any(each.topics for each in filter(None, told))):
-        extra = ", ".join(name for name in types if name not in OF_KAFKA_SINK)
+    if "value" in types and (options.to_topics or any(each.topics for each in filter(None, results))):
+        extra = ", ".join(name for name in types if name not in KAFKA_SINK_COLUMNS)
         log.warning(
             "topic %s gets Avro rows, and refuses other values, because of %s. Set rowMode=kafka to write the column "
             "value as Kafka's sink does, or rowMode=typed to confirm",
@@ -167,7 +167,7 @@ async def _commit(
     overwrite: bool,
     epoch: int,
     fingerprint: str | None,
-    told: list[Written | None],
+    results: list[Written | None],
 ) -> None:
     stream = options.stream if columns.stream is None and not options.to_topics else None
     if stream is not None and await listed_topic(namespace, stream):
@@ -175,7 +175,7 @@ async def _commit(
     await commit(
         namespace,
         epoch,
-        told,
+        results,
         fingerprint=fingerprint,
         reset=options.reset,
         create_streams=options.create_streams,
@@ -187,12 +187,12 @@ async def _commit(
     )
 
 
-def _abort(options: SinkOptions, told: list[Written | None], batch: Batch | None = None) -> None:
+def _abort(options: SinkOptions, results: list[Written | None], batch: Batch | None = None) -> None:
     if options.delivery is Delivery.AT_LEAST_ONCE:
         return
     try:
         with _connected(options) as connected:
-            connected.run(end_runs(connected.client, told, batch))
+            connected.run(end_runs(connected.client, results, batch))
     except BookKeeperError as error:  # if an abort raises, Spark hides why the write failed
         log.warning("cleanup of unpublished ledgers is deferred: %s", error)
 
@@ -215,19 +215,21 @@ class RecordWriter(DataSourceArrowWriter):
 
     def commit(self, messages: list[WriterCommitMessage | None]) -> None:
         """Publish the segments that the tasks wrote, on the driver."""
-        options, told = self._options, _told(messages)
-        _log_results(options, self._columns, told)
+        options, results = self._options, _results(messages)
+        _log_results(options, self._columns, results)
         if options.delivery is Delivery.AT_LEAST_ONCE:
             return
         with plain_errors(), _connected(options) as connected:
-            if self._overwrite and not any(each is None or each.rows or each.skipped for each in told):
+            if self._overwrite and not any(each is None or each.rows or each.skipped for each in results):
                 raise JobError("cannot overwrite a stream with no rows; use Namespace.truncate to empty it")
             epoch, fingerprint = self._batch.epoch, options.fingerprint
-            connected.run(_commit(connected.client, options, self._columns, self._overwrite, epoch, fingerprint, told))
+            connected.run(
+                _commit(connected.client, options, self._columns, self._overwrite, epoch, fingerprint, results)
+            )
 
     def abort(self, messages: list[WriterCommitMessage | None]) -> None:
         """Delete the unpublished ledgers of a failed write."""
-        _abort(self._options, _told(messages), self._batch)
+        _abort(self._options, _results(messages), self._batch)
 
 
 class QueryWriter(DataSourceStreamArrowWriter):
@@ -254,16 +256,16 @@ class QueryWriter(DataSourceStreamArrowWriter):
 
     def commit(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: N803
         """Publish the segments of a micro-batch, unless it is a replay."""
-        options, told = self._options, _told(messages)
-        _log_results(options, self._columns, told)
+        options, results = self._options, _results(messages)
+        _log_results(options, self._columns, results)
         if options.delivery is Delivery.AT_LEAST_ONCE:
             return
         fingerprint = read_fingerprint(options.checkpoint, batchId)
         with plain_errors(), _connected(options) as connected:
             connected.run(
-                _commit(connected.client, options, self._columns, self._overwrite, batchId, fingerprint, told)
+                _commit(connected.client, options, self._columns, self._overwrite, batchId, fingerprint, results)
             )
 
     def abort(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: ARG002, N803
         """Delete the unpublished ledgers of a failed batch. The next batch deletes those that no message names."""
-        _abort(self._options, _told(messages))
+        _abort(self._options, _results(messages))

@@ -31,14 +31,14 @@ LAST = "last"
 
 
 @dataclass(frozen=True, slots=True)
-class Amount:
+class SampleSize:
     """The size of a sample, as a fraction or a count."""
 
     share: float = 1.0
     number: int | None = None
 
     @classmethod
-    def parse(cls, name: str, text: str) -> Amount:
+    def parse(cls, name: str, text: str) -> SampleSize:
         """Parse a sample size such as `5%`, `0.05` or `500`. Raises `OptionError`."""
         match = re.fullmatch(r"(\d+(?:\.\d+)?)(%?)", text.strip())
         if match is not None and not match[2] and "." not in match[1] and int(match[1]) > 0:
@@ -57,8 +57,8 @@ class Amount:
 class Choice:
     """The sampling and age options that limit a scrub."""
 
-    ledgers: Amount | None = None
-    entries: Amount | None = None
+    ledgers: SampleSize | None = None
+    entries: SampleSize | None = None
     """The sample of each ledger's entries. Replicas missing from entry lists are always found."""
     since: str | None = None
     since_ms: int | None = None
@@ -71,8 +71,8 @@ class Choice:
     ) -> Choice:
         """Parse a scrub's sampling and age options. The seed is random by default. Raises `OptionError`."""
         return cls(
-            None if sample is None else Amount.parse("sample", sample),
-            None if entries is None else Amount.parse("sampleEntries", entries),
+            None if sample is None else SampleSize.parse("sample", sample),
+            None if entries is None else SampleSize.parse("sampleEntries", entries),
             since,
             None if since is None or since == LAST else _milliseconds(since),
             random.SystemRandom().getrandbits(48) if seed is None else seed,
@@ -112,7 +112,7 @@ def _milliseconds(text: str) -> int:
     return round(1000 * (at if at.tzinfo else at.replace(tzinfo=UTC)).timestamp())
 
 
-def sampled_ids(ids: Sequence[int], amount: Amount, seed: int) -> list[int]:
+def sampled_ids(ids: Sequence[int], amount: SampleSize, seed: int) -> list[int]:
     """Return a uniform sample of the ids, sorted and determined by the seed."""
     key = str(seed).encode()[:64]
 
@@ -122,7 +122,7 @@ def sampled_ids(ids: Sequence[int], amount: Amount, seed: int) -> list[int]:
     return sorted(heapq.nsmallest(amount.of(len(ids)), ids, draw))
 
 
-def sampled_runs(first: int, last: int, count: int, dice: random.Random) -> list[tuple[int, int]]:
+def sampled_runs(first: int, last: int, count: int, rng: random.Random) -> list[tuple[int, int]]:
     """Sample `count` of the entries `first` to `last`, and return them as sorted, disjoint ranges."""
     total = last - first + 1
     runs = -(-count // RUN)
@@ -131,12 +131,12 @@ def sampled_runs(first: int, last: int, count: int, dice: random.Random) -> list
         start, stop = first + total * number // runs, first + total * (number + 1) // runs
         length = min(stop - start, count * (number + 1) // runs - count * number // runs)
         if length:
-            at = dice.randint(start, stop - length)
+            at = rng.randint(start, stop - length)
             found.append((at, at + length - 1))
     return found
 
 
-def joined(runs: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
+def merge_overlapping(runs: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
     """Sort ranges and merge overlapping ones. Adjacent ones stay apart, because the ensemble may change there."""
     found: list[tuple[int, int]] = []
     for start, stop in sorted(runs):

@@ -20,7 +20,7 @@ from ....errors import NoSuchLedgerOnMetadataError
 from ....metadata.ledger_metadata import LedgerMetadata
 from ...options import ReadOptions, Selection
 from ...planning import AT_ONCE, EntryRange, Plan, fits, gather_bounded, into_partitions, plan_read, selected_ids
-from .choice import Choice, joined, sampled_ids, sampled_runs
+from .choice import Choice, merge_overlapping, sampled_ids, sampled_runs
 
 UNDIVIDED = 1 << 62
 """A partition size that prevents splitting, which must wait until the sample size is known."""
@@ -29,7 +29,7 @@ Unlisted = dict[int, list[tuple[str, int, int]]]
 """Ledger id -> bookie, first and last entry of copies that should be there and are not listed."""
 
 
-class Looked(NamedTuple):
+class LedgerVersion(NamedTuple):
     """The state of a ledger at the time of a scrub. If it is the same later, the ledger has not changed."""
 
     ledger_id: int
@@ -39,7 +39,7 @@ class Looked(NamedTuple):
     """A checksum of the ensembles, so that a re-replicated ledger counts as changed."""
 
 
-class Piece(NamedTuple):
+class ScrubRange(NamedTuple):
     """A range of entries within one fragment that a scrub task verifies."""
 
     ledger_id: int
@@ -65,9 +65,9 @@ class Piece(NamedTuple):
         """Return the entry ranges to read: all entries, or the sample plus those with unlisted replicas."""
         if self.wanted == self.last - self.first + 1:
             return [(self.first, self.last)]
-        dice = random.Random(f"{seed} {self.ledger_id} {self.first}")
-        drawn = sampled_runs(self.first, self.last, self.wanted, dice)
-        return joined([*drawn, *((first, last) for _, first, last in unlisted)])
+        rng = random.Random(f"{seed} {self.ledger_id} {self.first}")
+        drawn = sampled_runs(self.first, self.last, self.wanted, rng)
+        return merge_overlapping([*drawn, *((first, last) for _, first, last in unlisted)])
 
     def steps(self, first: int, last: int, most_bytes: int, most_entries: int) -> Iterator[EntryRange]:
         """Split the entries `first` to `last` into ranges within the given size limits."""
@@ -80,8 +80,8 @@ class Piece(NamedTuple):
 class ScrubPlan:
     """The ledgers that a scrub verifies, and the entry ranges of each task."""
 
-    ledgers: tuple[Looked, ...]
-    units: tuple[tuple[Piece, ...], ...]
+    ledgers: tuple[LedgerVersion, ...]
+    units: tuple[tuple[ScrubRange, ...], ...]
     seed: int
 
     @property
@@ -101,7 +101,7 @@ class ScrubPlan:
         return sum(piece.bytes * piece.quorum for unit in self.units for piece in unit)
 
 
-class Seen:
+class VerifiedLedgers:
     """The set of ledger versions in which scrubs found no problem. Takes 24 bytes per ledger."""
 
     def __init__(self, ids: npt.NDArray[np.int64], last: npt.NDArray[np.int64], bookies: npt.NDArray[np.int64]) -> None:
@@ -109,41 +109,43 @@ class Seen:
         self.ids, self.last, self.bookies = ids[order], last[order], bookies[order]
 
     @classmethod
-    def of(cls, ledgers: Sequence[Looked]) -> Seen:
+    def of(cls, ledgers: Sequence[LedgerVersion]) -> VerifiedLedgers:
         table = np.array(ledgers, np.int64).reshape(-1, 3)
         return cls(table[:, 0], table[:, 1], table[:, 2])
 
-    def __contains__(self, ledger: Looked) -> bool:
+    def __contains__(self, ledger: LedgerVersion) -> bool:
         at = int(np.searchsorted(self.ids, ledger.ledger_id))
         return at < len(self.ids) and (self.ids[at], self.last[at], self.bookies[at]) == ledger
 
-    def then(self, later: Seen, bad: npt.NDArray[np.int64]) -> Seen:
+    def updated(self, later: VerifiedLedgers, bad: npt.NDArray[np.int64]) -> VerifiedLedgers:
         """Return this set with the newly scrubbed ledgers `later` added, and the `bad` ids removed."""
         old, new = ~np.isin(self.ids, np.concatenate((later.ids, bad))), ~np.isin(later.ids, bad)
         both = zip((self.ids, self.last, self.bookies), (later.ids, later.last, later.bookies), strict=True)
-        return Seen(*(np.concatenate((mine[old], its[new])) for mine, its in both))
+        return VerifiedLedgers(*(np.concatenate((mine[old], its[new])) for mine, its in both))
 
 
-NOTHING_SEEN = Seen.of(())
+NONE_VERIFIED = VerifiedLedgers.of(())
 
 
-def looked(metadata: LedgerMetadata, last: int) -> Looked:
+def ledger_version(metadata: LedgerMetadata, last: int) -> LedgerVersion:
     """Return the version of a ledger that is scrubbed up to entry `last`."""
-    return Looked(metadata.ledger_id, last, zlib.crc32(repr(sorted(metadata.ensembles.items())).encode()))
+    return LedgerVersion(metadata.ledger_id, last, zlib.crc32(repr(sorted(metadata.ensembles.items())).encode()))
 
 
-async def plan_of(bk: BookKeeper, options: ReadOptions, choice: Choice, seen: Seen = NOTHING_SEEN) -> ScrubPlan:
+async def plan_of(
+    bk: BookKeeper, options: ReadOptions, choice: Choice, seen: VerifiedLedgers = NONE_VERIFIED
+) -> ScrubPlan:
     """Plan a scrub. With `since=last`, skip the ledgers in `seen`. Raises the errors of `plan_read`."""
     selection = await _selected(bk, options, choice, seen)
     if selection is None:
         return ScrubPlan((), (), choice.seed)
     whole = replace(options, selection=selection, target_partition_bytes=UNDIVIDED, min_partitions=1)
     plan = await plan_read(bk, whole)
-    ledgers = tuple(looked(snapshot.metadata, snapshot.last) for snapshot in plan.snapshots)
+    ledgers = tuple(ledger_version(snapshot.metadata, snapshot.last) for snapshot in plan.snapshots)
     return ScrubPlan(ledgers, _units(plan, options, choice), choice.seed)
 
 
-async def _selected(bk: BookKeeper, options: ReadOptions, choice: Choice, seen: Seen) -> Selection | None:
+async def _selected(bk: BookKeeper, options: ReadOptions, choice: Choice, seen: VerifiedLedgers) -> Selection | None:
     """Apply the age filter and the sample to the selected ledgers. Returns None if no ledger remains."""
     selection = options.selection
     if choice.ledgers is None and choice.since is None:
@@ -173,13 +175,13 @@ async def _selected(bk: BookKeeper, options: ReadOptions, choice: Choice, seen: 
     )
 
 
-def _is_new(metadata: LedgerMetadata, choice: Choice, seen: Seen) -> bool:
+def _is_new(metadata: LedgerMetadata, choice: Choice, seen: VerifiedLedgers) -> bool:
     if choice.since_last:
-        return not metadata.closed or looked(metadata, metadata.last_entry_id) not in seen
+        return not metadata.closed or ledger_version(metadata, metadata.last_entry_id) not in seen
     return choice.is_new(metadata)
 
 
-def _units(plan: Plan, options: ReadOptions, choice: Choice) -> tuple[tuple[Piece, ...], ...]:
+def _units(plan: Plan, options: ReadOptions, choice: Choice) -> tuple[tuple[ScrubRange, ...], ...]:
     """Divide the entry ranges among tasks by the bytes that will be read after sampling."""
     quorums = {snapshot.ledger_id: snapshot.metadata.write_quorum for snapshot in plan.snapshots}
     totals: dict[int, int] = {}
@@ -195,7 +197,7 @@ def _units(plan: Plan, options: ReadOptions, choice: Choice) -> tuple[tuple[Piec
     target, most = options.target_partition_bytes, options.max_partition_records
     return tuple(
         tuple(
-            Piece(
+            ScrubRange(
                 *(part.ledger_id, part.first, part.last, part.bytes, quorums[part.ledger_id]),
                 wanted=min(part.entries, max(1, round(part.entries * share(part.ledger_id)))),
             )

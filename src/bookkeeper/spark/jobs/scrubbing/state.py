@@ -32,7 +32,7 @@ from pyarrow import fs
 from ...bounds import ALL
 from ...errors import JobError, OptionError
 from ...files import location_of, make_directory, make_durable, publish, reach, sync_file, write_json
-from .plan import NOTHING_SEEN, Looked, Piece, ScrubPlan, Seen
+from .plan import NONE_VERIFIED, LedgerVersion, ScrubPlan, ScrubRange, VerifiedLedgers
 
 FORMAT = 1
 TEMPORARY = ".tmp"
@@ -40,8 +40,8 @@ TEMPORARY = ".tmp"
 ROWS_AT_ONCE = 10_000
 """The number of result rows that a task buffers before it writes them."""
 
-LEDGERS = pa.schema([(name, pa.int64()) for name in Looked._fields])
-UNITS = pa.schema([("unit", pa.int64()), *((name, pa.int64()) for name in Piece._fields)])
+LEDGERS = pa.schema([(name, pa.int64()) for name in LedgerVersion._fields])
+UNITS = pa.schema([("unit", pa.int64()), *((name, pa.int64()) for name in ScrubRange._fields)])
 
 
 class State:
@@ -65,10 +65,10 @@ class State:
     def _scrub(self, number: int) -> Scrub:
         return Scrub(self.files, f"{self.root}/{number:08d}")
 
-    def seen(self) -> Seen:
+    def seen(self) -> VerifiedLedgers:
         """Return the ledgers that finished scrubs have verified."""
         scrubs = map(self._scrub, reversed(self._numbers))
-        return next((scrub.clean() for scrub in scrubs if scrub.finished), NOTHING_SEEN)
+        return next((scrub.clean() for scrub in scrubs if scrub.finished), NONE_VERIFIED)
 
     def newest(self) -> Scrub | None:
         """Return the last finished scrub, or None if none was started. Raises `JobError` if none has finished."""
@@ -83,13 +83,13 @@ class State:
         scrub = self._scrub(self._numbers[-1]) if self._numbers else None
         if scrub is None or scrub.finished or not scrub.planned:
             return None
-        about = scrub.about()
-        if about.get("format") != FORMAT:
-            raise JobError(f"{scrub.root} has format {about.get('format')}; this version supports format {FORMAT}")
-        if about["asked"] != dict(asked):
+        header = scrub.read_header()
+        if header.get("format") != FORMAT:
+            raise JobError(f"{scrub.root} has format {header.get('format')}; this version supports format {FORMAT}")
+        if header["asked"] != dict(asked):
             raise JobError(
-                f"{scrub.root}: the unfinished scrub from {about['started']} used different options "
-                f"({_told(about['asked'], asked)}): rerun it with those options, or remove this directory"
+                f"{scrub.root}: the unfinished scrub from {header['started']} used different options "
+                f"({_changed_options(header['asked'], asked)}): rerun it with those options, or remove this directory"
             )
         return scrub
 
@@ -103,15 +103,17 @@ class State:
         return scrub
 
 
-def clean_after(asked: Mapping[str, Any], before: Seen, ledgers: Sequence[Looked], bad: Sequence[int]) -> Seen:
+def clean_after(
+    asked: Mapping[str, Any], before: VerifiedLedgers, ledgers: Sequence[LedgerVersion], bad: Sequence[int]
+) -> VerifiedLedgers:
     """Return the verified ledgers after a scrub of `ledgers` that found problems in the `bad` ones."""
     all_entries = "sample_entries" not in asked and asked["entries"] == [0, None, repr(ALL)]
     everything = asked["ledgers"] == "all" and asked["where"] == repr(ALL) and not asked.keys() & {"sample", "since"}
-    kept = NOTHING_SEEN if everything and all_entries else before
-    return kept.then(Seen.of(ledgers) if all_entries else NOTHING_SEEN, np.array(bad, np.int64))
+    kept = NONE_VERIFIED if everything and all_entries else before
+    return kept.updated(VerifiedLedgers.of(ledgers) if all_entries else NONE_VERIFIED, np.array(bad, np.int64))
 
 
-def _told(before: Mapping[str, Any], now: Mapping[str, Any]) -> str:
+def _changed_options(before: Mapping[str, Any], now: Mapping[str, Any]) -> str:
     """Format the earlier values of the options that differ, for an error message."""
     names = [name for name in sorted({*before, *now}) if before.get(name) != now.get(name)]
     return ", ".join(f"{name}={before[name]}" if name in before else f"no {name}" for name in names)
@@ -133,7 +135,7 @@ class Scrub:
     def finished(self) -> bool:
         return self._has("report.json")
 
-    def about(self) -> dict[str, Any]:
+    def read_header(self) -> dict[str, Any]:
         """Read `plan.json`, which has the scrub's options and run id."""
         with self._files.open_input_stream(f"{self.root}/plan.json") as stream:
             content: dict[str, Any] = json.loads(stream.read())
@@ -160,12 +162,12 @@ class Scrub:
 
     def plan(self) -> ScrubPlan:
         """Load the stored plan."""
-        about = self.about()
-        units: list[list[Piece]] = [[] for _ in range(about["units"])]
+        header = self.read_header()
+        units: list[list[ScrubRange]] = [[] for _ in range(header["units"])]
         for number, *piece in _rows(self._read("units.parquet")):
-            units[number].append(Piece(*piece))
-        ledgers = tuple(Looked(*row) for row in _rows(self._read("ledgers.parquet")))
-        return ScrubPlan(ledgers, tuple(map(tuple, units)), about["seed"])
+            units[number].append(ScrubRange(*piece))
+        ledgers = tuple(LedgerVersion(*row) for row in _rows(self._read("ledgers.parquet")))
+        return ScrubPlan(ledgers, tuple(map(tuple, units)), header["seed"])
 
     def done(self) -> frozenset[int]:
         """Return the numbers of the finished units."""
@@ -190,7 +192,7 @@ class Scrub:
         sync_file(self._files, temporary)
         publish(self._files, temporary, f"{self.root}/rows/{unit:06d}.parquet")
 
-    def finish(self, report: Mapping[str, Any], clean: Seen) -> None:
+    def finish(self, report: Mapping[str, Any], clean: VerifiedLedgers) -> None:
         """Delete temporary files, store the verified ledgers, and commit the scrub by writing its report."""
         for info in self._files.get_file_info(fs.FileSelector(f"{self.root}/rows", allow_not_found=True)):
             if info.path.endswith(TEMPORARY):
@@ -199,10 +201,10 @@ class Scrub:
         self._write("clean.parquet", pa.table(columns, LEDGERS))
         write_json(self._files, f"{self.root}/report.json", report)
 
-    def clean(self) -> Seen:
+    def clean(self) -> VerifiedLedgers:
         """Load the ledgers that this scrub and earlier ones verified."""
         columns = (column.to_numpy() for column in self._read("clean.parquet").columns)
-        return Seen(*(column.astype(np.int64) for column in columns))
+        return VerifiedLedgers(*(column.astype(np.int64) for column in columns))
 
     def _has(self, name: str) -> bool:
         return bool(self._files.get_file_info(f"{self.root}/{name}").type is fs.FileType.File)
