@@ -17,7 +17,7 @@ ETCD = "etcd"
 
 
 LONG_ON = {
-    "test_whoever_comes_next_finishes_what_died_at_any_step": ("sqlite", ZOOKEEPER, ETCD),
+    "test_the_next_client_finishes_after_a_crash_at_any_step": ("sqlite", ZOOKEEPER, ETCD),
     "test_a_slow_listener_does_not_cost_the_session": ("memory", "sqlite", ETCD),
 }
 """Slow tests, and the stores on which only `make test-long` runs them."""

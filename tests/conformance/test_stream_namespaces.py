@@ -148,7 +148,7 @@ async def member_of(namespace: Namespace) -> str:
     return listing.names[0]
 
 
-async def test_what_an_aborted_writer_left_is_ended_by_the_next(stage: Stage) -> None:
+async def test_the_next_writer_completes_an_aborted_writers_segment(stage: Stage) -> None:
     one, two = await stage.open("one"), await stage.open("two")
     for policy in (SEEN, SMALL):
         writer = await one.open_writer("a", policy=policy, create=True)
@@ -164,7 +164,7 @@ async def test_what_an_aborted_writer_left_is_ended_by_the_next(stage: Stage) ->
 
 
 @pytest.mark.parametrize("deleted", [False, True])
-async def test_an_empty_segment_is_taken_back_and_its_number_used_again(stage: Stage, deleted: bool) -> None:
+async def test_an_empty_segment_is_removed_and_its_number_reused(stage: Stage, deleted: bool) -> None:
     """`deleted`: who was about to take it back came only half way."""
     one = await stage.open()
     await write(one, 0, 3)
@@ -185,7 +185,7 @@ async def test_an_empty_segment_is_taken_back_and_its_number_used_again(stage: S
     assert left.ledger_id not in {segment.ledger_id for segment in found}
 
 
-async def test_two_empty_segments_are_taken_back_whoever_dies_meanwhile(stage: Stage) -> None:
+async def test_two_empty_segments_are_removed_despite_crashes(stage: Stage) -> None:
     """A writer begins a segment before it finishes the one before; none of its entries may have arrived."""
     steps = 0
     for life in lives():
@@ -348,7 +348,7 @@ async def test_policies_are_kept_with_the_namespace_and_a_stream_may_differ(stag
         await two.policy()
 
 
-async def test_what_a_stream_holds_can_be_asked(stage: Stage) -> None:
+async def test_queries_describe_a_streams_records(stage: Stage) -> None:
     positions = await write(await stage.open(), 0, 10)
     namespace = await stage.open()
     assert (await namespace.first("a")).position == positions[0]
@@ -368,7 +368,7 @@ async def test_what_a_stream_holds_can_be_asked(stage: Stage) -> None:
         assert [int(record.payload) async for record in reader] == [4, 5, 6, 7]
 
 
-async def test_a_dead_writer_is_ended_by_hand(stage: Stage) -> None:
+async def test_recover_completes_a_dead_writers_segment(stage: Stage) -> None:
     first = await stage.open()
     dying = await first.open_writer("a", policy=SEEN, create=True)
     await dying.append(b"1", txid=1)

@@ -22,7 +22,7 @@ from tests.support.dying_tree import DyingTree, Killed, Life, lives
 from tests.support.fake_bookie import fake_cluster
 from tests.support.metadata_stores import StoreUnderTest
 
-FEW = TransactionLimits(operations=9)
+MIN_UNIFORM = TransactionLimits(operations=9)
 """Of a store on which a few segments need an intent."""
 
 
@@ -92,7 +92,7 @@ async def test_drafts_become_segments_between_those_of_writers(stage: Stage) -> 
     assert await stage.ledgers() == await segment_ledgers(one, "a")
 
 
-async def test_what_is_there_is_superseded_at_the_same_moment(stage: Stage) -> None:
+async def test_supersede_replaces_the_records_atomically(stage: Stage) -> None:
     """By the next epoch again, and once only; of a store that cannot do it at once nothing is changed."""
     one = await stage.open()
     async with one.open_writer("a", create=True) as writer:
@@ -113,7 +113,7 @@ async def test_what_is_there_is_superseded_at_the_same_moment(stage: Stage) -> N
     assert [record.payload for record in await records(one)] == [b"3", b"4"]
     assert len((await one.truncate("a", (await one.first("a")).position, delete=True)).deleted) == 3
     tree = DyingTree((await stage.store.open()).tree, Life(1000, applied=True))
-    tree.limits = FEW
+    tree.limits = MIN_UNIFORM
     few = stage.over(one, tree)
     staging = await one.stage("s", 7)
     drafts = {"a": [await draft(staging, bytes([n])) for n in range(3)]}
@@ -122,7 +122,7 @@ async def test_what_is_there_is_superseded_at_the_same_moment(stage: Stage) -> N
     assert [record.payload for record in await records(one)] == [b"3", b"4"]
 
 
-async def test_the_same_again_is_said_to_be_done_and_another_epoch_is_refused(stage: Stage) -> None:
+async def test_a_repeat_is_idempotent_and_a_conflicting_epoch_is_refused(stage: Stage) -> None:
     one = await stage.open()
     await one.create("a")
     key = PublishKey("s", 3, "print", "query")
@@ -140,7 +140,7 @@ async def test_the_same_again_is_said_to_be_done_and_another_epoch_is_refused(st
     assert await payloads(one) == [b"1"]
 
 
-async def test_what_cannot_be_published_is_refused_and_changes_nothing(stage: Stage) -> None:
+async def test_a_refused_publish_changes_nothing(stage: Stage) -> None:
     one = await stage.open()
     await one.create("a")
     async with one.open_writer("a") as writer:
@@ -185,7 +185,7 @@ async def test_without_a_key_a_ledger_becomes_a_segment_once(stage: Stage) -> No
     assert await one.publish_segments({"a": some}, staging=staging) == Published(True, {"a": (1, 2)})
     assert [record.txid for record in await records(one)] == [1, 2, 3]
     other = await stage.open()
-    other._tree.limits = FEW
+    other._tree.limits = MIN_UNIFORM
     staging = await one.stage("s", 1)
     many = [await draft(staging, b"%d" % n) for n in range(9)]
     with pytest.raises(RecordTooLarge):
@@ -193,7 +193,7 @@ async def test_without_a_key_a_ledger_becomes_a_segment_once(stage: Stage) -> No
     assert await payloads(one) == [b"1", b"2", b"3"]
 
 
-async def test_what_was_given_up_cannot_be_published_and_what_is_published_is_not_given_up(stage: Stage) -> None:
+async def test_a_run_is_either_abandoned_or_published(stage: Stage) -> None:
     one, two = await stage.open("one"), await stage.open("two")
     await one.create("a")
     lost, kept = await one.stage("lost", 0), await one.stage("kept", 0)
@@ -218,7 +218,7 @@ async def attempt(
 ) -> bool:
     """Publish, in small transactions; whether the client survived."""
     tree = DyingTree(one._tree, life)
-    tree.limits = FEW
+    tree.limits = MIN_UNIFORM
     with suppress(Killed):
         await stage.over(one, tree).publish_segments(drafts, key, staging=staging, lock_timeout=None)
         return True
@@ -226,7 +226,7 @@ async def attempt(
 
 
 @pytest.mark.parametrize("count", [1, 7])
-async def test_whoever_comes_next_finishes_what_died_at_any_step(stage: Stage, count: int) -> None:
+async def test_the_next_client_finishes_after_a_crash_at_any_step(stage: Stage, count: int) -> None:
     """Each record is there once, or, if it was not decided, not at all, and then no ledger stays."""
     one = await stage.open()
     steps = 0
@@ -275,7 +275,7 @@ async def unlock(namespace: Namespace, *names: str) -> None:
             await namespace._tree.delete(f"{path}/{member}")
 
 
-async def test_publishers_at_once_do_not_get_into_each_others_way(stage: Stage) -> None:
+async def test_concurrent_publishers_do_not_interfere(stage: Stage) -> None:
     spaces = [await stage.open(f"c{n}") for n in range(4)]
     await spaces[0].create("a")
 

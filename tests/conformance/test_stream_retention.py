@@ -98,7 +98,7 @@ async def test_truncating_marks_and_deletes_whole_segments(store: StoreUnderTest
     assert await place.states() == {5: GONE, 6: ACTIVE}, "one completed segment stays"
 
 
-async def test_clients_that_truncate_at_once_end_where_the_furthest_one_does(store: StoreUnderTest) -> None:
+async def test_concurrent_truncations_end_at_the_highest_position(store: StoreUnderTest) -> None:
     place = await a_place(store)
     others = [Place((await store.open()).tree, place.paths.namespace) for _ in range(4)]
     positions = [DLSN(2, 5, 0), DLSN(4, 1, 0), DLSN(3, 3, 0), DLSN(4, 0, 0)]
@@ -130,7 +130,7 @@ async def attempt(place: Place, life: Life) -> bool:
     return False
 
 
-async def test_whoever_comes_next_finishes_what_died_at_any_step(store: StoreUnderTest) -> None:
+async def test_the_next_client_finishes_after_a_crash_at_any_step(store: StoreUnderTest) -> None:
     steps = 0
     for life in lives():
         place = await a_place(store, f"ns{steps}")
@@ -168,7 +168,7 @@ async def test_retention_deletes_by_age_what_no_subscriber_needs(store: StoreUnd
     assert (await place.truncation.apply(policy, 10**9)).deleted == []
 
 
-async def test_retention_deletes_the_oldest_while_there_is_too_much(store: StoreUnderTest) -> None:
+async def test_retention_deletes_the_oldest_beyond_max_bytes(store: StoreUnderTest) -> None:
     place = await a_place(store)  # segments of 1 to 5 bytes
     policy = RetentionPolicy(RetentionMode.AUTO, max_bytes=12)
     assert [segment.number for segment in (await place.truncation.apply(policy, 0)).deleted] == [1, 2]
@@ -195,7 +195,7 @@ async def delete(place: Place) -> None:
         await lock.release()
 
 
-async def test_a_stream_made_anew_is_not_truncated_as_the_old_one_was(store: StoreUnderTest) -> None:
+async def test_a_recreated_stream_does_not_inherit_truncation(store: StoreUnderTest) -> None:
     place = await a_place(store)
     await place.truncation.truncate(DLSN(3, 0, 0))
     old = await load_mark(place.tree, place.paths)
@@ -224,7 +224,7 @@ async def test_a_renamed_stream_keeps_its_marks(store: StoreUnderTest) -> None:
     assert await truncation.truncate(DLSN(3, 5, 0)) == DLSN(3, 5, 0)
 
 
-async def test_a_mark_without_sense_is_an_error(store: StoreUnderTest) -> None:
+async def test_a_malformed_mark_is_an_error(store: StoreUnderTest) -> None:
     place = await a_place(store)
     mark = await load_mark(place.tree, place.paths)
     for wrong in (b"{", b"[]", b"7", b'{"v":2}', b'{"v":1}', b'{"v":1,"before":7}', b'{"v":1,"before":"x"}'):

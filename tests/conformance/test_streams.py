@@ -158,7 +158,7 @@ async def load_golden(tree: RecordTree, root: str) -> None:
 # --- namespaces ---
 
 
-async def test_a_binding_holds_for_what_is_below_it(store: StoreUnderTest) -> None:
+async def test_a_binding_is_inherited_by_descendants(store: StoreUnderTest) -> None:
     tree, path = (await store.open()).tree, f"{store.tree_root}/ns"
     with pytest.raises(NamespaceNotBoundError):
         await namespaces.resolve(tree, path)
@@ -185,7 +185,7 @@ async def test_a_namespace_with_streams_is_not_unbound_unless_forced(place: Plac
     assert await (await place.logs()).exists("a")
 
 
-async def test_settings_of_a_stream_go_before_those_of_its_namespace(place: Place) -> None:
+async def test_stream_settings_override_the_namespaces(place: Place) -> None:
     p = NamespaceSettings((await place.client()).tree, place.path)
     q = NamespaceSettings((await place.client()).tree, place.path)
     assert await p.get() is None
@@ -202,7 +202,7 @@ async def test_settings_of_a_stream_go_before_those_of_its_namespace(place: Plac
     assert [name async for name in (await place.logs()).names(recursive=True)] == []
 
 
-async def test_settings_of_no_sense_are_said(place: Place) -> None:
+async def test_malformed_settings_are_an_error(place: Place) -> None:
     tree = (await place.client()).tree
     await tree.create(f"{place.path}/.config", b"{")
     with pytest.raises(StreamMetadataError):
@@ -264,7 +264,7 @@ async def test_a_stream_is_created_once(place: Place) -> None:
         await q.create(".config")
 
 
-async def test_of_many_who_create_a_stream_each_finds_it(place: Place) -> None:
+async def test_concurrent_creators_all_find_the_stream(place: Place) -> None:
     every = [await place.logs() for _ in range(4)]
     found = await asyncio.gather(*(logs.create("a", exist_ok=True) for logs in every))
     assert len(set(found)) == 1
@@ -374,7 +374,7 @@ async def writer(place: Place, name: str, ledgers: FakeLedgers) -> Writer:
     return Writer(driver.tree, await Logs(driver.tree, place.path).create(name, exist_ok=True), ledgers)
 
 
-async def test_segments_come_and_are_completed(place: Place) -> None:
+async def test_segments_are_started_and_completed(place: Place) -> None:
     owner, logs, ledgers = await writer(place, "a", FakeLedgers()), await place.logs(), FakeLedgers()
     tree = (await place.client()).tree
     segments = SegmentList(tree, logs.paths("a"), CODEC)
@@ -523,7 +523,7 @@ async def test_a_list_that_changes_while_it_is_read_is_listed_again(
     assert len(asked) == 2
 
 
-async def test_missing_segments_are_said(place: Place) -> None:
+async def test_missing_segments_are_reported(place: Place) -> None:
     logs, tree = await place.logs(), (await place.client()).tree
     paths = (await logs.create("a")).paths
     await tree.commit([Create(paths.segment(completed_name(n)), completed(n, n)) for n in (1, 2, 4)])
@@ -549,7 +549,7 @@ async def test_many_segments_are_listed_and_followed(place: Place) -> None:
 # --- the allocated ledger ---
 
 
-async def test_a_left_ledger_is_deleted_when_the_next_one_is_in_its_place(place: Place) -> None:
+async def test_a_leftover_ledger_is_deleted_after_the_next_allocation(place: Place) -> None:
     ledgers = FakeLedgers()
     first = await writer(place, "a", ledgers)
     left = await first.allocator.allocate()
@@ -578,7 +578,7 @@ async def test_a_ledger_that_cannot_be_made_is_tried_again(place: Place) -> None
     assert owner.ledger == 201
 
 
-async def test_a_start_whose_answer_was_lost_has_happened_once(place: Place) -> None:
+async def test_a_start_with_a_lost_response_is_applied_once(place: Place) -> None:
     driver, ledgers = await place.client(), FakeLedgers()
     owner = Writer(driver.tree, await Logs(driver.tree, place.path).create("a"), ledgers)
     await owner.allocator.allocate()
@@ -596,7 +596,7 @@ async def _members(tree: RecordTree, logs: Logs, name: str, count: int) -> bool:
     return listing is not None and len(listing.names) == count
 
 
-async def test_a_lock_goes_from_hand_to_hand_in_order(place: Place) -> None:
+async def test_a_lock_is_granted_in_queue_order(place: Place) -> None:
     logs = await place.logs()
     await logs.create("a")
     drivers = [await place.client() for _ in range(3)]
@@ -622,7 +622,7 @@ async def test_a_lock_goes_from_hand_to_hand_in_order(place: Place) -> None:
 
 
 @pytest.mark.parametrize("seconds", [0, 0.2])
-async def test_who_cannot_have_the_lock_is_told_the_owner_and_leaves_nothing(place: Place, seconds: float) -> None:
+async def test_a_failed_acquire_names_the_owner_and_leaves_no_member(place: Place, seconds: float) -> None:
     p, q, logs = await place.client(), await place.client(), await place.logs()
     await logs.create("a")
     held = place.lock(p, "a", "the owner_of it")
@@ -634,7 +634,7 @@ async def test_who_cannot_have_the_lock_is_told_the_owner_and_leaves_nothing(pla
     held.check()
 
 
-async def test_a_dead_owner_gives_way(place: Place) -> None:
+async def test_a_dead_owners_lock_is_released(place: Place) -> None:
     p, q, logs = await place.client(session_timeout_ms=2000), await place.client(), await place.logs()
     await logs.create("a")
     first, second = place.lock(p, "a", "one"), place.lock(q, "a", "two")
@@ -659,7 +659,7 @@ async def test_a_lock_is_taken_again_after_its_session_was_lost(place: Place) ->
     assert await _members((await place.client()).tree, logs, "a", 1)
 
 
-async def test_a_lock_that_another_has_by_then_is_lost_for_good(place: Place) -> None:
+async def test_a_lock_taken_over_during_session_loss_stays_lost(place: Place) -> None:
     p, q, logs = await place.client(session_timeout_ms=2000), await place.client(), await place.logs()
     await logs.create("a")
     first, second = place.lock(p, "a", "one"), place.lock(q, "a", "two")
@@ -676,7 +676,7 @@ async def test_a_lock_that_another_has_by_then_is_lost_for_good(place: Place) ->
 
 
 @pytest.mark.parametrize("turns", [0, 1, 3, 8])
-async def test_who_stops_waiting_leaves_nothing_behind(place: Place, turns: int) -> None:
+async def test_an_abandoned_acquire_leaves_no_member(place: Place, turns: int) -> None:
     p, q, logs = await place.client(), await place.client(), await place.logs()
     await logs.create("a")
     held, other = place.lock(p, "a", "one"), place.lock(q, "a", "two")

@@ -24,11 +24,11 @@ from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.publishing import publisher
 from bookkeeper.streams.publishing.drafts import SegmentDraft
 from bookkeeper.streams.publishing.marker import PublishKey, State
-from bookkeeper.streams.publishing.publisher import MOST_AT_ONCE, Publisher
+from bookkeeper.streams.publishing.publisher import SEGMENTS_PER_TRANSACTION, Publisher
 from bookkeeper.types import BookieId, LedgerState
 from tests.support.scale import scaled
 
-PART_SIZE = scaled(20, MOST_AT_ONCE)
+PART_SIZE = scaled(20, SEGMENTS_PER_TRANSACTION)
 SEGMENTS = 5 * PART_SIZE
 FIRST_LEDGER = 100
 STREAM, SINK = "much", "nightly"
@@ -64,7 +64,7 @@ def die() -> NoReturn:
 
 async def publish_and_die(uri: str, part: int, moment: str) -> None:
     """The process that is killed."""
-    publisher.MOST_AT_ONCE = PART_SIZE
+    publisher.SEGMENTS_PER_TRANSACTION = PART_SIZE
     real = Publisher._publish_part
 
     async def fatal(self: Publisher, intent, some, locks) -> bool:  # type: ignore[no-untyped-def]

@@ -1,4 +1,4 @@
-"""How many copies the parts of a ledger have left, by its record and the bookies that are there. No I/O."""
+"""Counts a ledger's remaining replicas from its metadata and the available bookies. No I/O."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from ..types import BookieId
 
 
 class Copies(NamedTuple):
-    """Of the entry that has the fewest."""
+    """A ledger's lowest replica count, and whether it can be recovered."""
 
     fewest: int
-    """Copies on bookies that are there; as many as there should be, if the ledger has no entries."""
+    """The available replicas of the entry with the fewest; the write quorum if the ledger is empty."""
     recoverable: bool
-    """Whether enough bookies of its last ensemble are there to find its end; a closed one needs none."""
+    """Whether the ledger is closed, or enough bookies of its last ensemble are available to recover it."""
 
 
 def copies_left(metadata: LedgerMetadata, there: Collection[BookieId]) -> Copies:
-    """What a ledger has left. Bookies are taken at the record's word: that they have what they should."""
+    """Count a ledger's available replicas, assuming that each bookie has the entries assigned to it."""
     distribution = Distribution(*metadata.quorums)
     starts = sorted(metadata.ensembles)
     fewest, lost = metadata.write_quorum, lost_entries(metadata)
@@ -37,7 +37,7 @@ def copies_left(metadata: LedgerMetadata, there: Collection[BookieId]) -> Copies
 
 
 def _can_be_recovered(metadata: LedgerMetadata, distribution: Distribution, there: Collection[BookieId]) -> bool:
-    """In every write set so many must be fenced that no acknowledgement can come any more."""
+    """Return whether enough bookies of every write set can be fenced to prevent further acknowledgements."""
     _, ensemble = metadata.last_ensemble
     needed = quorum_coverage(metadata.write_quorum, metadata.ack_quorum)
     return all(sum(ensemble[index] in there for index in each) >= needed for each in distribution.write_sets)

@@ -55,7 +55,7 @@ async def is_unattended(tree: RecordTree, paths: LogPaths) -> bool:
 
 
 class Abandoned:
-    """Watches one stream. `recover` takes the lock if it is free and completes the open segments."""
+    """Detects a dead writer's hidden records in one stream, and calls `recover` to complete their segment."""
 
     def __init__(
         self,
@@ -118,7 +118,7 @@ class Abandoned:
         return None if self._tasks.closed else self._tasks.spawn(self.follow(), name="abandoned segments")
 
     async def follow(self) -> None:
-        """Like `start`, in the caller's task."""
+        """Watch the lock, and recover the stream whenever a writer leaves records hidden."""
         for failures in count():
             try:
                 async with aclosing(self._tree.watch_children(self._paths.lock)) as listings:

@@ -108,7 +108,7 @@ class Batch:
         self.as_sets = as_sets
         self.size = max(sum(map(len, payloads)), len(payloads))
         self.sequence_id = -1
-        """Of the first record, once the batch is accepted."""
+        """The sequence id of the first record, once the batch is accepted."""
         self.txids: list[int] = []
         """Empty until the batch is accepted."""
         self.future: asyncio.Future[Positions] = asyncio.get_running_loop().create_future()

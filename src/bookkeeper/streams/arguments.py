@@ -1,4 +1,4 @@
-"""Validates and copies the arguments of appends, for the asyncio writer and the sync writer. Pure."""
+"""Validates and copies the arguments of appends, for the asyncio writer and the sync writer. No I/O."""
 
 from __future__ import annotations
 

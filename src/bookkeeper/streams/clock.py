@@ -35,7 +35,7 @@ class Reading(NamedTuple):
 
 
 class ClusterClock:
-    """Shared by the streams of a namespace."""
+    """Estimates the time of day from the local clock and those of a few bookies."""
 
     def __init__(self, client: BookKeeper) -> None:
         self._client = client
@@ -46,7 +46,7 @@ class ClusterClock:
         self._asking = asyncio.Lock()
 
     async def read(self, *, fresh: bool = False) -> Reading | None:
-        """Return None if no bookie responds. If the bookies report no time, as Java's, only the local clock counts."""
+        """Return the current time, or None if no bookie responds. Java's report none, so the local clock decides."""
         async with self._asking:
             if self._runtime.now() >= self._expires or (fresh and self._offsets is None):
                 self._offsets = await self._ask_bookies()

@@ -1,8 +1,7 @@
-"""Where a record is in a stream: the DLSN (spec streams §5.5).
+"""The position of a record in a stream: the DLSN (spec streams §5.5).
 
-A record is found by the number of its segment, the id of the ledger entry that holds it, and its slot: how many records
-stand before it in the entry. The entry itself does not say so; positions come from where it was read. Their order is
-that of the triple.
+A position consists of the segment number, the entry id and the slot, which is the record's index in its entry.
+Positions sort as triples, and are not stored in entries.
 
     offset  size  field
     0       1     version: 1
@@ -10,8 +9,7 @@ that of the triple.
     9       8     entry
     17      8     slot
 
-Version 0 is the same in 200 bytes, of which the last 175 are zero: somebody counted bits as bytes. As text it is the
-base64 of these bytes, with padding.
+Version 0 is padded with zeros to 200 bytes. The text form is the padded base64 of these bytes.
 
 Segment numbers are used again after a metadata restore and in a recreated stream. The text of a position in such a
 segment ends with `@` and the segment's ledger id, its *tag* (`tags`). The tag is a class attribute, so that a position
@@ -82,7 +80,7 @@ class DLSN(NamedTuple):
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
-        """From 25 bytes (version 1) or 200 (version 0). Raises `SegmentFormatError`."""
+        """Decode a position from 25 bytes (version 1) or 200 (version 0). Raises `SegmentFormatError`."""
         size = _SIZES.get(data[0]) if data else None
         if size is None or len(data) != size:
             head = f"version {data[0]}" if data else "no version"

@@ -1,4 +1,4 @@
-"""Errors of what writes and reads streams (spec streams §14). Those of their names are in `bookkeeper.errors`."""
+"""Errors of stream writers and readers (spec streams §14). Namespace and lock errors are in `bookkeeper.errors`."""
 
 from __future__ import annotations
 

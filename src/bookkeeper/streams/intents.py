@@ -30,7 +30,7 @@ from ..errors import (
     StreamMetadataError,
 )
 from ..metadata.tree import Create, Delete, Operation, RecordTree
-from .ledgers import MARK, Meant, StreamLedgers, is_unused
+from .ledgers import MARK, LedgerCheck, StreamLedgers, is_unused
 from .names.paths import LogPaths
 
 FORMAT = 1
@@ -53,7 +53,7 @@ class Intent:
 
     @classmethod
     def decode(cls, data: bytes, path: str) -> Self:
-        """Raises `StreamMetadataError`."""
+        """Parse an intent record. Raises `StreamMetadataError`."""
         try:
             values = json.loads(data)
             if values["v"] != FORMAT:
@@ -68,7 +68,7 @@ class Intent:
 
 
 class RecordedLedgers:
-    """A `names.allocation.LedgerMaker` that keeps an intent for each ledger of one stream that is in no segment."""
+    """A `names.allocation.LedgerFactory` that keeps an intent for each ledger of one stream that is in no segment."""
 
     def __init__(self, tree: RecordTree, paths: LogPaths, ledgers: StreamLedgers) -> None:
         self._tree = tree
@@ -83,7 +83,7 @@ class RecordedLedgers:
         return Create(self._path(ledger_id), Intent(self._stream, mark, self._ledgers.wall_ms()).encode())
 
     async def create(self) -> LedgerWriter:
-        """Raises `MetadataError`, and what `create_ledger` raises."""
+        """Store an intent, then create its ledger. Raises `MetadataError` and the errors of `create_ledger`."""
         while True:  # ends at the first id that no client has chosen for itself
             ledger_id = await self._ledgers.reserve_id()
             try:
@@ -114,17 +114,17 @@ class RecordedLedgers:
     async def close(self, ledger: LedgerWriter) -> None:
         await self._ledgers.close(ledger)
 
-    async def delete(self, ledger_id: int, meant: Meant = is_unused) -> None:
+    async def delete(self, ledger_id: int, check: LedgerCheck = is_unused) -> None:
         """Delete a ledger if it exists, then its intent."""
-        if await self._ledgers.delete(ledger_id, meant):
+        if await self._ledgers.delete(ledger_id, check):
             await self._forget(ledger_id)
 
     def link(self, ledger_id: int) -> Operation:
-        """For the transaction that starts the ledger's segment, which fails if maintenance has claimed the ledger."""
+        """Return the operation that removes the intent when a segment starts. It fails if maintenance claimed it."""
         return Delete(self._path(ledger_id))
 
     async def unlink(self, ledger_id: int) -> list[Operation]:
-        """For the transaction that removes the ledger's segment. A ledger without a mark gets no intent."""
+        """Return the operations that restore the intent when a segment is removed; none for an unmarked ledger."""
         try:
             mark = (await self._ledgers.metadata(ledger_id)).custom_metadata.get(MARK)
         except NoSuchLedgerOnMetadataError:

@@ -1,4 +1,4 @@
-"""The ledgers of a stream: as Java's DistributedLog makes and opens them (spec streams §2.2, §13.1)."""
+"""Creates, opens and deletes the ledgers of streams, compatibly with DistributedLog (spec streams §2.2, §13.1)."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from .formats.segment import FIRST_NUMBERED, SegmentMetadata
 log = logging.getLogger(__name__)
 
 DIGEST = DigestType.CRC32
-"""Of the ledgers of streams: Java's readers know no other."""
+"""The default digest, and the only one that Java's stream readers support."""
 
 MAX_TRAILING_CONTROLS = 8
 """Control entries that may follow a segment's last user record."""
@@ -30,33 +30,33 @@ MAX_TRAILING_CONTROLS = 8
 MARK = "bookkeeper.stream.mark"
 """The key in a ledger's custom metadata that ties it to its intent record (`intents`) or staging token."""
 
-Meant = Callable[[LedgerMetadata], bool]
-"""Whether a record is that of the ledger to delete, and not of one that an application created with the same id."""
+LedgerCheck = Callable[[LedgerMetadata], bool]
+"""Checks a ledger's metadata before deletion, since an application may have created another ledger with its id."""
 
 
-def marked_with(mark: bytes) -> Meant:
-    """Accept a ledger with this mark. An empty one, from an earlier release, accepts any."""
+def marked_with(mark: bytes) -> LedgerCheck:
+    """Return a deletion check for the ledger with this mark. An empty mark, from an earlier release, matches any."""
     return lambda record: not mark or record.custom_metadata.get(MARK) == mark
 
 
-def stores(segment: SegmentMetadata) -> Meant:
-    """Accept the ledger of a segment, whose record can outlive it.
+def stores(segment: SegmentMetadata) -> LedgerCheck:
+    """Return a deletion check for a segment's ledger. The segment's record can outlive that ledger.
 
     Stream writers never choose an id, so a mark suffices. Any other ledger must end where the segment does.
     """
 
-    def meant(record: LedgerMetadata) -> bool:
+    def check(record: LedgerMetadata) -> bool:
         if MARK in record.custom_metadata or not segment.completed or segment.version < FIRST_NUMBERED:
             return True
         trailing = record.last_entry_id - segment.last_entry
         maybe_java = record.digest_type is DIGEST  # whose keep-alive entries have no bound
         return record.closed and trailing >= 0 and (maybe_java or trailing <= MAX_TRAILING_CONTROLS)
 
-    return meant
+    return check
 
 
 def is_unused(record: LedgerMetadata) -> bool:
-    """Accept an allocated ledger, unless it was closed with entries: then the namespace is older than the ledger."""
+    """Return whether an allocated ledger may be deleted. One closed with entries is newer than the namespace."""
     return record.last_entry_id < 0
 
 
@@ -99,7 +99,7 @@ class StreamLedgers:
         return self._replication
 
     def like(self, replication: Replication, custom_metadata: Mapping[str, bytes]) -> Self:
-        """A copy that creates ledgers with this replication and metadata."""
+        """Return a copy that creates ledgers with this replication and custom metadata."""
         other = copy(self)
         other._replication, other._custom_metadata = replication, custom_metadata
         return other
@@ -112,7 +112,7 @@ class StreamLedgers:
         return self._client.context.runtime.wall_ms()
 
     async def reserve_id(self) -> int:
-        """An id that is never allocated again."""
+        """Allocate a ledger id without creating the ledger."""
         self.check_open()
         return await self._client._metadata(self._client.context.driver.ids.allocate())
 
@@ -139,41 +139,44 @@ class StreamLedgers:
         )
 
     async def metadata(self, ledger_id: int) -> LedgerMetadata:
-        """Its record. Raises `NoSuchLedgerOnMetadataError`."""
+        """Return a ledger's metadata, which is fresh unless the ledger is closed.
+
+        Raises `NoSuchLedgerOnMetadataError`.
+        """
         found = await self._client.get_ledger_metadata(ledger_id)
         return found if found.closed else await self.fresh_metadata(ledger_id)
 
     async def fresh_metadata(self, ledger_id: int) -> LedgerMetadata:
-        """Its up-to-date record. Later reads by this client are at least as new."""
+        """Return a ledger's up-to-date metadata. Later reads by this client are at least as new."""
         return (await self._client.get_versioned_metadata(ledger_id, fresh=True)).value
 
     async def size(self, ledger_id: int) -> int:
-        """Bytes of one that is closed; 0 if it is gone."""
+        """Return the length of a closed ledger in bytes; 0 if it was deleted."""
         try:
             return max((await self.metadata(ledger_id)).length, 0)
         except NoSuchLedgerOnMetadataError:
             return 0
 
-    async def delete(self, ledger_id: int, meant: Meant | None = None) -> bool:
-        """Delete a ledger if it exists. Returns False if it is kept because `meant` refuses it."""
+    async def delete(self, ledger_id: int, check: LedgerCheck | None = None) -> bool:
+        """Delete a ledger if it exists. Returns False if it is kept because `check` refuses it."""
         client = self._client
-        if meant is None:
+        if check is None:
             await client.delete_ledger(ledger_id)
             return True
         self.check_open()
-        return await client._metadata(remove_ledger(client.context.driver.ledgers, ledger_id, meant), ledger_id)
+        return await client._metadata(remove_ledger(client.context.driver.ledgers, ledger_id, check), ledger_id)
 
     async def close(self, ledger: LedgerWriter) -> None:
-        """End a writer, if it can be done."""
+        """Close a ledger's writer, and only log a failure."""
         try:
             await ledger.close()
         except BKError as error:
             log.info("ledger %d could not be closed: %s", ledger.id, error)
 
     async def open(self, ledger_id: int) -> LedgerReader:
-        """To be read; a writer of it is not disturbed."""
+        """Open a ledger for reading, without fencing its writer."""
         return await self._client.open_ledger(ledger_id, password=self._replication.password)
 
     async def recover(self, ledger_id: int) -> LedgerReader:
-        """Closed: a writer of it is fenced off."""
+        """Fence and close a ledger, and open it for reading."""
         return await self._client.recover_ledger(ledger_id, password=self._replication.password)

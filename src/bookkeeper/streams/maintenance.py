@@ -1,8 +1,7 @@
-"""What a namespace needs now and then, done by one of many who offer to do it (spec streams §15.4).
+"""Periodic maintenance of a namespace by one elected client (spec streams §15.4).
 
-Whoever owns the lock `<namespace>/.config/leader` goes through all streams, round after round: applies their policies,
-also to streams that nobody writes, finishes what publishers began, and collects what they left behind. All of that may
-be done by several at once without harm; the lock only saves the work.
+The holder of the lock `<namespace>/.config/leader` recovers abandoned segments, applies retention policies, finishes
+interrupted publishes and deletes unused ledgers. Concurrent rounds are safe; the lock only avoids duplicate work.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ log = logging.getLogger(__name__)
 LEADER = ".config/leader"
 
 RECOVERED_AT_ONCE = 64
-"""Streams that wait concurrently for a sign of their writers."""
+"""Streams that are checked for a dead writer concurrently."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
-"""The segments of a stream with a name: the store that writers and readers stand on (spec streams §4.4, §8.2).
+"""The `SegmentStore` of a stream in a namespace (spec streams §4.4, §8.2).
 
-An owner has the stream's lock, and got the small records with their versions once, after it had the lock. All its
-changes build on those: who changes the stream without owning it makes the next change fail (`names.head`).
+An owner reads the stream's counters and their versions once, after acquiring the lock. All its changes are conditional
+on them, so a change by any other client makes the owner's next one fail (`names.head`).
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ CODEC = SegmentCodec(decode_segment, number=lambda segment: segment.number, orde
 
 
 class NamedSegments:
-    """One client's view of a stream; a `segments.SegmentStore`."""
+    """One client's view of a stream's segments and their ledgers. Use `owned` to change them."""
 
     def __init__(self, tree: RecordTree, logs: Logs, records: LogRecords, ledgers: StreamLedgers) -> None:
         self._tree = tree
@@ -65,7 +65,7 @@ class NamedSegments:
         """Whether `load` may omit the older segments of a long stream, as a writer does not need them."""
         self._newest = 0
         self._own: dict[tuple[int, int], int] = {}
-        """Segments that this owner found on opening or tried to write, by ledger id and completion time: the number."""
+        """The numbers of segments that this owner found on opening or wrote, by ledger id and completion time."""
         self._reloaded = False
         self._last: SegmentMetadata | None = None
         """The newest segment at the latest `load`."""
@@ -102,9 +102,9 @@ class NamedSegments:
         return await self._list.refresh()
 
     async def load(self) -> StreamState:
-        """As it is now, as far as this owner knows; what others changed is found when it changes something.
+        """Return the current segments, with the counters as this view last read or wrote them.
 
-        Raises `NotOwnerError` where the list alone shows it: another owner has begun a segment since.
+        Raises `NotOwnerError` if the list shows that another owner has started a segment.
         """
         again = self._lock is not None and self._head is not None
         head, allocator = await self._loaded()
@@ -217,13 +217,13 @@ class NamedSegments:
         return self._head, self._allocator
 
     async def _owned(self) -> tuple[LogHead, LedgerAllocator[LedgerWriter]]:
-        """What a change needs. Raises as `LogLock.check`."""
+        """Check the lock, and return the state that changes build on. Raises as `LogLock.check`."""
         if self._lock is not None:
             self._lock.check()
         return await self._loaded()
 
     async def start(self, number: int, first_txid: int) -> tuple[SegmentMetadata, LedgerWriter]:
-        """Begin a segment, with a ledger of its own."""
+        """Start a segment in a new ledger, and return it with the ledger's writer."""
         head, allocator = await self._owned()
         assert not self._newest
         self.check_capacity(1)
@@ -243,14 +243,14 @@ class NamedSegments:
         return segment, ledger
 
     async def complete(self, segment: SegmentMetadata) -> None:
-        """End a segment, whose ledger is closed."""
+        """Mark a segment as completed once its ledger is closed."""
         [segment] = await self._with_confirmed_times([segment])
         head, _ = await self._owned()
         self._note(segment)
         await head.complete(segment.number, encode_segment(segment), last_txid=segment.last_txid)
 
     async def attach(self, segments: Sequence[SegmentMetadata]) -> list[Operation]:
-        """What a transaction must do to add completed segments at the end; this view is of no use after it."""
+        """Return the operations that append completed segments. This view is outdated once they commit."""
         head, _ = await self._owned()
         await self._page(len(segments))
         segments = await self._with_tags(await self._with_confirmed_times(segments))
@@ -273,7 +273,7 @@ class NamedSegments:
             log.warning("could not delete the empty ledger %d: %s", segment.ledger_id, error)
 
     async def open(self, segment: SegmentMetadata) -> LedgerReader:
-        """Its ledger; a writer of it is not disturbed. A stale record would hide the ledger's last entries."""
+        """Open a segment's ledger without fencing, and with fresh metadata, so that its last entries are visible."""
         if segment.completed:
             ledger = await self._ledgers.open(segment.ledger_id)
             if ledger.closed:
@@ -283,20 +283,20 @@ class NamedSegments:
         return await self._ledgers.open(segment.ledger_id)
 
     async def recover(self, segment: SegmentMetadata) -> LedgerReader:
-        """Its ledger, closed: a writer of it is fenced off."""
+        """Fence and close a segment's ledger, and open it for reading."""
         await self._guard()
         return await self._ledgers.recover(segment.ledger_id)
 
     async def listed(self, focus: Focus) -> Sequence[SegmentMetadata]:
-        """All segments in order, or a `Window` of them."""
+        """Return all segments in order, or a `Window` around the focus."""
         return await self._list.refresh(focus=focus)
 
     def watch(self, focus: Focus | None = None) -> AsyncGenerator[Sequence[SegmentMetadata], None]:
-        """All segments in order, now and after each change. With a focus, a result may be a `Window`."""
+        """Yield the segments in order, now and after each change. With a focus, a result may be a `Window`."""
         return self._list.watch(focus)
 
     async def release(self) -> None:
-        """Let the next owner in. Idempotent."""
+        """Close any unused ledger and release the lock. Idempotent."""
         try:
             if self._allocator is not None:
                 await self._allocator.close()

@@ -77,7 +77,7 @@ async def read_intents(tree: RecordTree, namespace: str) -> list[StoredIntent] |
 
 
 class OrphanCollector:
-    """One round for one namespace. Several may run concurrently."""
+    """Runs one round of deleting a namespace's orphaned ledgers. Concurrent rounds are safe."""
 
     def __init__(
         self, client: BookKeeper, tree: RecordTree, namespace: str, clock: ClusterClock, is_segment: IsSegment
@@ -93,7 +93,7 @@ class OrphanCollector:
         self._kept: list[int] = []
 
     async def collect(self, grace: float) -> Orphans:
-        """`grace`: seconds from the round that first finds an intent. Raises `MetadataError`."""
+        """Delete the orphans whose intents were first seen at least `grace` seconds ago. Raises `MetadataError`."""
         found = await read_intents(self._tree, self._namespace)
         if found is None:
             return Orphans()
@@ -116,7 +116,10 @@ class OrphanCollector:
         return Orphans(self._deleted, self._waiting, self._kept)
 
     async def _time(self) -> Reading | None:
-        """None postpones all work: no bookie responds, or the restored metadata may name outdated ensembles."""
+        """Return the cluster's time, or None to postpone all work: no bookie responds, or the metadata was restored.
+
+        Restored metadata may name outdated ensembles.
+        """
         if await self._driver.gc_suspended():
             return None
         return await self._clock.read(fresh=True)

@@ -1,4 +1,4 @@
-"""What a writer knows about its ownership of a stream, and whom it notifies (spec streams §6).
+"""Tracks a writer's ownership of its stream, and notifies the application of its loss (spec streams §6).
 
 Ownership is *certain* while the lock's session is alive by this process's clock, *in doubt* from then until the lock is
 reacquired on an unchanged stream, and *ended* when the writer has stopped for any reason. The end is final.
@@ -18,7 +18,7 @@ LossCallback = Callable[[Exception], object]
 
 
 class Ownership:
-    """Without a lock, ownership is certain until `end`."""
+    """The ownership state of one writer. Without a lock, it is certain until `end`."""
 
     def __init__(self, lock: LogLock | None) -> None:
         self._lock = lock
@@ -67,7 +67,7 @@ class Ownership:
         self._notify()
 
     def end(self, reason: Exception, *, voluntary: bool) -> None:
-        """The first call counts. Callbacks are not called if the application itself closed the writer."""
+        """Record why the writer ended; the first call counts. A `voluntary` end does not run the callbacks."""
         if self._ended is None:
             self._ended, self._voluntary = reason, voluntary
             self._notify()

@@ -1,6 +1,4 @@
-"""Which record goes into which entry, and where it is then (spec streams §5.4, §8.3).
-
-Theory of operation
+"""Packs records into entries and assigns their positions (spec streams §5.4, §8.3).
 
 A segment is one ledger with one writer, and entries get their ids in the order in which they are sent. So the position
 of a record is known when it is put into the buffer of the next entry: before anything was sent. The buffer is sealed
@@ -8,7 +6,7 @@ into an entry when its records are larger than `buffer_bytes`, when a record wou
 and when the caller says so. Control records and the end of the stream get entries of their own, except in
 `EncodedRecords`.
 
-Whole batches are cut by looking for the place in their running sizes. Nothing is done for a single record.
+A batch is split by a binary search on its cumulative sizes, so no Python code runs per record.
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ from typing import NamedTuple, Protocol
 
 from .dlsn import DLSN
 from .errors import RecordTooLargeError
-from .formats.codec import MOST_RECORD_BYTES
+from .formats.codec import MAX_BODY_BYTES
 from .formats.entry import encode_entry
 from .formats.record_set import LARGEST_SET, LENGTH_SIZE, encode_set
 from .formats.records import (
@@ -40,7 +38,7 @@ from .policy import LARGEST_BODY, WritePolicy
 
 
 class Entry(NamedTuple):
-    """What goes to the ledger next."""
+    """An encoded entry that is ready to be sent."""
 
     number: int
     """The id that the ledger will give it."""
@@ -81,13 +79,13 @@ class EntryPacker:
         self._position = position_type
         self._policy = policy
         self.last_txid = last_txid
-        """Of the last record that was added."""
+        """The transaction id of the last record added."""
         self.next_entry = 0
         """The id of the entry that is filled now."""
         self.sealed_records = 0
         """User records that went into entries: the position of the last one."""
         self.last: DLSN | None = None
-        """Where the last record is that is no control record."""
+        """The position of the last record that is not a control record."""
         self._payloads: list[bytes] = []
         self._txids: list[int] = []
         self._bytes = 0
@@ -103,7 +101,7 @@ class EntryPacker:
         return bool(self._payloads)
 
     def add(self, payloads: Sequence[bytes], txids: Sequence[int]) -> tuple[list[Entry], list[Run]]:
-        """Add records, at least one; the entries that are full, and where the records are.
+        """Add one or more records, and return the entries that became full and the records' positions.
 
         Raises `RecordTooLargeError`; then nothing was added.
         """
@@ -128,13 +126,13 @@ class EntryPacker:
         return entries, runs
 
     def _cut(self, ends: list[int], start: int, before: int) -> int:
-        """How far the records still go into this entry: up to and with the one that fills it, if that fits."""
+        """Return where the records for the current entry end, including the one that fills it if that fits."""
         used = self._bytes - before
         stop = min(bisect_right(ends, self._policy.buffer_bytes - used, start) + 1, len(ends))
         return stop if ends[stop - 1] + used <= LARGEST_BODY else stop - 1
 
     def add_sets(self, payloads: Sequence[bytes], txid: int) -> tuple[list[Entry], list[Run]]:
-        """Add records as record sets, one in an entry; as `add`, but nothing stays in the buffer but what was there."""
+        """Like `add`, but pack the records as record sets, one per entry, without buffering them."""
         check_size(payloads, LARGEST_SET - LENGTH_SIZE)
         entries, runs = self.seal(), []
         ends = list(accumulate(map(LENGTH_SIZE.__add__, map(len, payloads))))
@@ -152,7 +150,7 @@ class EntryPacker:
         return entries, runs
 
     def add_body(self, body: bytes | memoryview, count: int) -> list[Entry]:
-        """Add the encoded records of an entry; behind what is buffered, whose positions are before theirs."""
+        """Return the buffered entry, if any, followed by an entry with these encoded records."""
         entries = self.seal()
         self.last = DLSN(self._segment, self.next_entry, count - 1)
         return [*entries, self._entry(body, count)]
@@ -161,7 +159,7 @@ class EntryPacker:
         """Like `add`, but leave nothing in the buffer."""
         entries, runs = self.seal(), []
         for body, count in records.encode(self.sealed_records, self.next_entry):
-            assert len(body) <= (MOST_RECORD_BYTES if count == 1 else LARGEST_BODY)
+            assert len(body) <= (MAX_BODY_BYTES if count == 1 else LARGEST_BODY)
             if count:
                 slot = 1 if leading_control_size(body) else 0
                 runs.append(Run(self._position(self._segment, self.next_entry, slot), count))
@@ -171,7 +169,7 @@ class EntryPacker:
         return entries, runs
 
     def seal(self) -> list[Entry]:
-        """The buffer as an entry, if there is something in it."""
+        """Empty the buffer and return its records as an entry, if there are any."""
         if not self._payloads:
             return []
         entry = self._entry(encode_records(self._payloads, self._txids, self.sealed_records + 1), len(self._payloads))
@@ -179,11 +177,11 @@ class EntryPacker:
         return [entry]
 
     def control(self, payload: bytes = CONTROL_PAYLOAD) -> list[Entry]:
-        """What is buffered, and a control record behind it."""
+        """Return the buffered entry, if any, followed by an entry with a control record."""
         return [*self.seal(), self._entry(encode_record(payload, self.last_txid, self.sealed_records, CONTROL), 0)]
 
     def end(self) -> list[Entry]:
-        """What is buffered, and the end of the stream behind it."""
+        """Return the buffered entry, if any, followed by the end-of-stream marker."""
         entries = self.seal()
         self.last_txid = END_TXID
         self.last = DLSN(self._segment, self.next_entry, 0)
@@ -197,7 +195,7 @@ class EntryPacker:
 
 
 def check_size(payloads: Sequence[bytes], most: int) -> None:
-    """Raises `RecordTooLargeError` if one is larger than `most` bytes."""
+    """Raise `RecordTooLargeError` if a payload exceeds `most` bytes."""
     largest = max(map(len, payloads), default=0)
     if largest > most:
         raise RecordTooLargeError(f"a record of {largest} bytes is too large: {most} at most")

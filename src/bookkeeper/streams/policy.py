@@ -1,4 +1,4 @@
-"""When entries leave a writer, when readers see them, when a segment is rolled (spec streams §8.3, §8.4, §15.4)."""
+"""A stream writer's settings for batching, visibility and rolling (spec streams §8.3, §8.4, §15.4)."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .formats.entry import HEADER_SIZE, LARGEST_ENTRY
 
 LARGEST_BODY = LARGEST_ENTRY - HEADER_SIZE
 
-MOST_PENDING_BYTES = 64 << 20
+MAX_PENDING_BYTES = 64 << 20
 
 
 class Visibility(StrEnum):
@@ -47,7 +47,7 @@ class WritePolicy:
     """Roll a segment this many seconds after its first record, even if the writer is idle; None disables the limit."""
     roll_records: int | None = None
     """Roll a segment after the batch that reaches this record count; None disables the limit."""
-    pending_bytes: int = MOST_PENDING_BYTES
+    pending_bytes: int = MAX_PENDING_BYTES
     """The bound on unacknowledged bytes. Beyond it `append_nowait` raises and other appends wait."""
 
     def __post_init__(self) -> None:

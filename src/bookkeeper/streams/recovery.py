@@ -1,9 +1,8 @@
-"""Ends segments whose writer is gone (spec streams §8.5).
+"""Completes the segments that a failed writer left open (spec streams §8.5).
 
-The ledger is opened with recovery: that fences the writer off and fixes the end. The last record there says how many
-records the segment has. A segment without any is deleted, and its number used again. Oldest first: a segment can be
-completed only after the one before it, which its first sequence id builds on. There may be two without records: a
-writer begins a segment before it has finished the one before.
+Recovering the ledger fences the writer and fixes the end, and the last record gives the segment's record count. An
+empty segment is deleted, and its number used again. Segments are completed oldest first, because each one's first
+sequence id depends on its predecessor. Two can be empty, since a writer starts a segment before it completes the last.
 
 A segment is removed only if its recovered ledger is closed without entries. A missing ledger or an unreadable entry
 proves nothing: recovery fails and the segment stays, unless the operator asks to drop it.
@@ -65,7 +64,7 @@ async def _ended(
     drop_missing: bool,
     on_drop: OnDrop | None,
 ) -> SegmentMetadata | None:
-    """The segment with what its ledger tells, or None if that is empty."""
+    """Recover a segment's ledger and return the completed metadata, or None if the segment is to be removed."""
     try:
         recovered = await store.recover(segment)
     except NoSuchLedgerOnMetadataError:

@@ -1,4 +1,4 @@
-"""The contract with the store of segments, and what follows from a list of them (spec streams §8.2, §8.4)."""
+"""The interface to a stream's segments, and the rules for numbering them (spec streams §8.2, §8.4)."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from .names.windows import Focus
 
 @dataclass(frozen=True, slots=True)
 class StreamState:
-    """A stream as its store has it."""
+    """A snapshot of a stream's segments and counters."""
 
     segments: Sequence[SegmentMetadata]
-    """In order; two of one number never. A writer may get only the newest ones."""
+    """In order, with distinct numbers. A writer may get only the newest ones."""
     max_segment: int
     """The highest number that a segment ever had; 0 if none."""
     max_txid: int
@@ -31,41 +31,40 @@ class StreamState:
 
 
 class SegmentStore(Protocol):
-    """What writers and readers need of one stream: its records in the metadata store, and its ledgers.
+    """Access to one stream's segment records and ledgers, for writers and readers.
 
-    A change names what this owner has seen last: when another owner was there meanwhile it raises `NotOwnerError`, and
-    changes nothing.
+    Changes use compare-and-set: after another owner's change they raise `NotOwnerError` and have no effect.
     """
 
     async def load(self) -> StreamState:
-        """As it is now. An owner may be told here already that another one was there."""
+        """Return the segments and counters. May raise `NotOwnerError` if another owner has taken over."""
 
     async def reload(self) -> None:
         """Resynchronise after changes with unknown outcome. Raises `NotOwnerError` if another owner has taken over."""
 
     async def start(self, number: int, first_txid: int) -> tuple[SegmentMetadata, LedgerWriter]:
-        """Begin a segment, with a ledger of its own."""
+        """Start a segment in a new ledger, and return it with the ledger's writer."""
 
     async def complete(self, segment: SegmentMetadata) -> None:
-        """End a segment, whose ledger is closed."""
+        """Mark a segment as completed once its ledger is closed."""
 
     async def remove(self, segment: SegmentMetadata) -> None:
         """Delete an empty segment and its ledger."""
 
     async def open(self, segment: SegmentMetadata) -> LedgerReader:
-        """Its ledger; a writer of it is not disturbed."""
+        """Open a segment's ledger for reading, without fencing its writer."""
 
     async def recover(self, segment: SegmentMetadata) -> LedgerReader:
-        """Its ledger, closed: a writer of it is fenced off."""
+        """Fence and close a segment's ledger, and open it for reading."""
 
     async def listed(self, focus: Focus) -> Sequence[SegmentMetadata]:
-        """All segments in order, or a `Window` of them."""
+        """Return all segments in order, or a `Window` around the focus."""
 
     def watch(self, focus: Focus | None = None) -> AsyncGenerator[Sequence[SegmentMetadata], None]:
-        """All segments in order, now and after each change. With a focus, a result may be a `Window`."""
+        """Yield the segments in order, now and after each change. With a focus, a result may be a `Window`."""
 
     async def release(self) -> None:
-        """The owner is done: lets the next one in. Idempotent."""
+        """Give up ownership of the stream. Idempotent."""
 
 
 def segments_from(segments: Sequence[SegmentMetadata], number: int) -> Iterator[SegmentMetadata]:
@@ -75,7 +74,7 @@ def segments_from(segments: Sequence[SegmentMetadata], number: int) -> Iterator[
 
 
 def next_number(state: StreamState) -> int:
-    """The number of the segment to begin. Raises `StreamStateError` when list and highest number disagree."""
+    """Return the next segment's number. Raises `StreamStateError` if the list and the highest number disagree."""
     following = max((segment.number for segment in state.segments), default=state.first_number - 1) + 1
     known = {state.max_segment, state.max_segment + 1} if state.max_segment else {state.first_number}
     if not state.segments and state.max_segment:
@@ -86,7 +85,7 @@ def next_number(state: StreamState) -> int:
 
 
 def check_first_txid(state: StreamState, txid: int) -> None:
-    """Whether a segment may begin with it. Raises `EndOfStreamError`, `TxidOrderError`."""
+    """Check that a new segment may start with this transaction id. Raises `EndOfStreamError`, `TxidOrderError`."""
     if state.max_txid == END_TXID:
         raise EndOfStreamError("the stream was sealed")
     if txid < 0:
@@ -96,7 +95,7 @@ def check_first_txid(state: StreamState, txid: int) -> None:
 
 
 def start_sequence_id(segments: Sequence[SegmentMetadata], number: int) -> int:
-    """The number in the stream of a segment's first record. Raises `StreamStateError` while the one before is open."""
+    """Return the sequence id of a segment's first record. Raises `StreamStateError` while its predecessor is open."""
     before = next((segment for segment in segments if segment.number == number - 1), None)
     if before is None or before.version < FIRST_WITH_SEQUENCE:
         return 0

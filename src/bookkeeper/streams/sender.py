@@ -84,7 +84,7 @@ class _Timer:
 
 
 class Sender:
-    """See the module. `reopen_timeout`: seconds to keep reopening without progress; 0 disables reopening."""
+    """A writer's I/O task. After a failure it reopens the stream, for `reopen_timeout` seconds without progress."""
 
     def __init__(
         self,
@@ -424,7 +424,7 @@ class Sender:
 
 
 def _is_transient(error: BookKeeperError) -> bool:
-    """`NotOwnerError` may be: autorecovery fences ledgers too, and a delayed change of our own fails the next one."""
+    """Return whether reopening may help. `NotOwnerError` can come from autorecovery or from a delayed own change."""
     if isinstance(error, ClientClosedError | ClientError | AccessError):
         return False
     return isinstance(error, BKError | TransmitError | NotOwnerError | LockError | ServiceUnavailable | SessionLost)

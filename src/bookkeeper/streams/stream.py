@@ -19,7 +19,7 @@ from .context import NamespaceContext
 from .dlsn import DLSN
 from .formats.keyed import Codec
 from .formats.segment import decode_segment
-from .ledgers import Meant, is_unused, stores
+from .ledgers import LedgerCheck, is_unused, stores
 from .named_segments import NamedSegments
 from .names.lock import LogLock
 from .names.logs import LogRecords, Logs
@@ -165,11 +165,11 @@ class Stream:
     async def delete(self, lock: LogLock) -> None:
         """Delete the stream with its ledgers and settings, and release `lock`. Raises `LockError` if it is in use."""
         context = self.context
-        meant: dict[int, Meant] = {}
+        checks: dict[int, LedgerCheck] = {}
 
         def ledger_of(data: bytes) -> int:
             segment = decode_segment(data)
-            meant[segment.ledger_id] = stores(segment)
+            checks[segment.ledger_id] = stores(segment)
             return segment.ledger_id
 
         try:
@@ -178,7 +178,7 @@ class Stream:
                 self.name,
                 lock.member,
                 ledger_of=ledger_of,
-                delete_ledger=lambda ledger_id: context.ledgers.delete(ledger_id, meant.get(ledger_id, is_unused)),
+                delete_ledger=lambda ledger_id: context.ledgers.delete(ledger_id, checks.get(ledger_id, is_unused)),
                 before=self.offloads.clear,
                 also=await NamespaceSettings(context.tree, context.path).removal(self.name),
             )

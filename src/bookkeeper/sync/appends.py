@@ -1,21 +1,17 @@
-"""How appends of many threads come to the one writer on the loop: in order, in bulk, and never too many.
+"""A bounded, ordered queue that passes appends from many threads to one writer on the event loop.
 
-Theory of operation
-
-- Going to the loop and back costs more than an append. So appends are put into a queue, and the loop is woken once to
-  take over what has gathered. The order of the queue is the order of ids: an append of a thread comes behind all that
-  this thread appended before, however it did.
-- **Bounded.** What was posted and is not settled yet counts against `maxPendingAddEntries` and `maxPendingAddBytes`.
-  Where there is no room, `post` refuses at the call (`BackpressureError`), and `post_when_there_is_room` waits, first
-  come, first served. Nothing that was accepted is refused later because too much is under way: when the writer itself
-  has no room for what is next (`throttle`, a slow connection), everything behind it waits with it. So an accepted
-  append fails only with the writer, and all behind it fail too: there are no holes.
-- **Fair to the loop.** It takes over a bounded number of entries, then looks after its connections, then takes more.
+- A round trip to the loop costs more than an append, so the loop is woken once for all that is queued. Queue order is
+  id order, so each thread's appends keep their order, whichever methods it uses.
+- **Bounds.** Unfinished appends count against `maxPendingAddEntries` and `maxPendingAddBytes`. At capacity, `post`
+  raises `BackpressureError`, and `post_blocking` waits in FIFO order. An accepted append is never refused for
+  capacity: if the writer applies backpressure, the whole queue waits. So it fails only with the writer, and all later
+  ones fail too, which leaves no gaps.
+- **Fairness.** The loop takes a bounded number of entries per iteration, and serves its connections in between.
 - A lazy iterable may block between items. Each item is therefore posted at once, by extending the last post while the
   loop has not taken it. The loop gives such a post `GROW_SECONDS` to fill.
-- A future that its owner cancels before the loop took it over is skipped.
-- An advanced writer's entries have ids already, and one of them may fill the gap that all others wait for. They are not
-  held up behind each other, and what is next in line (an id not above the last confirmed + 1) always has room.
+- An append whose future is cancelled before the loop takes it is skipped.
+- An advanced writer's entries already have ids, and one may fill the gap that all others wait for. They do not wait for
+  each other, and an id up to the LAC + 1 is always accepted.
 
 At exit, the interpreter waits for what was accepted, since the loop's thread is a daemon and would be cut off.
 
@@ -57,7 +53,7 @@ log = logging.getLogger(__name__)
 
 TURN_ENTRIES = 512
 TURN_BYTES = 256 * 1024
-"""The loop takes over so much at a time."""
+"""The limit on what the loop takes from the queue per iteration."""
 
 CHUNK_ENTRIES = 1024
 CHUNK_BYTES = 1 << 20
@@ -72,34 +68,34 @@ EXIT_POLL_SECONDS = 0.005
 
 
 class Target(Protocol):
-    """Where appends go: what differs between the two kinds of writers. Called on the loop."""
+    """Adapts a plain or an advanced ledger writer to the queue. Called on the loop."""
 
     def start(self, post: Post) -> asyncio.Future[int]:
-        """Append without waiting. Raises `BackpressureError` when the writer has no room now."""
+        """Append without waiting. Raises `BackpressureError` if the writer is at capacity."""
 
-    async def start_when_there_is_room(self, post: Post) -> asyncio.Future[int]:
-        """Append as soon as there is room."""
+    async def start_when_ready(self, post: Post) -> asyncio.Future[int]:
+        """Append as soon as the writer has capacity."""
 
     async def send_many(self, payloads: list[bytes], ids: list[int]) -> None:
-        """Append one after the other as soon as there is room; `ids` gets theirs."""
+        """Append payloads in order as capacity allows, and add their entry ids to `ids`."""
 
     async def confirm_many(self, ids: list[int]) -> None:
-        """Wait until they are acknowledged."""
+        """Wait until the entries of `send_many` are acknowledged."""
 
 
 class Post:
-    """Something on its way to the writer."""
+    """One queued append, with the future for its result."""
 
     __slots__ = ("cancellable", "entries", "entry_id", "future", "growing", "payload", "place", "size")
 
     def __init__(self, payload: bytes | list[bytes] | None, entry_id: int | None = None) -> None:
-        """One payload, many, or None: a mark that is reached when all before it has been taken over."""
+        """Hold one payload or many. None makes a barrier, which completes once the writer has all earlier posts."""
         self.payload = payload
         self.entry_id = entry_id
         self.cancellable = True  # False: its future is running from the start
         self.growing = False  # its thread may add payloads
         self.future: concurrent.futures.Future[Any] = concurrent.futures.Future()
-        self.place: concurrent.futures.Future[None] | None = None  # done when there is room for it
+        self.place: concurrent.futures.Future[None] | None = None  # done once it is accepted
         if isinstance(payload, list):
             self.entries = len(payload)
             self.size = sum(map(len, payload))
@@ -112,17 +108,17 @@ class Post:
 
 
 class PostQueue(Blocking, ABC):
-    """The queue of one ledger or stream writer. See the module."""
+    """Passes appends from application threads to one ledger or stream writer, in order and within bounds."""
 
     def __init__(self, thread: LoopThread, max_entries: int, max_bytes: int) -> None:
         super().__init__(thread)
         self._max_entries = max_entries
         self._max_bytes = max_bytes
         self._lock = new_lock()
-        self._posted: deque[Post] = deque()  # there is room for them; the loop has not come to them
-        self._crowd: deque[Post] = deque()  # no room yet; a thread waits for each
-        self._awake = False  # the loop will look at `_posted` again by itself
-        self._ended = False  # the loop will not look at anything again
+        self._posted: deque[Post] = deque()  # accepted, and not yet taken by the loop
+        self._waiting: deque[Post] = deque()  # waiting for capacity, each with a blocked thread
+        self._awake = False  # the loop will check `_posted` without being woken
+        self._ended = False  # the loop has stopped
         self._begun: dict[Post, None] = {}  # taken over and not settled
         self._in_entries = self._in_bytes = 0  # ever posted; changed with the lock
         self._out_entries = self._out_bytes = 0  # ever settled; changed by the loop alone
@@ -135,28 +131,28 @@ class PostQueue(Blocking, ABC):
     # --- on the callers' threads ---
 
     def post(self, post: Post, *, urgent: bool = False) -> None:
-        """Hand it over now. Raises `BackpressureError` when there is no room, `ClientClosedError`."""
+        """Enqueue without waiting. Raises `BackpressureError` at capacity, `ClientClosedError`."""
         self._thread.check_process()  # a forked process must not touch the lock
         with self._lock:
-            if not urgent and (self._crowd or not self._has_room()):
+            if not urgent and (self._waiting or not self._has_room()):
                 raise BackpressureError(
                     f"{self._in_entries - self._out_entries} entries are in flight: wait for appends to complete, "
                     "or use append_soon, which waits"
                 )
             self._accept(post)
 
-    def post_when_there_is_room(self, post: Post, deadline: Deadline) -> None:
-        """Hand it over, waiting our turn. Raises `ClientClosedError`, `TimeoutError`: then it was not appended."""
+    def post_blocking(self, post: Post, deadline: Deadline) -> None:
+        """Enqueue, waiting for capacity. After `ClientClosedError` or `TimeoutError`, nothing was appended."""
         self._may_wait()
         with self._lock:
-            if not self._crowd and self._has_room():
+            if not self._waiting and self._has_room():
                 self._accept(post)
                 return
             if self._ended:
                 raise ClientClosedError
             place = post.place = concurrent.futures.Future()
-            self._crowd.append(post)
-            self._admit()  # the loop may have settled something since we looked, and not have seen us
+            self._waiting.append(post)
+            self._admit()  # the loop may have freed capacity before this post was waiting
         try:
             self._wait(place, deadline, "the queue stayed full, and it was not appended")
         except TimeoutError:
@@ -179,7 +175,7 @@ class PostQueue(Blocking, ABC):
             wrong_type("the entries", "an iterable (asynchronous ones are for the asynchronous client)", payloads)
         if isinstance(payloads, Sequence):
             for chunk in chunks(payloads, checked, CHUNK_ENTRIES, CHUNK_BYTES):
-                self.post_when_there_is_room(full := new_post(chunk), deadline())
+                self.post_blocking(full := new_post(chunk), deadline())
                 yield full
             return
         post: Post | None = None
@@ -187,7 +183,7 @@ class PostQueue(Blocking, ABC):
             if post is None or not self._extend(post, payload):
                 post = new_post([payload])
                 post.growing = True
-                self.post_when_there_is_room(post, deadline())
+                self.post_blocking(post, deadline())
                 yield post
 
     def _extend(self, post: Post, payload: bytes) -> bool:
@@ -205,10 +201,10 @@ class PostQueue(Blocking, ABC):
             return True
 
     def withdraw(self, post: Post) -> bool:
-        """Take it back if the loop has not begun with it; whether that succeeded."""
+        """Cancel a post unless the loop has started it; return whether it was cancelled."""
         with self._lock:
-            if post in self._crowd:
-                self._crowd.remove(post)
+            if post in self._waiting:
+                self._waiting.remove(post)
                 return True
         return post.future.cancel()
 
@@ -219,7 +215,7 @@ class PostQueue(Blocking, ABC):
         with self._lock:
             if not self._awake and not self._posted:
                 return
-            self._accept(mark)  # who waits for room is not before us
+            self._accept(mark)  # posts that wait for capacity do not precede the barrier
         self._wait(mark.future, deadline, "earlier appends are still queued")
 
     def flush_at_exit(self, deadline: Deadline) -> None:
@@ -244,7 +240,7 @@ class PostQueue(Blocking, ABC):
         )
 
     def _accept(self, post: Post) -> None:
-        """With the lock."""
+        """Add a post to the queue and count it against the bounds. The caller holds the lock."""
         if self._ended:
             raise ClientClosedError
         post.on_accept()
@@ -260,15 +256,15 @@ class PostQueue(Blocking, ABC):
         self._in_bytes += post.size
 
     def _admit(self) -> None:
-        """With the lock: let in those that there is room for."""
-        crowd = self._crowd
+        """Accept waiting posts while there is capacity. The caller holds the lock."""
+        crowd = self._waiting
         while crowd and self._has_room():
             post = crowd[0]
             assert post.place is not None
             try:
                 self._accept(post)
             except ClientClosedError:
-                return  # `loop_ended` tells them all
+                return  # `loop_ended` fails them
             except BookKeeperError as error:
                 post.place.set_exception(error)
             else:
@@ -278,7 +274,7 @@ class PostQueue(Blocking, ABC):
     # --- on the loop ---
 
     def _turn(self, grown: bool = False) -> None:
-        """Take over what was posted, for one turn of the loop."""
+        """Pass queued posts to the writer, up to the limit for one loop iteration."""
         posted = self._posted
         entries = size = 0
         while entries < TURN_ENTRIES and size < TURN_BYTES:
@@ -299,11 +295,11 @@ class PostQueue(Blocking, ABC):
             if post.cancellable and not post.future.set_running_or_notify_cancel():
                 self._settle(post)
             elif not self._begin(post):
-                return  # the task that it waits for goes on with the rest
+                return  # the pending task continues with the rest
         asyncio.get_running_loop().call_soon(self._turn)
 
     def _begin(self, post: Post) -> bool:
-        """Give it to the writer; False if the writer is not ready for what comes behind it."""
+        """Pass a post to the writer. Returns False if the writer is not ready for the next one."""
         if post.payload is None:
             post.future.set_result(None)
             return True
@@ -334,21 +330,21 @@ class PostQueue(Blocking, ABC):
         self._settle(post)
 
     def _settle(self, post: Post) -> None:
-        """There is room again."""
+        """Release the capacity of a finished post."""
         self._begun.pop(post, None)
         self._out_entries += post.entries
         self._out_bytes += post.size
-        if self._crowd:
+        if self._waiting:
             with self._lock:
                 self._admit()
 
     def loop_ended(self) -> None:
-        """Whatever has not been taken over never will be."""
+        """Fail the outstanding posts, because the event loop has stopped."""
         with self._lock:
             self._ended = True
-            left = [*self._begun, *self._posted, *self._crowd]
+            left = [*self._begun, *self._posted, *self._waiting]
             self._posted.clear()
-            self._crowd.clear()
+            self._waiting.clear()
         if count := sum(post.entries for post in left if post.place is None or post.place.done()):
             log.warning("%d appends may be lost: the client was closed before their writer", count)
         for post in left:
@@ -384,10 +380,10 @@ class AppendQueue(PostQueue):
         self._target = target
         self._largest = largest
         self._ordered = ordered
-        self._unsent: set[asyncio.Task[None]] = set()  # what waits for room at the writer
+        self._unsent: set[asyncio.Task[None]] = set()  # appends that wait for the writer's capacity
 
     def checked(self, data: Payload) -> bytes:
-        """The payload, copied if it could still change. Raises `IncorrectParameterError`."""
+        """Validate a payload, and copy it if it is mutable. Raises `IncorrectParameterError`."""
         if type(data) is not bytes:
             data = payload_bytes(data)
         if len(data) > self._largest:
@@ -413,7 +409,7 @@ class AppendQueue(PostQueue):
         return True
 
     async def _send_later(self, post: Post) -> None:
-        appending = await self._target.start_when_there_is_room(post)
+        appending = await self._target.start_when_ready(post)
         appending.add_done_callback(partial(self._hand_over, post))
         if self._ordered:
             self._turn()
@@ -450,7 +446,7 @@ class AppendQueue(PostQueue):
 
 
 def append_all(queue: AppendQueue, payloads: Iterable[Payload], deadline: Deadline) -> list[int]:
-    """Post all payloads, consuming them on this thread, and wait until they are acknowledged; their ids."""
+    """Post all payloads, consuming them on this thread, and return their entry ids once they are acknowledged."""
     ids: list[int] = []
     waiting: deque[Post] = deque()
 

@@ -1,4 +1,4 @@
-"""Calls from any thread to the event loop's, and waiting for them."""
+"""Runs coroutines on the event loop's thread, and blocks the calling thread for their results."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ class Deadline:
         self._end = None if seconds is None else time.monotonic() + seconds
 
     def left(self) -> float | None:
-        """Seconds; None: for ever."""
+        """Return the remaining seconds, or None if there is no limit."""
         return None if self._end is None else max(0.0, self._end - time.monotonic())
 
     def passed(self, what: str) -> TimeoutError:
-        """The error when it is over."""
+        """Return the error to raise once the deadline has passed."""
         return TimeoutError(f"timed out after {self._seconds:g} s: {what}")
 
 
 @contextlib.contextmanager
 def until_closed() -> Iterator[None]:
-    """A loop that has ended is a client that was closed."""
+    """Report a stopped event loop as `ClientClosedError`."""
     try:
         yield
     except LoopEnded:
@@ -60,19 +60,19 @@ class ClosedAtExit(ABC):
 
 
 class Blocking:
-    """Something that lives on the loop's thread."""
+    """Base class of blocking wrappers around objects that live on the event loop's thread."""
 
     def __init__(self, thread: LoopThread) -> None:
         self._thread = thread
 
     def _may_wait(self) -> None:
-        """Raises `WrongLoopError` where waiting for the loop would be for ever."""
+        """Raise `WrongLoopError` where waiting for the loop would deadlock."""
         self._thread.check_process()
         if self._thread.inside:
             raise WrongLoopError("a blocking call from the event loop's own thread would deadlock")
 
     def _submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
-        """Run a coroutine over there."""
+        """Start a coroutine on the loop's thread and return its future."""
         try:
             self._may_wait()
         except BaseException:
@@ -82,7 +82,7 @@ class Blocking:
             return self._thread.submit(work)
 
     def _call(self, work: Coroutine[Any, Any, T], timeout: float | None) -> T:
-        """Run a coroutine over there and wait for it; after `timeout` seconds, or Ctrl-C, it is cancelled."""
+        """Run a coroutine on the loop and return its result. A timeout or Ctrl-C cancels it."""
         future = self._submit(work)
         try:
             return self._wait(future, Deadline(timeout), "it was cancelled")
@@ -101,7 +101,7 @@ class Blocking:
             raise
 
     def _wait(self, future: concurrent.futures.Future[T], deadline: Deadline, what: str) -> T:
-        """The outcome. Raises `TimeoutError` saying `what` becomes of it."""
+        """Wait for a future's result. On timeout, raise `TimeoutError` with `what` as the operation's state."""
         try:
             return future.result(deadline.left())
         except TimeoutError:

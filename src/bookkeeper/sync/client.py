@@ -1,4 +1,4 @@
-"""The client without an event loop: what `bookkeeper.client.client` has, as plain calls."""
+"""The blocking wrapper of the ledger client."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Plain iterators over asynchronous ones.
+"""Blocking iterators over asynchronous generators.
 
-A pump on the loop fills a bounded buffer; the iterator takes over all of it at once. Threads may share an iterator:
-each item goes to exactly one of them, and when it is over, all of them come to the end. One request for the next run
-is under way at a time, for whichever thread, and all that find nothing ready wait for that one.
+A task on the loop fills a bounded buffer, which the iterator drains in one request. Threads may share an iterator: each
+item goes to exactly one of them, and all see the end. One request is in flight at a time, and every thread that finds
+nothing ready waits for it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 READ_AHEAD = 1024
 READ_AHEAD_BYTES = 4 << 20
-"""What an iterator holds ready: items, and bytes of entries or batches."""
+"""The read-ahead limits of an iterator, in items and in bytes."""
 
 
 class BlockingIterator(ClosedAtExit, Blocking, Generic[T]):
@@ -51,7 +51,7 @@ class BlockingIterator(ClosedAtExit, Blocking, Generic[T]):
                 self._take()
 
     def _take(self) -> None:
-        """Have something ready for the first thread. Raises the generator's error, `StopIteration` at the end."""
+        """Fetch the next items from the loop. Raises the generator's error, or `StopIteration` at the end."""
         self._may_wait()
         with self._lock:
             if self._ready:
@@ -118,7 +118,7 @@ class _Pump(Generic[T]):
             self._changed.set()
 
     async def take(self) -> deque[T]:
-        """Everything that is ready, waiting for at least one; empty at the end. Raises the generator's error."""
+        """Return all buffered items, waiting for at least one; none at the end. Raises the generator's error."""
         while not self._buffer:
             if self._task.done():
                 if not self._task.cancelled():
@@ -140,7 +140,7 @@ class _Pump(Generic[T]):
 
 
 def _size_of(item: object) -> int:
-    """Bytes of an entry, or of an Arrow batch, whose package need not be there; small things count as items only."""
+    """Return the bytes of an entry or an Arrow batch, without importing pyarrow; 0 for other items."""
     size: int = len(item.data) if isinstance(item, LedgerEntry) else getattr(item, "nbytes", 0)
     return size
 

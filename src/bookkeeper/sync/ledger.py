@@ -1,4 +1,4 @@
-"""Ledgers without an event loop: what `bookkeeper.client` has, as plain calls."""
+"""The blocking wrappers of ledger readers and writers."""
 
 from __future__ import annotations
 
@@ -239,7 +239,7 @@ class LedgerWriter(Writer):
         """
         deadline = Deadline(timeout)
         post = Post(self._queue.checked(data))
-        self._queue.post_when_there_is_room(post, deadline)
+        self._queue.post_blocking(post, deadline)
         try:
             return int(self._wait(post.future, deadline, "the entry is in flight and may become part of the ledger"))
         except BaseException:
@@ -260,7 +260,7 @@ class LedgerWriter(Writer):
     def append_soon(self, data: Payload, *, timeout: float | None = None) -> concurrent.futures.Future[int]:
         """Like `append_nowait`, but wait up to `timeout` seconds for capacity."""
         post = Post(self._queue.checked(data))
-        self._queue.post_when_there_is_room(post, Deadline(timeout))
+        self._queue.post_blocking(post, Deadline(timeout))
         return post.future
 
     def append_many(self, payloads: Iterable[Payload], *, timeout: float | None = None) -> list[int]:
@@ -301,7 +301,7 @@ class LedgerAdvWriter(Writer):
 
 
 class _InOrder:
-    """The `Target` that is a plain writer."""
+    """Adapts a writer that assigns entry ids to the append queue."""
 
     def __init__(self, ledger: aio_writer.LedgerWriter) -> None:
         self._ledger = ledger
@@ -312,13 +312,13 @@ class _InOrder:
         assert isinstance(post.payload, bytes)
         return self._ledger.append_nowait(post.payload)
 
-    async def start_when_there_is_room(self, post: Post) -> asyncio.Future[int]:
+    async def start_when_ready(self, post: Post) -> asyncio.Future[int]:
         assert isinstance(post.payload, bytes)
         return await self._ledger.append_soon(post.payload)
 
 
 class _ById:
-    """The `Target` that is an advanced writer."""
+    """Adapts a writer whose caller chooses entry ids to the append queue."""
 
     def __init__(self, ledger: aio_writer.LedgerAdvWriter) -> None:
         self._ledger = ledger
@@ -328,7 +328,7 @@ class _ById:
         assert post.entry_id is not None
         return self._ledger.write_nowait(post.entry_id, post.payload)
 
-    async def start_when_there_is_room(self, post: Post) -> asyncio.Future[int]:
+    async def start_when_ready(self, post: Post) -> asyncio.Future[int]:
         assert isinstance(post.payload, bytes)
         assert post.entry_id is not None
         done: asyncio.Future[int] = asyncio.get_running_loop().create_future()

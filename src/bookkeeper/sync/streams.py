@@ -1,4 +1,4 @@
-"""Streams without an event loop: what `bookkeeper.streams` has, as plain calls.
+"""The blocking wrappers of namespaces, stream writers and stream readers.
 
     with bookkeeper.sync.open_namespace("distributedlog://zk1:2181/orders", create=True) as namespace:
         with namespace.open_writer("clicks", create=True) as writer:
@@ -629,7 +629,7 @@ class StreamWriter(Blocking):
     ) -> concurrent.futures.Future[DLSN]:
         """Like `append_nowait`, but wait up to `timeout` seconds for capacity."""
         post = self._single(checked_record(payload, key, headers, timestamp, self._writer.core.keyed), txid)
-        self._queue.post_when_there_is_room(post, Deadline(timeout))
+        self._queue.post_blocking(post, Deadline(timeout))
         return post.future
 
     def append_many(self, payloads: Iterable[Payload], *, timeout: float | None = None) -> int:
@@ -686,7 +686,7 @@ class StreamWriter(Blocking):
         return post
 
     def _write(self, post: Post, deadline: Deadline) -> Positions:
-        self._queue.post_when_there_is_room(post, deadline)
+        self._queue.post_blocking(post, deadline)
         return self._outcome(post, deadline)
 
     def _outcome(self, post: Post, deadline: Deadline) -> Positions:

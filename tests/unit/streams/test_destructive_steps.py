@@ -125,7 +125,7 @@ async def test_a_rename_in_steps_is_resumed_after_a_crash_at_any_step(ns):
 
 
 async def test_the_segment_limit_warns_early_and_refuses_clearly(ns, monkeypatch, caplog):
-    monkeypatch.setattr(segments, "MOST_SEGMENTS", 4)
+    monkeypatch.setattr(segments, "MAX_SEGMENTS", 4)
     async with ns.open_writer("a", create=True, policy=WritePolicy(roll_records=1)) as writer:
         assert [(await writer.append(b"x")).segment for _ in range(6)] == [1, 2, 3, 4, 4, 4]
     assert "has 2 of at most 4 segments" in caplog.text

@@ -33,7 +33,7 @@ def test_the_bytes_are_javas() -> None:
 
 
 @given(POSITIONS)
-def test_every_position_comes_back(position: DLSN) -> None:
+def test_positions_round_trip(position: DLSN) -> None:
     assert DLSN.parse(str(position)) == position
     assert DLSN.decode(b"\0" + bytes(position)[1:] + bytes(175)) == position
 
@@ -43,7 +43,7 @@ def test_positions_sort_as_triples(one: DLSN, other: DLSN) -> None:
     assert (one < other) == ((one.segment, one.entry, one.slot) < (other.segment, other.entry, other.slot))
 
 
-def test_what_follows_a_position() -> None:
+def test_next_position_and_next_segment() -> None:
     assert DLSN(7, 42, 3).next() == DLSN(7, 42, 4)
     assert DLSN(7, 42, 3).next_segment() == DLSN(8, 0, 0)
 

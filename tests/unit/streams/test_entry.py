@@ -104,7 +104,7 @@ COMPRESSIONS = st.sampled_from(Compression)
 
 
 @given(PAYLOADS, COMPRESSIONS, st.integers(0, (1 << 63) - 1), st.integers(1, 1 << 30))
-def test_records_come_back(payloads: list[bytes], compression: Compression, txid: int, position: int) -> None:
+def test_records_round_trip(payloads: list[bytes], compression: Compression, txid: int, position: int) -> None:
     entry = encode_entry(encode_records(payloads, [txid] * len(payloads), position), compression)
     assert decode_entry(entry) == [
         StoredRecord(slot, 0, position + slot, txid, payload) for slot, payload in enumerate(payloads)
@@ -112,12 +112,12 @@ def test_records_come_back(payloads: list[bytes], compression: Compression, txid
 
 
 @given(PAYLOADS, COMPRESSIONS)
-def test_a_record_set_comes_back(payloads: list[bytes], compression: Compression) -> None:
+def test_record_sets_round_trip(payloads: list[bytes], compression: Compression) -> None:
     assert decode_set(encode_set(payloads, compression)) == payloads
 
 
 @given(PAYLOADS, COMPRESSIONS, COMPRESSIONS, st.data())
-def test_damage_gives_one_kind_of_error_with_its_place(
+def test_corruption_raises_one_error_type_with_its_offset(
     payloads: list[bytes], outer: Compression, inner: Compression, data: st.DataObject
 ) -> None:
     body = encode_records(payloads, [7] * len(payloads), 1) + encode_record(encode_set(payloads, inner), 8, 2, SET)
@@ -148,7 +148,7 @@ def test_every_truncation_and_every_flipped_bit_of_the_header_is_found(text: str
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_records_or_damage(data: bytes) -> None:
+def test_arbitrary_bytes_decode_or_raise_corrupt_entry(data: bytes) -> None:
     for decode in (decode_records, decode_set, open_entry, lambda block: unpack(block, Compression.LZ4, 1000, 0)):
         with contextlib.suppress(CorruptEntryError):
             assert len(decode(data)) <= 1000
@@ -204,19 +204,17 @@ def outcome(decode: Callable[[bytes], object], data: bytes) -> object:
 
 
 @given(PAYLOADS, DAMAGE, st.integers(0, 3), st.data())
-def test_taking_records_apart_at_once_is_taking_them_apart_one_by_one(
+def test_fast_and_general_record_decoders_agree(
     payloads: list[bytes], damage: list[tuple[int, int]], cut: int, data: st.DataObject
 ) -> None:
     flags = data.draw(st.lists(st.sampled_from([0, 0, 0, 1, 2, 4]), min_size=len(payloads), max_size=len(payloads)))
     encoded = [encode_record(each, 7, n, flag) for n, (each, flag) in enumerate(zip(payloads, flags, strict=True))]
     body = damaged(b"".join(encoded), damage, cut)
-    assert outcome(records.decode_records, body) == outcome(records._one_by_one, body)
+    assert outcome(records.decode_records, body) == outcome(records._decode_each, body)
 
 
 @given(PAYLOADS, DAMAGE, st.integers(0, 3))
-def test_taking_a_set_apart_at_once_is_taking_it_apart_one_by_one(
-    payloads: list[bytes], damage: list[tuple[int, int]], cut: int
-) -> None:
+def test_fast_and_general_set_decoders_agree(payloads: list[bytes], damage: list[tuple[int, int]], cut: int) -> None:
     data = damaged(b"".join(len(each).to_bytes(4, "big") + each for each in payloads), damage, cut)
-    found = record_set._alike(data)
-    assert found is None or found == outcome(record_set._one_by_one, data)
+    found = record_set._decode_uniform(data)
+    assert found is None or found == outcome(record_set._decode_each, data)

@@ -19,17 +19,17 @@ RECORDS = st.builds(
 
 
 @given(RECORDS)
-def test_what_was_written_is_read(record: KeyedRecord) -> None:
+def test_keyed_records_round_trip(record: KeyedRecord) -> None:
     assert KeyedRecord.decode(record.encode()) == record
 
 
 @given(st.binary(max_size=100).filter(lambda payload: not payload.startswith(MAGIC)))
-def test_a_payload_of_somebody_else_is_a_value(payload: bytes) -> None:
+def test_an_unframed_payload_is_all_value(payload: bytes) -> None:
     assert KeyedRecord.decode(payload) == KeyedRecord(payload)
 
 
 @given(RECORDS, st.data())
-def test_what_is_cut_off_is_a_shorter_value_or_an_error(record: KeyedRecord, data: st.DataObject) -> None:
+def test_a_truncated_payload_gives_a_shorter_value_or_an_error(record: KeyedRecord, data: st.DataObject) -> None:
     """Never another key or other headers: only a value has no length of its own."""
     whole = record.encode()
     cut = data.draw(st.integers(len(MAGIC), len(whole) - 1))
@@ -52,7 +52,7 @@ def test_any_bytes_are_read_or_refused(tail: bytes) -> None:
     assert KeyedRecord.decode(found.encode()) == found
 
 
-def test_the_bytes() -> None:
+def test_encoding_matches_the_specified_bytes() -> None:
     headers = (("trace", b"7"), ("gone", None), ("empty", b""))
     assert encode_keyed(b"v", b"k", headers, 258) == bytes.fromhex(
         "4b5601 07 0000000000000102 01 6b 03 05 7472616365 02 37 04 676f6e65 00 05 656d707479 01 76".replace(" ", "")
@@ -62,11 +62,11 @@ def test_the_bytes() -> None:
 
 
 @pytest.mark.parametrize("tail", ["", "10", "01", "0105", "04 00", "0801", "0201 01 ff 00"])
-def test_what_makes_no_sense_is_an_error(tail: str) -> None:
+def test_malformed_data_is_an_error(tail: str) -> None:
     with pytest.raises(CorruptEntryError, match="malformed"):
         KeyedRecord.decode(MAGIC + bytes.fromhex(tail))
 
 
-def test_a_time_that_is_none_is_refused() -> None:
+def test_a_timestamp_out_of_range_is_refused() -> None:
     with pytest.raises(IncorrectParameterError, match="out of range"):
         KeyedRecord(b"", event_ms=1 << 63).encode()

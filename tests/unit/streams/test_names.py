@@ -22,7 +22,7 @@ from bookkeeper.metadata.tree import (
     would_leave,
 )
 from bookkeeper.streams.names.address import parse_namespace
-from bookkeeper.streams.names.members import Identity, identity, in_order, member_prefix, place
+from bookkeeper.streams.names.members import Identity, identity, in_order, member_prefix, sequence_number
 from bookkeeper.streams.names.naming import stream_name
 from bookkeeper.streams.names.paths import (
     NO_TXID,
@@ -113,7 +113,7 @@ def test_numbers_are_decimal(number: int) -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"x", b"1 ", b"0x1", "\u0661".encode(), b"1" * 30])
-def test_what_is_no_number(data: bytes) -> None:
+def test_malformed_counters(data: bytes) -> None:
     assert parse_max_txid(data) == NO_TXID
     with pytest.raises(StreamMetadataError):
         parse_max_segment(data, "/p")
@@ -143,7 +143,7 @@ def test_a_writer_needs_few_of_many_segments() -> None:
         ("a", -5, "member_a_s        -5_"),
     ],
 )
-def test_the_name_of_a_member_is_java_s(client: str, session: int, prefix: str) -> None:
+def test_lock_member_names_match_java(client: str, session: int, prefix: str) -> None:
     assert member_prefix(client, session) == prefix
     assert identity(f"{prefix}0000000004") == Identity(client, session)
 
@@ -152,7 +152,7 @@ def test_the_name_of_a_member_is_java_s(client: str, session: int, prefix: str) 
     st.text(st.characters(exclude_characters="_", exclude_categories=["Cs"]), max_size=20),
     st.integers(-(2**63), 2**63 - 1),
 )
-def test_a_member_s_name_says_who_it_is(client: str, session: int) -> None:
+def test_lock_member_names_give_client_and_session(client: str, session: int) -> None:
     assert identity(member_prefix(client, session) + "0000000000") == Identity(client, session)
 
 
@@ -166,7 +166,7 @@ def test_members_are_ordered_by_their_numbers() -> None:
     ]
     assert in_order(reversed(names)) == [names[1], names[0], names[2], names[4], names[3]]
     assert [identity(name) for name in (names[1], names[2], names[3], "member_my_client_s5_0000000001")] == [None] * 4
-    assert place("member_x") > place("member_a_s1_2147483647")
+    assert sequence_number("member_x") > sequence_number("member_a_s1_2147483647")
 
 
 # --- transactions ---
@@ -185,7 +185,7 @@ operations = st.lists(
 
 
 @given(operations, st.dictionaries(st.sampled_from(PATHS), st.binary(max_size=1)))
-def test_a_transaction_is_recognised_by_all_that_it_leaves(
+def test_a_transaction_is_recognised_by_all_its_effects(
     changes: list[Create | Write | Delete | Check], stored: dict[str, bytes]
 ) -> None:
     found = {path: Node(stored[path], 5, 5) if path in stored else None for path in PATHS}
@@ -198,7 +198,7 @@ def test_a_transaction_is_recognised_by_all_that_it_leaves(
 
 
 @given(st.integers(0, 5), st.integers(0, 400), operations)
-def test_limits_hold_what_is_not_above_them(
+def test_transaction_limits_are_inclusive(
     count: int, size: int, changes: list[Create | Write | Delete | Check]
 ) -> None:
     limits = TransactionLimits(count, size, 50)

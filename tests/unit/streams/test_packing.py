@@ -21,7 +21,7 @@ def expand(runs: list[Run]) -> list[DLSN]:
 
 
 @given(BATCHES, st.integers(0, 300))
-def test_every_record_is_where_it_was_said_to_be(batches: list[tuple[list[bytes], bool]], buffer: int) -> None:
+def test_records_are_at_their_assigned_positions(batches: list[tuple[list[bytes], bool]], buffer: int) -> None:
     packer = EntryPacker(5, WritePolicy(buffer_bytes=buffer), 0)
     entries: list[Entry] = []
     said: list[tuple[DLSN, bytes, int]] = []

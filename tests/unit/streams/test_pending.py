@@ -57,7 +57,7 @@ async def test_every_kind_of_append_keeps_the_order_of_the_calls(store: StoreUnd
     assert await payloads_of(store) == [b"%d" % n for n in range(1, 10)]
 
 
-async def test_flush_and_close_wait_for_all_of_them(store: StoreUnderTest) -> None:
+async def test_flush_and_close_wait_for_pending_appends(store: StoreUnderTest) -> None:
     writer = await writer_of(store)
     early = writer.append_nowait(b"a")
     await writer.flush()
@@ -68,14 +68,14 @@ async def test_flush_and_close_wait_for_all_of_them(store: StoreUnderTest) -> No
     assert isinstance(late.result(), DLSN)
 
 
-async def test_mark_end_comes_behind_them(store: StoreUnderTest) -> None:
+async def test_mark_end_follows_pending_appends(store: StoreUnderTest) -> None:
     writer = await writer_of(store)
     last = writer.append_nowait(b"a")
     await writer.mark_end()
     assert (await last).slot == 0
 
 
-async def test_an_aborted_writer_tells_all_of_them(store: StoreUnderTest) -> None:
+async def test_abort_fails_pending_appends(store: StoreUnderTest) -> None:
     writer = await writer_of(store)
     future = writer.append_nowait(b"a")
     await writer.abort()
@@ -85,7 +85,7 @@ async def test_an_aborted_writer_tells_all_of_them(store: StoreUnderTest) -> Non
         writer.append_nowait(b"b")
 
 
-async def test_another_owner_ends_all_of_them(store: StoreUnderTest) -> None:
+async def test_takeover_fails_pending_appends(store: StoreUnderTest) -> None:
     writer = await writer_of(store)
     await writer.append(b"a")
     await writer.flush()  # or its control record may meet the fence first
@@ -98,7 +98,7 @@ async def test_another_owner_ends_all_of_them(store: StoreUnderTest) -> None:
     assert await payloads_of(store) == [b"a"]
 
 
-async def test_what_is_under_way_is_bounded(store: StoreUnderTest) -> None:
+async def test_pending_bytes_are_bounded(store: StoreUnderTest) -> None:
     async with await writer_of(store, WritePolicy(pending_bytes=1000)) as writer:
         large = writer.append_nowait(bytes(5000))  # one always has room
         with pytest.raises(BackpressureError, match="pending_bytes"):
@@ -111,7 +111,7 @@ async def test_what_is_under_way_is_bounded(store: StoreUnderTest) -> None:
         await writer.append_nowait(b"x")
 
 
-async def test_bad_records_are_refused_at_the_call_and_the_writer_goes_on(store: StoreUnderTest) -> None:
+async def test_invalid_records_raise_at_the_call_and_leave_the_writer_usable(store: StoreUnderTest) -> None:
     async with await writer_of(store) as writer:
         writer.append_nowait(b"a", txid=5)
         with pytest.raises(TxidOrderError):

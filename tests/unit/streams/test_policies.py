@@ -53,7 +53,7 @@ def test_a_policy_is_read_as_it_was_written_and_the_rest_is_kept(policy: StreamP
     assert other.items() <= stored.items()
 
 
-def test_what_is_not_said_has_its_default() -> None:
+def test_omitted_fields_have_their_defaults() -> None:
     assert decode_policy({}, "s") == StreamPolicy()
     assert decode_policy({"retention": {}}, "s") == StreamPolicy(RetentionPolicy(min_segments=1))
     assert decode_policy({"integrity": {"digest": "crc32c"}}, "s") == StreamPolicy(
@@ -87,6 +87,6 @@ def test_what_is_not_said_has_its_default() -> None:
     ],
     ids=str,
 )
-def test_what_makes_no_sense_is_an_error(wrong: dict[str, object]) -> None:
+def test_malformed_data_is_an_error(wrong: dict[str, object]) -> None:
     with pytest.raises(StreamMetadataError):
         decode_policy(wrong, "s")

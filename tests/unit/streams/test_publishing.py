@@ -45,7 +45,7 @@ def test_a_marker_is_read_as_it_was_written(marker: Marker) -> None:
 
 
 @pytest.mark.parametrize("wrong", [b"", b"{", b"[]", b"{}", b'{"v":2}', b'{"v":1,"streams":{},"state":"often"}'])
-def test_a_marker_without_sense_is_an_error(wrong: bytes) -> None:
+def test_a_malformed_marker_is_an_error(wrong: bytes) -> None:
     with pytest.raises(StreamMetadataError):
         decode_marker(wrong, "p")
 
@@ -94,7 +94,7 @@ def drafts(draw: st.DrawFn) -> list[SegmentDraft]:
 
 
 @given(drafts(), drafts(), st.integers(0, 9), st.integers(0, 9))
-def test_placed_segments_go_on_where_the_stream_ends(
+def test_published_segments_continue_the_streams_numbering(
     one: list[SegmentDraft], other: list[SegmentDraft], max_txid: int, now: int
 ) -> None:
     """Whatever came first, transaction ids never fall, and numbers have no gap."""
@@ -112,7 +112,7 @@ def test_placed_segments_go_on_where_the_stream_ends(
 
 
 @given(drafts(), st.integers(0, 9), st.integers(0, 9))
-def test_given_ids_that_are_too_low_are_refused_unless_it_is_decided(
+def test_low_txids_are_refused_unless_the_publish_is_committed(
     some: list[SegmentDraft], max_txid: int, now: int
 ) -> None:
     state = StreamState([], 0, max_txid)
@@ -126,7 +126,7 @@ def test_given_ids_that_are_too_low_are_refused_unless_it_is_decided(
     assert kept == all(as_given)
 
 
-def test_what_cannot_be_published_is_refused() -> None:
+def test_invalid_publishes_are_refused() -> None:
     draft = SegmentDraft(7, 1, 0, 0)
     with pytest.raises(EndOfStreamError):
         place(StreamState([], 0, END_TXID), [draft], 0)

@@ -54,9 +54,7 @@ def readable(segments: list[SegmentMetadata], at: DLSN) -> bool:
 
 
 @given(streams(), POSITIONS)
-def test_exactly_what_is_before_the_position_is_not_read_any_more(
-    segments: list[SegmentMetadata], before: DLSN
-) -> None:
+def test_truncation_hides_exactly_the_earlier_records(segments: list[SegmentMetadata], before: DLSN) -> None:
     end = attainable(segments, before)
     left = truncated(segments, end)
     for segment in segments:
@@ -80,12 +78,12 @@ def begins(segment: SegmentMetadata) -> DLSN | None:
 
 
 @given(streams(), POSITIONS)
-def test_marking_twice_is_marking_once(segments: list[SegmentMetadata], before: DLSN) -> None:
+def test_marking_is_idempotent(segments: list[SegmentMetadata], before: DLSN) -> None:
     assert marks(truncated(segments, before), before) == []
 
 
 @given(streams(), POSITIONS)
-def test_open_segments_and_those_to_come_are_never_reached(segments: list[SegmentMetadata], before: DLSN) -> None:
+def test_open_and_future_segments_are_never_truncated(segments: list[SegmentMetadata], before: DLSN) -> None:
     end = attainable(segments, before)
     open_or_new = DLSN(
         next((s.number for s in segments if not s.completed), segments[-1].number + 1 if segments else 1), 0, 0
@@ -133,7 +131,7 @@ def test_nothing_is_deleted_by_default(segments: list[SegmentMetadata], now: int
 
 
 @given(streams(), st.integers(0, 100), st.none() | st.integers(0, 4), st.data())
-def test_the_oldest_go_while_there_are_too_many_bytes(
+def test_the_oldest_segments_expire_beyond_max_bytes(
     segments: list[SegmentMetadata], most: int, age: int | None, data: st.DataObject
 ) -> None:
     sizes = {segment.ledger_id: data.draw(st.integers(0, 50)) for segment in segments}
@@ -164,6 +162,6 @@ def test_the_newest_completed_segment_stays(segments: list[SegmentMetadata], bef
     [{"max_age": -1}, {"max_bytes": -1}, {"mode": RetentionMode.AUTO}, {"min_segments": -1}],
     ids=["negative", "negative size", "no rule", "negative count"],
 )
-def test_a_policy_without_sense_is_refused(wrong: dict[str, object]) -> None:
+def test_an_invalid_policy_is_refused(wrong: dict[str, object]) -> None:
     with pytest.raises(ConfigurationError):
         RetentionPolicy(**wrong)  # type: ignore[arg-type]

@@ -45,12 +45,12 @@ BARE = replace(PLAIN, number=0, last_entry=-1, last_slot=-1)
         (replace(OPEN, region=9), "2415919109;12345;1001;3;0;0;-1"),
     ],
 )
-def test_a_record_is_javas(segment: SegmentMetadata, text: str) -> None:
+def test_encoding_matches_java(segment: SegmentMetadata, text: str) -> None:
     assert encode_segment(segment) == text.encode()
     assert decode_segment(text.encode()) == segment
 
 
-def test_records_that_java_stored_come_back() -> None:
+def test_records_from_java_round_trip() -> None:
     nodes = json.loads(JAVA.read_text())
     texts = [bytes.fromhex(nodes[path]["data"]) for path in nodes if "/ledgers/" in path and "dlog" in path]
     assert len(texts) >= 7
@@ -81,7 +81,7 @@ def segments(draw: st.DrawFn) -> SegmentMetadata:
 
 
 @given(segments())
-def test_every_segment_comes_back(segment: SegmentMetadata) -> None:
+def test_segments_round_trip(segment: SegmentMetadata) -> None:
     assert decode_segment(encode_segment(segment)) == segment
 
 
@@ -114,7 +114,7 @@ def test_unknown_versions_are_refused(version: int) -> None:
 
 
 @pytest.mark.parametrize("wrong", [{"records": 1}, {"status": 256}, {"region": 16}])
-def test_what_does_not_fit_is_refused(wrong: dict[str, int]) -> None:
+def test_values_out_of_range_are_refused(wrong: dict[str, int]) -> None:
     with pytest.raises(SegmentFormatError):
         encode_segment(replace(OPEN, **wrong))
 
@@ -125,6 +125,6 @@ def test_the_first_position_is_what_truncation_left() -> None:
     assert DONE.truncate(None).truncation is Truncation.TRUNCATED
 
 
-def test_numbers_of_records_are_negative_where_they_were_not_stored() -> None:
+def test_sequence_ids_are_negative_where_none_was_stored() -> None:
     assert DONE.sequence_id == 300
     assert SegmentMetadata(ledger_id=1, first_txid=1, number=1).sequence_id == -9223372032559808512

@@ -41,7 +41,7 @@ async def stored(store: StoreUnderTest, *, control: bool = False) -> list[tuple[
     return found
 
 
-async def test_what_is_appended_is_where_it_was_said_to_be(store: StoreUnderTest) -> None:
+async def test_records_are_stored_at_the_returned_positions(store: StoreUnderTest) -> None:
     payloads = [b"record %d" % n for n in range(5000)]
     async with await writer_of(store) as writer:
         one = await writer.append(b"first", txid=1)
@@ -55,7 +55,7 @@ async def test_what_is_appended_is_where_it_was_said_to_be(store: StoreUnderTest
     assert DLSN(1, segment.last_entry, segment.last_slot) == sets.last
 
 
-async def test_appends_at_once_share_entries_and_keep_their_order(store: StoreUnderTest) -> None:
+async def test_concurrent_appends_share_entries_and_keep_their_order(store: StoreUnderTest) -> None:
     async with await writer_of(store) as writer:
         positions = await asyncio.gather(*(writer.append(b"%d" % n, txid=n) for n in range(100)))
     assert positions == sorted(positions)
@@ -64,7 +64,7 @@ async def test_appends_at_once_share_entries_and_keep_their_order(store: StoreUn
 
 
 @pytest.mark.parametrize("visibility", Visibility)
-async def test_who_flushes_lets_readers_see(store: StoreUnderTest, visibility: Visibility) -> None:
+async def test_flush_makes_records_visible(store: StoreUnderTest, visibility: Visibility) -> None:
     writer = await writer_of(store, visibility=visibility)
     position = await writer.append(b"one", txid=1)
     assert await writer.flush() == 1
@@ -74,7 +74,7 @@ async def test_who_flushes_lets_readers_see(store: StoreUnderTest, visibility: V
     await writer.close()
 
 
-async def test_a_segment_rolls_by_records_and_goes_on_with_the_next(store: StoreUnderTest) -> None:
+async def test_segments_roll_by_record_count(store: StoreUnderTest) -> None:
     async with await writer_of(store, roll_records=3, buffer_bytes=0) as writer:
         for n in range(10):
             await writer.append(b"%d" % n, txid=n)
@@ -108,7 +108,7 @@ async def test_a_segment_without_records_is_removed_and_its_number_used_again(st
         assert await writer.append(b"x", txid=5) == DLSN(1, 0, 0)
 
 
-async def test_a_writer_that_was_taken_over_says_so(store: StoreUnderTest) -> None:
+async def test_a_replaced_writer_fails(store: StoreUnderTest) -> None:
     old = await writer_of(store)
     await old.append(b"one", txid=1)
     new = await writer_of(store.another())
@@ -122,7 +122,7 @@ async def test_a_writer_that_was_taken_over_says_so(store: StoreUnderTest) -> No
     assert [payload for _, payload in await stored(store)] == [b"one", b"other"]
 
 
-async def test_a_writer_that_was_taken_over_long_ago_is_told_so_when_it_rolls(store: StoreUnderTest) -> None:
+async def test_a_writer_replaced_long_ago_fails_when_it_rolls(store: StoreUnderTest) -> None:
     old = await writer_of(store)
     await old.append(b"one", txid=1)
     await old.flush()
@@ -148,7 +148,7 @@ async def test_a_sealed_stream_takes_nothing_more(store: StoreUnderTest) -> None
     await again.close()
 
 
-async def test_wrong_records_are_refused_and_the_writer_goes_on(store: StoreUnderTest) -> None:
+async def test_invalid_records_leave_the_writer_usable(store: StoreUnderTest) -> None:
     async with await writer_of(store) as writer:
         await writer.append(b"one", txid=5)
         with pytest.raises(TxidOrderError):

@@ -51,7 +51,7 @@ class FakeWriter:
         self.taken.append((post.payload, future))
         return future
 
-    async def start_when_there_is_room(self, post: Post) -> asyncio.Future[int]:
+    async def start_when_ready(self, post: Post) -> asyncio.Future[int]:
         while len(self.taken) >= self.room:
             await self.more.wait()
         return self.start(post)
@@ -59,7 +59,7 @@ class FakeWriter:
     async def send_many(self, payloads: list[bytes], ids: list[int]) -> None:
         for payload in payloads:
             ids.append(len(self.taken))
-            await self.start_when_there_is_room(Post(payload))
+            await self.start_when_ready(Post(payload))
 
     async def confirm_many(self, ids: list[int]) -> None: ...
 
@@ -74,7 +74,7 @@ def queue_of(writer: FakeWriter, thread: Here | None = None, *, ordered: bool = 
     return AppendQueue(cast(LoopThread, thread or Here()), writer, config, 1000, ordered=ordered)
 
 
-async def test_while_entries_are_taken_over_the_loop_does_other_things_too() -> None:
+async def test_draining_the_queue_does_not_starve_the_loop() -> None:
     writer = FakeWriter()
     queue = queue_of(writer)
     for _ in range(10 * TURN_ENTRIES):
@@ -154,7 +154,7 @@ async def test_waiters_are_released_when_the_loop_ends() -> None:
     assert [type(post.future.exception(0)) for post in posts[:3]] == [ClientClosedError] * 3
     for refused in (
         lambda: queue.post(posts[3]),
-        lambda: queue.post_when_there_is_room(posts[3], Deadline(None)),
+        lambda: queue.post_blocking(posts[3], Deadline(None)),
         lambda: queue.pass_mark(Deadline(None)),
     ):
         with pytest.raises(ClientClosedError):

@@ -115,7 +115,7 @@ def test_bookies_are_listed_by_mode(bk: bookkeeper.sync.BookKeeper, cluster: Fak
     assert bk.metadata_service_available()
 
 
-def test_ids_of_the_callers(bk: bookkeeper.sync.BookKeeper, cluster: FakeCluster) -> None:
+def test_the_caller_chooses_ids(bk: bookkeeper.sync.BookKeeper, cluster: FakeCluster) -> None:
     with bk.create_ledger_adv(**SHAPE, ledger_id=1234) as writer:
         second = writer.write_nowait(1, b"one")
         assert writer.write(0, b"zero") == 0
@@ -320,7 +320,7 @@ def test_closing_the_client_fails_all_waiters(cluster: FakeCluster) -> None:
     threads = [threading.Thread(target=wait, args=(work,), daemon=True) for work in works]
     for thread in threads:
         thread.start()
-    wait_until(lambda: len(writer._queue._crowd) == 3, "three threads wait for room")
+    wait_until(lambda: len(writer._queue._waiting) == 3, "three threads wait for room")
     bk.close()
     for thread in threads:
         thread.join(30)
@@ -453,7 +453,7 @@ def test_appends_are_refused_immediately_and_accepted_ones_leave_no_gaps(
             target=lambda: outcome.extend(writer.append_soon(payload(i)) for i in range(10, 40)), daemon=True
         )
         waiting.start()
-        wait_until(lambda: len(writer._queue._crowd) == 1, "somebody waits for room")
+        wait_until(lambda: len(writer._queue._waiting) == 1, "somebody waits for room")
         with pytest.raises(BackpressureError):
             writer.append_nowait(b"would be before who waits")
         release_adds(cluster, thread)
@@ -462,7 +462,7 @@ def test_appends_are_refused_immediately_and_accepted_ones_leave_no_gaps(
         assert [entry.data for entry in writer] == [payload(i) for i in range(40)]
 
 
-def test_bytes_on_their_way_are_bounded_too(cluster: FakeCluster, thread: LoopThread) -> None:
+def test_pending_bytes_are_bounded(cluster: FakeCluster, thread: LoopThread) -> None:
     config = ClientConfiguration.from_mapping({"maxPendingAddBytes": 1000})
     with bookkeeper.sync.connect(cluster.uri, config=config) as bk, bk.create_ledger(**SHAPE) as writer:
         hold_adds(cluster, 0)
@@ -542,7 +542,7 @@ def test_append_many_consumes_its_iterable_on_the_callers_thread_under_backpress
             hold_adds(cluster, 0)
             copying = threading.Thread(target=lambda: copy.append_many(copied()), name="the caller", daemon=True)
             copying.start()
-            wait_until(lambda: len(copy._queue._crowd) == 1, "the copy waits for room")
+            wait_until(lambda: len(copy._queue._waiting) == 1, "the copy waits for room")
             assert made == 101  # the bound, and one waiting
             release_adds(cluster, thread)
             copying.join(60)
@@ -586,9 +586,7 @@ def test_gap_can_be_filled_when_later_entries_fill_the_window(
         assert writer.flush() == 4
 
 
-def test_a_writer_that_is_dropped_is_taken_apart_on_the_loop(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_dropped_writer_is_finalised_on_the_loop(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     stopped: list[bool] = []
     stop = AddPipeline.stop
 
@@ -663,7 +661,7 @@ def test_iterators_bound_their_read_ahead_in_bytes(
             assert [entry.id for entry in entries] == list(range(1, 100))
 
 
-def test_columns_come_without_a_loop_and_bounded(
+def test_arrow_batches_are_read_with_bounded_read_ahead(
     bk: bookkeeper.sync.BookKeeper, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(iterator_module, "READ_AHEAD_BYTES", 10_000)

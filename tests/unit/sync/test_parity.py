@@ -75,6 +75,6 @@ def test_list_of_asyncio_only_methods_is_current() -> None:
 
 
 @pytest.mark.parametrize("name", ["connect", "open_namespace"])
-def test_both_begin_alike(name: str) -> None:
+def test_entry_points_take_the_same_arguments(name: str) -> None:
     plain, original = getattr(bookkeeper.sync, name), getattr(bookkeeper, name)
     assert arguments(plain, without={"timeout"}) == arguments(original, without=set())

@@ -92,7 +92,7 @@ def test_reader_resumes_after_the_last_record_returned(namespace: bookkeeper.syn
     assert numbers(reader) == list(range(3, 30))
 
 
-def test_a_reader_that_waited_in_vain_misses_nothing(namespace: bookkeeper.sync.Namespace) -> None:
+def test_a_reader_that_timed_out_misses_nothing(namespace: bookkeeper.sync.Namespace) -> None:
     write(namespace, 5)
     reader = namespace.open_reader("a", bookkeeper.LATEST)
     with pytest.raises(TimeoutError):

@@ -1,4 +1,4 @@
-"""What a namespace's record says: where its ledgers are (spec streams §2.2).
+"""The encoding of a namespace's binding, which names the cluster that stores its ledgers (spec streams §2.2).
 
 Three lines of UTF-8: `1`, `BKDL`, and a Thrift struct as JSON, each field as `"<id>":{"<type>":<value>}`. Java's parser
 takes no blanks. Fields that are not for ledgers are kept when they are read, and not when they are written.
@@ -24,12 +24,12 @@ HEAD = b"1\nBKDL\n"
 
 @dataclass(frozen=True, slots=True)
 class Binding:
-    """Where the ledgers of a namespace are."""
+    """The address of the cluster that stores a namespace's ledgers."""
 
     servers: str
     ledgers_path: str
     federated: bool = False
-    """Whether its streams are spread over several parts."""
+    """Whether the streams are spread over subnamespaces."""
 
     @property
     def service_uri(self) -> str:
@@ -40,7 +40,7 @@ class Binding:
 
     @classmethod
     def to(cls, service_uri: str) -> Binding:
-        """A binding to the cluster whose metadata store this is. Raises `ConfigurationError`."""
+        """Return the binding for a cluster's metadata service URI. Raises `ConfigurationError`."""
         uri = parse_service_uri(service_uri)
         if uri.scheme == "zk":
             return cls(uri.connect_string, uri.path)
@@ -48,7 +48,7 @@ class Binding:
 
 
 def encode_binding(binding: Binding) -> bytes:
-    """As Java writes one with its defaults."""
+    """Encode a binding as Java does with its default settings."""
     servers = {"str": binding.servers}
     fields: dict[str, dict[str, Any]] = {"1": servers, "2": {"str": binding.ledgers_path}, "3": {"tf": 1}}
     fields |= {"4": {"tf": 0}, "5": servers, "6": servers, "7": servers, "9": {"i64": 1}}
@@ -56,7 +56,7 @@ def encode_binding(binding: Binding) -> bytes:
 
 
 def decode_binding(data: bytes) -> Binding:
-    """Raises `StreamMetadataError`."""
+    """Parse a stored binding. Raises `StreamMetadataError`."""
     if not data.startswith(HEAD):
         raise StreamMetadataError(f"{data[:20]!r} is not the start of a namespace binding")
     try:

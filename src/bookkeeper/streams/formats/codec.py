@@ -1,6 +1,6 @@
-"""How records are compressed: the two lowest bits of an entry's flags, and of a record set's (spec streams §5.1, §5.3).
+"""Compression of entries and record sets, selected by the two lowest bits of their flags (spec streams §5.1, §5.3).
 
-Java takes the numbers 2 and 3, which mean nothing, for *not compressed*; here they are damage.
+Java treats the undefined codecs 2 and 3 as uncompressed; here they count as corruption.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ CODEC_BITS = 0x3
 
 Buffer = TypeVar("Buffer", bytes, memoryview)
 
-MOST_RECORD_BYTES = 5 << 20
-"""Records of an entry or set, not compressed: writers keep below it, so that a reader may refuse what claims more.
+MAX_BODY_BYTES = 5 << 20
+"""The limit on the uncompressed records of an entry or set. Readers refuse a header that claims more.
 
 Only the broker writes more than 1 MiB, for a single record. Readers up to release 0.2.0 refuse that.
 """
@@ -33,14 +33,14 @@ class Compression(IntEnum):
 
 
 def pack(data: bytes | memoryview, compression: Compression) -> bytes | memoryview:
-    """As it is stored."""
+    """Compress encoded records for storage."""
     return bytes(lz4.block.compress(data, store_size=False)) if compression is Compression.LZ4 else data
 
 
 def unpack(stored: Buffer, flags: int, size: int, at: int) -> Buffer | bytes:
-    """What was stored, of `size` bytes; its header is at `at`. Raises `CorruptEntryError`."""
+    """Decompress stored records to `size` bytes. Raises `CorruptEntryError` with the header's offset `at`."""
     codec = flags & CODEC_BITS
-    if not 0 <= size <= MOST_RECORD_BYTES:
+    if not 0 <= size <= MAX_BODY_BYTES:
         raise CorruptEntryError(f"{size} bytes of records are more than an entry may have", at)
     if codec == Compression.NONE:
         if size != len(stored):

@@ -29,13 +29,13 @@ LARGEST_ENTRY = 1_044_480
 
 
 def encode_entry(records: bytes | memoryview, compression: Compression = Compression.NONE) -> bytes:
-    """The entry for encoded records."""
+    """Wrap encoded records in an entry's envelope."""
     stored = pack(records, compression)
     return b"".join((HEADER.pack(VERSION, compression, len(records), len(stored)), stored))
 
 
 def open_entry(entry: Buffer) -> Buffer | bytes:
-    """The encoded records of an entry; a view of it, if it is one and is not compressed. Raises `CorruptEntryError`."""
+    """Return an entry's encoded records, without copying an uncompressed memoryview. Raises `CorruptEntryError`."""
     if len(entry) < HEADER_SIZE:
         raise CorruptEntryError("the header of an entry is cut off", len(entry))
     version, flags, size, stored = HEADER.unpack_from(entry)
@@ -47,7 +47,7 @@ def open_entry(entry: Buffer) -> Buffer | bytes:
 
 
 def decode_entry(entry: bytes, *, enveloped: bool = True) -> StoredRecords:
-    """All records of an entry, at least one; sets are taken apart. Raises `CorruptEntryError`."""
+    """Decode an entry's one or more records, expanding record sets. Raises `CorruptEntryError`."""
     records = decode_records(bytes(open_entry(entry)) if enveloped else entry)
     if not records:
         raise CorruptEntryError("an entry has no records", len(entry))

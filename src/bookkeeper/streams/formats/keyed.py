@@ -1,4 +1,4 @@
-"""Records with keys, headers and times, as those of Kafka have them (spec streams §15.8): the codec `kv1`.
+"""The codec `kv1`: records with a key, headers and a timestamp, as in Kafka (spec streams §15.8).
 
 A record of a stream is bytes. Where the stream's policy has the codec `kv1`, these are
 
@@ -11,8 +11,8 @@ A record of a stream is bytes. Where the stream's policy has the codec `kv1`, th
                     n - 1 bytes
     ...     ...     the value: what is left
 
-Varints have seven bits a byte, lowest first. A record that does not begin with these three bytes was written by
-somebody who knows nothing of the codec, as before the policy was set: all of it is the value.
+Varints have seven bits per byte, lowest first. A record without the three magic bytes, such as one written before the
+codec was set, is all value.
 """
 
 from __future__ import annotations
@@ -77,7 +77,7 @@ class KeyedRecord:
 def encode_keyed(
     value: bytes | None, key: bytes | None = None, headers: Headers = (), event_ms: int | None = None
 ) -> bytes:
-    """As `KeyedRecord.encode`, without the object."""
+    """Encode a kv1 payload without creating a `KeyedRecord`."""
     flags = 0
     parts = [b""]
     if event_ms is not None:
@@ -104,7 +104,7 @@ def encode_keyed(
 
 
 def _decode(payload: bytes) -> KeyedRecord:
-    """Raises `ValueError`, `IndexError` for what is cut off or has flags that are not known."""
+    """Parse a kv1 payload. Raises `ValueError` or `IndexError` if it is truncated or has unknown flags."""
     flags, at = payload[_HEAD - 1], _HEAD
     if flags & ~_KNOWN:
         raise ValueError(f"its flags are {flags}")

@@ -7,7 +7,7 @@ The payload of a record with the flag *record set*:
     4       4     number of payloads
     8       4     bytes, not compressed
     12      4     bytes, as stored
-    16      ...   payloads, each behind 4 bytes with its length; perhaps compressed
+    16      ...   payloads, each after its 4-byte length; perhaps compressed
 
 All payloads have the txid of the record. They take a slot and a position each, beginning with the record's own.
 """
@@ -34,7 +34,7 @@ LARGEST_SET = 1_040_384 - 20 - HEADER.size
 
 
 def encode_set(payloads: Sequence[bytes], compression: Compression = Compression.NONE) -> bytes:
-    """The payload of a record that carries these. Raises `RecordTooLargeError`."""
+    """Encode payloads as one record set. Raises `RecordTooLargeError`."""
     pieces: list[Any] = [b""] * (2 * len(payloads))
     pieces[0::2] = map(_LENGTH.pack, map(len, payloads))
     pieces[1::2] = payloads
@@ -46,25 +46,24 @@ def encode_set(payloads: Sequence[bytes], compression: Compression = Compression
 
 
 def count_of(payload: bytes) -> int:
-    """How many payloads a set has, without a look at them. Raises `CorruptEntryError`."""
+    """Return the number of payloads in a record set, from its header. Raises `CorruptEntryError`."""
     return _header(payload)[1]
 
 
 def decode_set(payload: bytes) -> list[bytes]:
-    """The payloads of a set. Raises `CorruptEntryError`."""
+    """Return the payloads of a record set. Raises `CorruptEntryError`."""
     flags, count, size, stored = _header(payload)
     if stored != len(payload) - HEADER.size:
         raise CorruptEntryError(f"a record set of {stored} bytes has {len(payload) - HEADER.size}", 12)
     data = bytes(unpack(payload[HEADER.size :], flags, size, 8))
-    found = _alike(data) or _one_by_one(data)
+    found = _decode_uniform(data) or _decode_each(data)
     if len(found) != count:
         raise CorruptEntryError(f"a record set of {count} payloads has {len(found)}", 4)
     return found
 
 
-def _alike(data: bytes) -> list[bytes] | None:
-    """All at once, if each payload is as large as the first one; None: they must be looked at one by one. That lengths
-    are read at the right places follows as in `records`."""
+def _decode_uniform(data: bytes) -> list[bytes] | None:
+    """Decode all payloads in one pass if they have the same size, else return None. See `records` for the proof."""
     if len(data) < LENGTH_SIZE:
         return None
     (length,) = _LENGTH.unpack_from(data)
@@ -80,7 +79,7 @@ def _whole_payload(length: int) -> Struct:
     return Struct(f"{_LENGTH.format}{length}s")
 
 
-def _one_by_one(data: bytes) -> list[bytes]:
+def _decode_each(data: bytes) -> list[bytes]:
     found: list[bytes] = []
     take = found.append
     unpack_length = _LENGTH.unpack_from

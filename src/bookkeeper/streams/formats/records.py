@@ -1,4 +1,4 @@
-"""Records, as they stand one after the other in an entry (spec streams §5.2, §5.4).
+"""The encoding of the records within an entry (spec streams §5.2, §5.4).
 
     offset  size  field
     0       8     bits 0-15: flags; bits 16-47: position; the others are 0
@@ -6,10 +6,10 @@
     16      4     length of the payload
     20      ...   payload
 
-Position: how many user records the segment has up to and with this one, from 1. A record set counts as many as it has
-and carries the position of its first; control records and the end of the stream repeat the position of the last.
+The position counts the segment's user records from 1. A record set counts for each payload and carries the position of
+its first. Control records and the end-of-stream marker repeat the last position.
 
-A batch is encoded by a few calls, each over all of it: what is done in Python for a single record is what costs.
+Batches are encoded with a few bulk calls, because Python code per record would dominate the cost.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ HEADER_SIZE = HEADER.size
 
 CONTROL = 0x1
 END = 0x2
-"""End of the stream. Such a record is no control record."""
+"""Marks the end of the stream. Such a record is not a control record."""
 SET = 0x4
 
 END_TXID = (1 << 63) - 1
-"""The transaction id of the end of a stream, and of control records behind it."""
+"""The transaction id of the end of a stream, and of control records after it."""
 
 CONTROL_PAYLOAD = b"control"
 KEEP_ALIVE_PAYLOAD = b"keepalive"
@@ -40,8 +40,8 @@ END_PAYLOAD = b"endOfStream"
 
 LARGEST_PAYLOAD = 1_040_384 - HEADER_SIZE
 
-FEW = 4
-"""Records for which taking them apart all at once is not worth a try."""
+MIN_UNIFORM = 4
+"""Entries with fewer records skip the fast path for records of equal size."""
 
 CACHED_RECORDS = 1024
 """Layouts of larger entries are not cached: they take about 128 bytes per record."""
@@ -52,12 +52,12 @@ _POSITIONS = (1 << 31) - 1
 
 
 def encode_record(payload: bytes, txid: int, position: int, flags: int = 0) -> bytes:
-    """One record."""
+    """Encode one record with its header."""
     return HEADER.pack(position << 16 | flags, txid, len(payload)) + payload
 
 
 def encode_records(payloads: Sequence[bytes], txids: Iterable[int], first_position: int) -> bytes:
-    """User records, with positions from `first_position` on; a txid for each."""
+    """Encode user records with consecutive positions from `first_position` on."""
     count = len(payloads)
     pieces: list[Any] = [b""] * (2 * count)
     begin = first_position << 16
@@ -67,12 +67,12 @@ def encode_records(payloads: Sequence[bytes], txids: Iterable[int], first_positi
 
 
 def decode_records(body: bytes) -> StoredRecords:
-    """All records of an entry, sets taken apart. Raises `CorruptEntryError`."""
+    """Decode the records of an entry's body, expanding record sets. Raises `CorruptEntryError`."""
     start = leading_control_size(body)
-    records = _alike(body, start)
+    records = _decode_uniform(body, start)
     if records is None:
-        return _one_by_one(body)
-    return records.after(_one_by_one(body[:start])[0]) if start else records
+        return _decode_each(body)
+    return records.after(_decode_each(body[:start])[0]) if start else records
 
 
 def leading_control_size(body: bytes | memoryview) -> int:
@@ -83,19 +83,17 @@ def leading_control_size(body: bytes | memoryview) -> int:
     return HEADER_SIZE + length if metadata & _FLAGS == CONTROL and length >= 0 else 0
 
 
-def _alike(body: bytes, start: int = 0) -> StoredRecords | None:
-    """All at once, if each is as large as the first one, and they are numbered one after the other and have no flags.
-    None: they must be looked at one by one.
+def _decode_uniform(body: bytes, start: int = 0) -> StoredRecords | None:
+    """Decode all records in one call if they have equal sizes, consecutive positions and no flags; else return None.
 
-    If what is read as lengths, under this assumption, is that of the first one everywhere, then the assumption holds:
-    each record ends where the next one was taken to begin.
+    If every length read under this assumption equals the first, the assumption holds by induction.
     """
     if len(body) < start + HEADER_SIZE:
         return None
     first, _, length = HEADER.unpack_from(body, start)
     count, rest = divmod(len(body) - start, HEADER_SIZE + length) if length >= 0 else (0, 1)
     position = first >> 16
-    if rest or count < FEW or first & _FLAGS or not 0 <= position <= _POSITIONS - count:
+    if rest or count < MIN_UNIFORM or first & _FLAGS or not 0 <= position <= _POSITIONS - count:
         return None
     fields = (_cached_layout if count <= CACHED_RECORDS else _layout)(length, count).unpack_from(body, start)
     metadata, txids, lengths, payloads = fields[::4], fields[1::4], fields[2::4], fields[3::4]
@@ -104,7 +102,7 @@ def _alike(body: bytes, start: int = 0) -> StoredRecords | None:
     return StoredRecords(range(count), None, range(position, position + count), txids, payloads)
 
 
-def _one_by_one(body: bytes) -> StoredRecords:
+def _decode_each(body: bytes) -> StoredRecords:
     flags: list[int] = []
     positions: list[int] = []
     txids: list[int] = []

@@ -49,10 +49,10 @@ PRODUCER_STATE = 0x10
 MOST_RECORDS = (1 << 31) - 1
 
 _FIELDS = {1: (3, 5), 2: (4, 8), 3: (6, 10), 4: (6, 10), 5: (7, 11)}
-"""In progress, completed."""
+"""The field counts of an in-progress and of a completed segment, by version."""
 _NUMBER = re.compile(r"-?[0-9]{1,19}", re.ASCII)
 _NUMBERS = re.compile(r"-?[0-9]{1,18}(?:;-?[0-9]{1,18})*", re.ASCII)
-"""All of them, none so large that it has to be looked at."""
+"""Matches a record whose fields are all short enough to need no range check."""
 _INT64 = range(-(1 << 63), 1 << 63)
 
 
@@ -72,7 +72,7 @@ class SegmentMetadata:
     ledger_id: int
     first_txid: int
     number: int = 0
-    """Its place in the stream. 0: version 1, which has none."""
+    """The segment's sequence number in the stream; 0 for version 1, which has none."""
     completed: bool = False
     """Nothing is added to it any more, and its ledger is closed."""
     version: int = LATEST_VERSION
@@ -84,7 +84,7 @@ class SegmentMetadata:
     completed_ms: int = 0
     last_entry: int = -1
     last_slot: int = -1
-    """With `last_entry` a hint, and no bound for reading: the end is that of the ledger (§4.3)."""
+    """With `last_entry`, the last record's position. It is only a hint: reading ends with the ledger (§4.3)."""
     min_entry: int = 0
     min_slot: int = 0
     start_sequence_id: int = -1
@@ -92,7 +92,7 @@ class SegmentMetadata:
 
     @property
     def truncation(self) -> Truncation:
-        """Raises `SegmentFormatError` for a status that means nothing."""
+        """How far the segment is truncated. Raises `SegmentFormatError` for an unknown status."""
         try:
             return Truncation(self.status & 3)
         except ValueError:
@@ -120,14 +120,14 @@ class SegmentMetadata:
 
     @property
     def sequence_id(self) -> int:
-        """Number of its first record. Negative where it was not recorded: such numbers are no more than in order."""
+        """The sequence id of the first record. If none was stored, a negative number that only preserves order."""
         if self.version >= FIRST_WITH_SEQUENCE and self.start_sequence_id != -1:
             return self.start_sequence_id
         return -(1 << 63) + (self.number << 32)
 
     @property
     def first(self) -> DLSN:
-        """The first position that is left of it."""
+        """The position of the segment's first retained record."""
         if self.truncation is Truncation.ACTIVE:
             return DLSN(self.number, 0, 0)
         return DLSN(self.number, self.min_entry, self.min_slot)
@@ -141,7 +141,7 @@ class SegmentMetadata:
 
     @property
     def order(self) -> tuple[int, int, bool]:
-        """Segments sort by it; of two with one number the one in progress comes first.
+        """The sort key of segments. Of two with the same number, the one in progress comes first.
 
         Those of version 1 have no number and go first, by txid: newer versions never precede them in a stream.
         """
@@ -150,7 +150,7 @@ class SegmentMetadata:
     def complete(
         self, *, last_txid: int, records: int, last: DLSN | None, completed_ms: int, start_sequence_id: int
     ) -> Self:
-        """As it is once its ledger is closed. `last`: of its last record."""
+        """Return the metadata of the completed segment. `last` is the position of its last record."""
         entry, slot = (last.entry, last.slot) if last is not None else (-1, -1)
         return replace(
             self,
@@ -164,7 +164,7 @@ class SegmentMetadata:
         )
 
     def truncate(self, before: DLSN | None) -> Self:
-        """Marked truncated before this position in it, or as a whole."""
+        """Return a copy that is marked as truncated before a position, or with None entirely."""
         if before is None:
             return replace(self, status=self.status & ~3 | Truncation.TRUNCATED)
         status = self.status & ~3 | Truncation.PARTLY
@@ -172,7 +172,7 @@ class SegmentMetadata:
 
 
 def encode_segment(segment: SegmentMetadata) -> bytes:
-    """The record in the segment's own version. Raises `SegmentFormatError` for what the layout cannot hold."""
+    """Encode a segment's metadata in its own version. Raises `SegmentFormatError` for values out of range."""
     _check(segment)
     version = segment.version
     packed = version | segment.records << 32
@@ -205,7 +205,7 @@ def _check(segment: SegmentMetadata) -> None:
 
 
 def decode_segment(data: bytes) -> SegmentMetadata:
-    """From the record. Raises `SegmentFormatError`, `UnsupportedVersionError`."""
+    """Parse a segment's metadata record. Raises `SegmentFormatError`, `UnsupportedVersionError`."""
     fields = _numbers(data)
     packed = fields[0]
     version, records = packed & 0xFF, packed >> 32
@@ -232,7 +232,7 @@ def decode_segment(data: bytes) -> SegmentMetadata:
 
 
 def _numbers(data: bytes) -> list[int]:
-    """The fields. Raises `SegmentFormatError`, with the place."""
+    """Split a segment record into integers. Raises `SegmentFormatError` with the offset of an invalid field."""
     text = data.decode("latin-1")
     if _NUMBERS.fullmatch(text):
         return list(map(int, text.split(";")))

@@ -1,4 +1,4 @@
-"""What is in an entry, in columns: a record is made an object only when somebody asks for it."""
+"""The decoded records of an entry, held as columns so that record objects are created only on demand."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class StoredRecord(NamedTuple):
 
 
 _stored: Callable[[Iterable[Any]], StoredRecord] = partial(tuple.__new__, StoredRecord)
-"""Makes one from its fields, much faster than by a call of the class."""
+"""Builds a record from its fields, much faster than calling the class."""
 
 
 class StoredRecords(Sequence[StoredRecord]):
@@ -37,7 +37,7 @@ class StoredRecords(Sequence[StoredRecord]):
     ) -> None:
         self.slots = slots
         self.flags = flags
-        """None: no record has any."""
+        """None if no record has flags."""
         self.positions = positions
         self.txids = txids
         self.payloads = payloads
@@ -71,7 +71,7 @@ class StoredRecords(Sequence[StoredRecord]):
         return f"StoredRecords({list(self)})"
 
     def where(self, wanted: Iterable[bool]) -> StoredRecords:
-        """Those for which it is true."""
+        """Return the records that a mask selects."""
         chosen = list(wanted)
         return StoredRecords(
             list(compress(self.slots, chosen)),
@@ -93,7 +93,7 @@ class StoredRecords(Sequence[StoredRecord]):
         )
 
     def users(self, slot: int = 0, txid: int = -1) -> StoredRecords:
-        """Those of users, from a slot on and with no lower transaction id."""
+        """Return the user records from `slot` on whose transaction id is at least `txid`."""
         if self.flags is not None:
             only_first = self.flags and self.flags[0] and self.flags.count(0) == len(self) - 1
             some = self[1:] if only_first else self.where(not flags for flags in self.flags)
@@ -103,7 +103,7 @@ class StoredRecords(Sequence[StoredRecord]):
         return self.where(at >= slot and each >= txid for at, each in zip(self.slots, self.txids, strict=True))
 
     def not_below(self, txid: int) -> StoredRecords:
-        """With this transaction id in place of lower ones."""
+        """Return the records with their transaction ids raised to at least `txid`."""
         return StoredRecords(
             self.slots, self.flags, self.positions, [max(each, txid) for each in self.txids], self.payloads
         )

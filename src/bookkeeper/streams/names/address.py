@@ -1,4 +1,4 @@
-"""Where a namespace is (spec streams §2.1).
+"""Parses namespace addresses (spec streams §2.1).
 
 | address | records are in |
 |---|---|
@@ -8,7 +8,7 @@
 | `distributedlog-etcd://e1:2379;e2:2379/ledgers?namespace=/messaging/orders` | etcd, in the scope `/ledgers` |
 | `distributedlog-memory://name/messaging/orders` | memory |
 
-Java knows the first two.
+Java supports the first two.
 """  # noqa: E501
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ EXAMPLE = "distributedlog://zk1:2181;zk2:2181/messaging/orders"
 
 @dataclass(frozen=True, slots=True)
 class NamespaceAddress:
-    """A parsed address."""
+    """A namespace address, split into its metadata store and its path."""
 
     text: str
     backend: str
@@ -33,14 +33,14 @@ class NamespaceAddress:
     store: str
     """Address of the metadata store that has the records, as `metadata.open_driver` takes it."""
     path: str
-    """The record of the namespace."""
+    """The namespace's path in that store."""
 
     def __str__(self) -> str:
         return self.text
 
 
 def parse_namespace(text: str) -> NamespaceAddress:
-    """Raises `ConfigurationError` that says what is wrong."""
+    """Parse a `distributedlog://` address. Raises `ConfigurationError`."""
 
     def wrong(what: str) -> ConfigurationError:
         return ConfigurationError(f"namespace address {text!r}: {what}; an example is {EXAMPLE}")

@@ -1,13 +1,10 @@
-"""The ledger for a stream's next segment (spec streams §7.1).
+"""Allocates the ledger for a stream's next segment (spec streams §7.1).
 
-Theory of operation
+A ledger is created before its segment, and its id is kept in the stream's `allocation` record until then. All owners,
+including Java's, follow one rule: **an id is in that record only while no segment uses it**, and an owner deletes a
+ledger that its predecessor left there. So only the transaction that starts the segment removes the id.
 
-A ledger is made before the segment that will use it, so that a segment begins without waiting for bookies. Its id lies
-in the stream's record `allocation` until then. One rule holds for all owners, also for Java's: **an id lies there only
-while no segment has it**; whoever finds one there, left by a former owner, deletes that ledger. So it is taken out by
-the transaction that begins the segment (`head.LogHead.start`), and by nothing else.
-
-A left ledger is deleted only after this owner's own id is in the record: until then another owner might be using it.
+A leftover is deleted only after this owner's id has replaced it: until then another owner might still use it.
 """
 
 from __future__ import annotations
@@ -28,43 +25,43 @@ log = logging.getLogger(__name__)
 L = TypeVar("L")
 
 
-class LedgerMaker(Protocol[L]):
-    """Makes and deletes ledgers; `L` is a ledger that can be written."""
+class LedgerFactory(Protocol[L]):
+    """Creates and deletes ledgers; `L` is the type of their writers."""
 
     async def create(self) -> L: ...
 
     def id_of(self, ledger: L) -> int: ...
 
     async def delete(self, ledger_id: int) -> object:
-        """One that is gone already is a success."""
+        """Delete a ledger if it exists."""
 
     async def close(self, ledger: L) -> object:
-        """End its writer, if it can be done."""
+        """Close a ledger's writer, ignoring failures."""
 
 
 class Phase(Enum):
-    """Where the next ledger is."""
+    """The state of the next ledger's allocation."""
 
     EMPTY = "empty"
-    """Nowhere: it is still to be made."""
+    """No ledger is allocated."""
     MAKING = "making"
     READY = "ready"
-    """Made, and its id in the record."""
+    """The ledger exists, and its id is in the `allocation` record."""
     LEAVING = "leaving"
-    """A transaction is on its way that gives it to a segment."""
+    """The transaction that gives the ledger to a segment is in flight."""
     FAILED = "failed"
-    """Another owner changed the record: this one is over."""
+    """Another owner changed the record, or the outcome of a change is unknown. Final."""
 
 
 class Event(Enum):
-    """What happens to it."""
+    """An input of the allocation's state machine."""
 
     MAKE = "make"
     MADE = "made"
     OFFER = "offer"
     TAKEN = "taken"
     REFUSED = "refused"
-    """The transaction was not carried out, for another reason than the record."""
+    """The step failed without effect, and not because of another owner."""
     LOST = "lost"
 
 
@@ -83,9 +80,9 @@ ALLOCATION = Transitions(
 
 
 class LedgerAllocator(Generic[L]):
-    """The next ledger of one stream."""
+    """Creates the ledger for a stream's next segment, and hands it over to that segment."""
 
-    def __init__(self, tree: RecordTree, records: LogRecords, ledgers: LedgerMaker[L]) -> None:
+    def __init__(self, tree: RecordTree, records: LogRecords, ledgers: LedgerFactory[L]) -> None:
         self._tree = tree
         self._path = records.paths.allocation
         self._version = records.allocation.version
@@ -94,7 +91,7 @@ class LedgerAllocator(Generic[L]):
         self._ledgers = ledgers
         self._ready: L | None = None
         self._lost: L | None = None
-        """One that may be a segment's or another owner's business by now."""
+        """A ledger that a segment or another owner may have taken. Only its writer is still to be closed."""
         self.phase = Phase.EMPTY
 
     @property
@@ -111,10 +108,7 @@ class LedgerAllocator(Generic[L]):
         self.phase = ALLOCATION.after(self.phase, event)
 
     async def allocate(self) -> L:
-        """The next ledger; made now, unless there is one. Raises `NotOwnerError`, and what the maker raises.
-
-        A call at a time.
-        """
+        """Return the next ledger, creating it if necessary. Calls must not overlap. Raises `NotOwnerError`."""
         if self.phase is Phase.READY and self._ready is not None:
             return self._ready
         if self.phase is not Phase.EMPTY:
@@ -158,22 +152,18 @@ class LedgerAllocator(Generic[L]):
             log.warning("could not delete the unused ledger %d: %s", ledger_id, error)
 
     def offer(self) -> list[Operation]:
-        """What the transaction that gives the ledger to a segment must do with the record; tell the outcome by `taken`
-        or `refused`.
-        """
+        """Return the operations that hand the ledger to a segment. Report the outcome with `taken` or `refused`."""
         self._step(Event.OFFER)
         return [Write(self._path, b"", self._version)]
 
     def taken(self, written: Written) -> None:
-        """The transaction was carried out."""
+        """Record that the handover transaction has committed."""
         self._step(Event.TAKEN)
         self._version = written[self._path]
         self._ready = None
 
     def refused(self, error: BaseException) -> None:
-        """It raised this. The ledger is kept for the next one, unless another owner has taken over, or it is not known
-        what became of the transaction: then the ledger may be a segment's.
-        """
+        """Record that the handover failed. The ledger is reused unless a segment or another owner may have it."""
         unknown = not isinstance(error, BookKeeperError) or getattr(error, "maybe_applied", False)
         if unknown or isinstance(error, NotOwnerError):
             self._step(Event.LOST)
@@ -182,7 +172,7 @@ class LedgerAllocator(Generic[L]):
             self._step(Event.REFUSED)
 
     async def close(self) -> None:
-        """End the writer of a ledger that no segment got. The ledger is left to the next owner. Idempotent."""
+        """Close the writer of an unused ledger, which the next owner deletes. Idempotent."""
         for ledger in (self._ready, self._lost):
             if ledger is not None:
                 await self._ledgers.close(ledger)

@@ -1,8 +1,7 @@
-"""Namespaces of many parts: federated ones, which are read and not changed (spec streams §11).
+"""Read access to federated namespaces (spec streams §11).
 
-Streams of a federated namespace stand in one of its parts: the namespace itself, or one below
-`<namespace>/.subnamespaces`, each laid out like a namespace. Java puts a new stream where there is room, and keeps each
-name in one part only; which one is found by looking into all of them.
+A stream is in one subnamespace: the root, or a child of `<namespace>/.subnamespaces` with the same layout. Java puts a
+new stream into any that has capacity, so a lookup checks all of them.
 """
 
 from __future__ import annotations
@@ -20,14 +19,14 @@ PARTS = ".subnamespaces"
 
 
 class Federation:
-    """The parts of a federated namespace."""
+    """Finds streams in the subnamespaces of a federated namespace."""
 
     def __init__(self, tree: RecordTree, namespace: str) -> None:
         self._tree = tree
         self._namespace = namespace
 
     async def home(self, name: str) -> Logs | None:
-        """The part that has a stream; None: none has. Raises `StreamMetadataError` if several have it."""
+        """Return the subnamespace that holds a stream, or None. Raises `StreamMetadataError` if several do."""
         parts = await self._parts()
         nodes = await self._tree.get_many([LogPaths(part, stream_name(name)).segments for part in parts])
         having = [part for part, node in zip(parts, nodes, strict=True) if node is not None]
@@ -36,7 +35,7 @@ class Federation:
         return Logs(self._tree, having[0]) if having else None
 
     async def names(self) -> AsyncGenerator[str, None]:
-        """Of all streams, by part."""
+        """Yield the names of all streams, one subnamespace at a time."""
         for part in await self._parts():
             async with aclosing(Logs(self._tree, part).names(recursive=True)) as names:
                 async for name in names:

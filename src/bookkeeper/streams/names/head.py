@@ -1,13 +1,8 @@
-"""What the owner of a stream changes: start, complete, truncate and remove segments (spec streams §4.4).
+"""The metadata transactions by which a stream's owner starts, completes and removes segments (spec streams §4.4).
 
-Theory of operation
-
-Each change is one transaction, in the order of operations that Java has. It names the versions of `ledgers`, `maxtxid`
-and `allocation` that this owner has seen last, so that of two owners only one succeeds: the other gets `NotOwnerError`,
-and must be given up. That, and the fencing of ledgers, is what keeps a stream in one piece; the lock only keeps clients
-from getting in each other's way.
-
-Data of segments are bytes here.
+Each change is one transaction, with its operations in Java's order. It is conditional on the versions of `ledgers`,
+`maxtxid` and `allocation` that this owner saw last, so only one of two owners succeeds. The other gets `NotOwnerError`
+and must stop. This and the fencing of ledgers keep a stream consistent; the lock only avoids contention.
 """
 
 from __future__ import annotations
@@ -22,7 +17,7 @@ from .paths import completed_name, encode_number, inprogress_name
 
 
 class LogHead:
-    """The records of a stream as its owner knows them, and the only way that it changes them."""
+    """Changes a stream's segments by compare-and-set, and tracks the versions that this needs."""
 
     def __init__(self, tree: RecordTree, records: LogRecords) -> None:
         self._tree = tree
@@ -41,8 +36,9 @@ class LogHead:
         return self._max_txid.value
 
     async def start(self, number: int, data: bytes, *, handover: Sequence[Operation]) -> Written:
-        """Begin segment `number`. `handover` takes its ledger out of `allocation`, in the same transaction: a ledger
-        that stood in both places would be deleted by the next owner.
+        """Create the record of an in-progress segment.
+
+        `handover` removes its ledger from `allocation` in the same transaction, or the next owner would delete it.
 
         Raises `NotOwnerError`, and `StreamStateError` for a number that does not follow.
         """
@@ -58,7 +54,7 @@ class LogHead:
         )
 
     async def complete(self, number: int, data: bytes, *, last_txid: int) -> None:
-        """End segment `number`, whose ledger is closed. Raises `NotOwnerError`."""
+        """Mark a segment as completed once its ledger is closed. Raises `NotOwnerError`."""
         segment, txid = max(number, self.max_segment), max(last_txid, self.max_txid)
         await self._commit(
             [
@@ -72,10 +68,9 @@ class LogHead:
         )
 
     def attach(self, segments: Sequence[tuple[int, bytes]], *, last_txid: int) -> list[Operation]:
-        """What a transaction must do to add completed segments behind all others; by number, which follow each other.
+        """Return the operations that append completed segments, given as consecutive numbers with their records.
 
-        After that transaction this head is of no use any more. Raises `StreamStateError` for numbers that do not
-        follow.
+        This object is outdated once they commit. Raises `StreamStateError` if the first number does not follow.
         """
         number = segments[0][0]
         if number not in (self.max_segment, self.max_segment + 1) or number < 1:
@@ -98,10 +93,10 @@ class LogHead:
         return written
 
     async def retract(self, number: int, also: Sequence[Operation] = ()) -> None:
-        """Take back a segment in progress that has no records; its number is used again. Raises `NotOwnerError`.
+        """Remove an empty in-progress segment, so that its number is used again. Raises `NotOwnerError`.
 
-        Of several the highest first: the highest number falls with each, or none could follow. Unlike `remove` for
-        owners only: by now another one may have begun a segment of this number.
+        Remove several from the highest down, because the stream's highest number must fall with each. The removal is
+        conditional, since another owner may have started a segment with this number.
         """
         left = self.max_segment - 1 if number == self.max_segment else self.max_segment
         await self._commit(

@@ -1,13 +1,10 @@
 """The lock of a stream (spec streams §6).
 
-Theory of operation
+Each contender creates a *member*, an ephemeral sequential node in the lock's directory. The lowest number owns the
+lock. Every other contender watches its predecessor, so a handover wakes only one client.
 
-Who wants the lock enters its directory, with an ephemeral, numbered record. The lowest number owns the lock; each
-other one waits for the record just before its own to go, and looks again: so a hand-over wakes one client, not all.
-
-The record ends with the session. Then, in the background, the lock is taken again, without waiting: if the only record
-in front is one that this lock left behind in its former session, it is no obstacle. Another owner ends it for good:
-`lost` is set. So does `validate`, if it finds that an owner came and went.
+A member ends with its session. The lock is then reacquired in the background without queueing, ignoring its own member
+from the earlier session. If another client owns it, or `validate` finds that one did meanwhile, it is lost for good.
 
 Meanwhile the lock is *in doubt*: `check` passes although another client may own it. A stream stays consistent because
 its records change by compare-and-set and its ledgers are fenced. `guard` is the only proof of ownership.
@@ -40,21 +37,21 @@ GUARD_ATTEMPTS = 10
 
 
 class LockState(Enum):
-    """What became of a lock."""
+    """The life cycle of a lock."""
 
     NEW = "new"
     HELD = "held"
-    """Also while it is taken again after the session was lost."""
+    """Includes the time while it is reacquired after a lost session."""
     LOST = "lost"
     """Another client owns it."""
     RELEASED = "released"
 
 
 class LogLock:
-    """One client's hold on one lock, a writer's or a reader's."""
+    """One client's handle on a stream's write lock or read lock."""
 
     def __init__(self, tree: RecordTree, runtime: Runtime, directory: str, client: str) -> None:
-        """`directory`: `LogPaths.lock`, `LogPaths.read_lock`; `client`: what others are told of the owner."""
+        """`directory` is the parent of the lock's members; `client` is the owner name that others see."""
         self._tree = tree
         self._directory = directory
         self._client = client
@@ -64,12 +61,12 @@ class LogLock:
         self._tasks = TaskScope(runtime, "stream-lock")
         self._member: Member | None = None
         self._former: set[Identity] = set()
-        """What this lock was called in sessions that are lost."""
+        """This lock's identities in expired sessions."""
         self._taken: NotOwnerError | None = None
-        """By whom, once it is lost."""
+        """The error that names the new owner, once the lock is lost."""
         self.state = LockState.NEW
         self.lost = asyncio.Event()
-        """Set when the lock is another client's, for good."""
+        """Set once the lock is permanently lost to another client."""
         self.validate: Callable[[], Awaitable[None]] | None = None
         """Runs before a reacquired lock counts as held. Its `NotOwnerError` ends the lock."""
         self.on_change: Callable[[], None] = lambda: None
@@ -82,13 +79,13 @@ class LogLock:
 
     @property
     def member(self) -> Member:
-        """The record by which the lock is held. Raises as `check`."""
+        """The ephemeral node that holds the lock. Raises as `check`."""
         self.check()
         assert self._member is not None
         return self._member
 
     def check(self) -> None:
-        """Raises `NotOwnerError` if another client has it, `LockError` if it is not held, as far as is known here."""
+        """Check the local state: raise `NotOwnerError` if the lock was lost, `LockError` if it is not held."""
         if self._taken is not None:
             raise NotOwnerError(f"another client has taken over: {self._taken}", self._taken.owner)
         if self.state is not LockState.HELD:
@@ -108,9 +105,9 @@ class LogLock:
         raise LockError(f"lock {self._directory} was not reacquired after the metadata session ended")
 
     async def acquire(self, timeout: float | None = 30.0) -> None:
-        """Take the lock, waiting for it at most `timeout` seconds; None: for ever, 0: only if it is free.
+        """Acquire the lock, waiting up to `timeout` seconds. None waits indefinitely, and 0 does not queue.
 
-        Raises `NotOwnerError`, which says who has it; nothing stays behind then. `LockError` if the session ends.
+        Raises `NotOwnerError`, which names the owner, after leaving the queue; `LockError` if the session ends.
         """
         if self.state is not LockState.NEW:
             raise LockError(f"the lock {self._directory} was used already: it is {self.state.value}")
@@ -119,7 +116,7 @@ class LogLock:
         self._tasks.spawn(self._keep(self._member), name="keep")
 
     async def release(self) -> None:
-        """Give the lock to the next one. Idempotent; a lock that is lost is left alone."""
+        """Release the lock unless it was lost. Idempotent."""
         if self.state is LockState.HELD:
             self.state = LockState.RELEASED
         if self._releasing is None:  # in a task, so that a cancelled caller does not leave the lock held
@@ -133,7 +130,7 @@ class LogLock:
             await self._leave(member)
 
     async def owner(self) -> str | None:
-        """Who has the lock, or is next to have it; None: nobody. May be asked whether this one is held or not."""
+        """Return the client id of the lock's owner, or None. The caller need not hold the lock."""
         found = await self._owner()
         return None if found is None else found.client
 
@@ -148,7 +145,7 @@ class LogLock:
         current = self._member is not None and self._member.path.rpartition("/")[2] == name
         return current or identity(name) in self._former
 
-    # --- taking it ---
+    # --- acquiring ---
 
     async def _take(self, timeout: float | None) -> Member:
         if timeout == 0 and (owner := await self._owner()) is not None and owner not in self._former:
@@ -166,7 +163,7 @@ class LogLock:
             raise
 
     async def _enter(self) -> Member:
-        """A cancelled caller's request completes and is undone. The store's own clean-up can take seconds."""
+        """Create this client's member. A cancelled request is undone here, as the store's clean-up takes seconds."""
         request = self._tree.enter(self._directory, partial(member_prefix, self._client), self._client.encode())
         entering = self._runtime.spawn(request, name="stream-lock:enter")
 
@@ -207,7 +204,7 @@ class LogLock:
             await self._until_gone(f"{self._directory}/{ahead[-1]}", member)
 
     async def _until_gone(self, path: str, member: Member) -> None:
-        """Until a record is gone, or ours is lost."""
+        """Wait until the node at `path` is deleted. Raises `LockError` if `member` expires first."""
         async with asyncio.TaskGroup() as group:
             waiting = [group.create_task(self._gone(path)), group.create_task(member.lost.wait())]
             await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
@@ -233,7 +230,7 @@ class LogLock:
         return None
 
     async def _identity(self, name: str) -> Identity | None:
-        """Who a member is; None if it is gone."""
+        """Return a member's client id and session, or None if it no longer exists."""
         if (said := identity(name)) is not None:
             return said
         node = await self._tree.get(f"{self._directory}/{name}")
@@ -243,10 +240,10 @@ class LogLock:
         name = owner.client if owner is not None else "another client, which has just left"
         return NotOwnerError(f"{self._directory} is held by {name}", "" if owner is None else owner.client)
 
-    # --- keeping it ---
+    # --- reacquiring ---
 
     async def _keep(self, member: Member) -> None:
-        """Take the lock again whenever its session is lost, until another client has it."""
+        """Reacquire the lock after each lost session, until another client owns it."""
         pauses = Pauses(BACKOFF)
         while True:
             await member.lost.wait()

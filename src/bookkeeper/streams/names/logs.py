@@ -1,15 +1,11 @@
 """Create, load, list, delete and rename streams (spec streams §3, §10).
 
-Theory of operation
+A stream exists once all its records do. One transaction creates those that are missing, which also completes a stream
+that an old client left half created. Loading returns the counters with the versions that an owner's changes need.
 
-A stream is there when all its records are; they are made in one transaction, only those that are missing, so that a
-half-made stream of an old program is completed. Who loads a stream gets the records that change with their versions:
-with these, and nothing else, its owner changes them later (`head`).
-
-Deleting and renaming are one transaction over all records of the stream. That includes the records of its lock, which
-a transaction can only remove while nobody but the caller is in it: the caller holds the lock, and hands over its own
-place in it to be removed together with the rest. So between "unlocked" and "gone" there is no moment in which another
-client could begin to write. Streams whose names begin with this one's are left alone.
+Deletion and renaming remove the stream's records in one transaction, together with the caller's lock member. That fails
+while any other client is in the lock, and leaves no moment between unlocking and removal in which a writer could start.
+Streams with longer names below it are not affected.
 
 A stream with more segments than one transaction holds is renamed in steps. The first creates the target and marks the
 version records of both streams, which keeps other clients out of them. The next ones move segments, so each is always
@@ -52,12 +48,12 @@ MOVED_AT_ONCE = 1000
 PARENTS_CHECKED = 200
 
 DeleteLedger = Callable[[int], Awaitable[object]]
-"""Deletes a ledger; one that is gone already is a success."""
+"""Deletes a ledger if it exists."""
 
 
 @dataclass(frozen=True, slots=True)
 class LogRecords:
-    """The small records of a stream, as they were read."""
+    """A snapshot of a stream's metadata apart from its segments, with versions for compare-and-set."""
 
     paths: LogPaths
     max_segment: Versioned[int]
@@ -65,7 +61,7 @@ class LogRecords:
     max_txid: Versioned[int]
     """Highest txid of completed segments."""
     allocation: Versioned[int | None]
-    """A ledger that was made for a segment that was never begun."""
+    """The ledger allocated for a segment that has not been started."""
     life: int = 0
     """Differs between streams that had the same name."""
     layout_stamp: int = 0
@@ -78,20 +74,20 @@ class LogRecords:
 
 
 class Logs:
-    """The streams of one namespace."""
+    """Creates, lists, renames and deletes the metadata of one namespace's streams."""
 
     def __init__(self, tree: RecordTree, namespace: str) -> None:
         self._tree = tree
         self._namespace = namespace
 
     def paths(self, name: str) -> LogPaths:
-        """Raises `InvalidStreamNameError`."""
+        """Return the metadata paths of a stream. Raises `InvalidStreamNameError`."""
         return LogPaths(self._namespace, stream_name(name))
 
     # --- one stream ---
 
     async def create(self, name: str, *, exist_ok: bool = False) -> LogRecords:
-        """Raises `StreamExistsError`, `NamespaceNotBoundError`."""
+        """Create a stream's records and return them. Raises `StreamExistsError`, `NamespaceNotBoundError`."""
         paths = self.paths(name)
         made = False
         while True:
@@ -106,13 +102,13 @@ class Logs:
                 await self._tree.commit([Create(path, records[path]) for path in missing])
                 made = True
             except RecordExists:
-                continue  # another client makes it: look again
+                continue  # another client is creating it
             except NoSuchRecord as error:
                 if error.path == self._namespace:
                     raise NamespaceNotBoundError(f"there is no namespace at {self._namespace}") from None
 
     async def load(self, name: str) -> LogRecords:
-        """The small records as they are now. Raises `StreamNotFoundError`, `StreamMetadataError`."""
+        """Read a stream's current counters and identity. Raises `StreamNotFoundError`, `StreamMetadataError`."""
         paths = self.paths(name)
         root = await self._tree.get(paths.root, fresh=True)
         wanted = (paths.segments, paths.max_txid, paths.allocation, paths.version, paths.lock, paths.read_lock)
@@ -141,12 +137,10 @@ class Logs:
     async def exists(self, name: str) -> bool:
         return await self._tree.get(self.paths(name).segments, fresh=True) is not None
 
-    # --- all of them ---
+    # --- listing ---
 
     async def names(self, prefix: str = "", *, recursive: bool = False) -> AsyncGenerator[str, None]:
-        """Names of streams directly below `prefix` (a stream's name, or a part of one), ascending; with `recursive` all
-        below it. Only what is a stream is given. A prefix that is not there has none.
-        """
+        """Yield the names of the streams directly below `prefix` in ascending order; with `recursive`, of all below."""
         at = f"{self._namespace}/{stream_name(prefix)}" if prefix else self._namespace
         listing = await self._tree.children(at, fresh=True)
         parts = [part for part in (() if listing is None else listing.names) if not is_reserved(part)]
@@ -172,7 +166,7 @@ class Logs:
         found = zip(candidates, below, strict=True)
         return sorted(name for name, each in found if each and not all(map(is_reserved, each.names)))
 
-    # --- the end of a stream, and another name ---
+    # --- deleting and renaming ---
 
     async def delete(
         self,
@@ -218,14 +212,14 @@ class Logs:
             await self._tree.make(records.paths.retired)
 
     async def _drop_name(self, paths: LogPaths) -> None:
-        """The name goes too, unless longer ones are below it."""
+        """Delete the node named after the stream, unless other streams are below it."""
         try:
             await self._tree.delete(paths.top)
         except (RecordNotEmpty, NoSuchRecord):
             return
 
     async def rename(self, old: str, new: str, lock: Member, also: Sequence[Operation] = ()) -> None:
-        """Give a stream whose lock is held by `lock` another name. Its subscribers come along, too.
+        """Rename a stream whose lock is held by `lock`, keeping its subscribers.
 
         `also` is committed with the last step. Raises `StreamNotFoundError`, `StreamExistsError`, `LockError`.
         """
@@ -307,15 +301,17 @@ class Logs:
         return [*removal, await self._end_of_truncation(paths, records)]
 
     async def _end_of_truncation(self, paths: LogPaths, records: Sequence[tuple[str, Node]]) -> Operation:
-        """Removes the record by which those who truncate the stream know that it is still the same; made, if there is
-        none, so that nobody can make it just before the stream is gone, and truncate the next one of this name.
+        """Return the operation that deletes the truncation mark, which makes truncations in progress fail.
+
+        A missing mark is created first. Otherwise a client could create it just before the stream is deleted, and then
+        truncate the next stream of this name.
         """
         mark = paths.truncation(records[0][1].stamp)
         await self._tree.make(mark)
         return Delete(mark)
 
     async def _below(self, paths: LogPaths) -> list[tuple[str, Node]]:
-        """A stream's records, parents first."""
+        """Read all of a stream's records, parents first."""
         found: list[tuple[str, Node]] = []
         level = [paths.root]
         while level:

@@ -1,9 +1,9 @@
-"""Names and order of those who want a lock (spec streams §6). Pure.
+"""The names and order of a lock's members, one per contender (spec streams §6). No I/O.
 
     member_<client, URL-encoded>_s<session, 10 wide, padded with spaces>_<number>
 
-The lowest number owns the lock. Older programs wrote `member_<number>` and `member_<client>_<number>`: whose these are
-stands in the record's data, and in the session that the store knows.
+The lowest number owns the lock. Older clients wrote `member_<number>` and `member_<client>_<number>`; their identity
+comes from the node's data and session.
 """
 
 from __future__ import annotations
@@ -19,35 +19,35 @@ _NUMBER = re.compile(r"-?\d+", re.ASCII)
 _SESSION = re.compile(r"s *(-?\d+)", re.ASCII)
 
 LAST = 2**63
-"""Place of a name without a number: it never owns the lock while there is one with."""
+"""The sequence number of a name that has none, so that it sorts last."""
 
 
 class Identity(NamedTuple):
-    """Who wants the lock."""
+    """The client id and session of a lock's contender."""
 
     client: str
     session: int
 
 
 def member_prefix(client: str, session: int) -> str:
-    """The name of a member, up to its number."""
+    """Return a member's name without the sequence number, which the store appends."""
     name = quote_plus(client, safe="*-._").replace("~", "%7E")
     return f"{PREFIX}_{name}_s{session:10d}_"
 
 
-def place(name: str) -> int:
-    """The number of a member, which orders them."""
+def sequence_number(name: str) -> int:
+    """Return a member's sequence number."""
     number = name.rpartition("_")[2]
     return int(number) if _NUMBER.fullmatch(number) else LAST
 
 
 def in_order(names: Iterable[str]) -> list[str]:
-    """The owner first."""
-    return sorted(names, key=lambda name: (place(name), name))
+    """Sort member names in queue order, the owner first."""
+    return sorted(names, key=lambda name: (sequence_number(name), name))
 
 
 def identity(name: str) -> Identity | None:
-    """Who it is, if the name says so; a client whose own name has a `_` is not told from it."""
+    """Parse a member's name. Returns None for an older form, or if the client id contains `_`."""
     parts = name.split("_")
     if len(parts) != 4 or not (match := _SESSION.fullmatch(parts[2])):
         return None

@@ -1,10 +1,10 @@
-"""A namespace: its binding, its streams, its settings (spec streams §2.2, §2.3, §15.4).
+"""Stores a namespace's binding and settings (spec streams §2.2, §2.3, §15.4).
 
-The data of a namespace's record is its *binding*: it says where the ledgers are. Its format is not known here; these
-are bytes. A namespace without one of its own has that of the nearest record above it that has any.
+The data of a namespace's record is its *binding*, which names the cluster that stores the ledgers. A namespace without
+one inherits that of its nearest ancestor.
 
-Settings are JSON objects in `<namespace>/.config` and `<namespace>/.config/streams/<name>`; what a stream says for
-itself goes before what the namespace says. Names of settings are not known here either, and unknown ones are kept.
+Settings are JSON objects in `<namespace>/.config` and `<namespace>/.config/streams/<name>`. A stream's keys override
+the namespace's. This module interprets neither bindings nor settings.
 """
 
 from __future__ import annotations
@@ -33,19 +33,19 @@ CLUSTER = ".cluster"
 """Below a bound namespace: the instance id of its cluster."""
 
 FORMAT = 1
-"""Of settings: the value of `v`."""
+"""The format version of settings, stored under `v`."""
 
 
 class Bound(NamedTuple):
-    """A binding that was found."""
+    """An encoded binding and the path at which it is stored."""
 
     path: str
-    """The record that has it: the namespace's own, or one above."""
+    """The namespace or one of its ancestors."""
     data: bytes
 
 
 async def bind(tree: RecordTree, path: str, binding: bytes, *, replace: bool = False) -> None:
-    """Make a namespace, and what is missing above it. Raises `NamespaceExistsError`, unless its binding is replaced."""
+    """Create a namespace and its ancestors. Raises `NamespaceExistsError` for another binding, unless `replace`."""
     while True:
         await tree.make(path)
         node = await tree.get(path, fresh=True)
@@ -61,7 +61,7 @@ async def bind(tree: RecordTree, path: str, binding: bytes, *, replace: bool = F
 
 
 async def resolve(tree: RecordTree, path: str) -> Bound:
-    """The binding of a namespace. Raises `NamespaceNotBoundError`."""
+    """Return a namespace's own or inherited binding. Raises `NamespaceNotBoundError`."""
     at = path
     while at != "/":
         node = await tree.get(at, fresh=at == path)
@@ -72,7 +72,7 @@ async def resolve(tree: RecordTree, path: str) -> Bound:
 
 
 async def unbind(tree: RecordTree, path: str, *, force: bool = False) -> None:
-    """Take the binding away. Raises `NamespaceNotEmptyError` if there are streams, unless forced."""
+    """Remove a namespace's binding. Raises `NamespaceNotEmptyError` if there are streams, unless forced."""
     listing = await tree.children(path, fresh=True)
     if listing is None:
         raise NamespaceNotBoundError(f"there is no namespace at {path}")
@@ -84,7 +84,7 @@ async def unbind(tree: RecordTree, path: str, *, force: bool = False) -> None:
 
 
 async def watch_names(tree: RecordTree, path: str) -> AsyncGenerator[frozenset[str], None]:
-    """The names directly below a namespace, now and after each change: streams, or parts of their names."""
+    """Yield the first components of a namespace's stream names, now and after each change."""
     async with aclosing(tree.watch_children(path)) as listings:
         async for listing in listings:
             yield frozenset(name for name in listing.names if not is_reserved(name)) if listing else frozenset()
@@ -101,13 +101,13 @@ class NamespaceSettings:
         return self._root if stream is None else f"{self._root}/streams/{quote(stream, safe='')}"
 
     async def get(self, stream: str | None = None) -> Versioned[dict[str, Any]] | None:
-        """What the namespace says, or what a stream says for itself; None if nothing. Raises `StreamMetadataError`."""
+        """Return a stream's own settings or the namespace's; None if none are stored. Raises `StreamMetadataError`."""
         path = self._path(stream)
         node = await self._tree.get(path, fresh=True)
         return None if node is None or not node.data else Versioned(_parse(node.data, path), node.version)
 
     async def effective(self, stream: str) -> dict[str, Any]:
-        """What holds for a stream."""
+        """Return a stream's settings merged over the namespace's."""
         found: dict[str, Any] = {}
         for settings in (await self.get(), await self.get(stream)):
             found |= settings.value if settings is not None else {}
@@ -121,7 +121,7 @@ class NamespaceSettings:
         expected: Version | None = None,
         guard: Sequence[Operation] = (),
     ) -> Version:
-        """Replace them; with `expected` only at this version and if `guard` holds. Raises `StreamConflictError`."""
+        """Store settings; with `expected` only at this version and if `guard` holds. Raises `StreamConflictError`."""
         path = self._path(stream)
         data = json.dumps({"v": FORMAT, **settings}, sort_keys=True, separators=(",", ":")).encode()
         while True:
@@ -160,7 +160,7 @@ class NamespaceSettings:
         return [Delete(path)]
 
     async def watch(self, stream: str | None = None) -> AsyncGenerator[dict[str, Any], None]:
-        """What `get` would say, now and after each change; empty for nothing. Settings of no sense are skipped."""
+        """Yield the stored settings, now and after each change. Missing ones are empty, and malformed ones skipped."""
         path = self._path(stream)
         async with aclosing(self._tree.watch(path)) as nodes:
             async for node in nodes:

@@ -1,7 +1,7 @@
-"""Which names streams can have (spec streams §2.3). Pure.
+"""Validates stream names (spec streams §2.3). No I/O.
 
-Names may have several parts, `orders/eu`. A name whose first character is `.` or `<` is reserved: records of ours
-beside streams have such names, and Java overlooks them.
+A name may have several components, as in `orders/eu`. Names that start with `.` or `<` are reserved for metadata beside
+the streams, and Java ignores them.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 from ...errors import InvalidStreamNameError
 
 RESERVED = (".", "<")
-"""First characters of what is no stream."""
+"""The first characters of reserved names."""
 
 _BANNED = "<> "
 
@@ -18,7 +18,7 @@ _BANNED_RANGES = ((0x00, 0x1F), (0x7F, 0x9F), (0xD800, 0xF8FF), (0xFFF0, 0x10FFF
 
 
 def stream_name(text: str) -> str:
-    """The name, without a leading slash. Raises `InvalidStreamNameError` that says what is wrong."""
+    """Validate a stream name and return it without a leading slash. Raises `InvalidStreamNameError`."""
 
     def wrong(what: str) -> InvalidStreamNameError:
         return InvalidStreamNameError(f"invalid stream name {text!r}: {what}")
@@ -39,5 +39,5 @@ def stream_name(text: str) -> str:
 
 
 def is_reserved(name: str) -> bool:
-    """Whether this is a record beside streams."""
+    """Return whether a name is reserved for metadata, and so cannot be a stream's."""
     return name.startswith(RESERVED)

@@ -1,9 +1,9 @@
-"""The records of a stream: where they are, and what the small ones hold (spec streams §3, §4.1). Pure.
+"""The paths of a stream's metadata records, and the encoding of its counters (spec streams §3, §4.1). No I/O.
 
 <namespace>/<name>/<default>       the stream; below it
   maxtxid                          highest txid of completed segments, decimal
   version                          of this layout, -1 in four bytes
-  lock, readLock                   parents of those who want to write, or to read alone
+  lock, readLock                   the locks of writers and of exclusive readers
   ledgers                          highest number of a segment, decimal; parent of the segments
     inprogress_<18 digits>         a segment that is being written
     logrecs_<18 digits>            a completed one
@@ -11,13 +11,13 @@
   allocation                       a ledger for the next segment, decimal; empty: none
   reused                           exists if a segment with records was dropped and its number used again
   topic                            a random id, if a broker serves this existing stream as a topic
-  subscribers/<id>                 positions of readers; made when they are needed
-    readLock                       parent of those who want to read for it
+  subscribers/<id>                 positions of readers; created on demand
+    readLock                       the subscriber's lock
 
-Beside the streams, ours alone:
+Outside the streams, and unknown to Java:
 
 <namespace>/.retention/<name, percent-encoded>.<life>    how far the stream is to be truncated (`retention.mark`)
-<namespace>/.offload/<name, percent-encoded>.<life>      parent of what says where copies of segments are (`offloaded`)
+<namespace>/.offload/<name, percent-encoded>.<life>      the index of offloaded segments (`offloaded`)
 <namespace>/.retired/<hash of the name>                  a stream of this name was deleted or renamed (`tags`)
 <namespace>/.intents/<ledger id>                         a ledger that is in no segment (`intents`)
 """
@@ -71,7 +71,7 @@ class LogPaths:
 
     @property
     def top(self) -> str:
-        """The stream's name; streams with longer names may be below it, too."""
+        """The node named after the stream. Streams with longer names may be below it too."""
         return f"{self.namespace}/{self.name}"
 
     @property
@@ -119,28 +119,28 @@ class LogPaths:
         return f"{self.root}/subscribers"
 
     def subscriber(self, name: str) -> str:
-        """Raises `IncorrectParameterError` for what is no name of one."""
+        """Return the path of a subscriber's position. Raises `IncorrectParameterError` for an invalid name."""
         if "/" in name or not name:
             raise IncorrectParameterError(f"{name!r} is not a valid subscriber name: use a word without slashes")
         return f"{self.subscribers}/{stream_name(name)}"
 
     def subscriber_lock(self, name: str) -> str:
-        """Parent of those who want to read for a subscriber."""
+        """Return the directory of a subscriber's lock."""
         return f"{self.subscriber(name)}/readLock"
 
     def truncation(self, life: int) -> str:
-        """`life`: `Node.stamp` of `root`. A stream that was deleted and made anew has another record."""
+        """Return the path of the truncation mark. `life`, the stamp of `root`, differs for a recreated stream."""
         return f"{self.namespace}/.retention/{quote(self.name, safe='')}.{life}"
 
     def offload(self, life: int) -> str:
-        """`life`: as for `truncation`."""
+        """Return the directory of the offload index. `life` is as for `truncation`."""
         return f"{self.namespace}/.offload/{quote(self.name, safe='')}.{life}"
 
     def segment(self, name: str) -> str:
         return f"{self.segments}/{name}"
 
     def records(self) -> dict[str, bytes]:
-        """What a new stream consists of, parents first: path and data."""
+        """Return the paths and data of a new stream's records, parents first."""
         above = self.name.split("/")
         ancestors = [f"{self.namespace}/{'/'.join(above[:count])}" for count in range(1, len(above) + 1)]
         return {
@@ -165,10 +165,7 @@ def completed_name(number: int) -> str:
 
 
 def names_of_interest_to_a_writer(names: Iterable[str]) -> list[str]:
-    """Every segment in progress, the completed one with the highest number, and those whose name says no number.
-
-    All that is needed to go on writing. In the order of `names`.
-    """
+    """Select the records that a writer builds on: those in progress, the newest completed, and any without a number."""
     kept, last, highest = set(), "", -1
     known = list(names)
     for name in known:
@@ -198,24 +195,24 @@ def check_layout(data: bytes, paths: LogPaths) -> None:
 
 
 def encode_number(number: int) -> bytes:
-    """Decimal text."""
+    """Encode a counter or ledger id as decimal text."""
     return b"%d" % number
 
 
 def parse_max_segment(data: bytes, path: str) -> int:
-    """Raises `StreamMetadataError`: without it no segment can be numbered."""
+    """Parse the highest segment number. Raises `StreamMetadataError`."""
     if not _NUMBER.fullmatch(data):
         raise StreamMetadataError(f"{path} holds {data!r}: the highest number of a segment is not decimal")
     return int(data)
 
 
 def parse_max_txid(data: bytes) -> int:
-    """What cannot be read is `NO_TXID`, as for Java."""
+    """Parse the highest transaction id. Malformed data gives `NO_TXID`, as in Java."""
     return int(data) if _NUMBER.fullmatch(data) else NO_TXID
 
 
 def parse_allocation(data: bytes, path: str) -> int | None:
-    """The ledger's id, or None. Raises `StreamMetadataError`."""
+    """Parse the id of the allocated ledger; None if there is none. Raises `StreamMetadataError`."""
     if not data:
         return None
     if not _NUMBER.fullmatch(data):

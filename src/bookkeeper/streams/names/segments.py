@@ -1,15 +1,11 @@
-"""The list of a stream's segments, kept up to date (spec streams §9.2).
+"""Reads and caches a stream's segment list (spec streams §9.2).
 
-Theory of operation
+A segment record is never updated in place: one transaction deletes it and creates another. So cached data stays valid
+while its name is listed, unless the record was replaced between two listings. A listing counts creations and deletions.
+If that count exceeds the names that came or went, or if the stream was recreated, the cache is dropped.
 
-Records of segments are never written: a change removes a record and creates another one, in one transaction. So a name
-that is still there has the data that was read once, unless it was removed and created again between two listings. A
-listing counts creations and removals; if there were more of them than names that came or went, some name was replaced,
-and all are read again. If the stream itself was deleted and made again, all are read again, too.
-
-A record that vanishes between listing and reading shows that the list has changed: most often a segment was completed,
-which is there under its other name now. What was read then is no list at any moment, with a gap even; there is another
-listing to wait for.
+A record can vanish between listing and reading, usually because its segment was completed under another name. The
+result would then be inconsistent, so the next listing is used instead.
 
 A record holds one segment, or many if it is a page (`pages`). With a focus, only the records near it are read
 (`windows`).
@@ -32,8 +28,8 @@ from .windows import Focus, Window, around, by_number, index_of, numbers_of
 
 S = TypeVar("S")
 
-MOST_SEGMENTS = 2_000_000
-"""Of one stream. Truncation and queries keep the whole list in memory."""
+MAX_SEGMENTS = 2_000_000
+"""The limit per stream. Truncation and queries keep the whole list in memory."""
 
 ZOOKEEPER_SEGMENTS = 30_000
 LISTED_BYTES = 35
@@ -45,7 +41,7 @@ LISTINGS = 20
 
 def segment_limit() -> int:
     """Return how many segments a stream may grow to."""
-    return MOST_SEGMENTS
+    return MAX_SEGMENTS
 
 
 def paging_threshold(tree: RecordTree) -> int:
@@ -55,11 +51,11 @@ def paging_threshold(tree: RecordTree) -> int:
 
 @dataclass(frozen=True, slots=True)
 class SegmentCodec(Generic[S]):
-    """What this room must know of the records of segments."""
+    """The functions that decode, number and sort segment records."""
 
     decode: Callable[[bytes], S]
     number: Callable[[S], int]
-    """0 for those of the oldest format, which has no numbers."""
+    """Returns 0 for the oldest format, which has no segment numbers."""
     order: Callable[[S], Any]
     """Sort key: by number, and where two have the same, the one in progress first."""
 
@@ -69,7 +65,7 @@ class _Vanished(Exception):
 
 
 class SegmentList(Generic[S]):
-    """The segments of one stream."""
+    """A cache of one stream's segment records, validated against each listing."""
 
     def __init__(self, tree: RecordTree, paths: LogPaths, codec: SegmentCodec[S]) -> None:
         self._tree = tree
@@ -83,7 +79,7 @@ class SegmentList(Generic[S]):
         self.names: tuple[str, ...] = ()
         """The listing of the latest `refresh`."""
         self._updating = asyncio.Lock()
-        """Held from one complete listing to the next: `refresh` and `watch` may go on side by side."""
+        """Serialises cache updates, because `refresh` and `watch` may run concurrently."""
         self.reads = 0
         """Records that were read so far."""
 
@@ -101,9 +97,9 @@ class SegmentList(Generic[S]):
     async def refresh(
         self, *, interest: Callable[[tuple[str, ...]], list[str]] | None = None, focus: Focus | None = None
     ) -> list[S]:
-        """All segments as they are now, in order. Raises `StreamNotFoundError`, `StreamStateError` for a gap.
+        """Return the current segments in order. Raises `StreamNotFoundError`; `StreamStateError` for a gap.
 
-        - `interest`: only those that it picks by their names. Then there are gaps, and nothing is remembered.
+        - `interest`: selects records by name. The result may have gaps, and is not cached.
         - `focus`: the result may be a `Window`.
         """
         for _ in range(LISTINGS):
@@ -124,12 +120,12 @@ class SegmentList(Generic[S]):
         raise StreamStateError(f"the segments of stream {self._paths.name} change faster than they can be read")
 
     async def named(self) -> dict[str, list[S]]:
-        """All segments as they are now, in order, by the names of their records. Raises as `refresh`."""
+        """Return the current segments in order, grouped by record name. Raises as `refresh`."""
         await self.refresh()
         return self._in_order(self._known)
 
     async def watch(self, focus: Focus | None = None) -> AsyncGenerator[list[S], None]:
-        """All segments in order, now and after each change. Raises as `refresh`; ends when the driver is closed."""
+        """Yield the segments now and after each change, until the driver is closed. Raises as `refresh`."""
         async with aclosing(self._tree.watch_children(self._paths.segments)) as listings:
             async for listing in listings:
                 if listing is None:
@@ -140,7 +136,7 @@ class SegmentList(Generic[S]):
                     yield found
 
     async def _update(self, listing: Listing, focus: Focus | None) -> list[S] | None:
-        """The segments of a listing; None if some were gone when they were read."""
+        """Return the segments of a listing, or None if a record vanished before it was read."""
         self._forget_changed(listing)
         self._listing = None  # until all is read
         try:

@@ -1,8 +1,8 @@
-"""What runs have left behind (spec streams §15.7).
+"""Deletes the unpublished ledgers of staging runs that have ended (spec streams §15.7).
 
-Of a run that was published, or given up, each token that is left is that of a ledger that is no segment and never will
-be: it is deleted, then the token, then the run. A run that is open is given up when its epoch was published by another
-run, or when nothing was heard of it for long.
+A token that remains in a published or abandoned run names a ledger that will never be a segment. The ledger is deleted
+first, then the token, then the run. An open run is abandoned once another run has published its epoch, or after a long
+time without a heartbeat.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from ...errors import NoSuchRecord, RecordChanged, RecordNotEmpty, StreamConflic
 from ...metadata.tree import Delete
 from ..context import NamespaceContext
 from ..errors import StagingLostError
-from ..ledgers import Meant, marked_with
+from ..ledgers import LedgerCheck, marked_with
 from .marker import Marker, State
 from .publisher import Publisher
-from .staging import MOST_ATTEMPTS, PART, SINKS, STAGING, Run, RunState, load_run, sink_path
+from .staging import MAX_ATTEMPTS, PART, SINKS, STAGING, Run, RunState, load_run, sink_path
 
 log = logging.getLogger(__name__)
 
-DeleteLedger = Callable[[int, Meant], Awaitable[bool]]
+DeleteLedger = Callable[[int, LedgerCheck], Awaitable[bool]]
 """Deletes a ledger; one that is gone already is a success."""
 
 LOST_AFTER = 24 * 3600.0
@@ -43,10 +43,10 @@ class Collected:
 
 
 class Collector:
-    """Cleans up behind the sinks of one namespace."""
+    """Finishes interrupted publishes and deletes unpublished ledgers in one namespace."""
 
     def __init__(self, context: NamespaceContext, lost_after: float = LOST_AFTER) -> None:
-        """`lost_after`: seconds after which a run that is not heard of counts as dead."""
+        """`lost_after`: seconds without a heartbeat after which a run is abandoned."""
         self._tree = context.tree
         self._namespace = context.path
         self._publisher = Publisher(context)
@@ -57,7 +57,7 @@ class Collector:
         self._ledgers: list[int] = []
 
     async def collect(self, now_ms: int, lock_timeout: float | None) -> Collected:
-        """Of all sinks. Raises `NotOwnerError` if an intent waits for a stream that is written."""
+        """Clean up all sinks. Raises `NotOwnerError` if a writer holds a stream that a publish still needs."""
         sinks = await self._tree.children(f"{self._namespace}/{SINKS}", fresh=True)
         for quoted in () if sinks is None else sinks.names:
             sink = unquote(quoted)
@@ -67,45 +67,45 @@ class Collector:
         return Collected(self._finished, self._given_up, self._ledgers)
 
     async def collect_sink(self, sink: str, now_ms: int) -> None:
-        """Of one. A run is read before the marker: so if it is taken, the marker says whether it is published yet."""
+        """Clean up one sink's runs. The marker is read after each run, so it shows whether a taken run is done."""
         path = f"{sink_path(self._namespace, sink)}/{STAGING}"
         listing = await self._tree.children(path, fresh=True)
         for name in () if listing is None else listing.names:
             try:
                 run = await load_run(self._tree, f"{path}/{name}")
             except StagingLostError:
-                continue  # another client's doing
+                continue  # another client has deleted it
             marker, _ = await self._publisher.load(sink)
             if run.state is RunState.OPEN and not await self._give_up(run, marker, now_ms):
                 continue
-            await self._clean_over(run, marker)
+            await self._clean_unless_publishing(run, marker)
 
     async def end_run(self, sink: str, path: str) -> None:
-        """Give one run up, unless it is published, and delete what nobody wants of it. Idempotent."""
-        for _ in range(MOST_ATTEMPTS):
+        """Abandon a run unless it was published, and delete its unpublished ledgers. Idempotent."""
+        for _ in range(MAX_ATTEMPTS):
             try:
                 run = await load_run(self._tree, path)
             except StagingLostError:
-                return None  # another client's doing
+                return None  # another client has deleted it
             marker, _ = await self._publisher.load(sink)
             if run.state is not RunState.OPEN or await self._sweep(run):
-                return await self._clean_over(run, marker)
+                return await self._clean_unless_publishing(run, marker)
         raise StreamConflictError(f"run {path} has too many concurrent changes; try again")
 
-    async def _clean_over(self, run: Run, marker: Marker | None) -> None:
-        """`marker` was read after the run."""
+    async def _clean_unless_publishing(self, run: Run, marker: Marker | None) -> None:
+        """Delete an ended run unless it is still being published. `marker` must have been read after the run."""
         if marker is not None and marker.state is State.PUBLISHING and run.name in (marker.run, marker.staged):
-            return  # decided since we looked: its ledgers become segments
+            return  # its ledgers are still becoming segments
         await self._clean(run.path)
 
     async def _give_up(self, run: Run, marker: Marker | None, now_ms: int) -> bool:
-        """Whether the run was open and is swept now."""
+        """Abandon an open run if it is superseded or has timed out; return whether this call did."""
         same = marker is not None and run.query == marker.query
         late = same and marker is not None and run.epoch <= marker.epoch
         return (late or now_ms - run.time > self._lost_after_ms) and await self._sweep(run)
 
     async def _sweep(self, run: Run) -> bool:
-        """False: it is alive, or another client's doing."""
+        """Mark a run as abandoned. Returns False if a heartbeat or another client has changed its record."""
         try:
             await self._tree.commit((run.becoming(RunState.SWEPT),))
         except (RecordChanged, NoSuchRecord):
@@ -114,7 +114,7 @@ class Collector:
         return True
 
     async def _clean(self, run: str) -> None:
-        """Delete what a run that is over has left."""
+        """Delete an ended run's remaining ledgers, tokens and record."""
         listing = await self._tree.children(run, fresh=True)
         for name in () if listing is None else listing.names:
             token = None if name.startswith(PART) else await self._tree.get(f"{run}/{name}")

@@ -1,8 +1,8 @@
-"""Segments that are still to get their place in a stream (spec streams §15.7). Pure.
+"""Drafts of segments, and the numbers and transaction ids that publishing assigns (spec streams §15.7). No I/O.
 
-Numbers, positions and sequence ids are not in the data of a stream, so a ledger can be filled by anybody, and become a
-segment later. Transaction ids are in the data. Who cannot know them while it writes (others may publish first) leaves
-them 0: the segment gets its id when it gets its place, and a reader takes the higher one of record and segment.
+Entries do not contain segment numbers or sequence ids, so any client can fill a ledger that becomes a segment later.
+They do contain transaction ids. A writer that cannot know these, because others may publish first, writes 0. The
+segment then gets its id when it is published, and readers use the higher of the record's and the segment's.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from ..formats.segment import MOST_RECORDS, SegmentMetadata
 from ..segments import StreamState, next_number, start_sequence_id
 
 UNSTAMPED = 0
-"""The transaction id of records that get theirs with their place."""
+"""The stored transaction id of records that get theirs when they are published."""
 
 Drafts = Mapping[str, Sequence["SegmentDraft"]]
-"""By the names of streams, in the order in which they become segments."""
+"""Drafts by stream name, in the order in which they become segments."""
 
 
 @dataclass(frozen=True, slots=True)
 class SegmentDraft:
-    """A closed ledger with records in the format of streams, of version 5. Raises `IncorrectParameterError`."""
+    """A closed ledger of stream records (version 5), ready to be published. Raises `IncorrectParameterError`."""
 
     ledger_id: int
     """The id of the closed ledger."""
@@ -74,7 +74,7 @@ class SegmentDraft:
 
 
 def check_drafts(drafts: Drafts) -> None:
-    """Raises `IncorrectParameterError` for a ledger that is in there twice, and for a stream that gets nothing."""
+    """Raise `IncorrectParameterError` if a ledger occurs twice or a stream has no drafts."""
     ledgers = [draft.ledger_id for some in drafts.values() for draft in some]
     if not all(drafts.values()):
         raise IncorrectParameterError("there is nothing to publish for one of the streams")
@@ -85,9 +85,9 @@ def check_drafts(drafts: Drafts) -> None:
 def place(
     state: StreamState, drafts: Sequence[SegmentDraft], now_ms: int, *, decided: bool = False
 ) -> list[SegmentMetadata]:
-    """The segments that drafts become behind all that is there, whose segments must be completed.
+    """Return the segments that drafts become at the end of a stream whose segments are all completed.
 
-    - `decided`: they are published in any case: what has moved the transaction ids since then moves theirs.
+    - `decided`: the publish is already committed, so transaction ids that have become too low are raised.
 
     Raises `EndOfStreamError`, and unless it is decided `TxidOrderError`.
     """
@@ -112,7 +112,7 @@ def place(
 
 
 def _stamp(draft: SegmentDraft, floor: int, now_ms: int, decided: bool) -> tuple[int, int]:
-    """First and last transaction id of a draft behind others whose last one is `floor`."""
+    """Return a draft's first and last transaction id, given the stream's highest id `floor`."""
     if draft.first_txid is None or draft.last_txid is None:
         stamp = max(floor, now_ms)
         return stamp, stamp
@@ -125,7 +125,7 @@ def _stamp(draft: SegmentDraft, floor: int, now_ms: int, decided: bool) -> tuple
 
 
 def already_there(state: StreamState, drafts: Sequence[SegmentDraft]) -> tuple[int, int] | None:
-    """First and last number of the segments that these drafts are already, or None.
+    """Return the first and last segment number if these drafts are already published, else None.
 
     Raises `IncorrectParameterError` if that is true of some of them only.
     """

@@ -1,11 +1,10 @@
-"""What a sink has published last, and what that means for the next epoch (spec streams §15.7). Pure.
+"""A sink's marker, which records its latest epoch and makes publishing idempotent (spec streams §15.7). No I/O.
 
     <namespace>/.sinks/<sink, percent-encoded>
         {"epoch": 7, "fingerprint": "...", "next": 0, "parts": 0, "query": "...", "run": "...", "staged": "...",
          "state": "done", "streams": {"a": [3, 5]}, "time": 0, "v": 1}
 
-The record is written by the transaction that publishes, and by nothing else. So it says of an epoch that it is
-published exactly if it is.
+Only the publishing transaction writes the marker, so it names an epoch exactly if that epoch was published.
 """
 
 from __future__ import annotations
@@ -42,29 +41,29 @@ class PublishKey:
 class State(StrEnum):
     DONE = "done"
     PUBLISHING = "publishing"
-    """Decided, but not all segments have their place: who finds it so goes on."""
+    """Committed, but some segments are still to be added. Any client may finish it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Marker:
-    """The record."""
+    """The record of a sink's latest publish."""
 
     epoch: int
     run: str
-    """Whose record this is: another one for each attempt to publish; it has the parts of an intent."""
+    """A name that is unique to the publishing attempt. The run of this name stores the parts of an intent."""
     staged: str | None = None
     """The run that the ledgers were staged in."""
     fingerprint: str | None = None
     query: str | None = None
     state: State = State.DONE
     streams: Mapping[str, tuple[int, int]] = field(default_factory=dict)
-    """First and last segment of each stream, as far as they are there."""
+    """The first and last segment published so far in each stream."""
     parts: int = 0
-    """Of the intent; they are with the run."""
+    """The number of parts, if the publish takes several transactions."""
     next: int = 0
     """The first part that is still to be published."""
     time: int = 0
-    """Milliseconds since 1970; the transaction id of what has none."""
+    """The time of the publish, in milliseconds since 1970."""
 
 
 class Decision(StrEnum):
@@ -75,9 +74,9 @@ class Decision(StrEnum):
 
 
 def decide(marker: Marker | None, key: PublishKey, *, reset: bool = False) -> Decision:
-    """What is to be done for an epoch. Raises `EpochConflictError`: publishing it would lose or repeat something.
+    """Decide whether to publish an epoch. Raises `EpochConflictError` if that would lose or repeat records.
 
-    - `reset`: another query takes the sink over, and its epochs begin anew. Without a query, anything but a repeat of
+    - `reset`: another query takes the sink over, and its epochs start again. Without a query, anything but a repeat of
       the last publish is published.
     """
     if marker is None:
@@ -108,13 +107,13 @@ def _differ(one: str | None, other: str | None) -> bool:
 
 
 def encode_marker(marker: Marker) -> bytes:
-    """The record."""
+    """Encode a marker as JSON."""
     values = {each.name: getattr(marker, each.name) for each in fields(marker)}
     return json.dumps({"v": FORMAT, **values}, sort_keys=True, separators=(",", ":")).encode()
 
 
 def decode_marker(data: bytes, path: str) -> Marker:
-    """From the record. Raises `StreamMetadataError`."""
+    """Parse a stored marker. Raises `StreamMetadataError`."""
     try:
         found = json.loads(data)
         if found.pop("v") != FORMAT:

@@ -1,20 +1,15 @@
-"""Publishes drafts, in one transaction or by an intent that anybody can finish (spec streams §15.7).
+"""Appends drafts to streams as segments, exactly once (spec streams §15.7).
 
-Theory of operation
+The publisher locks and recovers the target streams. One transaction then creates the segments, and updates the streams'
+counters, the sink's marker and the run with its tokens. Any concurrent change fails the whole transaction, and the
+publisher starts again. So safety depends neither on the locks nor on when a client crashes.
 
-The publisher owns the streams while it publishes: it has their locks, and has ended what former writers left. One
-transaction then holds all that makes the publish: the segments, the highest numbers of the streams at the versions
-that were read, the sink's marker, and the state of the run with the tokens of its ledgers. Whatever was changed by
-others since refuses all of it, and everything is looked at anew. So it does not matter who dies when, nor whether the
-lock kept anybody out.
+A publish too large for one transaction uses an *intent*. The drafts are stored in parts, and one transaction takes the
+run and points the marker to them: that is the commit point. Each part is then published by a transaction that also
+counts it in the marker, so segments become visible part by part. The sink's next publisher, or a collector, finishes an
+intent before doing anything else.
 
-What is more than a transaction bears is published by *intent*: the drafts are stored with the run, in parts; one
-transaction makes the run taken and lets the marker say that its parts are to be published. That decides. Then each part
-is published by a transaction that also counts it in the marker. Who finds such a marker goes on with it before
-anything else: the next publisher of the sink, or who cleans up. Segments become visible part by part.
-
-An answer that was lost: the marker tells. Without a key there is none, and the ledgers tell: a ledger that is a segment
-already was published.
+After a lost response, the marker gives the outcome. Without a key, a ledger that is already a segment does.
 """
 
 from __future__ import annotations
@@ -48,23 +43,23 @@ from .drafts import Drafts, SegmentDraft, already_there, check_drafts, place
 from .marker import Decision, Marker, PublishKey, State, decide, decode_marker, encode_marker
 from .staging import Run, RunState, begin_run, open_run, part_path, run_path, sink_path, token_path
 
-MOST_ATTEMPTS = 100
+MAX_ATTEMPTS = 100
 """How often in a row a publish is tried again because another client was faster."""
 
-MOST_AT_ONCE = 1000
-"""Segments that one transaction publishes, where the store would take more."""
+SEGMENTS_PER_TRANSACTION = 1000
+"""The limit on segments per transaction, even if the store allows more."""
 
 CHECKED_AT_ONCE = 50
-"""Ledgers whose records are asked for at the same time."""
+"""Ledgers whose metadata is read concurrently."""
 
-MOST_DRAFTS = 20_000
-"""Of one publish: lists of children end at 1 MB on ZooKeeper."""
+MAX_DRAFTS = 20_000
+"""The limit per publish, because ZooKeeper limits a listing to 1 MB."""
 
 Locks = Mapping[str, tuple[Stream, LogLock]]
 """The target streams with their held locks, by name."""
 
 REFUSALS = (RecordRefused, NotOwnerError, LockError, StreamStateError)
-"""Another client was faster, or this one's session has ended: all is to be looked at anew."""
+"""Errors after which a publish starts again: a concurrent change, or a lost session."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,31 +75,31 @@ class Published:
 
 
 @dataclass(frozen=True, slots=True)
-class _Order:
-    """What one attempt is to publish."""
+class _Attempt:
+    """The arguments of one attempt to publish."""
 
     drafts: Drafts
     key: PublishKey | None
     version: Version | None
-    """Of the marker that the decision to publish was made by."""
+    """The version of the marker on which the decision to publish rests."""
     run: str | None
     supersede: bool
-    """What the streams have is truncated."""
+    """Whether to truncate the streams' existing records."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Intent:
-    """A publish that was decided, as it was found."""
+    """A committed publish whose parts are not all published yet."""
 
     sink: str
     path: str
-    """Of the marker."""
+    """The marker's path."""
     marker: Marker
     version: Version
 
     @property
     def parts(self) -> str:
-        """The run that has its parts."""
+        """The path of the run that stores the parts."""
         return run_path(self.path, self.marker.epoch, self.marker.run)
 
 
@@ -128,15 +123,15 @@ class Publisher:
         lock_timeout: float | None,
         supersede: bool = False,
     ) -> Published:
-        """See `Namespace.publish_segments`."""
+        """Publish drafts, retrying after conflicts. `Namespace.publish_segments` gives the arguments and errors."""
         check_drafts(drafts)
         if not drafts and key is None:
             raise IncorrectParameterError("there is nothing to publish: pass drafts or a key")
         count = sum(map(len, drafts.values()))
-        if count > MOST_DRAFTS:
-            raise IncorrectParameterError(f"at most {MOST_DRAFTS} segments can be published together, not {count}")
+        if count > MAX_DRAFTS:
+            raise IncorrectParameterError(f"at most {MAX_DRAFTS} segments can be published together, not {count}")
         refused: BookKeeperError | None = None
-        for attempt in range(MOST_ATTEMPTS):
+        for attempt in range(MAX_ATTEMPTS):
             marker, version = await self.load(key.sink) if key is not None else (None, None)
             decision = Decision.PUBLISH if key is None else decide(marker, key, reset=reset)
             if decision is Decision.FINISH_FIRST and key is not None:
@@ -153,7 +148,7 @@ class Publisher:
                 await self._check_ledgers(drafts)
             async with self._locked(drafts, lock_timeout) as locks:
                 try:
-                    done = await self._publish(_Order(drafts, key, version, run, supersede), locks)
+                    done = await self._publish(_Attempt(drafts, key, version, run, supersede), locks)
                 except REFUSALS as error:
                     refused = error
                     continue
@@ -162,7 +157,7 @@ class Publisher:
         raise StreamConflictError(f"{', '.join(drafts)}: too many concurrent changes: {refused}")
 
     async def load(self, sink: str) -> tuple[Marker | None, Version | None]:
-        """A sink's marker and its version. Raises `StreamMetadataError`."""
+        """Return a sink's marker and its version. Raises `StreamMetadataError`."""
         path = sink_path(self._namespace, sink)
         node = await self._tree.get(path, fresh=True)
         if node is None:
@@ -171,7 +166,7 @@ class Publisher:
 
     @asynccontextmanager
     async def _locked(self, names: Iterable[str], timeout: float | None) -> AsyncIterator[Locks]:
-        """In the order of their names, so that no two publishers wait for each other."""
+        """Load and lock streams in the order of their names, so that two publishers cannot deadlock."""
         async with AsyncExitStack() as held:
             locks = {}
             for name in sorted(names):
@@ -182,8 +177,7 @@ class Publisher:
             yield locks
 
     async def _check_ledgers(self, drafts: Drafts) -> None:
-        """Raises `IncorrectParameterError` for ledgers that are not as their drafts say, `StagingLostError` for those
-        that were collected."""
+        """Check that each ledger exists and matches its draft. Raises `IncorrectParameterError`, `StagingLostError`."""
 
         async def check(draft: SegmentDraft) -> None:
             try:
@@ -202,8 +196,8 @@ class Publisher:
 
     # --- one publish, by the owner of its streams ---
 
-    async def _publish(self, order: _Order, locks: Locks) -> Published | None:
-        """None: look again. Raises `RecordRefused` if another client changed anything."""
+    async def _publish(self, order: _Attempt, locks: Locks) -> Published | None:
+        """Make one attempt under the locks; None asks for another. Raises `RecordRefused` on a concurrent change."""
         now_ms = self._runtime.wall_ms()
         operations, streams = await self._attach(
             order.drafts, locks, now_ms, decided=False, keyed=order.key is not None
@@ -222,7 +216,7 @@ class Publisher:
             return None
         marker = self._marker(order.key, run, streams, now_ms)
         operations += self._closing(order, marker, run)
-        if len(operations) <= 3 * MOST_AT_ONCE and self._tree.limits.hold(operations):
+        if len(operations) <= 3 * SEGMENTS_PER_TRANSACTION and self._tree.limits.hold(operations):
             await self._tree.commit(operations)
             return Published(False, streams)
         if order.supersede:
@@ -240,7 +234,7 @@ class Publisher:
     async def _attach(
         self, drafts: Drafts, locks: Locks, now_ms: int, *, decided: bool, keyed: bool = False
     ) -> tuple[list[Operation] | None, dict[str, tuple[int, int]]]:
-        """What makes drafts segments of their streams, and which they are then. None: they are already."""
+        """Return the operations that append the drafts, or None if they are there, and each stream's segment range."""
         operations: list[Operation] = []
         placed: dict[str, tuple[int, int]] = {}
         before: dict[str, tuple[int, int]] = {}
@@ -272,23 +266,23 @@ class Publisher:
         return Marker(key.epoch, self.new_run(), staged, key.fingerprint, key.query, streams=streams, time=now_ms)
 
     def new_run(self) -> str:
-        """A name that no other run has."""
+        """Return a random name for a run."""
         return f"{self._runtime.random('publish').getrandbits(64):016x}"
 
-    def _closing(self, order: _Order, marker: Marker | None, run: Run | None) -> list[Operation]:
-        """What the publishing transaction does besides."""
+    def _closing(self, order: _Attempt, marker: Marker | None, run: Run | None) -> list[Operation]:
+        """Return the operations that update the marker and end the run in the publishing transaction."""
         closing: list[Operation] = []
         if order.key is not None and marker is not None and order.version is not None:
             closing.append(Write(sink_path(self._namespace, order.key.sink), encode_marker(marker), order.version))
         if run is not None:
             closing.append(run.becoming(RunState.TAKEN))
-            closing += _token_ends(order.drafts, run.path)
+            closing += _token_deletions(order.drafts, run.path)
         return closing
 
-    # --- more than one transaction bears ---
+    # --- publishing in parts ---
 
-    async def _intend(self, order: _Order, marker: Marker, run: Run | None) -> None:
-        """Decide that all drafts are published. Raises `RecordRefused` if another client changed anything."""
+    async def _intend(self, order: _Attempt, marker: Marker, run: Run | None) -> None:
+        """Store the drafts in parts and commit to publishing them. Raises `RecordRefused` on a concurrent change."""
         assert order.key is not None
         assert order.version is not None
         sink = sink_path(self._namespace, order.key.sink)
@@ -301,14 +295,18 @@ class Publisher:
         await self._tree.commit([Write(sink, encode_marker(intent), order.version), *taken])
 
     def _parts(self, drafts: Drafts, run: str) -> list[bytes]:
-        """The drafts, in portions that one transaction bears."""
+        """Split the drafts into encoded parts that each fit one transaction."""
         pairs = [(name, draft) for name, some in sorted(drafts.items()) for draft in some]
-        size = next(size for size in (MOST_AT_ONCE, 300, 100, 30, 10, 3, 1) if self._bears(pairs[:size], run))
+        size = next(
+            size
+            for size in (SEGMENTS_PER_TRANSACTION, 300, 100, 30, 10, 3, 1)
+            if self._fits_transaction(pairs[:size], run)
+        )
         portions = [pairs[start : start + size] for start in range(0, len(pairs), size)]
         return [json.dumps([[name, draft.to_json()] for name, draft in portion]).encode() for portion in portions]
 
-    def _bears(self, pairs: Sequence[tuple[str, SegmentDraft]], run: str) -> bool:
-        """Whether a transaction is surely large enough for so many drafts."""
+    def _fits_transaction(self, pairs: Sequence[tuple[str, SegmentDraft]], run: str) -> bool:
+        """Return whether these drafts certainly fit one transaction."""
         longest = max(len(name) for name, _ in pairs)
         path = f"{self._namespace}/{'x' * longest}/<default>/ledgers/logrecs_{0:018d}"
         each: list[Operation] = [Create(path, bytes(200)), Delete(token_path(run, 0))]
@@ -316,14 +314,14 @@ class Publisher:
         return self._tree.limits.hold(each * len(pairs) + spare * len({name for name, _ in pairs}))
 
     async def finish(self, sink: str, lock_timeout: float | None, locks: Locks | None = None) -> bool:
-        """Publish what was decided to be published; whether there was anything.
+        """Publish the remaining parts of a sink's committed intent; return whether there was one.
 
         - `locks`: those of the streams, if the caller has them.
 
         Raises `NotOwnerError` if one of the streams is written for longer than `lock_timeout` seconds.
         """
         worked, refusals = False, 0
-        while refusals < MOST_ATTEMPTS:
+        while refusals < MAX_ATTEMPTS:
             marker, version = await self.load(sink)
             if marker is None or version is None or marker.state is State.DONE:
                 return worked
@@ -344,7 +342,7 @@ class Publisher:
         raise StreamConflictError(f"sink {sink}: too many concurrent changes, or a part of its publish is missing")
 
     async def _part(self, run: str, number: int) -> dict[str, list[SegmentDraft]] | None:
-        """None: it is gone, for somebody else has finished it."""
+        """Read the drafts of one part. Returns None if another client has finished the intent and deleted it."""
         path = part_path(run, number)
         node = await self._tree.get(path, fresh=True)
         if node is None:
@@ -358,7 +356,7 @@ class Publisher:
         return drafts
 
     async def _publish_part(self, intent: _Intent, drafts: Drafts, locks: Locks) -> bool:
-        """False: somebody else did. Raises `RecordRefused` if another client changed anything."""
+        """Publish one part, or return False if another client has. Raises `RecordRefused` on a concurrent change."""
         operations, streams = await self._attach(drafts, locks, self._runtime.wall_ms(), decided=True)
         if operations is None:
             return False
@@ -373,11 +371,11 @@ class Publisher:
         )
         operations.append(Write(intent.path, encode_marker(counted), intent.version))
         if marker.staged is not None:
-            operations += _token_ends(drafts, run_path(intent.path, marker.epoch, marker.staged))
+            operations += _token_deletions(drafts, run_path(intent.path, marker.epoch, marker.staged))
         await self._tree.commit(operations)
         return True
 
 
-def _token_ends(drafts: Drafts, run: str) -> list[Operation]:
-    """The tokens go, for the ledgers are segments now."""
+def _token_deletions(drafts: Drafts, run: str) -> list[Operation]:
+    """Return the operations that delete the tokens of published ledgers."""
     return [Delete(token_path(run, draft.ledger_id)) for some in drafts.values() for draft in some if draft.staged]

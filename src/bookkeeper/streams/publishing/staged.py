@@ -1,6 +1,6 @@
-"""Writes drafts: ledgers with the records of segments that have no place yet (spec streams §15.7).
+"""Writes drafts: ledgers that are published as segments later (spec streams §15.7).
 
-Entries leave in order, and wait only for room among those in flight; the last one's acknowledgement is that of all.
+Entries are pipelined in order, so the acknowledgement of the last one covers all.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class Staging:
         segment = StagedSegment(ledger, policy or WritePolicy(), give_up)
         try:
             await open_run(self._tree, self.path)
-        except StagingLostError:  # who collects it may have looked for the ledger before it was there
+        except StagingLostError:  # the collector may have run before the ledger existed
             await segment.abort()
             raise
         return segment
@@ -236,6 +236,6 @@ class StagedSegment:
 
 
 def _retrieve(future: asyncio.Future[int]) -> None:
-    """Of an entry's failure the last one tells, too."""
+    """Mark an entry's failure as handled. `finish` reports it, because the last entry fails too."""
     if not future.cancelled():
         future.exception()

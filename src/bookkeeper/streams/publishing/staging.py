@@ -1,20 +1,16 @@
-"""The ledgers of a run before they are published: whose they are (spec streams §15.7).
+"""The records that tie unpublished ledgers to their staging run (spec streams §15.7).
 
     <namespace>/.sinks/<sink>/staging/<epoch>-<run>      {"query": "...", "state": "open", "time": ms, "v": 1}
       <ledger, 18 digits>                                a token: the ledger belongs to the run if it has this mark
       part-<6 digits>                                    drafts of an intent
 
-Theory of operation
+The run's state applies to all its ledgers. Tokens can be added only while it is open. Publishing makes it *taken* and
+clean-up makes it *swept*, both by compare-and-set, so a late publisher and a collector never both succeed.
 
-The record of the run decides on all its ledgers at once. While it is open, tokens may be added. The transaction that
-publishes makes it *taken*, who cleans up makes it *swept*, both by compare-and-set: so a late publisher and a cleaner
-never both win. After either nothing is added any more.
-
-A token is written before its ledger is made, so that no ledger is without one, whoever dies. Who has made a ledger
-looks at the run once more: a run is over before its tokens are collected, so either the collector finds the ledger, or
-its maker finds the run over and deletes it. (The token says less: it may go right after it was seen.) A token goes in
-the transaction that makes its ledger a segment. Tokens that are left in a run that is swept, or taken and published
-to the end, are those of ledgers that nobody wants: of attempts that were repeated elsewhere (`collecting`).
+A token is written before its ledger is created, so no crash leaves a ledger without one. The creator then reads the run
+again. A run ends before its tokens are collected, so either the collector finds the ledger, or the creator finds the
+run ended and deletes it. Checking the token would not suffice: it may be deleted right afterwards. The transaction that
+publishes a ledger deletes its token. Remaining tokens belong to failed or repeated attempts (`collecting`).
 """
 
 from __future__ import annotations
@@ -34,26 +30,26 @@ SINKS = ".sinks"
 STAGING = "staging"
 PART = "part-"
 
-MOST_ATTEMPTS = 100
-"""How often a change of a run's record is tried again because others were faster."""
+MAX_ATTEMPTS = 100
+"""Attempts at a compare-and-set that conflicts with other clients."""
 
 
 class RunState(StrEnum):
     OPEN = "open"
     TAKEN = "taken"
-    """Published, or decided to be."""
+    """Published, or committed to being published."""
     SWEPT = "swept"
-    """Given up: its ledgers are deleted."""
+    """Abandoned: its ledgers are deleted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """The record of a run, as it was read."""
+    """A snapshot of a staging run's record."""
 
     path: str
     state: RunState
     time: int
-    """When it was heard of last; milliseconds since 1970."""
+    """The last heartbeat, in milliseconds since 1970."""
     query: str | None
     version: Version
 
@@ -66,17 +62,17 @@ class Run:
         return self.path.rpartition("-")[2]
 
     def becoming(self, state: RunState) -> Write:
-        """Fails if the record was changed since it was read."""
+        """Return the compare-and-set that changes the run's state."""
         return Write(self.path, encode_run(replace(self, state=state)), self.version)
 
 
 def sink_path(namespace: str, sink: str) -> str:
-    """The marker, and parent of all the sink has."""
+    """Return the path of a sink's marker, below which its runs are stored."""
     return f"{namespace}/{SINKS}/{quote(sink, safe='')}"
 
 
 def run_path(sink: str, epoch: int, name: str) -> str:
-    """`sink`: the sink's path."""
+    """Return the path of a run, given the path of its sink."""
     return f"{sink}/{STAGING}/{epoch}-{name}"
 
 
@@ -94,7 +90,7 @@ def encode_run(run: Run) -> bytes:
 
 
 async def load_run(tree: RecordTree, path: str) -> Run:
-    """Raises `StagingLostError` if there is none, `StreamMetadataError`."""
+    """Read a run's record. Raises `StagingLostError` if there is none, `StreamMetadataError`."""
     node = await tree.get(path, fresh=True)
     if node is None:
         raise StagingLostError(f"run {path} no longer exists: it was published or abandoned")
@@ -111,7 +107,7 @@ async def load_run(tree: RecordTree, path: str) -> Run:
 
 
 async def begin_run(tree: RecordTree, sink: str, epoch: int, name: str, query: str | None, now_ms: int) -> Run:
-    """A new run; `sink` is the sink's path. Raises `StreamConflictError` if there is one of this name."""
+    """Create a run below the path `sink`. Raises `StreamConflictError` if it exists."""
     run = Run(run_path(sink, epoch, name), RunState.OPEN, now_ms, query, 0)
     await tree.make(parent_of(run.path))
     try:
@@ -121,7 +117,7 @@ async def begin_run(tree: RecordTree, sink: str, epoch: int, name: str, query: s
 
 
 async def join_run(tree: RecordTree, sink: str, epoch: int, name: str, query: str | None, now_ms: int) -> Run:
-    """The run of this name, which is begun unless somebody else was first. Raises `StagingLostError` if it is over."""
+    """Return the run of this name, creating it if necessary. Raises `StagingLostError` if it has ended."""
     try:
         return await begin_run(tree, sink, epoch, name, query, now_ms)
     except StreamConflictError:
@@ -129,7 +125,7 @@ async def join_run(tree: RecordTree, sink: str, epoch: int, name: str, query: st
 
 
 async def open_run(tree: RecordTree, path: str) -> Run:
-    """Raises `StagingLostError` if it is not open any more."""
+    """Read the record of a run that must be open. Raises `StagingLostError` otherwise."""
     run = await load_run(tree, path)
     if run.state is not RunState.OPEN:
         raise StagingLostError(f"run {path} is {run.state}: it can no longer be extended or published")
@@ -137,8 +133,8 @@ async def open_run(tree: RecordTree, path: str) -> Run:
 
 
 async def add_token(tree: RecordTree, path: str, ledger_id: int, mark: bytes = b"") -> None:
-    """Say that a ledger, which is still to be made, belongs to a run. Raises `StagingLostError`."""
-    for _ in range(MOST_ATTEMPTS):
+    """Register a ledger with a run, before the ledger is created. Raises `StagingLostError`."""
+    for _ in range(MAX_ATTEMPTS):
         run = await open_run(tree, path)
         try:
             await tree.commit((Check(path, run.version), Create(token_path(path, ledger_id), mark)))
@@ -149,8 +145,8 @@ async def add_token(tree: RecordTree, path: str, ledger_id: int, mark: bytes = b
 
 
 async def beat(tree: RecordTree, path: str, now_ms: int, after_ms: float = 0.0) -> None:
-    """Say that a run is alive, unless somebody has said so within `after_ms`. Raises `StagingLostError`."""
-    for _ in range(MOST_ATTEMPTS):
+    """Record a run's heartbeat, unless the last one is within `after_ms`. Raises `StagingLostError`."""
+    for _ in range(MAX_ATTEMPTS):
         run = await open_run(tree, path)
         if now_ms - run.time < after_ms:
             return

@@ -1,4 +1,4 @@
-"""When segments were completed, without trusting one clock (spec streams §10.3). Pure.
+"""Bounds the completion times of segments without trusting a single clock (spec streams §10.3). No I/O.
 
 A writer's completion time counts if the bookies confirmed its clock. For any other segment, the time at which retention
 first saw it completed is an upper bound, and so is the confirmed time of a later segment.

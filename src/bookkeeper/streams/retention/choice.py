@@ -1,7 +1,7 @@
-"""What a position or an age means for the segments of a stream (spec streams §10.1, §15.4). Pure.
+"""Chooses the segments that truncation marks and retention deletes (spec streams §10.1, §15.4). No I/O.
 
-Segments go from the old end, and whole. The record of the newest completed one always stays: the number and the first
-sequence id of the next segment come from it. One that is still written is never touched.
+Segments are deleted whole and oldest first, and never while in progress. The record of the newest completed one always
+stays, because the next segment's number and first sequence id come from it.
 """
 
 from __future__ import annotations
@@ -72,16 +72,14 @@ class RetentionPolicy:
 
 
 def attainable(segments: Sequence[SegmentMetadata], before: DLSN) -> DLSN:
-    """How far a stream can be truncated, if it is to be truncated before this position: not into a segment that is
-    still written, and not into those that are still to come.
-    """
+    """Limit a truncation position to the end of the completed segments."""
     completed = _completed(segments)
     end = DLSN(completed[-1].number + 1, 0, 0) if completed else DLSN(0, 0, 0)
     return min(before, end)
 
 
 def marks(segments: Sequence[SegmentMetadata], before: DLSN) -> list[tuple[SegmentMetadata, SegmentMetadata]]:
-    """The segments that truncating before this position changes, oldest first: as they are, and as they will be."""
+    """Return the old and new metadata of each segment that truncation before a position changes, oldest first."""
     changes = []
     for segment in _completed(segments):
         marked = _marked(segment, before)
@@ -91,7 +89,7 @@ def marks(segments: Sequence[SegmentMetadata], before: DLSN) -> list[tuple[Segme
 
 
 def _marked(segment: SegmentMetadata, before: DLSN) -> SegmentMetadata:
-    """What was marked before is never taken back."""
+    """Return a segment's metadata after truncation before a position. Earlier truncation is never undone."""
     if segment.truncation is Truncation.TRUNCATED or segment.version < FIRST_NUMBERED:
         return segment
     if DLSN(segment.number, segment.last_entry, segment.last_slot) < before:
@@ -102,7 +100,7 @@ def _marked(segment: SegmentMetadata, before: DLSN) -> SegmentMetadata:
 
 
 def _completed(segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
-    """Those before the first one that is still written."""
+    """Return the segments before the first one in progress."""
     return list(takewhile(lambda segment: segment.completed, segments))
 
 
@@ -113,7 +111,7 @@ def expired(
     unread: DLSN | None = None,
     sizes: Mapping[int, int] | None = None,
 ) -> list[SegmentMetadata]:
-    """The segments that need not stay by their age, size and number, oldest first.
+    """Return the segments that a policy lets expire, oldest first.
 
     - `unread`: the first position that a subscriber has still to read.
     - `sizes`: bytes by ledger id, if the policy asks for them.
@@ -143,14 +141,14 @@ def expired(
 
 
 def cut(policy: RetentionPolicy, gone: Sequence[SegmentMetadata]) -> DLSN | None:
-    """Before which position a policy truncates a stream, of which these are `expired`; None: it does not."""
+    """Return the position before which a policy truncates, given the expired segments; None if it does not."""
     if policy.mode is not RetentionMode.AUTO or not gone:
         return None
     return DLSN(gone[-1].number + 1, 0, 0)
 
 
 def deletable(segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
-    """The segments that are truncated as a whole and can be deleted, oldest first."""
+    """Return the fully truncated segments that may be deleted, oldest first."""
     completed = _completed(segments)
     return list(
         takewhile(

@@ -1,10 +1,9 @@
-"""How far a stream is to be truncated (spec streams §10.1).
+"""The truncation mark, which records how far a stream is truncated (spec streams §10.1).
 
     <namespace>/.retention/<stream>.<life>    {"before": "<position>", "v": 1}
                                               {"before": "<position>", "superseded": 17, "v": 1}
 
-`superseded`: the stream was overwritten, and what is valid begins with this segment; of those before not even copies in
-other places count (`offloaded`).
+`superseded` (optional): the stream was overwritten from this segment on, which also hides earlier offloaded copies.
 
 `discarded` (optional, a position): the application truncated the stream here, so earlier records are hidden in
 offloaded copies too. Retention and offload raise only `before`, which concerns the ledgers.
@@ -14,9 +13,9 @@ offloaded copies too. Retention and offload raise only `before`, which concerns 
 
 `seen` (optional, pairs of segment number and time): when retention first saw segments completed (`ages`).
 
-The position only grows. It is written before the first segment is marked, and every transaction that marks segments
-names the version that it has seen: so a slow client cannot undo what another one has marked meanwhile, and what one
-has begun anybody can finish. The record goes together with its stream, and never comes back (`names.logs`).
+The position never decreases. It is written before any segment is marked, and each transaction that marks segments
+checks its version. So a slow client cannot undo a later truncation, and any client can finish an interrupted one. The
+record is deleted with its stream and never recreated (`names.logs`).
 """
 
 from __future__ import annotations
@@ -38,7 +37,7 @@ NOWHERE = DLSN(0, 0, 0)
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """The record as it was read."""
+    """A snapshot of a stream's truncation mark."""
 
     path: str
     before: DLSN
@@ -52,20 +51,20 @@ class Mark:
 
     @property
     def unchanged(self) -> Check:
-        """Makes a transaction fail if the record was changed since."""
+        """An operation that fails its transaction if the mark has changed since it was read."""
         return Check(self.path, self.version)
 
     def raised(self, before: DLSN) -> Write:
-        """Lets the position grow; makes a transaction fail if the record was changed since."""
+        """Return the compare-and-set that stores this mark, with its position advanced to at least `before`."""
         return Write(self.path, _encode(replace(self, before=max(before, self.before))), self.version)
 
     def overwritten(self, first: int) -> Write:
-        """As `raised`, to the beginning of segment `first`; what is before is not valid any more."""
+        """Return the compare-and-set that supersedes everything before segment `first`, including offloaded copies."""
         return replace(self, superseded=first).raised(DLSN(first, 0, 0))
 
 
 async def load_mark(tree: RecordTree, paths: LogPaths) -> Mark:
-    """The record; made, if there is none. Raises `StreamNotFoundError`, `StreamMetadataError`."""
+    """Read a stream's mark, creating it if necessary. Raises `StreamNotFoundError`, `StreamMetadataError`."""
     while True:
         root = await tree.get(paths.root, fresh=True)
         if root is None:
@@ -88,7 +87,7 @@ async def load_mark(tree: RecordTree, paths: LogPaths) -> Mark:
 
 
 async def read_mark(tree: RecordTree, paths: LogPaths) -> Mark | None:
-    """The record; None: there is none. Raises `StreamNotFoundError`, `StreamMetadataError`."""
+    """Read a stream's mark; None if there is none. Raises `StreamNotFoundError`, `StreamMetadataError`."""
     root = await tree.get(paths.root)
     if root is None:
         raise StreamNotFoundError(f"there is no stream {paths.name} in {paths.namespace}")
@@ -98,7 +97,7 @@ async def read_mark(tree: RecordTree, paths: LogPaths) -> Mark | None:
 
 
 async def raise_mark(tree: RecordTree, mark: Mark, before: DLSN, *, discard: bool = False) -> None:
-    """Let the position grow. Raises `RecordChanged`, `NoSuchRecord`: look again."""
+    """Advance the stored truncation position. Raises `RecordChanged` or `NoSuchRecord` if `mark` is outdated."""
     discarded = max(before, mark.discarded) if discard else mark.discarded
     if before > mark.before or discarded > mark.discarded:
         await tree.commit([replace(mark, discarded=discarded).raised(before)])

@@ -1,14 +1,13 @@
-"""Where copies of a stream's segments are, outside the cluster (spec streams §18).
+"""The index of a stream's segments that were offloaded to files (spec streams §18).
 
     <namespace>/.offload/<stream>.<life>/<18 digits>
         {"bytes": 1048576, "entries": 64, "file_bytes": 262144, "rows": 5000, "segment": "<its record>",
          "sequence_id": 0, "sums": "<checksums of the rows>", "uri": "s3://archive/clicks/000000000000000001-7.parquet",
          "v": 1}
 
-One record for each segment, which is written once the copy was read back and found equal, and never changed. It
-outlives the segment: so it has all that a reader must know of it. A stream that was deleted and made anew has another
-life, and none of these records; of one that was overwritten those count no more that are before what overwrote it, as
-its mark says (`mark`). Apache DistributedLog does not look below names that begin with a dot.
+Each segment has one immutable record, written after its file was verified. It outlives the segment, so it holds all
+that a reader needs. A recreated stream has another `life` and so an empty index. After an overwrite, the truncation
+mark hides the earlier copies (`mark`). Java ignores names that start with a dot.
 """
 
 from __future__ import annotations
@@ -31,27 +30,27 @@ DELETED_AT_ONCE = 100
 
 @dataclass(frozen=True, slots=True)
 class Offloaded:
-    """A copy of a segment."""
+    """The location and summary of an offloaded segment's file."""
 
     segment: SegmentMetadata
-    """As it was when it was copied, plus any later truncation. Records before its first position are not read."""
+    """The metadata at the time of the offload, plus any later truncation, which applies to the file too."""
     sequence_id: int
-    """Of the segment's first record."""
+    """The sequence id of the segment's first record."""
     entries: int
-    """Of the segment's ledger."""
+    """The number of entries in the segment's ledger."""
     bytes: int
-    """Payload of these entries."""
+    """The payload bytes of these entries."""
     rows: int
     """Records in the copy."""
     uri: str
-    """The file."""
+    """The address of the file."""
     file_bytes: int
     sums: str
     """Checksums of the rows, as the file's footer has them."""
 
 
 class OffloadIndex:
-    """The copies of one stream's segments. Those that were read once are not read again."""
+    """Reads, caches and extends the index of one stream's offloaded segments."""
 
     def __init__(self, tree: RecordTree, paths: LogPaths) -> None:
         self._tree = tree
@@ -60,14 +59,17 @@ class OffloadIndex:
         self._known: dict[str, Offloaded] = {}
 
     async def life(self) -> int:
-        """What no other stream of this name has or had. Raises `StreamNotFoundError`."""
+        """Return the id that distinguishes this stream from others that had its name. Raises `StreamNotFoundError`."""
         root = await self._tree.get(self._paths.root, fresh=True)
         if root is None:
             raise StreamNotFoundError(f"there is no stream {self._paths.name} in {self._paths.namespace}")
         return root.stamp
 
     async def load(self) -> Mapping[int, Offloaded]:
-        """By the segments' numbers, ascending. Raises `StreamNotFoundError`, `StreamMetadataError`."""
+        """Return the retained copies by ascending segment number.
+
+        Raises `StreamNotFoundError`, `StreamMetadataError`.
+        """
         directory = self._paths.offload(await self.life())
         if directory != self._directory:
             self._directory, self._known = directory, {}
@@ -98,11 +100,11 @@ class OffloadIndex:
         return {copy.segment.number: copy for copy in found if copy.segment.truncation is not Truncation.TRUNCATED}
 
     async def add(self, copy: Offloaded, life: int | None = None) -> None:
-        """Say where a copy is. Who says the same again is right.
+        """Record a segment's copy. Idempotent.
 
         - `life`: of the stream that was copied; the copy must not enter a later stream of the same name.
 
-        Raises `StreamConflictError` if it is somewhere else already, `StreamNotFoundError`.
+        Raises `StreamConflictError` if the segment has another copy, `StreamNotFoundError`.
         """
         current = await self.life()
         if life is not None and life != current:

@@ -1,4 +1,4 @@
-"""What the records of a namespace and of a stream say of them (spec streams §15.4). Pure.
+"""The JSON encoding of stream and namespace policies (spec streams §15.4). No I/O.
 
     {"codec": "kv1", "integrity": {"digest": "crc32"},
      "placement": {"groups": ["ssd"], "secondary_groups": [], "strict": true},
@@ -8,7 +8,7 @@
      "segment": {"roll_age": 7200, "roll_bytes": 1073741824, "roll_records": null},
      "write": {"buffer_bytes": 16384, "compression": "none", "linger": 0.001, "visibility": "linger"}, "v": 1}
 
-A stream has the groups of its own record, and the others from its namespace. What is not known here is kept.
+A stream inherits from its namespace each group that its own record lacks. Unknown keys are preserved.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ WRITING: dict[str, Callable[[Any], Any]] = {
     "visibility": Visibility,
     "compression": lambda name: Compression[name.upper()],
 }
-"""How the values of these groups are read; they have the names of `WritePolicy`."""
+"""The parsers of the stored `WritePolicy` fields."""
 
 INHERITING = "inheriting_retention"
 """A partition's topic id and a copy of its retention group. While both match, unset limits are the namespace's."""
@@ -70,14 +70,14 @@ class StreamPolicy:
         return replace(policy, roll_age=limit if policy.roll_age is None else min(policy.roll_age, limit))
 
     def applied_to(self, default: Replication) -> Replication:
-        """How new segments are replicated, with the password of `default`."""
+        """Return the replication of new segments: the policy's with the password of `default`, or else `default`."""
         if self.replication is None:
             return default
         return replace(self.replication, password=default.password)
 
 
 def encode_policy(policy: StreamPolicy, known: Mapping[str, Any]) -> dict[str, Any]:
-    """The record, with what it has besides (`known`)."""
+    """Return the JSON object for a policy, keeping the unrelated keys of the stored object `known`."""
     groups: dict[str, Any] = {}
     if policy.retention is not None:
         groups[RETENTION] = {
@@ -120,7 +120,7 @@ def encode_policy(policy: StreamPolicy, known: Mapping[str, Any]) -> dict[str, A
 
 
 def decode_policy(settings: Mapping[str, Any], where: str) -> StreamPolicy:
-    """From the record. Raises `StreamMetadataError`; `where` is for its text."""
+    """Parse a stored policy. Raises `StreamMetadataError`, whose message names `where`."""
     try:
         return StreamPolicy(
             _retention(settings.get(RETENTION)),

@@ -1,17 +1,13 @@
-"""Marks segments truncated, deletes them, applies a policy (spec streams §10.1, §10.2, §15.4).
+"""Truncates a stream, deletes its truncated segments and applies retention (spec streams §10.1, §10.2, §15.4).
 
-Theory of operation
+1. **Commit.** The position is stored in the stream's truncation mark (`mark`).
+2. **Mark.** Earlier segments are marked as truncated, oldest first, in as many transactions as needed. Their records
+   are replaced instead of updated, because clients cache them by name (spec streams §4.4). New readers skip marked
+   segments, and open ones are notified.
+3. **Delete.** A fully truncated segment's ledger is deleted before its record, so that no ledger is orphaned.
 
-1. **Say it.** How far the stream is truncated is written into its mark (`mark`). From then on it is decided.
-2. **Mark.** The segments below are marked, oldest first, in as many transactions as it takes. A record of a segment is
-   replaced, never written, as lists are kept by names (spec streams §4.4). Readers that begin skip what is marked;
-   readers under way hear of it.
-3. **Delete.** A segment that is marked as a whole loses its ledger, then its record: never the other way, which would
-   leave a ledger that nothing points to.
-
-Each step can be repeated, and each begins with what the one before has left in the store. So whoever dies in between
-is replaced by whoever calls next, for whatever position. Two may work at once: they mark the same, because both work
-from the same mark, and of a segment only the first one's deletion finds anything.
+Each step is idempotent and starts from the stored state, so the next call finishes an interrupted one. Concurrent calls
+are safe, because they work from the same mark.
 
 The writer of the stream is not disturbed: it appends at the other end. It may page old records meanwhile (`paging`).
 """
@@ -30,7 +26,7 @@ from ..dlsn import DLSN, LOWER_BOUND
 from ..errors import SegmentFormatError
 from ..formats.segment import SegmentMetadata, decode_segment, encode_segment
 from ..formats.segment import Truncation as Marking
-from ..ledgers import Meant, stores
+from ..ledgers import LedgerCheck, stores
 from ..names.pages import is_page
 from ..names.paths import LogPaths
 from ..names.segments import SegmentCodec, SegmentList
@@ -42,24 +38,24 @@ from .paging import create_page, marked
 
 log = logging.getLogger(__name__)
 
-MOST_ATTEMPTS = 100
-"""How often a change is tried again because another client was faster; each of them has got further then."""
+MAX_ATTEMPTS = 100
+"""Attempts at a change that conflicts with other clients. Each conflict means that one of them made progress."""
 
 MARKED_AT_ONCE = 500
-"""Segments that one transaction marks, where the store would take more."""
+"""The limit on segments marked per transaction, even if the store allows more."""
 
 TRUNCATED = Marking.TRUNCATED
 CODEC = SegmentCodec(decode_segment, number=lambda segment: segment.number, order=lambda segment: segment.order)
 
 
 class Ledgers(Protocol):
-    """What is asked of the ledgers of a stream."""
+    """The ledger operations that truncation needs."""
 
-    async def delete(self, ledger_id: int, meant: Meant) -> object:
-        """One that is gone already is a success."""
+    async def delete(self, ledger_id: int, check: LedgerCheck) -> object:
+        """Delete a ledger if it exists and its metadata passes the check."""
 
     async def size(self, ledger_id: int) -> int:
-        """Bytes of one that is closed; 0 if it is gone."""
+        """Return the length of a closed ledger in bytes; 0 if it was deleted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +69,7 @@ class Retained:
 
 
 class Truncation:
-    """Truncates one stream. Raises `StreamNotFoundError` everywhere."""
+    """Truncates one stream. Every call raises `StreamNotFoundError` once that stream is deleted."""
 
     def __init__(self, tree: RecordTree, paths: LogPaths, ledgers: Ledgers, life: int | None = None) -> None:
         """`life` identifies the stream (`LogRecords.life`). Default: the one that has the name at the first call."""
@@ -96,7 +92,7 @@ class Truncation:
         await self._mark()
 
     async def _record_deletion(self, newest: SegmentMetadata) -> Mark:
-        for _ in range(MOST_ATTEMPTS):
+        for _ in range(MAX_ATTEMPTS):
             mark = await self._mark()
             try:
                 if newest.end > mark.deleted:
@@ -109,14 +105,14 @@ class Truncation:
         raise self._too_busy()
 
     async def truncate(self, before: DLSN, *, discard: bool = True) -> DLSN:
-        """What is before this position is not read any more; where the stream begins now.
+        """Hide the records before a position, and return where the stream now starts.
 
-        That may be earlier, since a segment that is still written is not truncated, or later, if it was already. Space
-        is freed by `delete_truncated`, and only of whole segments.
+        That is earlier if the position is in an open segment, and later if the stream was already truncated further.
+        `delete_truncated` frees the space.
 
         - `discard`: truncate offloaded copies too.
         """
-        for _ in range(MOST_ATTEMPTS):
+        for _ in range(MAX_ATTEMPTS):
             mark = await self._mark()
             wanted = attainable(await self._list.refresh(), before)
             try:
@@ -134,7 +130,7 @@ class Truncation:
         if not segments:
             return []
         ledgers, last = {segment.ledger_id for segment in segments}, segments[-1].number
-        for _ in range(MOST_ATTEMPTS):
+        for _ in range(MAX_ATTEMPTS):
             mark = await self._mark()
             live = await self._list.refresh()
             if any(segment.number <= last and segment.ledger_id not in ledgers for segment in live):
@@ -148,8 +144,10 @@ class Truncation:
         raise self._too_busy()
 
     async def supersede(self, first: int) -> list[Operation]:
-        """What a transaction must do besides that adds segments from number `first` on, so that the stream begins with
-        these: all that are there are marked. They must be completed. Raises `Unsupported` for what cannot be marked."""
+        """Return the operations that truncate all segments, for the transaction that adds new ones from `first` on.
+
+        The existing segments must be completed. Raises `Unsupported` if their format cannot be truncated.
+        """
         mark = await self._mark()
         named, before = await self._list.named(), DLSN(first, 0, 0)
         if any(each.truncation is not TRUNCATED for segments in named.values() for each in marked(segments, before)):
@@ -171,8 +169,8 @@ class Truncation:
                 yield Create(self._paths.segment(name), encode_segment(new[0]))
 
     async def finish(self) -> DLSN:
-        """Mark what was decided to be truncated, here or by a client that has died; where the stream begins now."""
-        for _ in range(MOST_ATTEMPTS):
+        """Mark the segments before the stored truncation position, and return where the stream now starts."""
+        for _ in range(MAX_ATTEMPTS):
             mark = await self._mark()
             named = await self._list.named()
             changes = list(self._marked_records(named, mark.before))
@@ -184,7 +182,7 @@ class Truncation:
         raise self._too_busy()
 
     async def _replace(self, mark: Mark, changes: Sequence[Create]) -> None:
-        """Oldest first, so that the stream has one beginning at any moment."""
+        """Replace segment records oldest first, so that the retained records are contiguous at all times."""
         batch: list[Operation] = [mark.unchanged]
         for record in changes:
             both: list[Operation] = [Delete(record.path), record]
@@ -199,14 +197,14 @@ class Truncation:
         return StreamConflictError(f"stream {self._paths.name} has too many concurrent truncations; try again")
 
     async def delete_truncated(self, only: Sequence[SegmentMetadata] | None = None) -> list[SegmentMetadata]:
-        """Delete the segments that are truncated as a whole, but for the newest completed one; which they were.
+        """Delete and return the fully truncated segments, except the newest completed one.
 
-        - `only`: of these. None: of all.
+        - `only`: delete no segments other than these.
         """
         allowed = None if only is None else {segment.number for segment in only}
         gone: list[SegmentMetadata] = []
         oldest, attempts = None, 0
-        while attempts < MOST_ATTEMPTS:
+        while attempts < MAX_ATTEMPTS:
             await self._mark()
             named = await self._list.named()
             candidates = deletable(list(chain.from_iterable(named.values())))
@@ -253,7 +251,7 @@ class Truncation:
         self, segments: Sequence[SegmentMetadata], max_age: float, seen_ms: int
     ) -> Sequence[SegmentMetadata]:
         """Record which segments are completed by now, and return them with safe completion times."""
-        for _ in range(MOST_ATTEMPTS):
+        for _ in range(MAX_ATTEMPTS):
             mark = await self._mark()
             seen = with_sighting(mark.seen, segments, seen_ms, max_age)
             try:
@@ -271,7 +269,7 @@ class Truncation:
         latest_ms: Callable[[], int] | None = None,
         in_force: Callable[[], Awaitable[bool]] | None = None,
     ) -> Retained:
-        """Do what the policy says; with `RetentionMode.NONE` nothing at all.
+        """Truncate and delete the segments that a retention policy lets expire.
 
         - `now_ms`: the earliest that the present time can be, in milliseconds since 1970.
         - `latest_ms`: returns the latest that it can be. None accepts the recorded completion times unchecked.
@@ -297,7 +295,7 @@ class Truncation:
         return Retained(begins, deleted)
 
     async def _sizes(self, segments: Sequence[SegmentMetadata], policy: RetentionPolicy) -> dict[int, int]:
-        """Of completed segments, if the policy asks for them."""
+        """Return the sizes of the completed segments by ledger id, if the policy limits the size."""
         if policy.max_bytes is None:
             return {}
         return {
@@ -305,9 +303,9 @@ class Truncation:
         }
 
     async def unread(self) -> DLSN | None:
-        """The first position that a subscriber has still to read; None: there are no subscribers.
+        """Return the lowest position that a subscriber has yet to read, or None if there are no subscribers.
 
-        One that has not said where it is has still to read everything.
+        A subscriber without a stored position has yet to read everything.
         """
         listing = await self._tree.children(self._paths.subscribers, fresh=True)
         if listing is None or not listing.names:

@@ -98,7 +98,7 @@ def _by_rows(values: list[bytes | None], schema: StreamSchema, wanted: DataType,
 
 
 def _column(kind: DataType, values: list[Any]) -> pa.Array:
-    """Convert Avro's primitive values."""
+    """Build an Arrow array from Avro's primitive values."""
     present = [value for value in values if value is not None]
     if kind.name == "void" or not present:
         return pa.nulls(len(values), vectors.arrow_type(kind))

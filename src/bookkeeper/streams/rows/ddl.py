@@ -1,4 +1,4 @@
-"""Parses column types in Spark SQL's syntax, without Spark. Pure."""
+"""Parses column types in Spark SQL's syntax, without Spark. No I/O."""
 
 from __future__ import annotations
 

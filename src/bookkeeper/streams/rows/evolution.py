@@ -1,4 +1,4 @@
-"""How the columns of a stream may change. Pure.
+"""How the columns of a stream may change. No I/O.
 
 A column widens only to a type that holds all its values. The two *conversions*, bigint to double and an integer to
 string, are not implied by any write: the caller asks for them, after checking the stored values.

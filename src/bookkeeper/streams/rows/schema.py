@@ -1,4 +1,4 @@
-"""The schema versions of a stream, and single rows. Pure.
+"""The schema versions of a stream, and single rows. No I/O.
 
 A row starts with `c3 01` and the CRC-64-AVRO fingerprint of its writer's schema, so writers need not agree on version
 numbers. A version is stored before any of its rows is visible, and is never removed.

@@ -1,4 +1,4 @@
-"""Column types and their Avro schemas. Pure.
+"""Column types and their Avro schemas. No I/O.
 
 Every value except a map key is a union of null and its type. `sqlType` marks the types that Avro has no name for.
 """
@@ -65,7 +65,7 @@ class DataType:
 
 
 def struct_of(fields: Iterable[tuple[str, DataType]]) -> DataType:
-    """Raises `SchemaError` for names that Spark and Parquet could not tell apart."""
+    """Build a struct type. Raises `SchemaError` for names that Spark and Parquet could not tell apart."""
     made = DataType("struct", tuple(fields))
     seen: dict[str, str] = {}
     for name, _ in made.fields:
@@ -105,7 +105,7 @@ def to_avro(row: DataType, *, primitive: bool = False, earlier: Sequence[DataTyp
 
 
 def _avro(kind: DataType, own: str, primitive: bool, earlier: Sequence[DataType] = ()) -> Any:
-    """Types are named by their path, so that Avro's schema resolution matches them across versions."""
+    """Return a type's Avro schema. Types are named by path, so that schema resolution matches them across versions."""
 
     def nullable(child: DataType, name: str) -> list[Any]:
         if child.name == "void":

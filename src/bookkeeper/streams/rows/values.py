@@ -1,4 +1,4 @@
-"""Conversions between Avro's primitive values, Python and JSON. Pure."""
+"""Conversions between Avro's primitive values, Python and JSON. No I/O."""
 
 from __future__ import annotations
 

@@ -122,7 +122,7 @@ def write_nullable(kind: DataType, array: pa.Array) -> Parts:
 
 
 def _write_collections(kind: DataType, array: pa.Array) -> Parts:
-    """One block with all elements, if there are any, and then the empty block."""
+    """Encode arrays or maps as one Avro block with all elements, if any, followed by the empty block."""
     bounds = buffers.bounds_of(array)
     counts, items = np.diff(bounds), array.values[int(bounds[0]) : int(bounds[-1])]
     if kind.name == "map":

@@ -175,7 +175,7 @@ class Topics:
         return await self._update(change, dry_run, {})
 
     async def _update(self, change: Change, dry_run: bool, factors: Rows) -> Mapping[str, Topic]:
-        """`factors` are stored first, and the change commits only while they are still there."""
+        """Apply a change like `update`. `factors` are stored first, and it commits only while they are still there."""
         async with self._updating:
             for _ in range(MAX_ATTEMPTS):
                 node = await self._tree.get(self.path, fresh=True)
@@ -300,7 +300,7 @@ class Topics:
         await self._store_factors({topic.id: _checked_factor(factor)})
 
     async def _store_factors(self, declared: Rows) -> None:
-        """Also prune the rows of unlisted topics. That commits only if no topic has been listed meanwhile."""
+        """Store replication factors, and prune those of unlisted topics unless the list has changed meanwhile."""
         guard: builtins.list[Check] = []
 
         async def change(factors: Rows) -> Rows:
@@ -448,7 +448,7 @@ class Topics:
 
 
 def _adopted_id(name: str, marker: bytes) -> str:
-    """The name counts too, because a renamed stream keeps its marker."""
+    """Derive an adopted topic's id from its marker and its name, because a renamed stream keeps its marker."""
     return hashlib.sha256(name.encode() + marker).hexdigest()[:32]
 
 

@@ -18,7 +18,7 @@ MAX_INT, MAX_LONG = (1 << 31) - 1, (1 << 63) - 1
 MAX_VALUE_LENGTH = 200
 
 LARGEST_RECORD = 5_000_000
-"""Uncompressed, with its key, its headers and 12 bytes. Its entry fits the default `nettyMaxFrameSizeBytes`."""
+"""A record's size limit: uncompressed, with key, headers and 12 bytes. It fits the default `nettyMaxFrameSizeBytes`."""
 
 NUMBERS = {
     "retention.ms": (-1, -1, MAX_LONG),
@@ -154,13 +154,19 @@ def configured_settings(topic: Topic, own: Settings, model: Settings, default: S
 
 
 def _inherits(topic: Topic, settings: Settings) -> bool:
-    """A renamed stream keeps its settings, but becomes another topic, without the configurations behind them."""
+    """Return whether a partition takes its unset retention limits from the namespace.
+
+    A renamed stream does not: it keeps its settings, but becomes another topic without their configurations.
+    """
     group = settings.get(policies.RETENTION)
     return group is None or settings.get(INHERITING) == [topic.id, group]
 
 
 def _retention(topic: Topic, before: RetentionPolicy | None) -> RetentionPolicy | None:
-    """`before` is a stream's own policy, set natively or by release 0.2.0. It keeps the limits that are not named."""
+    """Return the retention policy that a topic's configurations imply.
+
+    `before` is the stream's own policy, set natively or by release 0.2.0. It supplies the limits that are not named.
+    """
     configs = topic.configs
     if topic.compacted:
         return RetentionPolicy()

@@ -88,7 +88,7 @@ def is_topic_name(name: str) -> bool:
 
 
 def check_topic_name(name: str) -> None:
-    """Raises `InvalidTopicError`."""
+    """Raise `InvalidTopicError` unless clients may use this name."""
     if not is_topic_name(name):
         raise InvalidTopicError(
             f"{name[:260]!r} is not a valid topic name: use up to 249 ASCII letters, digits, '.', '_' and '-', do not "
@@ -105,7 +105,7 @@ def encode_topics(topics: Mapping[str, Topic]) -> bytes:
 
 
 def decode_topics(data: bytes, path: str) -> dict[str, Topic]:
-    """Raises `StreamMetadataError`."""
+    """Parse the record that lists all topics. Raises `StreamMetadataError`."""
     try:
         record = json.loads(data or encode_topics({}))
         if record["v"] != FORMAT:
