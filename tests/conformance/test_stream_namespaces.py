@@ -131,7 +131,7 @@ async def test_a_writer_that_was_overtaken_can_append_no_more(stage: Stage) -> N
     one, two = await stage.open("one"), await stage.open("two")
     lost = await one.open_writer("a", policy=SEEN, create=True)
     await lost.append(b"0", txid=0)
-    await one._tree.delete(f"{one.path}/a/<default>/lock/{await member_of(one)}")  # as if its session had ended
+    await one.context.tree.delete(f"{one.path}/a/<default>/lock/{await member_of(one)}")  # as if its session had ended
     async with two.open_writer("a", policy=SEEN) as writer:
         await writer.append(b"1", txid=1)
         with pytest.raises((NotOwnerError, TransmitError)):
@@ -143,7 +143,7 @@ async def test_a_writer_that_was_overtaken_can_append_no_more(stage: Stage) -> N
 
 
 async def member_of(namespace: Namespace) -> str:
-    listing = await namespace._tree.children(f"{namespace.path}/a/<default>/lock", fresh=True)
+    listing = await namespace.context.tree.children(f"{namespace.path}/a/<default>/lock", fresh=True)
     assert listing is not None
     return listing.names[0]
 
@@ -198,11 +198,11 @@ async def test_two_empty_segments_are_removed_despite_crashes(stage: Stage) -> N
         assert [segment.number for segment in (await one.info("a")).segments if not segment.completed] == [2, 3]
         survived = False
         with suppress(Killed):
-            tree = DyingTree(one._tree, life)
+            tree = DyingTree(one.context.tree, life)
             await (await Namespace(stage.client, tree, one.path, None, "x", AsyncExitStack()).open_writer("a")).abort()
             survived = True
         for name in await members(one):
-            await one._tree.delete(f"{one.path}/a/<default>/lock/{name}")
+            await one.context.tree.delete(f"{one.path}/a/<default>/lock/{name}")
         await write(one, 3, 3)
         assert await read(one) == list(range(6))
         await one.delete("a")
@@ -224,7 +224,7 @@ class Silent(DyingTree):
 async def test_a_ledger_that_no_segment_got_is_closed_and_left_to_the_next_owner(stage: Stage) -> None:
     one = await stage.open()
     await one.create("a")
-    tree = Silent(one._tree, Life(99, applied=True))
+    tree = Silent(one.context.tree, Life(99, applied=True))
     silent = Namespace(stage.client, tree, one.path, None, "x", AsyncExitStack())
     writer = await silent.open_writer("a", policy=SEEN)
     with pytest.raises(ServiceUnavailable):
@@ -238,7 +238,7 @@ async def test_a_ledger_that_no_segment_got_is_closed_and_left_to_the_next_owner
 
 
 async def members(namespace: Namespace) -> tuple[str, ...]:
-    listing = await namespace._tree.children(f"{namespace.path}/a/<default>/lock", fresh=True)
+    listing = await namespace.context.tree.children(f"{namespace.path}/a/<default>/lock", fresh=True)
     return () if listing is None else listing.names
 
 
@@ -343,7 +343,7 @@ async def test_policies_are_kept_with_the_namespace_and_a_stream_may_differ(stag
     assert await two.policy("b") == StreamPolicy()
     with pytest.raises(StreamNotFoundError):
         await one.set_policy(own, "b")
-    await one._settings.put({"replication": {"ensemble": "many"}})
+    await one.context.defaults.update(lambda _: {"replication": {"ensemble": "many"}})
     with pytest.raises(StreamMetadataError):
         await two.policy()
 
@@ -432,7 +432,9 @@ async def test_a_stream_grows_to_50000_segments_with_default_settings(stage: Sta
     (first,) = await write(namespace, 6, 1)
     await add_segments(namespace, "a", 50_000)
     (last,) = await write(namespace, 7, 1)
-    listed = len((await namespace._tree.children(f"{namespace.path}/a/<default>/ledgers")).names)
-    assert listed == 50_002 if paging_threshold(namespace._tree) > 50_002 else listed < 30_000  # SQLite lists more
+    listed = len((await namespace.context.tree.children(f"{namespace.path}/a/<default>/ledgers")).names)
+    assert (
+        listed == 50_002 if paging_threshold(namespace.context.tree) > 50_002 else listed < 30_000
+    )  # SQLite lists more
     assert ((await namespace.first("a")).position, await namespace.count("a")) == (first, 50_002)
     assert await read(namespace, last) == [7]

@@ -185,7 +185,7 @@ async def test_without_a_key_a_ledger_becomes_a_segment_once(stage: Stage) -> No
     assert await one.publish_segments({"a": some}, staging=staging) == Published(True, {"a": (1, 2)})
     assert [record.txid for record in await records(one)] == [1, 2, 3]
     other = await stage.open()
-    other._tree.limits = MIN_UNIFORM
+    other.context.tree.limits = MIN_UNIFORM
     staging = await one.stage("s", 1)
     many = [await draft(staging, b"%d" % n) for n in range(9)]
     with pytest.raises(RecordTooLarge):
@@ -217,7 +217,7 @@ async def attempt(
     stage: Stage, one: Namespace, life: Life, key: PublishKey, drafts: dict[str, list[SegmentDraft]], staging: Staging
 ) -> bool:
     """Publish, in small transactions; whether the client survived."""
-    tree = DyingTree(one._tree, life)
+    tree = DyingTree(one.context.tree, life)
     tree.limits = MIN_UNIFORM
     with suppress(Killed):
         await stage.over(one, tree).publish_segments(drafts, key, staging=staging, lock_timeout=None)
@@ -270,9 +270,9 @@ async def unlock(namespace: Namespace, *names: str) -> None:
     """As if the session of whoever died had ended."""
     for name in names:
         path = f"{namespace.path}/{name}/<default>/lock"
-        listing = await namespace._tree.children(path, fresh=True)
+        listing = await namespace.context.tree.children(path, fresh=True)
         for member in () if listing is None else listing.names:
-            await namespace._tree.delete(f"{path}/{member}")
+            await namespace.context.tree.delete(f"{path}/{member}")
 
 
 async def test_concurrent_publishers_do_not_interfere(stage: Stage) -> None:

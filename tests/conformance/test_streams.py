@@ -430,8 +430,7 @@ async def test_a_segment_number_must_follow(place: Place) -> None:
 async def test_a_number_is_used_again_after_an_empty_segment_was_removed(place: Place) -> None:
     owner = await writer(place, "a", FakeLedgers())
     await owner.start(1)
-    await owner.head.remove(inprogress_name(1))
-    await owner.head.remove(inprogress_name(1))
+    await (await place.client()).tree.delete((await place.logs()).paths("a").segment(inprogress_name(1)))
     await owner.start(1)
     await owner.complete(1, 5)
     assert owner.head.max_segment == 1
@@ -446,10 +445,11 @@ async def test_a_marked_segment_is_seen_although_its_name_stays(place: Place) ->
     before = await segments.refresh()
     await segments.refresh()
     assert segments.reads == 2
-    await owner.head.replace({completed_name(1): completed(1, before[0].ledger, status=2)})
+    tree, path = (await place.client()).tree, logs.paths("a").segment(completed_name(1))
+    await tree.commit([Delete(path), Create(path, completed(1, before[0].ledger, status=2))])
     after = await segments.refresh()
     assert (after[0].text != before[0].text, after[1]) == (True, before[1])
-    await owner.head.remove(completed_name(1))
+    await tree.delete(path)
     assert [s.number for s in await segments.refresh()] == [2]
     assert segments.reads == 4
 

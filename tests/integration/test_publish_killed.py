@@ -122,7 +122,7 @@ async def test_a_publish_in_five_parts_is_finished_by_another_process(
         assert marker is not None
         assert marker.state is State.DONE
         assert (await namespace.publish_segments(drafts(), KEY)).already
-        listing = await namespace._tree.children(f"{namespace.path}/.sinks/{SINK}/staging", fresh=True)
+        listing = await namespace.context.tree.children(f"{namespace.path}/.sinks/{SINK}/staging", fresh=True)
         assert listing is None or not listing.names, "its parts are left"
 
 

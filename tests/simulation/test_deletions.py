@@ -18,6 +18,7 @@ from bookkeeper.streams.names.logs import Logs
 from bookkeeper.streams.names.namespaces import NamespaceSettings
 from bookkeeper.streams.retention.offloaded import Offloaded, OffloadIndex
 from bookkeeper.streams.retention.truncation import Truncation
+from bookkeeper.streams.stream import Stream
 from tests.support.interleaving import before
 
 from .combined_mutations import MUTATIONS
@@ -97,7 +98,8 @@ def test_a_policy_is_not_left_for_the_next_stream_of_its_name(slow):
 
 def test_a_paused_deletion_keeps_the_archive_of_the_next_stream():
     async def work(namespace):
-        lock = await namespace._locked("events", 0)
+        stream = await Stream.load(namespace.context, "events")
+        lock = await stream.lock(0)
 
         async def replace_stream():
             await lock.release()
@@ -106,7 +108,7 @@ def test_a_paused_deletion_keeps_the_archive_of_the_next_stream():
             await namespace.offloads("events").add(Offloaded(segment, 0, 2, 2, 2, "file:///1.parquet", 9, ""))
 
         with before(OffloadIndex, "clear", replace_stream), pytest.raises(LockError):
-            await namespace._delete_locked("events", lock)
+            await stream.delete(lock)
         found = await namespace.info("events")
         return len(found.offloaded), found.records
 
@@ -134,7 +136,7 @@ def test_a_segment_record_that_outlived_its_ledger_does_not_delete_the_next_one(
 @pytest.mark.parametrize("crash", [False, True])
 def test_a_run_does_not_collect_a_ledger_whose_id_an_application_chose(crash):
     async def work(namespace):
-        staging, taken = await namespace.stage("sink", 0), await namespace._ledgers.reserve_id() + 1
+        staging, taken = await namespace.stage("sink", 0), await namespace.context.ledgers.reserve_id() + 1
         await take_id(namespace.client, taken)
 
         async def die():
@@ -151,7 +153,7 @@ def test_a_run_does_not_collect_a_ledger_whose_id_an_application_chose(crash):
 def test_an_outdated_allocation_does_not_delete_a_ledger_with_records():
     async def work(namespace):
         used = (await namespace.info("audit")).segments[0].ledger_id
-        await namespace._tree.write(namespace._logs.paths("events").allocation, b"%d" % used)
+        await namespace.context.tree.write(namespace.context.logs.paths("events").allocation, b"%d" % used)
         async with namespace.open_writer("events") as writer:
             await writer.append(b"x")
         assert await namespace.client.is_closed(used)

@@ -43,7 +43,9 @@ def test_one_wrong_clock_does_not_change_the_grace_period_of_an_orphan(machine, 
     async def scenario(s):
         s.cluster.machine(machine).wall_offset_ms = years * YEAR_MS
         writer, deleted = await namespace_on(s, "w"), []
-        await s.on("w", RecordedLedgers(writer._tree, writer._logs.paths("a"), writer._ledgers).create())
+        await s.on(
+            "w", RecordedLedgers(writer.context.tree, writer.context.logs.paths("a"), writer.context.ledgers).create()
+        )
         maintainers = {name: await namespace_on(s, name) for name in ("m1", "m2")}
         for name in ("m1", "m2", "m1"):
             deleted.append(len((await s.on(name, maintainers[name].maintain(orphan_grace=30))).orphans.deleted))

@@ -43,7 +43,7 @@ class StallingTree(DyingTree):
 
 async def scenario(s: Scenario) -> None:
     two = namespace_of(s, await s.connect("l2"))
-    await s.on("l2", two._tree.make(PATH))
+    await s.on("l2", two.context.tree.make(PATH))
     await s.on("l2", two.create("a"))
     stalling = StallingTree((await s.connect("l1")).context.driver.tree, 2)
     one = namespace_of(s, await s.connect("l1"), stalling)
@@ -56,10 +56,10 @@ async def scenario(s: Scenario) -> None:
 
     async def take_over() -> None:
         lock = f"{PATH}/a/<default>/lock"
-        listing = await two._tree.children(lock, fresh=True)
+        listing = await two.context.tree.children(lock, fresh=True)
         assert listing is not None
         for member in listing.names:
-            await two._tree.delete(f"{lock}/{member}")  # as if the session had ended
+            await two.context.tree.delete(f"{lock}/{member}")  # as if the session had ended
         async with two.open_writer("a", policy=POLICY) as writer:
             await writer.append(b"1", txid=1)
 

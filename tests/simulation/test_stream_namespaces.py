@@ -39,7 +39,7 @@ def test_acknowledged_records_are_read_in_order_after_crashes(seed: int) -> None
         acknowledged = dict[DLSN, bytes]()
         rng = s.world.rng_for("scenario")
         first = namespace_of(s, await s.connect("r"))
-        await s.on("r", first._tree.make(PATH))
+        await s.on("r", first.context.tree.make(PATH))
         await s.on("r", first.create("a"))
         for owner in range(3):
             name = f"w{owner}"
@@ -77,7 +77,7 @@ def test_a_store_outage_of_a_minute_fails_the_writer_but_loses_no_record() -> No
 
     async def scenario(s: Scenario) -> None:
         reader, owner = namespace_of(s, await s.connect("r")), namespace_of(s, await s.connect("w"))
-        await s.on("r", reader._tree.make(PATH))
+        await s.on("r", reader.context.tree.make(PATH))
         await s.on("r", reader.create("a"))
         acknowledged: list[bytes] = []
         policy = WritePolicy(buffer_bytes=0, roll_records=10)

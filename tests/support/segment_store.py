@@ -10,14 +10,14 @@ from bookkeeper.client.client import BookKeeper
 from bookkeeper.client.reader import LedgerReader
 from bookkeeper.client.writer import LedgerWriter
 from bookkeeper.errors import NotOwnerError
+from bookkeeper.metadata.tree import Create, Delete
 from bookkeeper.streams.formats.segment import SegmentMetadata, decode_segment, encode_segment
 from bookkeeper.streams.ledgers import Replication, StreamLedgers
-from bookkeeper.streams.named_segments import CODEC, NamedSegments
-from bookkeeper.streams.names.head import LogHead
+from bookkeeper.streams.named_segments import NamedSegments
 from bookkeeper.streams.names.lock import LogLock
 from bookkeeper.streams.names.logs import LogRecords, Logs
 from bookkeeper.streams.names.paths import completed_name
-from bookkeeper.streams.names.segments import SegmentList
+from bookkeeper.streams.names.segments import CODEC, SegmentList
 from bookkeeper.streams.names.windows import Focus
 from bookkeeper.streams.segments import SegmentStore, StreamState
 from bookkeeper.types import DigestType
@@ -171,8 +171,8 @@ class NamedStore(NamedSegments):
         return StreamState(segments, records.max_segment.value, records.max_txid.value)
 
     async def replace(self, segment: SegmentMetadata) -> None:
-        head = LogHead(self._tree, await self._logs.load(NAME))
-        await head.replace({completed_name(segment.number): encode_segment(segment)})
+        path = self._paths.segment(completed_name(segment.number))
+        await self._tree.commit([Delete(path), Create(path, encode_segment(segment))])
 
 
 async def make_stream(client: BookKeeper) -> NamedStore:

@@ -143,11 +143,5 @@ def stored_text(position: DLSN) -> str:
     return str(position.tagged(None))
 
 
-INITIAL = DLSN(1, 0, 0)
-"""The first position of a stream that was never truncated."""
-
 LOWER_BOUND = DLSN(1, 0, -1)
 """Before every position of a stream."""
-
-INVALID = DLSN(0, -1, -1)
-"""No position."""

@@ -15,7 +15,7 @@ from ..client.writer import LedgerWriter
 from ..errors import BookKeeperError, NotOwnerError, StreamNotFoundError
 from ..metadata.tree import Operation, RecordTree
 from .errors import SegmentLimitError
-from .formats.segment import TAGGED, TIME_CONFIRMED, SegmentMetadata, decode_segment, encode_segment
+from .formats.segment import TAGGED, TIME_CONFIRMED, SegmentMetadata, encode_segment
 from .intents import RecordedLedgers
 from .ledgers import StreamLedgers, stores
 from .names.allocation import LedgerAllocator
@@ -24,7 +24,7 @@ from .names.lock import LogLock
 from .names.logs import LogRecords, Logs
 from .names.pages import count_segments
 from .names.paths import COMPLETED, completed_name
-from .names.segments import SegmentCodec, SegmentList, paging_threshold, segment_limit
+from .names.segments import CODEC, SegmentList, paging_threshold, segment_limit
 from .names.windows import NEWEST, Focus, Window
 from .reading.history import History
 from .reading.subscriptions import Subscriptions
@@ -39,8 +39,6 @@ WARNING_INTERVAL = 500
 
 MAX_COMPLETION_DELAY_MS = 60_000
 """A completion time from longer ago was taken before the clock was corrected."""
-
-CODEC = SegmentCodec(decode_segment, number=lambda segment: segment.number, order=lambda segment: segment.order)
 
 
 class NamedSegments:

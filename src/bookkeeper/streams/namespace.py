@@ -1,4 +1,4 @@
-"""Streams by name: what programs use (spec streams §15.3).
+"""Streams by name: the public API (spec streams §15.3).
 
     async with bookkeeper.open_namespace("distributedlog://zk1:2181/orders", create=True) as namespace:
         async with namespace.open_writer("clicks", create=True) as writer:
@@ -43,14 +43,12 @@ from ..runtime.waiting.backoff import Backoff, Pauses
 from .abandoned import Abandoned
 from .context import NamespaceContext
 from .dlsn import DLSN
-from .errors import SchemaError
 from .formats.keyed import Codec
 from .formats.records import END_TXID
 from .formats.segment import SegmentMetadata
 from .ledgers import Replication
 from .maintenance import Maintained, lead, maintain, recover_abandoned
 from .named_segments import NamedSegments
-from .names.federation import Federation
 from .names.lock import LogLock
 from .names.logs import LogRecords
 from .names.namespaces import NamespaceSettings, unbind, watch_names
@@ -61,7 +59,7 @@ from .publishing.drafts import SegmentDraft
 from .publishing.marker import Marker, PublishKey
 from .publishing.publisher import Published, Publisher
 from .publishing.staged import Staging
-from .publishing.staging import SINKS, begin_run, join_run, open_run, run_path, sink_path
+from .publishing.staging import SINKS, begin_run, join_run, open_run, sink_path
 from .reading.history import Catalog, History
 from .reading.queries import count_records, first_record, last_record
 from .reading.reader import EARLIEST, Record, StreamReader, TxId
@@ -77,6 +75,7 @@ from .rows.ddl import parse_columns
 from .rows.schema import StreamSchema
 from .rows.types import DataType
 from .segments import SegmentStore
+from .settings import require_columns
 from .stream import Stream, rename_stream
 from .writer import StreamWriter
 
@@ -179,7 +178,7 @@ class Namespace:
         self.context.check_writable()
         await self.context.logs.create(name, exist_ok=exist_ok)
         if row is not None:
-            await self.context.settings(name).change_schema(row, _unchanged)
+            await self.context.settings(name).change_schema(row, require_columns)
 
     async def exists(self, name: str) -> bool:
         """Return whether the stream exists. Raises `InvalidStreamNameError`."""
@@ -215,7 +214,7 @@ class Namespace:
         state, owner, copies = await stream.segments.load(), await stream.owner(), await stream.offloads.load()
         return StreamInfo(stream.name, state.segments, state.max_txid, owner, tuple(copies.values()))
 
-    # --- what is in a stream ---
+    # --- queries and recovery ---
 
     async def first(self, name: str) -> Record:
         """Return the oldest retained record. Raises `StreamEmptyError`, `StreamNotFoundError`."""
@@ -292,7 +291,7 @@ class Namespace:
         """Return a caching view of a stream's segments, for repeated polling. Raises `StreamNotFoundError`."""
         return (await self._stream(name)).segments
 
-    # --- the old end, and the new one ---
+    # --- truncation and maintenance ---
 
     async def truncate(self, name: str, before: DLSN | str, *, delete: bool = False) -> Retained:
         """Hide the records before a position from all readers, including offloaded records.
@@ -350,7 +349,7 @@ class Namespace:
         _check_grace(orphan_grace)
         await lead(self.context, partial(self.maintain, orphan_grace=orphan_grace), interval)
 
-    # --- segments that were written elsewhere ---
+    # --- publishing ---
 
     async def stage(self, sink: str, epoch: int, *, query: str | None = None, run: str | None = None) -> Staging:
         """Start a run: a set of ledgers to be published together as one epoch of a sink.
@@ -418,7 +417,7 @@ class Namespace:
         be truncated).
         """
         by_name = {self.context.logs.paths(name).name: tuple(some) for name, some in drafts.items()}
-        run = self._run_of(by_name, key, staging)
+        run = staging if staging is None or isinstance(staging, str) else staging.path
         publisher = Publisher(self.context)
         done = await publisher.publish(by_name, key, run, reset=reset, lock_timeout=lock_timeout, supersede=supersede)
         if key is not None:
@@ -427,20 +426,6 @@ class Namespace:
             except BookKeeperError as error:
                 log.warning("sink %s: could not delete unpublished ledgers: %s", key.sink, error)
         return done
-
-    def _run_of(
-        self, drafts: Mapping[str, Sequence[SegmentDraft]], key: PublishKey | None, staging: Staging | str | None
-    ) -> str | None:
-        """The path of the run. Raises `IncorrectParameterError` if it is not the one that the drafts and key want."""
-        if staging is None:
-            if any(draft.staged for some in drafts.values() for draft in some):
-                raise IncorrectParameterError("these drafts belong to a run: pass it as staging")
-            return None
-        expected = run_path(sink_path(self.path, key.sink), key.epoch, "") if key is not None else ""
-        path = staging if isinstance(staging, str) else staging.path
-        if not path.startswith(expected):
-            raise IncorrectParameterError(f"run {path} belongs to another sink or epoch")
-        return path
 
     async def collect_staged(self, *, lost_after: float = LOST_AFTER, lock_timeout: float | None = 30.0) -> Collected:
         """Finish interrupted publishes and delete staged ledgers that will not be published.
@@ -500,7 +485,7 @@ class Namespace:
         return await self._stream(name)
 
     async def _standing_by(self, opened: Callable[[], Awaitable[T]], lock_timeout: float | None) -> T:
-        """Open something. A caller that waits without a limit also waits for the metadata store to return."""
+        """Open a writer or reader. Without a lock timeout, retry through outages of the metadata store."""
         pauses = Pauses(STANDBY_BACKOFF)
         while True:
             try:
@@ -676,13 +661,7 @@ class Namespace:
         """
         if self.context.federation is None:
             return self.context.logs.names(prefix, recursive=recursive)
-        return self._names_below(self.context.federation, f"{prefix}/" if prefix else "")
-
-    async def _names_below(self, federation: Federation, prefix: str) -> AsyncGenerator[str, None]:
-        async with aclosing(federation.names()) as names:
-            async for name in names:
-                if name.startswith(prefix):
-                    yield name
+        return self.context.federation.names(f"{prefix}/" if prefix else "")
 
     async def watch(self) -> AsyncGenerator[frozenset[str], None]:
         """Yield the set of top-level stream names, now and after each change."""
@@ -779,17 +758,6 @@ class Namespace:
     def _abandoned(self, name: str) -> Abandoned:
         paths, recover = self._logs.paths(name), partial(self.recover, name, lock_timeout=0)
         return Abandoned(self.client.context.tasks, self._tree, paths, self._segments(name), recover)
-
-
-def _unchanged(schema: StreamSchema, row: DataType) -> StreamSchema:
-    """Raises `SchemaError` unless the schema can hold these columns as it is."""
-    wanted = schema.with_columns(row).columns
-    if different := [f"{name} {kind}" for name, kind in wanted.items() if schema.columns.get(name) != kind]:
-        raise SchemaError(
-            f"it exists without the columns {', '.join(different)}; add or widen them with `add_columns` or "
-            "`bookkeeper stream add-columns`"
-        )
-    return schema
 
 
 def _check_grace(seconds: float) -> None:

@@ -26,8 +26,6 @@ class StreamState:
     """The highest number that a segment ever had; 0 if none."""
     max_txid: int
     """The highest txid of completed segments."""
-    first_number: int = 1
-    """The number that the first segment gets."""
 
 
 class SegmentStore(Protocol):
@@ -75,8 +73,8 @@ def segments_from(segments: Sequence[SegmentMetadata], number: int) -> Iterator[
 
 def next_number(state: StreamState) -> int:
     """Return the next segment's number. Raises `StreamStateError` if the list and the highest number disagree."""
-    following = max((segment.number for segment in state.segments), default=state.first_number - 1) + 1
-    known = {state.max_segment, state.max_segment + 1} if state.max_segment else {state.first_number}
+    following = max((segment.number for segment in state.segments), default=0) + 1
+    known = {state.max_segment, state.max_segment + 1} if state.max_segment else {1}
     if not state.segments and state.max_segment:
         return state.max_segment  # the only one was empty and is gone: its number is used again
     if following not in known:

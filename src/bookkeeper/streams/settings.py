@@ -153,5 +153,16 @@ class StreamSettings(SettingsRecord):
             raise SchemaError(f"stream {self._name}: {error}") from None
 
 
+def require_columns(schema: StreamSchema, row: DataType) -> StreamSchema:
+    """Return the schema unchanged. Raises `SchemaError` unless it already holds these columns."""
+    wanted = schema.with_columns(row).columns
+    if different := [f"{name} {kind}" for name, kind in wanted.items() if schema.columns.get(name) != kind]:
+        raise SchemaError(
+            f"it exists without the columns {', '.join(different)}; add or widen them with `add_columns` or "
+            "`bookkeeper stream add-columns`"
+        )
+    return schema
+
+
 def _schema_in(settings: Mapping[str, Any]) -> StreamSchema | None:
     return StreamSchema.from_json(settings[SCHEMA]) if SCHEMA in settings else None

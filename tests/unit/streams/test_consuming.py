@@ -165,8 +165,8 @@ async def test_start_at_a_time_with_application_transaction_ids(ns):
 async def test_min_segments_and_subscribers_keep_the_newest_segment(ns, monkeypatch):
     positions = await fill(ns)
     await ns.purge("a", RetentionPolicy(RetentionMode.AUTO, max_age=3600))  # fake bookies confirm no clock
-    later = ns._runtime.wall_ms() + 10_000
-    monkeypatch.setattr(ns._runtime, "wall_ms", lambda: later)
+    later = ns.context.runtime.wall_ms() + 10_000
+    monkeypatch.setattr(ns.context.runtime, "wall_ms", lambda: later)
     await ns.purge("a", RetentionPolicy(RetentionMode.AUTO, max_age=1, min_segments=1))
     for position, left in [(positions[-1], 4), (positions[-1].next(), 0)]:
         await ns.subscriptions("a").commit("s", position)

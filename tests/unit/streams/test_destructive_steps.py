@@ -92,7 +92,7 @@ async def test_a_refused_delete_deletes_nothing(ns):
 
 async def test_an_allocated_ledger_that_a_segment_uses_is_kept(ns):
     await abandon(ns)
-    await ns._tree.write("/ns/a/<default>/allocation", b"%d" % (await ns.info("a")).segments[0].ledger_id)
+    await ns.context.tree.write("/ns/a/<default>/allocation", b"%d" % (await ns.info("a")).segments[0].ledger_id)
     await abandon(ns)
     assert (await ns.first("a")).sequence_id == 0
 
@@ -104,7 +104,7 @@ async def test_a_rename_in_steps_is_resumed_after_a_crash_at_any_step(ns):
     await ns.subscriptions("s0").commit("s", "7/0/0")
     before, halfway = (await ns.info("s0")).segments, 0
     for n, life in enumerate(lives()):
-        old, new, tree = f"s{n}", f"s{n + 1}", DyingTree(ns._tree, life)
+        old, new, tree = f"s{n}", f"s{n + 1}", DyingTree(ns.context.tree, life)
         tree.limits = TransactionLimits(operations=32)
         with suppress(Killed):
             await Namespace(ns.client, tree, ns.path, None, "x", AsyncExitStack()).rename(old, new)

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bookkeeper.streams.dlsn import DLSN, INITIAL, INVALID, LOWER_BOUND
+from bookkeeper.streams.dlsn import DLSN, LOWER_BOUND
 from bookkeeper.streams.errors import SegmentFormatError
 
 INT64 = st.integers(-(1 << 63), (1 << 63) - 1)
@@ -17,9 +17,9 @@ POSITIONS = st.builds(DLSN, INT64, INT64, INT64)
     ("position", "text"),
     [
         (DLSN(7, 42, 3), "AQAAAAAAAAAHAAAAAAAAACoAAAAAAAAAAw=="),
-        (INITIAL, "AQAAAAAAAAABAAAAAAAAAAAAAAAAAAAAAA=="),
+        (DLSN(1, 0, 0), "AQAAAAAAAAABAAAAAAAAAAAAAAAAAAAAAA=="),
         (LOWER_BOUND, "AQAAAAAAAAABAAAAAAAAAAD//////////w=="),
-        (INVALID, "AQAAAAAAAAAA/////////////////////w=="),
+        (DLSN(0, -1, -1), "AQAAAAAAAAAA/////////////////////w=="),
     ],
 )
 def test_the_text_form_is_javas(position: DLSN, text: str) -> None:

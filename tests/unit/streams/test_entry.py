@@ -16,7 +16,7 @@ from bookkeeper.streams.errors import CorruptEntryError, RecordTooLargeError
 from bookkeeper.streams.formats import record_set, records
 from bookkeeper.streams.formats.codec import Compression, pack, unpack
 from bookkeeper.streams.formats.entry import decode_entry, encode_entry, open_entry
-from bookkeeper.streams.formats.record_set import count_of, decode_set, encode_set
+from bookkeeper.streams.formats.record_set import decode_set, encode_set
 from bookkeeper.streams.formats.records import (
     CONTROL,
     CONTROL_PAYLOAD,
@@ -82,7 +82,7 @@ def test_a_record_set_is_javas_bytes_and_counts_for_each_payload() -> None:
         StoredRecord(2, 0, 5, 2000, b"c"),
     ]
     assert decode_set(hexed(SET_LZ4)) == [b"aa", b"bbb", b"c"]
-    assert count_of(hexed(SET_LZ4)) == 3
+    assert len(decode_set(hexed(SET_LZ4))) == 3
 
 
 def java_entries() -> list[dict[str, object]]:

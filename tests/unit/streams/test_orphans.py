@@ -24,12 +24,14 @@ async def ledgers(ns):
 
 
 async def intents(ns):
-    return (await ns._tree.children("/ns/.intents")).names
+    return (await ns.context.tree.children("/ns/.intents")).names
 
 
 async def leave_ledger(ns, *entries):
     """What a writer has done if it dies right after creating a ledger."""
-    async with await RecordedLedgers(ns._tree, ns._logs.paths("a"), ns._ledgers).create() as ledger:
+    async with await RecordedLedgers(
+        ns.context.tree, ns.context.logs.paths("a"), ns.context.ledgers
+    ).create() as ledger:
         for entry in entries:
             await ledger.append(entry)
     return ledger.id
@@ -51,7 +53,7 @@ async def test_no_ledger_is_left_wherever_a_writer_dies(ns, monkeypatch):
         store = await ns.segment_store("a")
         await store.start((await store.load()).max_segment + 1, 0)
         await store._allocator.allocate()
-        dying = Namespace(ns.client, DyingTree(ns._tree, life), ns.path, None, "x", AsyncExitStack())
+        dying = Namespace(ns.client, DyingTree(ns.context.tree, life), ns.path, None, "x", AsyncExitStack())
         with monkeypatch.context() as patch, suppress(Killed):
             patch.setattr(StreamLedgers, "delete", lambda *args, life=life: life.change(lambda: delete(*args)))
             await dying.recover("a", lock_timeout=0)
@@ -68,7 +70,7 @@ async def test_maintenance_survives_its_own_crash_at_any_step(ns):
     for life in lives():
         await leave_ledger(ns)
         with suppress(Killed):
-            await sweep(Namespace(ns.client, DyingTree(ns._tree, life), ns.path, None, "x", AsyncExitStack()))
+            await sweep(Namespace(ns.client, DyingTree(ns.context.tree, life), ns.path, None, "x", AsyncExitStack()))
             break
         await sweep(ns)
         assert (await ledgers(ns), await intents(ns)) == (set(), ())
@@ -109,9 +111,9 @@ async def test_other_ledgers_are_neither_deleted_nor_fenced(ns, bookies):
     plain, writer = await ns.client.create_ledger(), await ns.open_writer("a", create=True)
     await writer.append(b"x")
     foreign, segment = await leave_ledger(other), (await ns.info("a")).segments[0].ledger_id
-    await ns._tree.create("/ns/.intents/77", b"damaged")
+    await ns.context.tree.create("/ns/.intents/77", b"damaged")
     for ledger_id in (draft.ledger_id, plain.id, foreign, segment):  # as in a badly restored store
-        await ns._tree.create(f"/ns/.intents/{ledger_id}", Intent("a", ns._ledgers.mark, 0).encode())
+        await ns.context.tree.create(f"/ns/.intents/{ledger_id}", Intent("a", ns.context.ledgers.mark, 0).encode())
     before = await ledgers(ns)
     assert await sweep(ns) == Orphans([], [], [])
     assert (await ledgers(ns), await intents(ns)) == (before, ("77",))
@@ -124,7 +126,7 @@ async def test_other_ledgers_are_neither_deleted_nor_fenced(ns, bookies):
 
 
 async def test_an_id_that_another_client_took_is_skipped(ns):
-    taken = await ns._ledgers.reserve_id() + 1
+    taken = await ns.context.ledgers.reserve_id() + 1
     await (await ns.client.create_ledger_adv(ledger_id=taken)).close()
     ours = await leave_ledger(ns)
     assert (await sweep(ns)).deleted == [ours]
@@ -133,7 +135,9 @@ async def test_an_id_that_another_client_took_is_skipped(ns):
 
 async def test_a_refused_creation_leaves_no_intent(ns):
     with pytest.raises(NotEnoughBookiesError):
-        await RecordedLedgers(ns._tree, ns._logs.paths("a"), ns._ledgers.like(Replication(9, 9, 9), {})).create()
+        await RecordedLedgers(
+            ns.context.tree, ns.context.logs.paths("a"), ns.context.ledgers.like(Replication(9, 9, 9), {})
+        ).create()
     assert await intents(ns) == ()
 
 

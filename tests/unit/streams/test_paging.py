@@ -13,6 +13,7 @@ from bookkeeper.streams.names import segments
 from bookkeeper.streams.names.pages import is_page
 from bookkeeper.streams.retention import paging
 from bookkeeper.streams.retention.truncation import Truncation
+from bookkeeper.streams.stream import Stream
 from tests.support.dying_tree import DyingTree, Killed, lives
 from tests.support.long_streams import add_segments, publish_batch
 
@@ -34,7 +35,7 @@ async def publish(ns, first, last):
 
 
 async def names(ns):
-    return (await ns._tree.children(LIST)).names
+    return (await ns.context.tree.children(LIST)).names
 
 
 async def read(ns, name="a", **options):
@@ -63,7 +64,7 @@ async def test_paging_starts_beyond_the_threshold_and_changes_no_segment(ns):
 
 async def test_a_writer_pages_within_the_stores_transaction_limit(ns, monkeypatch):
     monkeypatch.setattr(paging, "PAGE_SEGMENTS", 8)
-    ns._tree.limits = TransactionLimits(operations=6)
+    ns.context.tree.limits = TransactionLimits(operations=6)
     async with ns.open_writer("a", policy=WritePolicy(roll_records=1)) as writer:
         for number in range(14):
             await writer.append(b"%d" % number)
@@ -74,7 +75,7 @@ async def test_a_writer_pages_within_the_stores_transaction_limit(ns, monkeypatc
 async def test_a_client_without_pages_fails_on_one(ns):
     await publish(ns, 1, 11)
     with pytest.raises(SegmentFormatError, match="needs a newer client"):
-        decode_segment((await ns._tree.get(f"{LIST}/{(await names(ns))[0]}")).data)
+        decode_segment((await ns.context.tree.get(f"{LIST}/{(await names(ns))[0]}")).data)
 
 
 @pytest.mark.parametrize("first", [3, 5, 10])
@@ -114,9 +115,10 @@ def before_first_call(monkeypatch, owner, method, action):
 async def test_paging_does_not_undo_a_concurrent_truncation(ns, monkeypatch, decided_earlier):
     await publish(ns, 1, 10)
     if decided_earlier:
-        mark = await paging.load_mark(ns._tree, ns._logs.paths("a"))
-        await ns._tree.commit([mark.raised(DLSN(3, 0, 0))])
-    before_first_call(monkeypatch, paging, "_move", lambda: ns._truncation("a").truncate(DLSN(3, 0, 0), discard=False))
+        mark = await paging.load_mark(ns.context.tree, ns.context.logs.paths("a"))
+        await ns.context.tree.commit([mark.advanced(DLSN(3, 0, 0)).write()])
+    truncation = (await Stream.load(ns.context, "a")).truncation()
+    before_first_call(monkeypatch, paging, "_move", lambda: truncation.truncate(DLSN(3, 0, 0), discard=False))
     await publish(ns, 11, 12)
     assert is_page((await names(ns))[0])
     assert await read(ns) == list(range(3, 13))
@@ -135,10 +137,10 @@ async def test_a_crash_at_any_step_loses_no_segment(ns):
         await ns.create("a")
         await add_segments(ns, "a", 10)
         before = (await ns.info("a")).segments
-        tree, paths = DyingTree(ns._tree, life), ns._logs.paths("a")
+        tree, paths = DyingTree(ns.context.tree, life), ns.context.logs.paths("a")
         try:
             await paging.page_oldest(tree, paths, await names(ns), 0)
-            truncation = Truncation(tree, paths, ns._ledgers)
+            truncation = Truncation(tree, paths, ns.context.ledgers)
             await truncation.truncate(DLSN(7, 0, 0))
             await truncation.delete_truncated()
         except Killed:
@@ -155,8 +157,8 @@ async def test_a_crash_at_any_step_loses_no_segment(ns):
 async def test_a_damaged_page_is_an_error(ns, damage):
     await publish(ns, 1, 11)
     path = f"{LIST}/{(await names(ns))[0]}"
-    data = b"\n".join(damage((await ns._tree.get(path)).data.split(b"\n")))
-    await ns._tree.commit([Delete(path), Create(path, data)])
+    data = b"\n".join(damage((await ns.context.tree.get(path)).data.split(b"\n")))
+    await ns.context.tree.commit([Delete(path), Create(path, data)])
     with pytest.raises((StreamMetadataError, StreamStateError), match="page"):
         await read(ns)
 

@@ -204,9 +204,9 @@ async def test_a_keyed_publish_keeps_tagging_after_an_untagged_segment(ns):
     old = await write(ns, *"abcd")
     await ns.delete("a")
     await write(ns, "x", "y")
-    second, path = (await ns.info("a")).segments[1], ns._logs.paths("a").segment(completed_name(2))
+    second, path = (await ns.info("a")).segments[1], ns.context.logs.paths("a").segment(completed_name(2))
     as_java_writes = replace(second, status=second.status & ~TAGGED)
-    await ns._tree.commit([Delete(path), Create(path, encode_segment(as_java_writes))])
+    await ns.context.tree.commit([Delete(path), Create(path, encode_segment(as_java_writes))])
     for epoch in range(2):
         await publish_batch(ns, "a", epoch)
     assert [segment.tag is not None for segment in (await ns.info("a")).segments] == [True, False, True, True]

@@ -11,6 +11,7 @@ from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.names import windows
 from bookkeeper.streams.names.paths import completed_name, inprogress_name
 from bookkeeper.streams.reading.seek import check_retained
+from bookkeeper.streams.stream import Stream
 from tests.support.dying_tree import Killed
 
 COUNT = 24
@@ -34,7 +35,7 @@ class Interrupted:
 
 
 async def interrupt(ns, stop, method, *names):
-    other = Namespace(ns.client, Interrupted(ns._tree, stop), ns.path, None, "x", AsyncExitStack())
+    other = Namespace(ns.client, Interrupted(ns.context.tree, stop), ns.path, None, "x", AsyncExitStack())
     with pytest.raises(Killed):
         await getattr(other, method)(*names)
 
@@ -48,7 +49,7 @@ async def fill(ns, count, *, completed=True):
         await writer.append(b"record")
     await writer.flush()
     await (writer.close() if completed else writer.abort())
-    return ns._logs.paths("a")
+    return ns.context.logs.paths("a")
 
 
 async def numbers(reader):
@@ -74,7 +75,7 @@ async def test_an_open_reader_reports_a_rename(ns, monkeypatch, moved, options, 
 async def test_a_rename_after_the_listing_is_not_taken_for_a_truncation(ns):
     paths = await fill(ns, COUNT)
     await ns.truncate("a", DLSN(2, 0, 0), delete=True)
-    history, position = await ns._history("a"), DLSN(1, 99, 0)
+    history, position = (await Stream.load(ns.context, "a")).history, DLSN(1, 99, 0)
     segments = await history.near(position)
     await check_retained(history, segments, position, ignore_truncation=False)
     await interrupt(ns, paths.root, "rename", "a", "b")
@@ -106,15 +107,15 @@ async def test_a_partial_deletion_does_not_move_the_end_of_the_stream(ns):
 @pytest.mark.parametrize("begun", [False, True])
 async def test_a_restore_to_before_the_first_completion_is_not_taken_for_a_deletion(ns, begun):
     await ns.create("a")
-    paths, writer = ns._logs.paths("a"), await ns.open_writer("a")
+    paths, writer = ns.context.logs.paths("a"), await ns.open_writer("a")
     first = paths.segment(inprogress_name(1))
     await writer.append(b"record")
-    saved = (await ns._tree.get(first)).data
+    saved = (await ns.context.tree.get(first)).data
     await writer.close()
-    history = await ns._history("a")
+    history = (await Stream.load(ns.context, "a")).history
     await history.segments()
-    await ns._tree.delete(paths.segment(completed_name(1)))
-    await ns._tree.write(paths.segments, b"%d" % begun)
+    await ns.context.tree.delete(paths.segment(completed_name(1)))
+    await ns.context.tree.write(paths.segments, b"%d" % begun)
     if begun:
-        await ns._tree.commit([Create(first, saved)])
+        await ns.context.tree.commit([Create(first, saved)])
     assert len(await history.segments()) == begun

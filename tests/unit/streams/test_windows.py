@@ -117,7 +117,7 @@ async def test_the_check_after_a_lost_session_covers_a_position_that_moves_meanw
 async def test_a_gap_outside_the_window_is_reported(ns):
     await ns.create("a")
     await add_segments(ns, "a", 100)
-    await ns._tree.delete(f"{LIST}/{completed_name(50)}")
+    await ns.context.tree.delete(f"{LIST}/{completed_name(50)}")
     for opening in (ns.open_reader, ns.open_writer):
         with pytest.raises(StreamStateError, match="segment 51 follows 49"):
             await opening("a")
@@ -127,8 +127,8 @@ async def test_a_gap_outside_the_window_is_reported(ns):
 async def test_a_reader_refuses_a_stream_that_is_being_renamed(ns, count):
     await ns.create("a")
     await add_segments(ns, "a", count)
-    path = ns._logs.paths("a").version
-    await ns._tree.write(path, b"renaming a b", (await ns._tree.get(path)).version)
+    path = ns.context.logs.paths("a").version
+    await ns.context.tree.write(path, b"renaming a b", (await ns.context.tree.get(path)).version)
     for start in (EARLIEST, LATEST, DLSN(1, 0, 0), TxId(0)):
         with pytest.raises(StreamMetadataError, match="renam"):
             await ns.open_reader("a", start)
@@ -139,7 +139,7 @@ async def test_a_sequence_id_is_found_before_segments_of_an_older_layout(ns):
     await add_segments(ns, "a", 60)
     for segment in (await ns.info("a")).segments[20:]:
         path = f"{LIST}/{completed_name(segment.number)}"
-        await ns._tree.commit([Delete(path), Create(path, encode_segment(replace(segment, version=4)))])
+        await ns.context.tree.commit([Delete(path), Create(path, encode_segment(replace(segment, version=4)))])
     for wanted in (0, 5):
         async with ns.open_reader("a", SequenceId(wanted)) as reader:
             assert await reader.locate() == (wanted + 1, 0, 0)
@@ -150,8 +150,8 @@ async def test_a_writer_keeps_tagging_after_many_untagged_segments(ns, name):
     await ns.create("a")
     await add_segments(ns, "a", 100)
     first, path = (await ns.info("a")).segments[0], f"{LIST}/{completed_name(1)}"
-    await ns._tree.commit([Delete(path), Create(path, encode_segment(replace(first, status=TAGGED)))])
-    await ns._tree.make(ns._logs.paths("a").retired)
+    await ns.context.tree.commit([Delete(path), Create(path, encode_segment(replace(first, status=TAGGED)))])
+    await ns.context.tree.make(ns.context.logs.paths("a").retired)
     if name != "a":
         await ns.rename("a", name)
     async with ns.open_writer(name) as writer:
@@ -163,8 +163,8 @@ async def test_a_writer_keeps_an_old_segments_ledger_that_is_named_as_allocated(
     async with ns.open_writer("a", create=True) as writer:
         await writer.append(b"first")
     await add_segments(ns, "a", 100)
-    ledger_id, path = (await ns.info("a")).segments[0].ledger_id, ns._logs.paths("a").allocation
-    await ns._tree.write(path, b"%d" % ledger_id, (await ns._tree.get(path)).version)
+    ledger_id, path = (await ns.info("a")).segments[0].ledger_id, ns.context.logs.paths("a").allocation
+    await ns.context.tree.write(path, b"%d" % ledger_id, (await ns.context.tree.get(path)).version)
     async with ns.open_writer("a") as writer:
         await writer.append(b"last")
     assert (await ns.first("a")).payload == b"first"

@@ -45,11 +45,6 @@ def encode_set(payloads: Sequence[bytes], compression: Compression = Compression
     return HEADER.pack(_VERSION_1 | compression, len(payloads), len(data), len(stored)) + stored
 
 
-def count_of(payload: bytes) -> int:
-    """Return the number of payloads in a record set, from its header. Raises `CorruptEntryError`."""
-    return _header(payload)[1]
-
-
 def decode_set(payload: bytes) -> list[bytes]:
     """Return the payloads of a record set. Raises `CorruptEntryError`."""
     flags, count, size, stored = _header(payload)

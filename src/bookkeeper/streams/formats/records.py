@@ -35,7 +35,6 @@ END_TXID = (1 << 63) - 1
 """The transaction id of the end of a stream, and of control records after it."""
 
 CONTROL_PAYLOAD = b"control"
-KEEP_ALIVE_PAYLOAD = b"keepalive"
 END_PAYLOAD = b"endOfStream"
 
 LARGEST_PAYLOAD = 1_040_384 - HEADER_SIZE

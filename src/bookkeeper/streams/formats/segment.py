@@ -28,7 +28,6 @@ from ..dlsn import DLSN, UNTAGGED, position_type
 from ..errors import SegmentFormatError, UnsupportedVersionError
 
 LATEST_VERSION = 5
-OLDEST_VERSION = 1
 FIRST_NUMBERED = 2
 FIRST_WITH_TRUNCATION = 3
 FIRST_ENVELOPED = 4

@@ -34,12 +34,13 @@ class Federation:
             raise StreamMetadataError(f"stream {name} is ambiguous: it exists in {' and in '.join(having)}")
         return Logs(self._tree, having[0]) if having else None
 
-    async def names(self) -> AsyncGenerator[str, None]:
-        """Yield the names of all streams, one subnamespace at a time."""
+    async def names(self, prefix: str) -> AsyncGenerator[str, None]:
+        """Yield the names that start with `prefix`, one subnamespace at a time."""
         for part in await self._parts():
             async with aclosing(Logs(self._tree, part).names(recursive=True)) as names:
                 async for name in names:
-                    yield name
+                    if name.startswith(prefix):
+                        yield name
 
     async def _parts(self) -> list[str]:
         above = f"{self._namespace}/{PARTS}"

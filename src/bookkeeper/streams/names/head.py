@@ -7,7 +7,7 @@ and must stop. This and the fencing of ledgers keep a stream consistent; the loc
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from ...errors import NoSuchRecord, NotOwnerError, RecordChanged, RecordExists, StreamStateError
 from ...metadata.api import ANY, Versioned
@@ -107,21 +107,3 @@ class LogHead:
             ],
             max_segment=left,
         )
-
-    async def replace(self, segments: Mapping[str, bytes]) -> None:
-        """Give completed segments other data, all or none: how they are marked truncated. By name.
-
-        Raises `NoSuchRecord` if one was removed meanwhile: then look at a new list.
-        """
-        changes: list[Operation] = []
-        for name, data in segments.items():
-            path = self._paths.segment(name)
-            changes += [Delete(path, ANY), Create(path, data)]
-        await self._tree.commit(changes)
-
-    async def remove(self, name: str) -> None:
-        """Remove a segment whose ledger is deleted; one that is gone is fine."""
-        try:
-            await self._tree.delete(self._paths.segment(name))
-        except NoSuchRecord:
-            return

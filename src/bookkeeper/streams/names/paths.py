@@ -33,6 +33,7 @@ from dataclasses import dataclass
 from urllib.parse import quote
 
 from ...errors import IncorrectParameterError, StreamMetadataError
+from ..formats.segment import NO_TXID
 from .naming import stream_name
 
 log = logging.getLogger(__name__)
@@ -44,12 +45,6 @@ LAYOUT_VERSION = b"\xff\xff\xff\xff"
 
 RENAMING = b"renaming "
 """Followed by the old and the new name: replaces the layout version of both streams during a rename in steps."""
-
-END_OF_STREAM_TXID = 2**63 - 1
-"""Of the record that ends a stream for good; as the highest txid: the stream is sealed."""
-
-NO_TXID = -999
-"""There is no valid txid."""
 
 RETIRED_NAMES = 16_384
 """Bounds the records of retired names. A collision only tags the positions of a stream that does not need it."""

@@ -22,6 +22,7 @@ from typing import Any, Generic, TypeVar
 
 from ...errors import StreamNotFoundError, StreamStateError
 from ...metadata.tree import Listing, RecordTree
+from ..formats.segment import decode_segment
 from .pages import count_segments, is_page, page_numbers, segment_records
 from .paths import LogPaths, names_of_interest_to_a_writer
 from .windows import Focus, Window, around, by_number, index_of, numbers_of
@@ -58,6 +59,9 @@ class SegmentCodec(Generic[S]):
     """Returns 0 for the oldest format, which has no segment numbers."""
     order: Callable[[S], Any]
     """Sort key: by number, and where two have the same, the one in progress first."""
+
+
+CODEC = SegmentCodec(decode_segment, number=lambda segment: segment.number, order=lambda segment: segment.order)
 
 
 class _Vanished(Exception):

@@ -8,7 +8,7 @@ time without a heartbeat.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from urllib.parse import unquote
 
@@ -16,15 +16,12 @@ from ...errors import NoSuchRecord, RecordChanged, RecordNotEmpty, StreamConflic
 from ...metadata.tree import Delete
 from ..context import NamespaceContext
 from ..errors import StagingLostError
-from ..ledgers import LedgerCheck, marked_with
+from ..ledgers import marked_with
 from .marker import Marker, State
 from .publisher import Publisher
 from .staging import MAX_ATTEMPTS, PART, SINKS, STAGING, Run, RunState, load_run, sink_path
 
 log = logging.getLogger(__name__)
-
-DeleteLedger = Callable[[int, LedgerCheck], Awaitable[bool]]
-"""Deletes a ledger; one that is gone already is a success."""
 
 LOST_AFTER = 24 * 3600.0
 """Seconds without a heartbeat after which a run is abandoned."""

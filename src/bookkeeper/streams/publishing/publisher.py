@@ -41,10 +41,7 @@ from ..recovery import recover_stream
 from ..stream import Stream
 from .drafts import Drafts, SegmentDraft, already_there, check_drafts, place
 from .marker import Decision, Marker, PublishKey, State, decide, decode_marker, encode_marker
-from .staging import Run, RunState, begin_run, open_run, part_path, run_path, sink_path, token_path
-
-MAX_ATTEMPTS = 100
-"""How often in a row a publish is tried again because another client was faster."""
+from .staging import MAX_ATTEMPTS, Run, RunState, begin_run, open_run, part_path, run_path, sink_path, token_path
 
 SEGMENTS_PER_TRANSACTION = 1000
 """The limit on segments per transaction, even if the store allows more."""
@@ -124,6 +121,7 @@ class Publisher:
         supersede: bool = False,
     ) -> Published:
         """Publish drafts, retrying after conflicts. `Namespace.publish_segments` gives the arguments and errors."""
+        self._check_run(drafts, key, run)
         check_drafts(drafts)
         if not drafts and key is None:
             raise IncorrectParameterError("there is nothing to publish: pass drafts or a key")
@@ -155,6 +153,14 @@ class Publisher:
             if done is not None:
                 return done
         raise StreamConflictError(f"{', '.join(drafts)}: too many concurrent changes: {refused}")
+
+    def _check_run(self, drafts: Drafts, key: PublishKey | None, run: str | None) -> None:
+        """Raise `IncorrectParameterError` if staged drafts come without their run, or the run is not the key's."""
+        if run is None:
+            if any(draft.staged for some in drafts.values() for draft in some):
+                raise IncorrectParameterError("these drafts belong to a run: pass it as staging")
+        elif key is not None and not run.startswith(run_path(sink_path(self._namespace, key.sink), key.epoch, "")):
+            raise IncorrectParameterError(f"run {run} belongs to another sink or epoch")
 
     async def load(self, sink: str) -> tuple[Marker | None, Version | None]:
         """Return a sink's marker and its version. Raises `StreamMetadataError`."""

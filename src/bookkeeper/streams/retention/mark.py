@@ -54,13 +54,18 @@ class Mark:
         """An operation that fails its transaction if the mark has changed since it was read."""
         return Check(self.path, self.version)
 
-    def raised(self, before: DLSN) -> Write:
-        """Return the compare-and-set that stores this mark, with its position advanced to at least `before`."""
-        return Write(self.path, _encode(replace(self, before=max(before, self.before))), self.version)
+    def advanced(self, before: DLSN, *, discard: bool = False) -> Mark:
+        """Return a copy that truncates at least up to `before`; with `discard`, in offloaded copies too."""
+        discarded = max(before, self.discarded) if discard else self.discarded
+        return replace(self, before=max(before, self.before), discarded=discarded)
+
+    def write(self) -> Write:
+        """Return the compare-and-set that stores this mark."""
+        return Write(self.path, _encode(self), self.version)
 
     def overwritten(self, first: int) -> Write:
         """Return the compare-and-set that supersedes everything before segment `first`, including offloaded copies."""
-        return replace(self, superseded=first).raised(DLSN(first, 0, 0))
+        return replace(self, superseded=first).advanced(DLSN(first, 0, 0)).write()
 
 
 async def load_mark(tree: RecordTree, paths: LogPaths) -> Mark:
@@ -94,13 +99,6 @@ async def read_mark(tree: RecordTree, paths: LogPaths) -> Mark | None:
     path = paths.truncation(root.stamp)
     node = await tree.get(path, fresh=True)
     return None if node is None else _mark(path, node)
-
-
-async def raise_mark(tree: RecordTree, mark: Mark, before: DLSN, *, discard: bool = False) -> None:
-    """Advance the stored truncation position. Raises `RecordChanged` or `NoSuchRecord` if `mark` is outdated."""
-    discarded = max(before, mark.discarded) if discard else mark.discarded
-    if before > mark.before or discarded > mark.discarded:
-        await tree.commit([replace(mark, discarded=discarded).raised(before)])
 
 
 def _encode(mark: Mark) -> bytes:

@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import chain, takewhile
 from typing import Protocol
@@ -24,16 +25,16 @@ from ...errors import NoSuchRecord, RecordChanged, RecordExists, StreamConflictE
 from ...metadata.tree import Check, Create, Delete, Operation, RecordTree
 from ..dlsn import DLSN, LOWER_BOUND
 from ..errors import SegmentFormatError
-from ..formats.segment import SegmentMetadata, decode_segment, encode_segment
+from ..formats.segment import SegmentMetadata, encode_segment
 from ..formats.segment import Truncation as Marking
 from ..ledgers import LedgerCheck, stores
 from ..names.pages import is_page
 from ..names.paths import LogPaths
-from ..names.segments import SegmentCodec, SegmentList
+from ..names.segments import CODEC, SegmentList
 from ..tags import issued
 from .ages import with_safe_times, with_sighting
 from .choice import RetentionMode, RetentionPolicy, attainable, cut, deletable, expired
-from .mark import Mark, load_mark, raise_mark
+from .mark import Mark, load_mark
 from .paging import create_page, marked
 
 log = logging.getLogger(__name__)
@@ -45,7 +46,6 @@ MARKED_AT_ONCE = 500
 """The limit on segments marked per transaction, even if the store allows more."""
 
 TRUNCATED = Marking.TRUNCATED
-CODEC = SegmentCodec(decode_segment, number=lambda segment: segment.number, order=lambda segment: segment.order)
 
 
 class Ledgers(Protocol):
@@ -91,18 +91,21 @@ class Truncation:
         """Make all later calls fail if the stream is deleted and created again."""
         await self._mark()
 
-    async def _record_deletion(self, newest: SegmentMetadata) -> Mark:
+    async def _update_mark(self, change: Callable[[Mark], Awaitable[Mark]]) -> Mark:
+        """Change the mark by compare-and-set. Returns its new content, with the version from before the change."""
         for _ in range(MAX_ATTEMPTS):
-            mark = await self._mark()
-            try:
-                if newest.end > mark.deleted:
-                    await self._tree.commit(
-                        [replace(mark, deleted=newest.position_type(*newest.end)).raised(mark.before)]
-                    )
-            except (RecordChanged, NoSuchRecord):
-                continue
-            return mark
+            changed = await change(mark := await self._mark())
+            with suppress(RecordChanged, NoSuchRecord):
+                if changed != mark:
+                    await self._tree.commit([changed.write()])
+                return changed
         raise self._too_busy()
+
+    async def _record_deletion(self, newest: SegmentMetadata) -> Mark:
+        async def change(mark: Mark) -> Mark:
+            return replace(mark, deleted=max(mark.deleted, newest.position_type(*newest.end)))
+
+        return await self._update_mark(change)
 
     async def truncate(self, before: DLSN, *, discard: bool = True) -> DLSN:
         """Hide the records before a position, and return where the stream now starts.
@@ -112,15 +115,12 @@ class Truncation:
 
         - `discard`: truncate offloaded copies too.
         """
-        for _ in range(MAX_ATTEMPTS):
-            mark = await self._mark()
-            wanted = attainable(await self._list.refresh(), before)
-            try:
-                await raise_mark(self._tree, mark, wanted, discard=discard)
-            except (RecordChanged, NoSuchRecord):
-                continue
-            return await self.finish()
-        raise self._too_busy()
+
+        async def change(mark: Mark) -> Mark:
+            return mark.advanced(attainable(await self._list.refresh(), before), discard=discard)
+
+        await self._update_mark(change)
+        return await self.finish()
 
     async def release(self, segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
         """Delete exactly these oldest segments and leave their offloaded copies readable; return those deleted.
@@ -130,18 +130,16 @@ class Truncation:
         if not segments:
             return []
         ledgers, last = {segment.ledger_id for segment in segments}, segments[-1].number
-        for _ in range(MAX_ATTEMPTS):
-            mark = await self._mark()
+
+        async def change(mark: Mark) -> Mark:
             live = await self._list.refresh()
             if any(segment.number <= last and segment.ledger_id not in ledgers for segment in live):
                 raise StreamConflictError(f"stream {self._paths.name} changed during the offload; run it again")
-            try:
-                await raise_mark(self._tree, mark, attainable(live, DLSN(last + 1, 0, 0)))
-            except (RecordChanged, NoSuchRecord):
-                continue
-            await self.finish()
-            return await self.delete_truncated(segments)
-        raise self._too_busy()
+            return mark.advanced(attainable(live, DLSN(last + 1, 0, 0)))
+
+        await self._update_mark(change)
+        await self.finish()
+        return await self.delete_truncated(segments)
 
     async def supersede(self, first: int) -> list[Operation]:
         """Return the operations that truncate all segments, for the transaction that adds new ones from `first` on.
@@ -251,16 +249,11 @@ class Truncation:
         self, segments: Sequence[SegmentMetadata], max_age: float, seen_ms: int
     ) -> Sequence[SegmentMetadata]:
         """Record which segments are completed by now, and return them with safe completion times."""
-        for _ in range(MAX_ATTEMPTS):
-            mark = await self._mark()
-            seen = with_sighting(mark.seen, segments, seen_ms, max_age)
-            try:
-                if seen != mark.seen:
-                    await self._tree.commit([replace(mark, seen=seen).raised(mark.before)])
-            except (RecordChanged, NoSuchRecord):
-                continue
-            return with_safe_times(segments, seen, seen_ms)
-        raise self._too_busy()
+
+        async def change(mark: Mark) -> Mark:
+            return replace(mark, seen=with_sighting(mark.seen, segments, seen_ms, max_age))
+
+        return with_safe_times(segments, (await self._update_mark(change)).seen, seen_ms)
 
     async def apply(
         self,

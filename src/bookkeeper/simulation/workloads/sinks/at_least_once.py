@@ -59,7 +59,7 @@ class AppendWorkload(SinkWorkload):
     async def run(self) -> None:
         sim = self.sim
         main = await self.namespace("m")
-        await sim.on("m", main._tree.make(PATH))
+        await sim.on("m", main.context.tree.make(PATH))
         self.executors = [main] * 3
         executors = [asyncio.ensure_future(self.executor(slot)) for slot in range(3)]
         async with self.failing_cluster():

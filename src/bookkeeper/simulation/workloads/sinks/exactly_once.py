@@ -330,7 +330,7 @@ class SinkWorkload(CrashingClients):
     async def run(self) -> None:
         sim = self.sim
         main = await self.namespace("m")
-        await sim.on("m", main._tree.make(PATH))
+        await sim.on("m", main.context.tree.make(PATH))
         self.executors = [main] * 3
         executors = [asyncio.ensure_future(self.executor(slot)) for slot in range(3)]
         collecting = sim.begin("s", self.collect_staged_runs(await self.namespace("s")))
@@ -361,9 +361,9 @@ class SinkWorkload(CrashingClients):
         self.check_jobs(found["a"])
         ledgers = [ledger async for ledger in namespace.client.list_ledgers()]
         assert sorted(ledgers) == sorted(self.checker.published), "unpublished ledgers were left behind"
-        sinks = await namespace._tree.children(f"{PATH}/.sinks", fresh=True)
+        sinks = await namespace.context.tree.children(f"{PATH}/.sinks", fresh=True)
         for sink in () if sinks is None else sinks.names:
-            runs = await namespace._tree.children(f"{PATH}/.sinks/{sink}/staging", fresh=True)
+            runs = await namespace.context.tree.children(f"{PATH}/.sinks/{sink}/staging", fresh=True)
             assert runs is None or not runs.names, f"runs of {sink} are left"
 
     async def contents(self, namespace: Namespace, stream: str) -> list[bytes]:

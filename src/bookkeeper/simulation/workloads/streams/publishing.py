@@ -122,7 +122,7 @@ class PublishingWorkload(CrashingClients):
     async def run(self) -> None:
         sim = self.sim
         main = await self.namespace("m")
-        await sim.on("m", main._tree.make(PATH))
+        await sim.on("m", main.context.tree.make(PATH))
         await sim.on("m", main.create("a"))
         reading = sim.begin("r", self.follow(await self.namespace("r")))
         truncating = sim.begin("t", self.truncate(await self.namespace("t")))
