@@ -161,6 +161,6 @@ def check_spark_output(namespace):
     offset = Offset.from_json(json.loads(Path("checkpoint/offsets/0").read_text().splitlines()[-1]))
     with namespace.open_writer("plain") as writer:
         writer.append(b"new")
-    assert payloads(namespace, "plain", start="{}/{}/{}".format(*offset.places["plain"].where)) == [b"new"]
+    assert payloads(namespace, "plain", start="{}/{}/{}".format(*offset.positions["plain"])) == [b"new"]
 
     assert payloads(namespace, "offloaded") == RECORDS

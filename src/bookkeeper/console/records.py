@@ -18,6 +18,7 @@ from ..streams.reading.records import Record
 from ..streams.reading.starts import CLOCK_TXIDS, StartAt, shown_time
 from ..streams.rows.values import to_json
 from ..streams.start_text import parse_start, resolved
+from ..streams.stream import Stream
 from ..streams.tags import check_position
 from .previews import formatted, preview
 
@@ -61,7 +62,7 @@ async def _open(runtime: Runtime, namespace: Namespace, name: str, text: str) ->
         async with limit:
             start: StartAt = await resolved(namespace, name, parse_start(text, runtime.wall_ms()))
             if isinstance(start, tuple):  # `skip_truncated` would silently move a stale position
-                check_position(await namespace._listed(name), start)
+                check_position(await (await Stream.load(namespace.context, name)).history.segments(), start)
             return await namespace.open_reader(name, start, tail=False, skip_truncated=True, recover_abandoned=False)
     except (IncorrectParameterError, StalePositionError) as error:
         raise BadBodyError(str(error)) from None

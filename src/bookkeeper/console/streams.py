@@ -121,7 +121,7 @@ class Streams:
     async def _writes(self, namespace: Namespace, info: StreamInfo, is_open: bool) -> str:
         """Whether the bookies that are up let the owner append: "writing", "degraded" or "blocked"."""
         working = sum(self._monitor.state(bookie) == "writable" for bookie in self._monitor.available)
-        stored = (await namespace._effective(info.name)).replication
+        stored = (await namespace.context.settings(info.name).policy()).replication
         ensemble, spare = 1 if stored is None else stored.ensemble_size, 0  # the writer may have its own quorums
         if info.segments:
             with suppress(NoSuchLedgerError):

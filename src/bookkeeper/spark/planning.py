@@ -12,17 +12,18 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from ..client.client import BookKeeper
 from ..errors import NoSuchLedgerOnMetadataError
 from ..metadata.ledger_metadata import LedgerMetadata
+from ..metadata.walking import gather_bounded
+from ..streams.reading.ranges import Snapshot as Snapshot
 from ..types import MAX_LEDGER_ID
 from .bounds import Bounds
 from .options import ReadOptions, Selection
@@ -38,10 +39,10 @@ LOOKED_UP = 4096
 PROBE_BELOW = 256
 """Ranges of up to so many ids are looked up id by id; for others all ids of the cluster are listed."""
 
-NOTHING: Mapping[int, int | None] = {}
+PIECE_COST = 64 << 10
+"""Bytes that could be read in the time it takes to begin with another range."""
 
-T = TypeVar("T")
-R = TypeVar("R")
+NOTHING: Mapping[int, int | None] = {}
 
 
 class EntryRange(NamedTuple):
@@ -58,21 +59,6 @@ class EntryRange(NamedTuple):
     @property
     def entries(self) -> int:
         return self.last - self.first + 1
-
-
-@dataclass(frozen=True, slots=True)
-class Snapshot:
-    """How far a ledger is read."""
-
-    metadata: LedgerMetadata
-    last: int
-    """The last entry; -1 for an empty ledger."""
-    bytes: int
-    """Payload up to there."""
-
-    @property
-    def ledger_id(self) -> int:
-        return self.metadata.ledger_id
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,10 +97,7 @@ async def plan_read(
         if keep_snapshots:
             snapshots.append(snapshot)
         ranges += cut(snapshot, entries.within(_next(already.get(snapshot.ledger_id)), MAX_LEDGER_ID))
-    if (most := options.max_partition_records) is not None:
-        ranges = [part for piece in ranges for part in counted(piece, 1.0, most)]
-    partitions = into_partitions(ranges, options.target_partition_bytes, options.min_partitions, most)
-    plan = Plan(tuple(snapshots), tuple(partitions))
+    plan = Plan(tuple(snapshots), tuple(partitioned(ranges, options)))
     log.info(
         "%s, ledgers %s: %d ledgers, %d entries, about %d bytes in %d tasks",
         *(options.uri, options.selection, count, plan.entries, plan.bytes, len(plan.partitions)),
@@ -159,24 +142,6 @@ async def take_snapshots(
         for snapshot in await gather_bounded(look_up, ids[start : start + LOOKED_UP], AT_ONCE):
             if snapshot is not None:
                 yield snapshot
-
-
-async def gather_bounded(work: Callable[[T], Awaitable[R]], items: Sequence[T], at_once: int) -> list[R]:
-    """`work(item)` for each item, `at_once` at a time; results in the order of the items."""
-    results: list[R | None] = [None] * len(items)
-    numbers = iter(range(len(items)))
-
-    async def worker() -> None:
-        for number in numbers:
-            results[number] = await work(items[number])
-
-    try:
-        async with asyncio.TaskGroup() as group:
-            for _ in range(min(at_once, len(items))):
-                group.create_task(worker())
-    except BaseExceptionGroup as errors:
-        raise errors.exceptions[0] from None
-    return results  # type: ignore[return-value]  # none is left out
 
 
 async def selected_ids(bk: BookKeeper, selection: Selection) -> AsyncIterator[int]:
@@ -225,6 +190,14 @@ async def snapshot_of(bk: BookKeeper, metadata: LedgerMetadata, options: ReadOpt
         return Snapshot(reader.metadata, last, size)
 
 
+async def snapshot_by_id(bk: BookKeeper, ledger_id: int, options: ReadOptions, *, closed: bool = False) -> Snapshot:
+    """Return the readable part of a ledger. `closed`: it is known to be closed."""
+    metadata = await (closed_metadata(bk, ledger_id) if closed else bk.get_ledger_metadata(ledger_id))
+    snapshot = await snapshot_of(bk, metadata, options)
+    assert snapshot is not None  # streams and streaming queries refuse openLedgers=skip
+    return snapshot
+
+
 def cut(snapshot: Snapshot, entries: Bounds) -> list[EntryRange]:
     """A snapshot's wanted entries, by fragment."""
     if snapshot.last < 0:
@@ -242,6 +215,16 @@ def fragments(metadata: LedgerMetadata, last: int) -> list[tuple[int, int]]:
     firsts = [first for first in metadata.ensembles if first <= last]
     ends = [*(first - 1 for first in firsts[1:]), last]
     return list(zip(firsts, ends, strict=True)) if firsts else []
+
+
+def partitioned(
+    ranges: Sequence[EntryRange], options: ReadOptions, entry_records: Mapping[int, float] | None = None
+) -> list[tuple[EntryRange, ...]]:
+    """Group ranges into tasks as the options ask. `entry_records`: the average records per entry, by ledger id."""
+    if (most := options.max_partition_records) is not None:
+        averages = entry_records or {}
+        ranges = [part for piece in ranges for part in counted(piece, averages.get(piece.ledger_id, 1.0), most)]
+    return into_partitions(ranges, options.target_partition_bytes, options.min_partitions, most)
 
 
 def counted(piece: EntryRange, each: float, most: int) -> list[EntryRange]:
@@ -314,7 +297,3 @@ def pack(
     if current:
         partitions.append(tuple(current))
     return partitions
-
-
-PIECE_COST = 64 << 10
-"""Bytes that could be read in the time it takes to begin with another range."""

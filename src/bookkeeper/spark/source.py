@@ -14,8 +14,6 @@ query would decide what another query on the same DataFrame reads. `where` does 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager
-from typing import TYPE_CHECKING
 
 import pyarrow as pa
 from pyspark.sql.datasource import (
@@ -33,24 +31,13 @@ from .compat import require_streaming_source
 from .errors import plain_errors
 from .option_table import Operation
 from .options import ReadOptions
-from .rows import BatchMaker, adopt_schema, spark_schema
+from .rows import adopt_schema, spark_schema
+from .streaming.partitions import Partition
 from .streaming.queries import QueryReader, RecordReader, RefusedQuery, adopt_ledger_schema
 from .streaming.stream_options import StreamOptions, is_of_streams, row_mode
 from .streaming.typed_rows import Schemas, default_schema, read_options, stored_schemas
 from .tables.schemas import TableOptions, is_of_tables
 from .writing.sink_options import SinkOptions
-
-if TYPE_CHECKING:
-    from .planning import EntryRange
-    from .session import Session
-
-
-class ReadRange(InputPartition):
-    """One task's work: ranges of entries, in order."""
-
-    def __init__(self, ranges: tuple[EntryRange, ...]) -> None:
-        super().__init__(None)
-        self.ranges = tuple(tuple(piece) for piece in ranges)
 
 
 class BatchReader(DataSourceReader):
@@ -62,32 +49,19 @@ class BatchReader(DataSourceReader):
     def partitions(self) -> list[InputPartition]:
         """Plans the read: one partition a task."""
         from .planning import plan_read
+        from .session import session
 
         options = self._options
-        with plain_errors(), _session(options) as connected:
+        with plain_errors(), session(options.uri, options.configuration(), options.metadata_timeout) as connected:
             plan = connected.run(plan_read(connected.client, options, keep_snapshots=False))
-        return [ReadRange(ranges) for ranges in plan.partitions]
+        return [Partition(ranges) for ranges in plan.partitions]
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
         """A task's rows."""
-        if not isinstance(partition, ReadRange):
-            return  # Spark's way to say that there are none
-        from .planning import EntryRange
-        from .reading import RangeReader, Tally
+        from .streaming.tasks import read_ledgers
 
-        options = self._options
-        ranges = [EntryRange(*piece) for piece in partition.ranges]
-        tally = Tally()
-        with plain_errors(), _session(options) as connected:
-            reader = RangeReader(connected.client, ranges, options, tally)
-            yield from BatchMaker(options).batches(connected.stream(reader.pieces()))
-            tally.report()
-
-
-def _session(options: ReadOptions) -> AbstractContextManager[Session]:
-    from .session import session
-
-    return session(options.uri, options.configuration(), options.metadata_timeout)
+        if isinstance(partition, Partition):  # else Spark's placeholder for a read without partitions
+            yield from read_ledgers(self._options, partition)
 
 
 class BookKeeperDataSource(DataSource):

@@ -12,7 +12,7 @@ from ..streams.topics import Topics
 from ..streams.topics.topic import Origin, is_topic_name
 from .errors import OptionError
 from .session import namespace_session
-from .streaming.looking import schemas_of
+from .streaming.discovery import schemas_of
 from .streaming.stream_options import StreamOptions
 
 

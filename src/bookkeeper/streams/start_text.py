@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from ..errors import IncorrectParameterError
+from ..units import parse_duration
 from .dlsn import DLSN
 from .errors import SegmentFormatError, StreamEmptyError
 from .namespace import Namespace
@@ -14,9 +16,8 @@ from .reading.starts import EARLIEST, LATEST, SequenceId, StartAt, TxId
 
 FORMS = "earliest, latest, last:N, an age such as '1h ago', time:ISO-TIME, sequence:N, txid:N or SEGMENT/ENTRY/SLOT"
 
-_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
 _NUMBERED = re.compile(r"(last|sequence|txid)[: ]([0-9]{1,19})")
-_AGE = re.compile(r"([0-9]{1,9}(?:\.[0-9]+)?) ?([smhd])[ _-]ago")
+_AGE = re.compile(r"(.+)[ _-]ago")
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +35,8 @@ def parse_start(text: str, now_ms: int) -> StartAt | Last:
         number = int(match[2])
         return Last(number) if match[1] == "last" else TxId(number) if match[1] == "txid" else SequenceId(number)
     if match := _AGE.fullmatch(text):
-        return datetime.fromtimestamp(max(now_ms / 1000 - float(match[1]) * _SECONDS[match[2]], 0), UTC)
+        with suppress(ValueError):  # reported below
+            return datetime.fromtimestamp(max(now_ms / 1000 - parse_duration(match[1], default_unit=None), 0), UTC)
     if text.startswith("time:"):
         try:
             return datetime.fromisoformat(text := text.removeprefix("time:")).astimezone(UTC)

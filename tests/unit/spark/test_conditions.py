@@ -10,12 +10,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.spark.errors import OptionError
 from bookkeeper.spark.streaming.conditions import EVERY, Conditions, moment
-from bookkeeper.spark.streaming.following import Follower
 from bookkeeper.spark.streaming.records import TYPES
 from bookkeeper.spark.streaming.stream_options import StreamOptions
+from bookkeeper.spark.streaming.stream_planner import StreamPlanner
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.formats.segment import SegmentMetadata
 from bookkeeper.streams.namespace import Namespace
@@ -128,6 +127,6 @@ async def test_segments_that_cannot_have_such_records_are_not_read(
         async with namespace.open_writer("a", create=True) as writer:
             await writer.append(b"x", txid=txid)
     options = StreamOptions.parse({"uri": "x", "stream": "a", "where": where}, streaming=False)
-    follower = Follower(client, namespace, options, RealRuntime())
-    works = await follower.work_between(await follower.places(options.starting), await follower.places(options.ending))
-    assert {facts.number for work in works for facts in work.facts.values()} == read
+    planner = StreamPlanner(namespace, options)
+    partitions = await planner.batch_partitions()
+    assert {part.number for partition in partitions for part in partition.slices.values()} == read

@@ -7,12 +7,10 @@ from dataclasses import replace
 import pyarrow as pa
 import pytest
 
-from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.spark.errors import OptionError, SourceChangedError, StreamLossError
-from bookkeeper.spark.streaming.following import Follower
 from bookkeeper.spark.streaming.offsets import Offset
-from bookkeeper.spark.streaming.spans import Log, Span, resume
 from bookkeeper.spark.streaming.stream_options import StreamOptions
+from bookkeeper.spark.streaming.stream_planner import StreamPlanner
 from bookkeeper.spark.writing.fingerprint import read_fingerprint
 from bookkeeper.spark.writing.sink_options import Layout, SinkOptions
 from bookkeeper.spark.writing.writers import RecordWriter
@@ -173,19 +171,19 @@ class Query:
 
     async def run(self):
         """The letters of each batch."""
-        follower = Follower(self.namespace.client, self.namespace, self.options, RealRuntime())
-        await follower.fix_target()
-        self.offset, batches = self.offset or await follower.begin(), []
-        while (end := await follower.advance(self.offset, limited=True)) != self.offset:
+        planner = StreamPlanner(self.namespace, self.options)
+        await planner.fix_target()
+        self.offset, batches = self.offset or await planner.initial_offset(), []
+        while (end := await planner.latest_offset(self.offset, limited=True)) != self.offset:
             batches.append("")
-            for work in await follower.work(self.offset, end):
-                for piece in work.ranges:
-                    facts = work.facts[piece.ledger_id]
+            for partition in await planner.partitions(self.offset, end):
+                for piece in partition.ranges:
+                    part = partition.slices[piece.ledger_id]
                     first, stop = (
-                        DLSN(facts.number, *facts.first),
-                        DLSN(facts.number, *facts.stop or (piece.last + 1, 0)),
+                        DLSN(part.number, *part.first),
+                        DLSN(part.number, *part.stop or (piece.last + 1, 0)),
                     )
-                    found = await records(self.namespace, facts.stream)
+                    found = await records(self.namespace, part.stream)
                     batches[-1] += "".join(each.value.decode() for each in found if first <= each.position < stop)
             self.offset = Offset.from_json(end.to_json())
         return batches
@@ -245,14 +243,6 @@ async def test_a_read_starts_at_a_sequence_id(namespace, start):
     await namespace.truncate("a", DLSN(2, 0, 2))
     with pytest.raises(StreamLossError, match="sequence id 3 was truncated"):
         await Query(namespace, stream="a", startingOffsets=start).run()
-
-
-@pytest.mark.parametrize("number", [1, 2])
-def test_recreation_is_detected_within_the_first_entry(number):
-    log = Log("a", [Span(number, 7, end=1)])
-    place = log.place(number, 0, 100)
-    assert resume(log, place).lost is None
-    assert "recreated" in resume(Log("a", [Span(1, 8, end=1), Span(2, 9, end=1)]), place).lost
 
 
 @pytest.mark.parametrize(
@@ -326,11 +316,11 @@ async def test_a_checkpoint_from_before_a_restore_skips_no_new_record(namespace,
     for letter in new:
         await write(namespace, {"value": [letter]})
     lenient = Query(namespace, stream="a", failOnDataLoss="false")
-    replaying = [Follower(namespace.client, namespace, each.options, RealRuntime()) for each in (strict, lenient)]
-    for attempt in strict.run(), replaying[0].work(start, end):
+    replaying = [StreamPlanner(namespace, each.options) for each in (strict, lenient)]
+    for attempt in strict.run(), replaying[0].partitions(start, end):
         with pytest.raises(StreamLossError, match="metadata was restored"):
             await attempt
-    assert await replaying[1].work(start, end) == []
+    assert await replaying[1].partitions(start, end) == []
     lenient.offset = end
     assert await lenient.run() == [new]
     with pytest.raises(StreamLossError, match="not from this stream's history"):

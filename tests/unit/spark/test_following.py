@@ -10,12 +10,10 @@ from typing import Any
 import pytest
 
 from bookkeeper.client.client import BookKeeper
-from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.simulation.workloads.streams.base import namespace_on
-from bookkeeper.spark.streaming.following import Follower
 from bookkeeper.spark.streaming.offsets import Offset
-from bookkeeper.spark.streaming.spans import Log, Span
 from bookkeeper.spark.streaming.stream_options import StreamOptions
+from bookkeeper.spark.streaming.stream_planner import StreamPlanner
 from bookkeeper.spark.writing.committing import commit
 from bookkeeper.spark.writing.sink_options import MergePolicy
 from bookkeeper.spark.writing.tasks import Batch, TaskWriter
@@ -78,18 +76,18 @@ async def publish(namespace: Namespace, epoch: int, tasks: int) -> None:
 async def test_a_batch_looks_up_what_is_new_and_once(namespace: Namespace, monkeypatch: pytest.MonkeyPatch) -> None:
     options = StreamOptions.parse({**OPTIONS, "minPollInterval": "1ms"}, streaming=True)
     await publish(namespace, 0, 5)
-    follower = Follower(namespace.client, namespace, options, RealRuntime())
+    planner = StreamPlanner(namespace, options)
     lookups = Lookups(monkeypatch)
-    reached: Offset = await follower.begin()
+    reached: Offset = await planner.initial_offset()
     assert lookups.take() == (5, 5)
     for epoch, tasks in ((1, 1), (2, 3)):
-        end = await follower.advance(reached, limited=False)
-        works = await follower.work(reached, end)
-        assert sum(piece.entries for work in works for piece in work.ranges) > 0
+        end = await planner.latest_offset(reached, limited=False)
+        partitions = await planner.partitions(reached, end)
+        assert sum(piece.entries for partition in partitions for piece in partition.ranges) > 0
         assert lookups.take() == ((0, 0) if epoch == 1 else (1, 1))
         reached = end
         await asyncio.sleep(0.002)  # what is there is looked at again
-        assert await follower.advance(reached, limited=False) is reached
+        assert await planner.latest_offset(reached, limited=False) is reached
         assert lookups.take() == (0, 0)
         await publish(namespace, epoch, tasks)
         lookups.take()
@@ -99,27 +97,15 @@ async def test_a_batch_that_is_planned_again_by_another_process_is_the_same(name
     """Which has seen nothing, or more."""
     options = StreamOptions.parse(OPTIONS, streaming=True)
     await publish(namespace, 0, 2)
-    first = Follower(namespace.client, namespace, options, RealRuntime())
-    start = await first.begin()
-    end = await first.advance(start, limited=False)
-    planned = await first.work(start, end)
+    first = StreamPlanner(namespace, options)
+    start = await first.initial_offset()
+    end = await first.latest_offset(start, limited=False)
+    planned = await first.partitions(start, end)
     await publish(namespace, 1, 2)
-    second = Follower(namespace.client, namespace, options, RealRuntime())
-    assert await second.work(start, end) == planned
-    await second.advance(start, limited=False)
-    assert await second.work(start, end) == planned
-
-
-def test_a_span_is_found_by_its_number() -> None:
-    log = Log("a", [Span(number, 100 + number) for number in (3, 4, 7, 8)])
-    found = {number: log.at(number) for number in range(10)}
-    assert {number: span.ledger_id for number, span in found.items() if span is not None} == {
-        3: 103,
-        4: 104,
-        7: 107,
-        8: 108,
-    }
-    assert Log("a", ()).at(1) is None
+    second = StreamPlanner(namespace, options)
+    assert await second.partitions(start, end) == planned
+    await second.latest_offset(start, limited=False)
+    assert await second.partitions(start, end) == planned
 
 
 def test_a_query_reads_the_last_record_of_a_dead_writer() -> None:
@@ -127,11 +113,11 @@ def test_a_query_reads_the_last_record_of_a_dead_writer() -> None:
         await hide_last_record(s)
         namespace = await namespace_on(s, "r")
         options = StreamOptions.parse(OPTIONS, streaming=True)
-        follower = Follower(namespace.client, namespace, options, namespace.client.context.runtime)
-        reached = await s.on("r", follower.advance(await s.on("r", follower.begin()), limited=False))
-        assert reached.places["a"].where == (1, 2, 0)
+        planner = StreamPlanner(namespace, options)
+        reached = await s.on("r", planner.latest_offset(await s.on("r", planner.initial_offset()), limited=False))
+        assert reached.positions["a"] == (1, 2, 0)
         s.cluster.machine("w").kill()
         await asyncio.sleep(6)
-        assert (await s.on("r", follower.advance(reached, limited=False))).places["a"].where == (2, 0, 0)
+        assert (await s.on("r", planner.latest_offset(reached, limited=False))).positions["a"] == (2, 0, 0)
 
     play(story)

@@ -17,11 +17,13 @@ from typing import Any
 
 import pytest
 
-from bookkeeper.spark.streaming.admission import Limits, admit
-from bookkeeper.spark.streaming.offsets import STREAMS, Offset, Places
-from bookkeeper.spark.streaming.spans import Log, Place, between
+from bookkeeper.spark.streaming.admission import Limits
+from bookkeeper.spark.streaming.offsets import STREAMS, Offset, Positions
+from bookkeeper.spark.streaming.sharing import share_entries
+from bookkeeper.streams.dlsn import DLSN
+from bookkeeper.streams.reading.ranges import Layout
 
-from .test_streaming_plans import GrowingLog
+from .test_streaming_plans import GrowingStream
 
 STORIES = 60
 STEPS = 60
@@ -47,9 +49,9 @@ class Story:
 
     def __init__(self, seed: int) -> None:
         self.dice = random.Random(seed)
-        self.streams = [GrowingLog(name) for name in ("b", "a", "c")]
+        self.streams = [GrowingStream(name) for name in ("b", "a", "c")]
         self.kept = Checkpoint()
-        self.first: dict[str, Place] | None = None
+        self.first: dict[str, DLSN] | None = None
         """Where the query is to begin: the ends when its first batch was logged."""
 
     def play(self) -> None:
@@ -73,13 +75,13 @@ class Story:
     def grow(self) -> None:
         self.dice.choice(self.streams).step(self.dice.randrange(6))
 
-    def logs(self) -> dict[str, Log]:
+    def logs(self) -> dict[str, Layout]:
         """As a driver finds them: in any order."""
         found = [(stream.name, stream.log) for stream in self.streams]
         self.dice.shuffle(found)
         return dict(found)
 
-    def ends(self, logs: Mapping[str, Log], starts: Places) -> dict[str, Place]:
+    def ends(self, logs: Mapping[str, Layout], starts: Positions) -> dict[str, DLSN]:
         return {name: log.end(starts[name]) for name, log in logs.items()}
 
     # --- what Spark does ---
@@ -96,7 +98,7 @@ class Story:
                 return
             self.may_die(dies)
             if not kept.ends:
-                self.first = dict(Offset.from_json(json.loads(start)).places)
+                self.first = dict(Offset.from_json(json.loads(start)).positions)
             kept.ends.append(end)
         self.may_die(dies)
         start = kept.ends[-2] if len(kept.ends) > 1 else self.initial_offset()
@@ -117,18 +119,18 @@ class Story:
 
     def latest_offset(self, start: str) -> str:
         begin, logs = Offset.from_json(json.loads(start)), self.logs()
-        starts = {name: begin.places[name] for name in logs}
+        starts = {name: begin.positions[name] for name in logs}
         limits = Limits(entries=self.dice.choice((1, 4, None)))
-        return json.dumps(begin.to(admit(logs, starts, self.ends(logs, starts), limits)).to_json())
+        return json.dumps(begin.to(share_entries(logs, starts, self.ends(logs, starts), limits)).to_json())
 
     def read(self, start: str, end: str) -> list[Entry]:
         stop = Offset.from_json(json.loads(end))
         begin = Offset.from_json(json.loads(start)).start_for(stop)
         return [
-            (name, reach.span.ledger_id, entry)
+            (name, part.extent.segment.ledger_id, entry)
             for name, log in self.logs().items()
-            for reach in between(log, begin.places[name], stop.places[name])
-            for entry in range(reach.first, reach.last + 1)
+            for part in log.between(begin.positions[name], stop.positions[name])
+            for entry in range(part.first, part.last + 1)
         ]
 
     # --- what must hold ---
@@ -138,10 +140,10 @@ class Story:
         read = [entry for batch in range(kept.done) for entry in kept.rows[batch]]
         assert self.first is not None
         expected = [
-            (stream.name, reach.span.ledger_id, entry)
+            (stream.name, part.extent.segment.ledger_id, entry)
             for stream in self.streams
-            for reach in between(stream.log, self.first[stream.name], stream.log.end(self.first[stream.name]))
-            for entry in range(reach.first, reach.last + 1)
+            for part in stream.log.between(self.first[stream.name], stream.log.end(self.first[stream.name]))
+            for entry in range(part.first, part.last + 1)
         ]
         assert sorted(read) == sorted(expected), "each entry is read once"
 
@@ -151,19 +153,19 @@ def test_each_entry_is_read_once_whenever_the_driver_dies(seed: int) -> None:
     Story(seed).play()
 
 
-def _as_found(places: Places) -> dict[str, dict[str, int]]:
+def _as_found(positions: Positions) -> dict[str, dict[str, int]]:
     """In any order."""
-    found = [(name, {"l": place.number, "e": place.entry}) for name, place in places.items()]
+    found = [(name, {"l": position.segment, "e": position.entry}) for name, position in positions.items()]
     random.shuffle(found)
     return dict(found)
 
 
 def _offsets_not_canonical(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Equal places are other texts."""
+    """Equal positions are other texts."""
     monkeypatch.setattr("bookkeeper.spark.streaming.offsets._encode", _as_found)
 
-    def to(self: Offset, places: Places, newcomers: Any = None) -> Offset:
-        return Offset(self.kind, places, self.places if self.first else None)
+    def to(self: Offset, positions: Positions, added: Any = None) -> Offset:
+        return Offset(self.kind, positions, self.positions if self.first else None)
 
     monkeypatch.setattr(Offset, "to", to)
 
@@ -176,10 +178,10 @@ def _initial_offset_moves(monkeypatch: pytest.MonkeyPatch) -> None:
 def _start_is_not_stored(monkeypatch: pytest.MonkeyPatch) -> None:
     """A first batch without entries is none, as later ones."""
 
-    def to(self: Offset, places: Places, newcomers: Any = None) -> Offset:
-        if {n: p.where for n, p in places.items()} == {n: p.where for n, p in self.places.items()}:
+    def to(self: Offset, positions: Positions, added: Any = None) -> Offset:
+        if positions == self.positions:
             return self
-        return Offset(self.kind, places, self.places if self.first else None)
+        return Offset(self.kind, positions, self.positions if self.first else None)
 
     monkeypatch.setattr(Offset, "to", to)
 

@@ -14,7 +14,7 @@ import pytest
 from bookkeeper.client.reads.columns import PackedRun
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.spark.pieces import Piece
-from bookkeeper.spark.streaming.following import Facts
+from bookkeeper.spark.streaming.partitions import SegmentSlice
 from bookkeeper.spark.streaming.records import RecordBatches
 from bookkeeper.spark.streaming.stream_options import StreamOptions
 from bookkeeper.spark.writing.bodies import are_worth_it, bodies
@@ -34,28 +34,28 @@ EMPTY = [b""] * 300
 URI = "distributedlog-sqlite:///no/such.db?namespace=/ns"
 
 
-def rows(entries: Sequence[bytes], facts: Facts, **options: str) -> list[dict[str, Any]]:
+def rows(entries: Sequence[bytes], part: SegmentSlice, **options: str) -> list[dict[str, Any]]:
     """What Spark gets of these entries, all of one ledger."""
     parsed = StreamOptions.parse({"uri": URI, "stream": "s", **options}, streaming=True)
     offsets = np.cumsum([0, *map(len, entries)]).astype(np.int32)
     none = np.zeros(len(entries), np.int64)
     run = PackedRun(7, 0, none, none, offsets, list(map(memoryview, entries)), np.zeros((len(entries), 4), np.uint8))
     metadata = LedgerMetadata.__new__(LedgerMetadata)  # nobody looks at it here
-    maker = RecordBatches(parsed, {7: facts})
+    maker = RecordBatches(parsed, {7: part})
     return [row for batch in maker.batches([Piece(metadata, run, {})]) for row in batch.to_pylist()]
 
 
-def by_objects(entries, facts, **options):
+def by_objects(entries, part, **options):
     """The expected rows, from the decoder of the Python reader."""
     names = StreamOptions.parse({"uri": URI, "stream": "s", **options}, streaming=True).columns
     found = []
     for entry, data in enumerate(entries):
         for slot, _, position, txid, payload in decode_entry(data).users():
-            if (entry, 0) <= (entry, slot) < facts.first < (entry + 1, 0):
+            if (entry, 0) <= (entry, slot) < part.first < (entry + 1, 0):
                 continue
-            if facts.stop and (entry, 0) <= facts.stop <= (entry, slot):
+            if part.stop and (entry, 0) <= part.stop <= (entry, slot):
                 continue
-            txid, number = max(txid, facts.first_txid), facts.sequence_id + position - 1
+            txid, number = max(txid, part.first_txid), part.sequence_id + position - 1
             timed = txid < 1 << 60 and "txidAsTimestamp" not in options
             row = {
                 "stream": "s", "segment": 4, "ledger_id": 7, "entry_id": entry, "slot": slot, "txid": txid,
@@ -79,9 +79,9 @@ def test_rows_are_those_of_records_one_by_one(
 ) -> None:
     txids = [[0] * len(payloads), range(1000, 1000 + len(payloads)), range(1 << 60, (1 << 60) + len(payloads))]
     entries = [encode_entry(encode_records(payloads, txids[n], 1 + n * len(payloads)), codec) for n in range(3)]
-    facts = Facts("s", 4, True, 900, 5000, *cut)
-    found = rows(entries, facts, **options)
-    assert found == by_objects(entries, facts, **options)
+    part = SegmentSlice("s", 4, True, 900, 5000, *cut)
+    found = rows(entries, part, **options)
+    assert found == by_objects(entries, part, **options)
 
 
 def test_large_and_small_entries_keep_their_order() -> None:
@@ -90,12 +90,12 @@ def test_large_and_small_entries_keep_their_order() -> None:
     for payloads in every:
         entries.append(encode_entry(encode_records(payloads, [1] * len(payloads), position)))
         position += len(payloads)
-    facts = Facts("s", 4, True, 0, 0, (0, 0))
+    part = SegmentSlice("s", 4, True, 0, 0, (0, 0))
     for bounds in ({}, {"maxBatchRows": "7"}, {"maxBatchBytes": "2000"}):
-        found = rows(entries, facts, **bounds)
+        found = rows(entries, part, **bounds)
         assert [row["payload"] for row in found] == [payload for payloads in every for payload in payloads]
         assert [row["sequence_id"] for row in found] == list(range(position - 1))
-        assert found == by_objects(entries, facts, **bounds)
+        assert found == by_objects(entries, part, **bounds)
 
 
 @pytest.mark.parametrize(
@@ -110,13 +110,13 @@ def test_large_and_small_entries_keep_their_order() -> None:
 )
 def test_control_records_sets_and_gaps(body: bytes) -> None:
     entry = encode_entry(body)
-    facts = Facts("s", 4, True, 0, 0, (0, 0))
-    assert rows([entry] * 2, facts) == by_objects([entry] * 2, facts)
+    part = SegmentSlice("s", 4, True, 0, 0, (0, 0))
+    assert rows([entry] * 2, part) == by_objects([entry] * 2, part)
 
 
 def test_entries_without_envelopes() -> None:
     entries = [encode_records(EVEN, [1] * 90, 1), encode_records(UNEVEN, [1] * 90, 91)]
-    found = rows(entries, Facts("s", 4, False, 0, 0, (0, 0)))
+    found = rows(entries, SegmentSlice("s", 4, False, 0, 0, (0, 0)))
     assert [row["payload"] for row in found] == EVEN + UNEVEN
 
 
@@ -124,7 +124,7 @@ def test_damage_is_told_with_its_place() -> None:
     body = encode_records(UNEVEN, [1] * 90, 1)
     for damaged in (encode_entry(body[:-1]), encode_entry(body)[:-1], b"\x07" + encode_entry(body)[1:]):
         with pytest.raises(CorruptEntryError, match="stream s, segment 4, ledger 7, entry 1: "):
-            rows([encode_entry(body), damaged], Facts("s", 4, True, 0, 0, (0, 0)))
+            rows([encode_entry(body), damaged], SegmentSlice("s", 4, True, 0, 0, (0, 0)))
 
 
 @pytest.mark.parametrize("payloads", [EVEN * 30, UNEVEN * 3, EMPTY], ids=["even", "uneven", "empty"])
@@ -169,5 +169,5 @@ def test_keyed_columns_match_keyed_records(other):
 
 
 def test_positions_carry_the_tag_of_their_segment() -> None:
-    (row,) = rows([encode_entry(encode_record(b"x", 5, 1))], Facts("s", 4, True, 0, 0, (0, 0), tag=17))
+    (row,) = rows([encode_entry(encode_record(b"x", 5, 1))], SegmentSlice("s", 4, True, 0, 0, (0, 0), tag=17))
     assert row["dlsn"] == str(DLSN(4, row["entry_id"], 0).tagged(17))

@@ -8,10 +8,9 @@ import pytest
 from kafka.partitioner.default import murmur2 as reference_hash
 
 from bookkeeper.errors import StreamNotFoundError
-from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.spark.errors import JobError, OptionError, StreamLossError
-from bookkeeper.spark.streaming.following import Follower
 from bookkeeper.spark.streaming.stream_options import KAFKA_COLUMNS, StreamOptions
+from bookkeeper.spark.streaming.stream_planner import StreamPlanner
 from bookkeeper.spark.writing import writers
 from bookkeeper.spark.writing.partitioning import murmur2
 from bookkeeper.streams.errors import SchemaError
@@ -23,16 +22,16 @@ from .test_writing import namespace as namespace
 KEYS = [f"key-{number}" for number in range(20)]
 
 
-def follower(namespace, streaming=True, **given):
+def planner(namespace, streaming=True, **given):
     given = {"uri": "distributedlog-memory://x/ledgers?namespace=/ns", "minPollInterval": "0.000001", **given}
     if not streaming:
         del given["minPollInterval"]
-    return Follower(namespace.client, namespace, StreamOptions.parse(given, streaming=streaming), RealRuntime())
+    return StreamPlanner(namespace, StreamOptions.parse(given, streaming=streaming))
 
 
-def firsts(works):
+def firsts(partitions):
     """The first slot that is read of each stream."""
-    return {facts.stream: facts.first[1] for work in works for facts in work.facts.values()}
+    return {part.stream: part.first[1] for partition in partitions for part in partition.slices.values()}
 
 
 async def contents(namespace, name="t"):
@@ -114,16 +113,16 @@ async def test_a_query_reads_new_partitions_from_their_start_and_reports_a_delet
     await Topics(namespace).create("t", 1)
     await Topics(namespace).create_offsets_topic(1)
     await write(namespace, {"value": ["old"]}, topic="t")
-    query = follower(namespace, **naming)
-    start = await query.advance(await query.begin(), limited=False)
+    query = planner(namespace, **naming)
+    start = await query.latest_offset(await query.initial_offset(), limited=False)
     await Topics(namespace).add_partitions("t", 2)
     await write(namespace, {"value": ["new"], "partition": [1]}, topic="t")
-    end = await follower(namespace, **naming).advance(start, limited=False)
-    assert (firsts(await query.work(start, end)), list(end.places)) == ({"t/1": 0}, ["t/0", "t/1"])
-    assert list((await follower(namespace, streamPattern=".*").begin()).places) == ["t/0", "t/1"]
+    end = await planner(namespace, **naming).latest_offset(start, limited=False)
+    assert (firsts(await query.partitions(start, end)), list(end.positions)) == ({"t/1": 0}, ["t/0", "t/1"])
+    assert list((await planner(namespace, streamPattern=".*").initial_offset()).positions) == ["t/0", "t/1"]
     await Topics(namespace).delete("t")
     with pytest.raises(StreamLossError):
-        await query.advance(end, limited=False)
+        await query.latest_offset(end, limited=False)
 
 
 async def test_a_new_partition_inherits_every_version_of_the_schema(namespace):
@@ -137,20 +136,20 @@ async def test_a_new_partition_inherits_every_version_of_the_schema(namespace):
 async def test_a_query_retires_a_topic(namespace, deleted):
     for name in "tu":
         await write(namespace, {"value": ["old"]}, topic=name)
-    both = follower(namespace, subscribe="t,u")
-    start = await both.advance(await both.begin(), limited=False)
+    both = planner(namespace, subscribe="t,u")
+    start = await both.latest_offset(await both.initial_offset(), limited=False)
     if deleted:
         await Topics(namespace).delete("u")
     with pytest.raises(OptionError, match="failOnDataLoss=false to retire"):
-        await follower(namespace, subscribe="t").advance(start, limited=False)
+        await planner(namespace, subscribe="t").latest_offset(start, limited=False)
     with pytest.raises(OptionError, match="use a new checkpoint"):
-        await follower(namespace, subscribe="other", failOnDataLoss="false").advance(start, limited=False)
-    query = follower(namespace, subscribe="t", failOnDataLoss="false")
-    end = await query.advance(start, limited=False)
-    assert (list(end.places), await query.work(start, end)) == (["t/0"], [])
+        await planner(namespace, subscribe="other", failOnDataLoss="false").latest_offset(start, limited=False)
+    query = planner(namespace, subscribe="t", failOnDataLoss="false")
+    end = await query.latest_offset(start, limited=False)
+    assert (list(end.positions), await query.partitions(start, end)) == (["t/0"], [])
     await write(namespace, {"value": ["new"]}, topic="t")
-    query = follower(namespace, subscribe="t")
-    assert firsts(await query.work(end, await query.advance(end, limited=False))) == {"t/0": 0}
+    query = planner(namespace, subscribe="t")
+    assert firsts(await query.partitions(end, await query.latest_offset(end, limited=False))) == {"t/0": 0}
 
 
 async def test_extra_columns_are_ignored_on_request_and_otherwise_reported(namespace, caplog):
@@ -167,9 +166,9 @@ async def test_extra_columns_are_ignored_on_request_and_otherwise_reported(names
 
 async def test_offsets_have_kafkas_form(namespace):
     async def read(offsets):
-        query = follower(namespace, False, subscribe="t,a", startingOffsets=json.dumps(offsets))
+        query = planner(namespace, False, subscribe="t,a", startingOffsets=json.dumps(offsets))
         assert query._options.columns == KAFKA_COLUMNS
-        return firsts(await query.batch_work())
+        return firsts(await query.batch_partitions())
 
     await Topics(namespace).create("t", 2)
     with pytest.raises(TopicNotFoundError, match="no topic a"):
@@ -182,4 +181,4 @@ async def test_offsets_have_kafkas_form(namespace):
         with pytest.raises(OptionError, match=problem):
             await read(offsets)
     with pytest.raises(StreamNotFoundError, match="use subscribe=t"):
-        await follower(namespace, stream="t").begin()
+        await planner(namespace, stream="t").initial_offset()

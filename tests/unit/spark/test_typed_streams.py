@@ -190,7 +190,7 @@ def test_a_running_query_notices_other_columns(columns, later, change, caplog):
     schema = schemas["a"].with_columns(parse_columns(later))
     for strict in "false", "true":
         given = OPTIONS | {"columns": columns, "failOnSourceChange": strict}
-        changes = SourceChanges(None, read_options(given, default_schema(given, schemas), schemas, streaming=True))
+        changes = SourceChanges(read_options(given, default_schema(given, schemas), schemas, streaming=True))
         changes.check_columns("a", schemas["a"])
         with pytest.raises(SourceChangedError, match=change) if change and strict == "true" else nullcontext():
             changes.check_columns("a", schema)

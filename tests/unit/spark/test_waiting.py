@@ -8,11 +8,9 @@ from contextlib import AsyncExitStack
 import pytest
 
 from bookkeeper.errors import StreamNotFoundError
-from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.spark.errors import OptionError
-from bookkeeper.spark.streaming.following import Follower
-from bookkeeper.spark.streaming.spans import Place
 from bookkeeper.spark.streaming.stream_options import StreamOptions
+from bookkeeper.spark.streaming.stream_planner import StreamPlanner
 from bookkeeper.streams.namespace import Namespace
 from tests.support.fake_bookie import FakeCluster
 
@@ -24,25 +22,25 @@ async def namespace(cluster: FakeCluster) -> Namespace:
     return Namespace(client, client.context.driver.tree, "/ns", None, "me", AsyncExitStack())
 
 
-def follower(namespace: Namespace, **options: str) -> Follower:
+def planner(namespace: Namespace, **options: str) -> StreamPlanner:
     given = {"uri": "x", "streams": "a,b", "minPollInterval": "10ms", **options}
     parsed = StreamOptions.parse(given, streaming=True)
-    return Follower(namespace.client, namespace, parsed, RealRuntime())
+    return StreamPlanner(namespace, parsed)
 
 
 async def test_a_query_begins_when_all_its_streams_are_there(namespace: Namespace) -> None:
     await namespace.create("a")
-    beginning = asyncio.ensure_future(follower(namespace, waitForStream="1min").begin())
+    beginning = asyncio.ensure_future(planner(namespace, waitForStream="1min").initial_offset())
     done, _ = await asyncio.wait([beginning], timeout=0.1)
     assert not done
     await namespace.create("b")
-    assert (await beginning).places == {"a": Place(1, 0), "b": Place(1, 0)}
+    assert (await beginning).to_json()["s"] == {"a": {"l": 1, "e": 0}, "b": {"l": 1, "e": 0}}
 
 
 async def test_it_waits_for_so_long_only(namespace: Namespace) -> None:
     for options in ({"waitForStream": "50ms"}, {}):
         with pytest.raises(StreamNotFoundError, match="a"):
-            await follower(namespace, **options).begin()
+            await planner(namespace, **options).initial_offset()
 
 
 @pytest.mark.parametrize(

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
+
+from ...streams.retention.offloaded import Offloaded
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +34,12 @@ class ArchivedRange:
     stream: str = ""
     """The stream's current name. The file has the name at the time of the offload."""
 
+    @classmethod
+    def of(cls, stream: str, copy: Offloaded, first: int, last: int, slot: int, stop: int | None) -> ArchivedRange:
+        """Return a range of an offloaded segment, from `slot` of entry `first` to before slot `stop` of `last`."""
+        size, tag = copy.bytes * (last - first + 1) // copy.entries, copy.segment.tag
+        return cls(copy.uri, copy.rows, first, last, slot, stop, size, copy.sums, tag=tag, stream=stream)
+
     def parts(self, wanted: int) -> list[ArchivedRange]:
         """The same in pieces of about so many bytes."""
         count = min(max(1, -(-self.bytes // wanted)), self.last - self.first + 1)
@@ -43,3 +52,17 @@ class ArchivedRange:
         pieces[0] = replace(pieces[0], first_slot=self.first_slot)
         pieces[-1] = replace(pieces[-1], stop_slot=self.stop_slot)
         return pieces
+
+
+def pack_archived(ranges: Sequence[ArchivedRange], target: int) -> Iterator[tuple[ArchivedRange, ...]]:
+    """Yield partitions of about `target` bytes, in order. Large ranges are split, and small ones share a partition."""
+    current: list[ArchivedRange] = []
+    size = 0
+    for piece in (part for each in ranges for part in each.parts(target)):
+        if current and size + piece.bytes > target:
+            yield tuple(current)
+            current, size = [], 0
+        current.append(piece)
+        size += piece.bytes
+    if current:
+        yield tuple(current)

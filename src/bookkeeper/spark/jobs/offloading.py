@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 from pyspark.sql import SparkSession
 
 from ...errors import IncorrectParameterError, NoSuchLedgerOnMetadataError
+from ...metadata.walking import gather_bounded
 from ...runtime.api import Runtime
 from ...runtime.real import RealRuntime
 from ...streams.archive.parquet import COLUMNS, RAW_PAYLOAD, open_copy
@@ -32,10 +33,10 @@ from ..archive.segment_file import archive, file_name, verify, with_rows
 from ..bounds import ALL
 from ..errors import ArchiveError, plain_errors
 from ..files import join, location_of, open_files, reach, setting
-from ..planning import AT_ONCE, EntryRange, Snapshot, closed_metadata, cut, gather_bounded
+from ..planning import AT_ONCE, EntryRange, Snapshot, closed_metadata, cut
 from ..reading import RangeReader, Tally
 from ..session import Connected, namespace_session
-from ..streaming.following import Facts
+from ..streaming.partitions import SegmentSlice
 from ..streaming.records import RecordBatches
 from ..streaming.stream_options import StreamOptions
 from .offload_plan import deletion, wanted
@@ -296,11 +297,11 @@ def _offload_one(here: Connected[Namespace], job: OffloadJob, unit: Unit) -> Off
     namespace, segment, tally = here.client, unit.segment, Tally()
     reads = replace(job.options.reads, fail_on_data_loss=True)  # the file will stand in for the whole ledger
     first = (segment.first.entry, segment.first.slot)
-    facts = Facts(
+    part = SegmentSlice(
         unit.stream, segment.number, segment.enveloped, segment.first_txid, segment.sequence_id, first, keyed=unit.keyed
     )
     columns = (*COLUMNS, RAW_PAYLOAD) if unit.keyed else COLUMNS
-    maker = RecordBatches(replace(job.options, columns=columns, txid_as_timestamp=True), {segment.ledger_id: facts})
+    maker = RecordBatches(replace(job.options, columns=columns, txid_as_timestamp=True), {segment.ledger_id: part})
     files, path = open_files(unit.uri)
     rows = segment.records if segment.truncation is Truncation.ACTIVE else -1
     with closing(here.stream(RangeReader(namespace.client, unit.ranges, reads, tally).pieces())) as pieces:

@@ -34,10 +34,11 @@ from ...client.client import BookKeeper
 from ...client.reads.replicas import CopyStatus, Problem, Replicas
 from ...errors import NoSuchLedgerOnMetadataError
 from ...metadata.ledger_metadata import LedgerMetadata
+from ...metadata.walking import gather_bounded
 from ...runtime.waiting.rate_limit import RateLimit
 from ..errors import OptionError
 from ..options import ReadOptions
-from ..planning import EntryRange, fragments, gather_bounded
+from ..planning import EntryRange, fragments
 from ..reading import digest_of
 from ..replicas import RangeCheck, check_copies, unlisted_copies
 from ..session import Session

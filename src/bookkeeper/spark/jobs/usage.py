@@ -17,10 +17,11 @@ from pyspark.sql import functions as F  # noqa: N812
 
 from ...client.client import BookieInfo, BookKeeper
 from ...errors import BKError, NoSuchLedgerOnMetadataError
+from ...metadata.walking import gather_bounded
 from ...protocol.entry import HEADER_SIZE
 from ...quorum.distribution import Distribution
 from ..options import ReadOptions, Selection
-from ..planning import AT_ONCE, Snapshot, fits, fragments, gather_bounded, selected_ids, snapshot_of
+from ..planning import AT_ONCE, Snapshot, fits, fragments, selected_ids, snapshot_of
 from ..reading import digest_of
 from ..session import Session
 from .running import Counter, OnProgress, connected, materialize, on_units, spark_job, watched

@@ -1,4 +1,5 @@
-"""Streams and single ledgers in Spark: `readStream`, and batch reads of streams (spec streams §17.3 to §17.5).
+"""The Spark source for streams, and `readStream` for raw ledgers (spec streams §17.3 to §17.5).
 
-To a query, each stream and each raw ledger is a *log*: spans of entries in order, a span for each ledger.
+On the driver, a planner chooses offsets and splits the data between them into partitions. Tasks read those as Arrow
+batches. What a position means in a stream is decided by `streams.reading.seek`, as for every other reader.
 """

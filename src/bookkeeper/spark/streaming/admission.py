@@ -1,8 +1,8 @@
 """How much a batch reads (spec streams §17.4). Pure.
 
 Spark knows one limit at a time; here entries, bytes and records may be limited at once, and the tightest applies. A
-batch is shared among the logs of a query in proportion to their backlog, and each gets something while the limit
-allows. `admit` shares whole entries, and `record_shares` records. Sizes are the averages of a span. An entry or record
+batch is shared among the sources of a query in proportion to their backlog, and each gets something while the limit
+allows. `entry_shares` shares whole entries, and `record_shares` records. Sizes are the averages of a ledger. An entry or record
 that exceeds a limit is read by itself, so a query always advances.
 """
 
@@ -11,11 +11,21 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-
-from .spans import Log, Place, Reach, between
+from typing import NamedTuple
 
 Cost = tuple[float, float, float]
-"""Entries, bytes, records."""
+"""The size of a read in entries, bytes and records."""
+
+
+class Backlog(NamedTuple):
+    """The number of unread entries in a ledger, and their average size."""
+
+    entries: int
+    entry_bytes: float
+    entry_records: float = 1.0
+
+    def cost(self, entries: int) -> Cost:
+        return entries, entries * self.entry_bytes, entries * self.entry_records
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +40,7 @@ class Limits:
     def none(self) -> bool:
         return self == UNLIMITED
 
-    def of(self, cost: Cost) -> float:
+    def load(self, cost: Cost) -> float:
         """Which share of the limits something takes; more than 1 is too much."""
         limits = (self.entries, self.bytes, self.records)
         return max((used / limit for used, limit in zip(cost, limits, strict=True) if limit is not None), default=0.0)
@@ -48,7 +58,7 @@ class Patience:
     delay: float = 900.0
     """Seconds after the last batch: then it is in any case."""
 
-    def is_over(self, entries: int, waited: float | None) -> bool:
+    def is_due(self, entries: int, waited: float | None) -> bool:
         """`waited`: seconds since the last batch; None: this is the first one that the process makes."""
         return waited is None or waited >= self.delay or entries >= self.entries
 
@@ -56,36 +66,22 @@ class Patience:
 IMPATIENT = Patience()
 
 
-def waiting(logs: Mapping[str, Log], starts: Mapping[str, Place], ends: Mapping[str, Place]) -> int:
-    """Entries between two places, over all logs that are there."""
-    return sum(_count(between(log, starts[name], ends[name])) for name, log in logs.items())
-
-
-def admit(
-    logs: Mapping[str, Log], starts: Mapping[str, Place], ends: Mapping[str, Place], limits: Limits
-) -> dict[str, Place]:
-    """Where a batch ends that begins at `starts`, and may go to `ends`."""
-    if limits.none:
-        return dict(ends)
-    waiting = {name: between(logs[name], start, ends[name]) for name, start in starts.items()}
-    total = sum(limits.of(_cost(reach, reach.last - reach.first + 1)) for some in waiting.values() for reach in some)
-    if total <= 1:
-        return dict(ends)
-    entries = dict.fromkeys(starts, 0)
+def entry_shares(backlogs: Mapping[str, Sequence[Backlog]], limits: Limits) -> dict[str, int]:
+    """Return how many entries a batch takes from each source, given its unread entries in each ledger."""
+    counts = {name: sum(part.entries for part in parts) for name, parts in backlogs.items()}
+    loads = {name: sum(limits.load(part.cost(part.entries)) for part in parts) for name, parts in backlogs.items()}
+    if (total := sum(loads.values())) <= 1:
+        return counts
+    served: list[str] = []
     left = 1.0
-    for name in sorted(waiting, key=lambda name: -_count(waiting[name])):
-        if not waiting[name]:
-            continue
-        needed = limits.of(_cost(waiting[name][0], 1))
-        if needed > left and any(entries.values()):
+    for name in sorted(filter(counts.get, counts), key=lambda name: -counts[name]):
+        needed = limits.load(backlogs[name][0].cost(1))
+        if needed > left and served:
             break
-        entries[name] = 1
+        served.append(name)
         left -= needed
-    for name, some in waiting.items():
-        if entries[name]:
-            share = sum(limits.of(_cost(reach, reach.last - reach.first + 1)) for reach in some) / total
-            entries[name] = _fill(some, limits, max(0.0, left) * share)
-    return {name: _walk(logs[name], start, waiting[name], entries[name], ends[name]) for name, start in starts.items()}
+    shares = {name: _fill(backlogs[name], limits, max(0.0, left) * (loads[name] / total)) for name in served}
+    return dict.fromkeys(counts, 0) | shares
 
 
 def record_shares(backlogs: Mapping[str, Sequence[Cost]], limits: Limits) -> dict[str, int]:
@@ -95,7 +91,7 @@ def record_shares(backlogs: Mapping[str, Sequence[Cost]], limits: Limits) -> dic
     def load(records: int) -> float:
         shares = _apportion(counts, records)
         costs = [_prefix(backlogs[name], share) for name, share in shares.items()]
-        return limits.of((sum(cost[0] for cost in costs), sum(cost[1] for cost in costs), records))
+        return limits.load((sum(cost[0] for cost in costs), sum(cost[1] for cost in costs), records))
 
     most = min(sum(counts.values()), limits.records or sum(counts.values()))
     if limits.entries is not None or limits.bytes is not None:
@@ -130,38 +126,15 @@ def _prefix(parts: Sequence[Cost], records: float) -> tuple[float, float]:
     return entries, size
 
 
-def _count(some: Sequence[Reach]) -> int:
-    return sum(reach.last - reach.first + 1 for reach in some)
-
-
-def _cost(reach: Reach, entries: int) -> Cost:
-    span = reach.span
-    return entries, entries * span.entry_bytes, entries * span.entry_records
-
-
-def _fill(some: Sequence[Reach], limits: Limits, room: float) -> int:
+def _fill(parts: Sequence[Backlog], limits: Limits, room: float) -> int:
     """How many entries fit into a share of the limits, behind the first one, which has its place."""
     taken = 1
-    for number, reach in enumerate(some):
-        count = reach.last - reach.first + 1 - (number == 0)
-        each = limits.of(_cost(reach, 1))
+    for number, part in enumerate(parts):
+        count = part.entries - (number == 0)
+        each = limits.load(part.cost(1))
         fits = count if each * count <= room else int(room / each)
         taken += fits
         room -= fits * each
         if fits < count:
             break
     return taken
-
-
-def _walk(log: Log, start: Place, some: Sequence[Reach], entries: int, end: Place) -> Place:
-    """The place so many entries behind `start`."""
-    if entries >= _count(some):
-        return end
-    reached = start
-    for reach in some:
-        if entries <= 0:
-            break
-        count = min(entries, reach.last - reach.first + 1)
-        entries -= count
-        reached = log.behind(reach.span, reach.first + count)
-    return reached

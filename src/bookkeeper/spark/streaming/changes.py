@@ -4,23 +4,29 @@ from __future__ import annotations
 
 import logging
 
+from ...streams.reading.seek import RangePlanner
 from ...streams.rows.evolution import changes
 from ...streams.rows.schema import StreamSchema
 from ...streams.rows.types import struct_of
-from ..errors import SourceChangedError
-from .looking import Sight
+from ..errors import SourceChangedError, StreamLossError
 from .offsets import Offset
-from .spans import Log
 from .stream_options import StreamOptions
 
 log = logging.getLogger(__name__)
 
 
+def report_loss(options: StreamOptions, source: str, why: str) -> None:
+    """Raise `StreamLossError` for data that should have been read, or log it with `failOnDataLoss=false`."""
+    if options.reads.fail_on_data_loss:
+        raise StreamLossError(source, why)
+    log.warning("%s: %s; skipping the missing data", source, why)
+
+
 class SourceChanges:
     """Each check raises `SourceChangedError` with `failOnSourceChange`. Otherwise it logs each change once."""
 
-    def __init__(self, sight: Sight, options: StreamOptions) -> None:
-        self._sight, self._options = sight, options
+    def __init__(self, options: StreamOptions) -> None:
+        self._options = options
         self._reported: set[tuple[str, str]] = set()
 
     def check_columns(self, stream: str, schema: StreamSchema) -> None:
@@ -33,15 +39,19 @@ class SourceChanges:
                 stream, f"its schema changed: {found}. Load the stream again and restart the query to read that"
             )
 
-    async def check_overwrite(self, reached: Offset, stream: Log) -> None:
+    async def check_overwrite(self, reached: Offset, name: str, stream: RangePlanner) -> None:
         """Report an overwrite at or after the query's position, unless the query has only just started there."""
-        place, first = reached.places.get(stream.name), stream.earliest
-        if place is None or reached.first or place == (reached.initial or {}).get(stream.name):
+        at, first, catalog = reached.positions.get(name), stream.layout.earliest, stream.history.catalog
+        if (
+            at is None
+            or reached.first
+            or ((initial := (reached.initial or {}).get(name)) == at and initial.tag == at.tag)
+        ):
             return
-        truncated = first.number > 1 and place.where <= first.where  # an overwrite truncates everything before it
-        if truncated and place.where <= (await self._sight.overwritten_before(stream.name), 0, 0):
+        truncated = first.segment > 1 and at <= first  # an overwrite truncates everything before it
+        if truncated and catalog and (mark := await catalog.mark()) and at <= (mark.superseded, 0, 0):
             self._report(
-                stream.name,
+                name,
                 "it was overwritten, so its new records replace earlier ones. Rebuild the output with a new "
                 "checkpoint, or run with failOnSourceChange=false to read them as additional records",
             )

@@ -29,11 +29,11 @@ async def records_behind(namespace: Namespace, progress: Mapping[str, Any]) -> d
         reached, tails = _offset(source["endOffset"]), _offset(source["latestOffset"])
         if reached is None or tails is None:
             continue
-        for name, end in tails.places.items():
-            start = reached.places.get(name)
+        for name, end in tails.positions.items():
+            start = reached.positions.get(name)
             try:
-                first = DLSN(*start.where) if start is not None else (await namespace.info(name)).segments[0].first
-                found[name] = await namespace.count(name, first, DLSN(*end.where))
+                first = DLSN(*start) if start is not None else (await namespace.info(name)).segments[0].first
+                found[name] = await namespace.count(name, first, DLSN(*end))
             except (StreamNotFoundError, IndexError):
                 continue
     return found

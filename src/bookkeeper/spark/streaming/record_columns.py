@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 from functools import cached_property
-from typing import TYPE_CHECKING
 
 import numpy as np
 import pyarrow as pa
@@ -12,10 +11,8 @@ import pyarrow as pa
 from ...streams.formats import buffers
 from ...streams.formats.columns import KeyedColumns, RecordColumns, split_keyed
 from ...streams.formats.keyed import KeyedRecord
+from .partitions import SegmentSlice
 from .subscription import topic_partition
-
-if TYPE_CHECKING:
-    from .following import Facts
 
 LATEST_MS = 253_402_300_799_999
 """The end of the year 9999."""
@@ -28,39 +25,45 @@ class Columns:
     """The records that lie within a task's range."""
 
     def __init__(
-        self, records: RecordColumns, facts: Facts, ledger: int, txid_as_timestamp: bool, *, subscribed: bool = False
+        self,
+        records: RecordColumns,
+        segment: SegmentSlice,
+        ledger: int,
+        txid_as_timestamp: bool,
+        *,
+        subscribed: bool = False,
     ) -> None:
-        self._topic, self._partition = topic_partition(facts.stream) if subscribed else (facts.stream, 0)
-        wanted = (records.entries != facts.first[0]) | (records.slots >= facts.first[1])
-        if facts.stop is not None:
-            wanted &= (records.entries != facts.stop[0]) | (records.slots < facts.stop[1])
+        self._topic, self._partition = topic_partition(segment.stream) if subscribed else (segment.stream, 0)
+        wanted = (records.entries != segment.first[0]) | (records.slots >= segment.first[1])
+        if segment.stop is not None:
+            wanted &= (records.entries != segment.stop[0]) | (records.slots < segment.stop[1])
         self._records = records.where(wanted)
-        self._facts = facts
+        self._segment = segment
         self._ledger = ledger
         self._txid_as_timestamp = txid_as_timestamp
         self.rows = len(self._records.slots)
 
     def column(self, name: str, kind: pa.DataType) -> pa.Array:
         """Return one of `records.TYPES`. Raises `CorruptEntryError`."""
-        records, facts = self._records, self._facts
+        records, segment = self._records, self._segment
         match name:
             case "payload" | "value":
-                return self._keyed.values if facts.keyed else records.payloads
+                return self._keyed.values if segment.keyed else records.payloads
             case "key":
-                return self._keyed.keys if facts.keyed else pa.nulls(self.rows, kind)
+                return self._keyed.keys if segment.keyed else pa.nulls(self.rows, kind)
             case "headers":
-                return self._keyed.headers if facts.keyed else pa.nulls(self.rows, kind)
+                return self._keyed.headers if segment.keyed else pa.nulls(self.rows, kind)
             case "raw_payload":
                 return pa.array(list(map(_unless_restorable, records.payloads.to_pylist())), kind)
             case "stream" | "topic":
-                text = facts.stream if name == "stream" else self._topic
+                text = segment.stream if name == "stream" else self._topic
                 return buffers.equal_parts(text.encode() * self.rows, self.rows).view(kind)
             case "dlsn":
                 return self._dlsns().view(kind)
             case "timestamp" | "event_time":
                 return self._times(kind, by_txid=name == "timestamp" and self._txid_as_timestamp)
             case "segment" | "ledger_id":
-                return buffers.wrap(np.full(self.rows, facts.number if name == "segment" else self._ledger, np.int64))
+                return buffers.wrap(np.full(self.rows, segment.number if name == "segment" else self._ledger, np.int64))
             case "entry_id":
                 return buffers.wrap(records.entries)
             case "slot":
@@ -68,7 +71,7 @@ class Columns:
             case "txid":
                 return buffers.wrap(self._txids())
             case "sequence_id" | "offset":
-                return buffers.wrap(records.positions + (facts.sequence_id - 1))
+                return buffers.wrap(records.positions + (segment.sequence_id - 1))
             case "partition" | "timestampType":
                 return buffers.wrap(np.full(self.rows, self._partition if name == "partition" else 0, np.int32))
         raise AssertionError(name)
@@ -79,22 +82,22 @@ class Columns:
 
     def _txids(self) -> buffers.Int64s:
         """Records that were written before their segment was published take its transaction id."""
-        return np.maximum(self._records.txids, self._facts.first_txid)
+        return np.maximum(self._records.txids, self._segment.first_txid)
 
     def _times(self, kind: pa.DataType, *, by_txid: bool) -> pa.Array:
         millis = self._txids() if by_txid else np.full(self.rows, -1, np.int64)
-        if self._facts.keyed:
+        if self._segment.keyed:
             own = self._keyed.times
             millis = np.where(buffers.validity(own), buffers.unwrap(own, np.int64), millis)
         return buffers.wrap(millis * 1000, kind, (millis >= 0) & (millis <= LATEST_MS))
 
     def _dlsns(self) -> pa.Array:
         positions = np.zeros(self.rows, _DLSN)
-        positions["version"], positions["segment"] = 1, self._facts.number
+        positions["version"], positions["segment"] = 1, self._segment.number
         positions["entry"], positions["slot"] = self._records.entries, self._records.slots
         text = np.frombuffer(bytearray(base64.b64encode(positions.tobytes())), np.uint8)
         text.reshape(-1, _DLSN.itemsize // 3 * 4)[:, -2:] = ord("=")
-        plain, tag = buffers.equal_parts(text, self.rows), self._facts.tag
+        plain, tag = buffers.equal_parts(text, self.rows), self._segment.tag
         return plain if tag is None else buffers.join([plain, b"@%d" % tag], self.rows)
 
 

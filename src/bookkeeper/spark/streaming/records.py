@@ -20,8 +20,7 @@ payload is the value alone, and the timestamp the record's own, if it has one.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import pyarrow as pa
 from pyspark.sql.types import (
@@ -43,16 +42,14 @@ from ..options import check_columns
 from ..pieces import Piece
 from ..rows import gathered
 from ..typed import SOURCE_COLUMN
+from .partitions import SegmentSlice
 from .record_columns import Columns
 from .stream_options import StreamOptions
-
-if TYPE_CHECKING:
-    from .following import Facts
 
 DECODE_BYTES = 2 << 20
 """Each decoding step has a fixed cost, which exceeds that of joining entries up to this size."""
 
-_MOMENT = pa.timestamp("us", tz="UTC")
+_TIMESTAMP = pa.timestamp("us", tz="UTC")
 _HEADER = StructType([StructField("key", StringType()), StructField("value", BinaryType())])
 TYPES: dict[str, tuple[DataType, pa.DataType]] = {
     "stream": (StringType(), pa.string()),
@@ -63,8 +60,8 @@ TYPES: dict[str, tuple[DataType, pa.DataType]] = {
     "dlsn": (StringType(), pa.string()),
     "txid": (LongType(), pa.int64()),
     "sequence_id": (LongType(), pa.int64()),
-    "timestamp": (TimestampType(), _MOMENT),
-    "event_time": (TimestampType(), _MOMENT),
+    "timestamp": (TimestampType(), _TIMESTAMP),
+    "event_time": (TimestampType(), _TIMESTAMP),
     "payload": (BinaryType(), pa.binary()),
     "raw_payload": (BinaryType(), pa.binary()),
     "key": (BinaryType(), pa.binary()),
@@ -101,12 +98,12 @@ def adopt_record_schema(options: StreamOptions, schema: StructType) -> StreamOpt
 class RecordBatches:
     """Makes record batches of pieces of entries."""
 
-    def __init__(self, options: StreamOptions, facts: dict[int, Facts]) -> None:
+    def __init__(self, options: StreamOptions, slices: Mapping[int, SegmentSlice]) -> None:
         self._columns = options.columns
-        self._facts = facts
+        self._slices = slices
         self._max_bytes = options.reads.max_batch_bytes
         self._max_rows = options.reads.max_batch_rows
-        self._moments = options.txid_as_timestamp
+        self._txid_as_timestamp = options.txid_as_timestamp
         self._topics = options.topics is not None
         self.schema = pa.schema([pa.field(name, TYPES[name][1]) for name in self._columns])
 
@@ -129,15 +126,15 @@ class RecordBatches:
                     entries, size = [], 0
 
     def _decode(self, ledger: int, first: int, entries: Sequence[memoryview]) -> pa.RecordBatch:
-        facts = self._facts[ledger]
+        segment = self._slices[ledger]
         try:
-            records = decode_columns(entries, first, enveloped=facts.enveloped)
-            columns = Columns(records, facts, ledger, self._moments, subscribed=self._topics)
+            records = decode_columns(entries, first, enveloped=segment.enveloped)
+            columns = Columns(records, segment, ledger, self._txid_as_timestamp, subscribed=self._topics)
             arrays = [columns.column(name, TYPES[name][1]) for name in self._columns]
         except CorruptEntryError as error:
             if len(entries) > 1:
                 for entry, data in enumerate(entries, first):  # find the damaged one
                     self._decode(ledger, entry, [data])
-            where = f"stream {facts.stream}, segment {facts.number}, ledger {ledger}, entry {first}"
+            where = f"stream {segment.stream}, segment {segment.number}, ledger {ledger}, entry {first}"
             raise CorruptEntryError(f"{where}: {error}", error.offset) from error
         return pa.RecordBatch.from_arrays(arrays, schema=self.schema)

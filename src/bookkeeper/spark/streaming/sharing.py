@@ -13,86 +13,92 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from ...errors import BookKeeperError
+from ...metadata.walking import gather_bounded
 from ...streams.dlsn import DLSN
-from ...streams.formats.segment import SegmentMetadata
-from ..planning import AT_ONCE, gather_bounded
-from .admission import Cost, Limits, record_shares
-from .looking import Sight
-from .spans import Log, Place, Reach, between
+from ...streams.reading.ranges import Layout, SegmentRange, Snapshot
+from ...streams.reading.seek import RangePlanner
+from ..planning import AT_ONCE
+from .admission import Backlog, Cost, Limits, entry_shares, record_shares
+from .offsets import Positions
 
 log = logging.getLogger(__name__)
 
 
-class _Part(NamedTuple):
+class _Unread(NamedTuple):
     """The unread records of one segment."""
 
-    reach: Reach
+    range: SegmentRange
     records: int
-    segment: SegmentMetadata | None = None
-    """None if the records are estimated."""
-    skipped: int = 0
+    before: int | None = None
+    """The number of the segment's records before the range; None if the counts are estimated."""
 
     @property
     def cost(self) -> Cost:
-        span = self.reach.span
-        entries = self.records / span.entry_records if span.records else self.reach.last - self.reach.first + 1
-        return entries, entries * span.entry_bytes, self.records
+        extent = self.range.extent
+        entries = self.records / extent.entry_records if extent.records else self.range.entries
+        return entries, entries * extent.entry_bytes, self.records
+
+
+def share_entries(layouts: Mapping[str, Layout], starts: Positions, ends: Positions, limits: Limits) -> Positions:
+    """Return where a batch of whole entries ends in each stream."""
+    ranges = {name: layout.between(starts[name], ends[name]) for name, layout in layouts.items()}
+    backlogs = {
+        name: [Backlog(each.entries, each.extent.entry_bytes, each.extent.entry_records) for each in some]
+        for name, some in ranges.items()
+    }
+    limited = dict(ends)
+    for name, share in entry_shares(backlogs, limits).items():
+        if share < sum(each.entries for each in ranges[name]):
+            limited[name] = layouts[name].after_entries(ranges[name], share) if share else starts[name]
+    return limited
 
 
 async def share_records(
-    sight: Sight, logs: Mapping[str, Log], starts: Mapping[str, Place], ends: Mapping[str, Place], limits: Limits
-) -> dict[str, Place]:
-    """Return where the batch ends in each of the streams."""
-    names = list(logs)
-    counted = await gather_bounded(lambda name: _count(sight, logs[name], starts[name], ends[name]), names, AT_ONCE)
-    parts = dict(zip(names, counted, strict=True))
+    streams: Mapping[str, RangePlanner], starts: Positions, ends: Positions, limits: Limits
+) -> Positions:
+    """Return where a batch that may split entries ends in each stream."""
+    counted = await gather_bounded(lambda name: _count(name, streams[name], starts[name], ends[name]), streams, AT_ONCE)
+    parts = dict(zip(streams, counted, strict=True))
     shares = record_shares({name: [part.cost for part in some] for name, some in parts.items()}, limits)
 
-    async def cut(name: str) -> Place:
+    async def cut(name: str) -> DLSN:
         share = shares[name]
         for part in parts[name]:
             if share < part.records:
-                place = await _after(sight, logs[name], part, share) if shares[name] else starts[name]
-                assert starts[name].where <= place.where
-                return min(place, ends[name], key=lambda each: each.where)
+                position = await _after(name, streams[name], part, share) if shares[name] else starts[name]
+                assert starts[name] <= position
+                return min(position, ends[name])
             share -= part.records
         return ends[name]
 
-    return dict(zip(names, await gather_bounded(cut, names, AT_ONCE), strict=True))
+    return {**ends, **dict(zip(streams, await gather_bounded(cut, streams, AT_ONCE), strict=True))}
 
 
-async def _count(sight: Sight, stream: Log, start: Place, end: Place) -> list[_Part]:
-    parts, history = [], None
-    for reach in between(stream, start, end):
-        seen = sight.seen[reach.span.ledger_id]
-        if seen.copy is None and (segment := seen.segment) is not None:
+async def _count(name: str, stream: RangePlanner, start: DLSN, end: DLSN) -> list[_Unread]:
+    parts, history = [], stream.history
+    for each in stream.layout.between(start, end):
+        if isinstance(each.extent.source, Snapshot):
             try:
-                history = history or await sight.history(stream.name)
-                skipped = await history.records_before(segment, DLSN(*start.where))
-                records = await history.records_before(segment, DLSN(*end.where)) - skipped
-                parts.append(_Part(reach, records, segment, skipped))
+                before = await history.records_before(each.extent.segment, start)
+                parts.append(_Unread(each, await history.records_before(each.extent.segment, end) - before, before))
                 continue
             except BookKeeperError as error:  # the tasks retry, and decide whether data is lost
-                log.warning(
-                    "%s: cannot count the unread records, so the batch size is estimated: %s", stream.name, error
-                )
-        estimate = (reach.last - reach.first + 1) * reach.span.entry_records - reach.first_slot
-        parts.append(_Part(reach, max(1, round(estimate))))
+                log.warning("%s: cannot count the unread records, so the batch size is estimated: %s", name, error)
+        parts.append(_Unread(each, max(1, round(each.entries * each.extent.entry_records - each.first_slot))))
     return parts
 
 
-async def _after(sight: Sight, stream: Log, part: _Part, records: int) -> Place:
-    """The position after so many records of a part."""
-    reach = part.reach
-    if part.segment is not None and records:
-        try:
-            history = await sight.history(stream.name)
-            return stream.place(*await history.find_record(part.segment, part.skipped + records + 1))
-        except BookKeeperError as error:
-            log.warning("%s: cannot find the end of the batch, so it is estimated: %s", stream.name, error)
+async def _after(name: str, stream: RangePlanner, part: _Unread, records: int) -> DLSN:
+    """Return the position after so many of a segment's unread records."""
+    layout, unread, segment = stream.layout, part.range, part.range.extent.segment
     if not records:
-        return stream.place(reach.span.number, reach.first, reach.first_slot)
-    entries, slot = divmod(reach.first_slot + records, math.ceil(reach.span.entry_records))
-    if reach.first + entries > reach.last:
-        return stream.behind(reach.span, reach.last + 1)
-    return stream.place(reach.span.number, reach.first + entries, slot)
+        return layout.position(segment.number, unread.first, unread.first_slot)
+    if part.before is not None:
+        try:
+            return layout.position(*await stream.history.find_record(segment, part.before + records + 1))
+        except BookKeeperError as error:
+            log.warning("%s: cannot find the end of the batch, so it is estimated: %s", name, error)
+    entries, slot = divmod(unread.first_slot + records, math.ceil(unread.extent.entry_records))
+    if entries >= unread.entries:
+        return layout.after_entries([unread], unread.entries)
+    return layout.position(segment.number, unread.first + entries, slot)

@@ -68,7 +68,7 @@ def _is_complete(found: Schemas, options: StreamOptions) -> bool:
 
 def _look_up(options: StreamOptions) -> Schemas:
     from ..session import namespace_session
-    from .looking import schemas_of
+    from .discovery import schemas_of
 
     reads = options.reads
     try:

@@ -15,9 +15,10 @@ from pyspark.sql.datasource import DataSourceReader, InputPartition
 
 from ...client.client import BookKeeper
 from ...errors import NoSuchLedgerOnMetadataError, StreamNotFoundError
+from ...metadata.walking import gather_bounded
 from ...streams.namespace import Namespace
 from ..errors import plain_errors
-from ..planning import AT_ONCE, fits, gather_bounded, selected_ids
+from ..planning import AT_ONCE, fits, selected_ids
 from ..session import Connected, namespace_session, session
 from .rows import Row, fragment_rows, ledger_row, segment_row, sink_row, stream_row
 from .schemas import NAMESPACE_TABLES, TableOptions

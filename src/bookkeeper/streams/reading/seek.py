@@ -15,7 +15,7 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from datetime import datetime
 
-from ...errors import IncorrectParameterError, NoSuchLedgerError, NoSuchLedgerOnMetadataError
+from ...errors import IncorrectParameterError, NoSuchLedgerError, NoSuchLedgerOnMetadataError, StreamNotFoundError
 from ...metadata.walking import gather_bounded
 from .. import archive
 from ..abandoned import Abandoned
@@ -381,14 +381,15 @@ class RangePlanner:
 
     def __init__(
         self,
-        history: Callable[[], Awaitable[History]],
+        history: History,
+        reopen: Callable[[], Awaitable[History]],
         measure: Callable[[SegmentMetadata], Awaitable[Snapshot]],
         on_loss: Callable[[str], None],
         read_from: str,
     ) -> None:
         """Prepare to plan; `load` reads the stream.
 
-        - `history`: opens the stream that has the name now.
+        - `reopen`: opens the stream that has the name now.
         - `measure`: returns the readable part of a segment's ledger.
         - `on_loss`: receives the reason why records are missing. Unless it raises, they are skipped.
         - `read_from`: the copy of an offloaded segment to use: `ledger`, `archive`, or `auto` to prefer the ledger.
@@ -396,18 +397,18 @@ class RangePlanner:
         self.history = history
         self.layout = Layout(())
         """The result of the last `load`."""
+        self._reopen = reopen
         self._measure = measure
         self._on_loss = on_loss
         self._read_from = read_from
-        self._cached: History | None = None
 
     async def load(self, since: DLSN = EARLIEST) -> None:
         """Refresh `layout`, measuring the segments from `since` on. Raises `StreamNotFoundError`."""
-        history = self._cached = self._cached or await self.history()
-        live = (await history.store.load()).segments
-        copies: Mapping[int, Offloaded] = {}
-        if history.catalog is not None and self._read_from != "ledger":
-            copies = await history.catalog.offloads.load()
+        try:
+            live, copies = await self._list()
+        except StreamNotFoundError:
+            self.history = await self._reopen()
+            live, copies = await self._list()
         segments = archive.with_copies(live, copies)
         files = {copy.segment.ledger_id: copy for copy in copies.values()}
         ledgers = {} if self._read_from == "archive" else {segment.ledger_id: segment for segment in live}
@@ -428,6 +429,13 @@ class RangePlanner:
 
         self.layout = Layout(await gather_bounded(extent, segments, CONCURRENT_LEDGERS))
 
+    async def _list(self) -> tuple[Sequence[SegmentMetadata], Mapping[int, Offloaded]]:
+        live, catalog = (await self.history.store.load()).segments, self.history.catalog
+        assert catalog is not None
+        copies = {} if self._read_from == "ledger" else await catalog.offloads.load()
+        await catalog.check_identity()
+        return live, copies
+
     async def _in_ledger(self, segment: SegmentMetadata) -> Extent:
         known = self.layout.at(segment.number)
         ledger = None if known is None else known.source
@@ -443,9 +451,9 @@ class RangePlanner:
         """
         try:
             if isinstance(start, SequenceId):
-                start, _ = await resolve(await self.history(), start, ScanOptions())
+                start, _ = await resolve(self.history, start, ScanOptions())
             elif start.tag != self.layout.position(*start).tag:
-                check_position(await (await self.history()).segments(), start)
+                check_position(await self.history.segments(), start)
         except TruncatedError as error:
             self._on_loss(str(error))
             start = DLSN.parse(error.first_available)
@@ -459,24 +467,20 @@ class RangePlanner:
 
     async def find_txid(self, txid: int) -> DLSN:
         """Return the position of the first record with at least this transaction id, else the end."""
-        history = await self.history()
-        if (copy := self.file_to_search(txid)) is not None and history.catalog is not None:
-            return await archive.find_txid(history.catalog.runtime, copy, txid) or copy.segment.end
-        return await _at_txid(history, self.layout.segments, txid)
+        if (copy := self.file_to_search(txid)) is not None and self.history.catalog is not None:
+            return await archive.find_txid(self.history.catalog.runtime, copy, txid) or copy.segment.end
+        return await _at_txid(self.history, self.layout.segments, txid)
 
     async def resume(self, start: DLSN) -> DLSN:
         """Return where a reader at a position of an earlier layout continues, and report what it has lost."""
         layout, anchored = self.layout, self.layout.anchored(start)
         position, why = layout.resume(start)
-        if why is None and not follows_purged_anchor(layout.segments, anchored):
-            return position
-        history = await self.history()
         # The mark does not record the ledger of an untagged segment.
-        if await _purged_anchor_tag(history, layout.segments, anchored) not in (None, UNTAGGED, start.tag):
+        if await _purged_anchor_tag(self.history, layout.segments, anchored) not in (None, UNTAGGED, start.tag):
             position, why = layout.earliest, "it was restored or recreated, and then truncated before it was read"
         elif position > start and not layout.is_stale(start):
             with suppress(TruncatedError):
-                await check_retained(history, layout.segments, DLSN(*start))
+                await check_retained(self.history, layout.segments, DLSN(*start))
                 why = None
         if why is not None:
             self._on_loss(why)

@@ -18,8 +18,9 @@ import numpy.typing as npt
 from ....client.client import BookKeeper
 from ....errors import NoSuchLedgerOnMetadataError
 from ....metadata.ledger_metadata import LedgerMetadata
+from ....metadata.walking import gather_bounded
 from ...options import ReadOptions, Selection
-from ...planning import AT_ONCE, EntryRange, Plan, fits, gather_bounded, into_partitions, plan_read, selected_ids
+from ...planning import AT_ONCE, EntryRange, Plan, fits, into_partitions, plan_read, selected_ids
 from .choice import Choice, merge_overlapping, sampled_ids, sampled_runs
 
 UNDIVIDED = 1 << 62

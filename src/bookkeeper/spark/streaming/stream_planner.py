@@ -1,0 +1,285 @@
+"""Plans batch reads and streaming queries on streams, with one `RangePlanner` for each (spec streams §17.3, §17.4)."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from functools import partial
+
+from ...errors import BookKeeperError, StreamNotFoundError
+from ...streams.dlsn import DLSN
+from ...streams.formats.segment import SegmentMetadata
+from ...streams.namespace import Namespace
+from ...streams.reading.history import History
+from ...streams.reading.ranges import SegmentRange, Snapshot
+from ...streams.reading.records import Record
+from ...streams.reading.seek import RangePlanner, find_time
+from ...streams.reading.starts import EARLIEST, SequenceId
+from ...streams.stream import Stream
+from ...streams.topics import Topics
+from ..archive.ranges import ArchivedRange, pack_archived
+from ..bounds import ALL
+from ..errors import OptionError
+from ..planning import EntryRange, cut, partitioned, snapshot_by_id
+from .admission import Limits
+from .changes import SourceChanges, report_loss
+from .discovery import selected_streams, wait_until_created
+from .offsets import Offset, Positions
+from .partitions import Partition, SegmentSlice
+from .planner import Planner
+from .sharing import share_entries, share_records
+from .starting import LATEST, AtSequenceId, AtTxid, Starting
+from .stream_options import StreamOptions
+
+log = logging.getLogger(__name__)
+
+RECOVERY_INTERVAL = 5.0
+"""Seconds between two checks of a stream for the hidden records of a dead writer."""
+
+
+@dataclass(frozen=True, slots=True)
+class TaskBounds:
+    """The lower or upper bounds of a batch read that the tasks must apply, because the driver cannot."""
+
+    upper: bool
+    txids: dict[str, int] = field(default_factory=dict)
+    """A transaction id for each file on S3, since only tasks get the session's credentials."""
+    times: dict[str, int] = field(default_factory=dict)
+    """A time for each keyed stream, since its records' times are unordered."""
+
+
+class StreamPlanner(Planner):
+    """Follows the streams that the options select."""
+
+    def __init__(self, namespace: Namespace, options: StreamOptions) -> None:
+        super().__init__(namespace.client, options)
+        self._namespace = namespace
+        self._topics = Topics(namespace)
+        self._changes = SourceChanges(options)
+        self._streams: dict[str, RangePlanner] = {}
+        self._resumed: Positions = {}
+        """The positions that were checked against the loaded layouts."""
+        self._next_recovery: dict[str, float] = {}
+
+    async def _load(self, name: str, since: DLSN = EARLIEST) -> RangePlanner:
+        """Refresh a stream's layout. Raises `StreamNotFoundError`."""
+
+        async def history() -> History:
+            return (await Stream.load(self._namespace.context, name)).history
+
+        async def measure(segment: SegmentMetadata) -> Snapshot:
+            return await snapshot_by_id(self._client, segment.ledger_id, self._options.reads, closed=segment.completed)
+
+        self._resumed = {}
+        if (stream := self._streams.pop(name, None)) is None:
+            on_loss = partial(report_loss, self._options, name)
+            stream = RangePlanner(await history(), history, measure, on_loss, self._options.read_from)
+        await stream.load(since)
+        if stream.layout.at(0) is not None:
+            raise OptionError(f"stream {name} has segments in DistributedLog's format 1, which Spark cannot read")
+        if any(not last.completed for last in stream.layout.segments[-1:]) and await self._recover(name):
+            await stream.load(since)
+        self._streams[name] = stream
+        return stream
+
+    async def _recover(self, name: str) -> bool:
+        """Make the last records of a dead writer visible; return whether there were any."""
+        now = self._now()
+        if now < self._next_recovery.get(name, now):
+            return False
+        self._next_recovery[name] = now + RECOVERY_INTERVAL
+        try:
+            return await self._namespace.recover_abandoned(name)
+        except BookKeeperError as error:
+            log.warning("%s: cannot recover the last records of a writer that has died: %s", name, error)
+            return False
+
+    # --- from options to positions ---
+
+    async def positions(self, wanted: Starting, bounds: TaskBounds | None = None) -> Positions:
+        if self._options.wait_for_streams:
+            await wait_until_created(self._namespace, self._topics, self._options)
+        names = await selected_streams(self._namespace, self._topics, self._options, required=True)
+        if self._options.topics is not None:
+            wanted = wanted.for_partitions(names)
+        found = {}
+        for name in names:
+            try:
+                found[name] = await self._position(name, wanted, bounds)
+            except StreamNotFoundError:
+                if self._options.pattern is not None:
+                    continue  # deleted after it was listed
+                if name in await self._topics.stored() and await self._topics.get(name):
+                    raise StreamNotFoundError(f"{name} is a topic, not a stream; use subscribe={name}") from None
+                raise
+        return found
+
+    async def _position(self, name: str, wanted: Starting, bounds: TaskBounds | None) -> DLSN:
+        stream = await self._load(name)  # first, so that a record arriving later is found or lies beyond the end
+        layout, start = stream.layout, wanted.of(name)
+        if isinstance(start, DLSN | AtSequenceId):
+            return await stream.locate(start if isinstance(start, DLSN) else SequenceId(start.number))
+        end = layout.latest
+        if not isinstance(start, AtTxid):
+            return end if start == LATEST else layout.earliest
+        by_time, copy = wanted.by_time and await stream.history.keyed(), stream.file_to_search(start.txid)
+        if by_time and bounds is not None:
+            bounds.times[name] = start.txid
+            return end if bounds.upper else layout.earliest
+        if by_time:
+            match = await find_time(stream.history, layout.segments, start.txid, _timestamp)
+            found = end if match is None else match[0].position
+        elif bounds is not None and copy is not None and copy.uri.startswith(("s3://", "s3a://")):
+            bounds.txids[copy.uri] = start.txid
+            found = DLSN(copy.segment.number, copy.entries if bounds.upper else 0, 0)
+        else:
+            found = await stream.find_txid(start.txid)
+        if found >= end and wanted.must_exist:
+            raise OptionError(
+                f"stream {name} has no record with {'time' if by_time else 'transaction id'} {start.txid} or higher; "
+                "set startingOffsetsByTimestampStrategy=latest to start at its end"
+            )
+        return min(end, layout.first_from(found))
+
+    # --- from one offset to the next ---
+
+    async def _poll(self, start: Offset) -> tuple[Positions, Positions]:
+        kept = {name: at for name, at in start.positions.items() if self._options.reads_stream(name)}
+        for name in sorted(start.positions.keys() - kept.keys()):
+            report_loss(self._options, name, "its topic is no longer subscribed")
+        starts = await self._resume(kept | await self._discover(start.positions), start)
+        return starts, {**starts, **{name: stream.layout.end(starts[name]) for name, stream in self._streams.items()}}
+
+    async def _discover(self, known: Positions) -> dict[str, DLSN]:
+        """Return the start of each new stream or partition. With a target, only those that existed at that time."""
+        found, target = {}, self.target
+        for name in await selected_streams(self._namespace, self._topics, self._options) if target is None else target:
+            if name not in known:
+                with suppress(StreamNotFoundError):  # deleted after it was listed
+                    found[name] = (await self._load(name)).layout.earliest
+        return found
+
+    async def _resume(self, positions: Positions, reached: Offset | None = None) -> Positions:
+        """Reload the streams, forget all others, and return where reading continues in each.
+
+        - `reached`: the offset of a running query, for which an overwrite is a change of the source.
+        """
+        starts = {}
+        for name, position in positions.items():
+            try:
+                stream = await self._load(name, position)
+            except StreamNotFoundError as error:
+                report_loss(self._options, name, f"it no longer exists: {error}")
+                if not self._options.discovers:  # else the loss is accepted, and the query forgets the stream
+                    starts[name] = position
+                continue
+            if reached is not None:
+                await self._changes.check_overwrite(reached, name, stream)
+            starts[name] = await stream.resume(position)
+        self._streams = {name: stream for name, stream in self._streams.items() if name in starts}
+        self._next_recovery = {name: time for name, time in self._next_recovery.items() if name in starts}
+        self._resumed = starts
+        return starts
+
+    def _unread(self, starts: Positions, ends: Positions) -> dict[str, RangePlanner]:
+        return {name: self._streams[name] for name, start in starts.items() if start < ends[name]}
+
+    def _count_entries(self, starts: Positions, ends: Positions) -> int:
+        unread = self._unread(starts, ends).items()
+        return sum(each.entries for name, stream in unread for each in stream.layout.between(starts[name], ends[name]))
+
+    async def _limit(self, starts: Positions, ends: Positions) -> Positions:
+        """Apply the trigger's limits. Records are counted only where whole entries would not do."""
+        limits, unread = self._options.limits, self._unread(starts, ends)
+        layouts = {name: stream.layout for name, stream in unread.items()}
+        admitted = share_entries(layouts, starts, ends, replace(limits, records=None))
+        if len(unread) > 1 and (limits.records is not None or admitted != ends):
+            return await share_records(unread, starts, ends, limits)
+        if limits.records is None:
+            return admitted
+        return await share_records(unread, starts, admitted, Limits(records=limits.records))
+
+    async def commit(self, reached: Offset) -> None:
+        """Move the subscriber `sourceId`. A failure is only logged, because the checkpoint decides where to resume."""
+        if (subscriber := self._options.source_id) is None:
+            return
+        for name, position in reached.positions.items():
+            try:
+                await self._namespace.subscriptions(name).commit(subscriber, DLSN(*position))
+            except BookKeeperError as error:
+                log.warning("%s: cannot store the position of subscriber %s: %s", name, subscriber, error)
+
+    # --- from positions to partitions ---
+
+    async def batch_partitions(self) -> list[Partition]:
+        """Return the tasks of a batch read."""
+        first, stop = TaskBounds(upper=False), TaskBounds(upper=True)
+        starts = await self.positions(self._options.starting, first)
+        partitions = await self._partitions(starts, await self.positions(self._options.ending, stop), running=False)
+
+        def bounded(piece: ArchivedRange) -> ArchivedRange:
+            return replace(piece, first_txid=first.txids.get(piece.uri), stop_txid=stop.txids.get(piece.uri))
+
+        times = {
+            name: ALL.within(first.times.get(name, ALL.least), stop.times.get(name, ALL.greatest + 1) - 1)
+            for name in first.times.keys() | stop.times.keys()
+        }
+        return [replace(each, archived=tuple(map(bounded, each.archived)), times=times) for each in partitions]
+
+    def _is_loaded(self, name: str, start: DLSN, end: DLSN) -> bool:
+        """Return whether the last poll began at `start` and covers `end`, so that the stream need not be reloaded."""
+        resumed, stream = self._resumed.get(name), self._streams.get(name)
+        return resumed == start and resumed.tag == start.tag and end <= (stream.layout.end(start) if stream else start)
+
+    async def _partitions(self, starts: Positions, ends: Positions, *, running: bool = True) -> list[Partition]:
+        if not (running and all(self._is_loaded(name, start, ends[name]) for name, start in starts.items())):
+            starts = await self._resume(starts)
+        streams = {name: self._streams[name] for name in starts if name in self._streams}
+        ranges = {name: found for name, stream in streams.items() if (found := stream.ranges(starts[name], ends[name]))}
+        partitions, typed = await self._split(ranges), self._options.typed
+        if typed is None or not partitions:
+            return partitions
+        schemas = {name: typed.check(name, await streams[name].history.schema()) for name in ranges}
+        for name, schema in schemas.items():
+            if len(self._options.logs) == 1:  # it may not have existed at load time
+                typed.check_names(schema.row)
+            if running:
+                self._changes.check_columns(name, schema)
+        return [replace(each, schemas=schemas) for each in partitions]
+
+    async def _split(self, ranges: Mapping[str, Sequence[SegmentRange]]) -> list[Partition]:
+        """Group the ranges that `where` does not exclude into tasks, those of offloaded files first."""
+        options, cluster = self._options, self._client.service_uri
+        entries: list[EntryRange] = []
+        archived, slices, entry_records = [], {}, {}
+        for name, of_stream in ranges.items():
+            keyed = await self._streams[name].history.keyed()
+            for each in of_stream:
+                segment, source = each.extent.segment, each.extent.source
+                if source is None or not options.where.may_hold(
+                    segment, keyed=keyed, by_txid=options.txid_as_timestamp
+                ):
+                    continue
+                if isinstance(source, Snapshot):
+                    entries += cut(source, ALL.within(each.first, each.last))
+                    slices[segment.ledger_id] = _slice(name, each, keyed)
+                    entry_records[segment.ledger_id] = each.extent.entry_records
+                else:
+                    archived.append(ArchivedRange.of(name, source, *each[1:]))
+        return [Partition(archived=some) for some in pack_archived(archived, options.reads.target_partition_bytes)] + [
+            Partition(some, (), cluster, {piece.ledger_id: slices[piece.ledger_id] for piece in some})
+            for some in partitioned(entries, options.reads, entry_records)
+        ]
+
+
+def _slice(stream: str, part: SegmentRange, keyed: bool) -> SegmentSlice:
+    of, first = part.extent.segment, (part.first, part.first_slot)
+    stop = None if part.stop_slot is None else (part.last, part.stop_slot)
+    return SegmentSlice(stream, of.number, of.enveloped, of.first_txid, of.sequence_id, first, stop, keyed, of.tag)
+
+
+def _timestamp(record: Record) -> int:
+    """Return the value of a record's `timestamp` column, in milliseconds."""
+    return record.txid if (own := record.timestamp) is None else own

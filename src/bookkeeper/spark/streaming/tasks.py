@@ -1,0 +1,102 @@
+"""Reads one input partition on an executor."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+
+import pyarrow as pa
+from pyspark import TaskContext
+
+from ...errors import StreamNotFoundError
+from ...streams.retention.offloaded import Offloaded
+from .. import zones
+from ..archive.ranges import ArchivedRange
+from ..errors import plain_errors
+from ..options import ReadOptions
+from ..planning import EntryRange
+from ..reading import RangeReader, Tally
+from ..rows import BatchMaker
+from ..session import namespace_session, session
+from .changes import report_loss
+from .conditions import within_times
+from .partitions import Partition, SegmentSlice
+from .records import RecordBatches
+from .stream_options import StreamOptions
+from .typed_rows import typed_batches
+
+
+def read_ledgers(options: ReadOptions, partition: Partition) -> Iterator[pa.RecordBatch]:
+    """Yield a row for each entry of a partition of raw ledgers."""
+    tally = Tally()
+    with plain_errors(), session(options.uri, options.configuration(), options.metadata_timeout) as connected:
+        reader = RangeReader(connected.client, partition.ranges, options, tally)
+        yield from BatchMaker(options).batches(connected.stream(reader.pieces()))
+        tally.report()
+
+
+def read_streams(options: StreamOptions, partition: Partition) -> Iterator[pa.RecordBatch]:
+    """Yield a row for each record of a partition that meets the conditions."""
+    with plain_errors():
+        batches, typed = _filtered(options, partition), options.typed
+        if typed is not None:
+            task, timed = TaskContext.get(), any(each.kind.name == "timestamp" for each in typed.conditions)
+            zone = zones.zone_named(name) if task and timed and (name := task.getLocalProperty(zones.SETTING)) else None
+            batches = typed_batches(batches, typed, partition.schemas, strict=options.strict_rows, zone=zone)
+        yield from batches
+
+
+def _filtered(options: StreamOptions, partition: Partition) -> Iterator[pa.RecordBatch]:
+    compared = (*options.where.columns, *(("stream", "timestamp") if partition.times else ()))
+    if not compared:
+        return _records(options, partition)
+    wide = options.with_columns(tuple(dict.fromkeys((*options.columns, *compared))))
+    return options.where.filtered(within_times(_records(wide, partition), partition.times), list(options.columns))
+
+
+def _records(options: StreamOptions, partition: Partition) -> Iterator[pa.RecordBatch]:
+    from .archived_rows import ArchiveReader  # Parquet is slow to import, and raw ledgers do not need it
+
+    if partition.archived:
+        yield from ArchiveReader(options).batches(partition.archived)
+        return
+    reads, ranges, tally = options.reads, list(partition.ranges), Tally()
+    maker, fallback = RecordBatches(options, partition.slices), _Fallback(options)
+    with session(partition.cluster, reads.configuration(), reads.metadata_timeout) as connected:
+        while ranges:
+            reader = RangeReader(connected.client, ranges, reads, tally, stop_at_deleted=True)
+            yield from maker.batches(connected.stream(reader.pieces()))
+            if ranges := reader.unread:
+                deleted = ranges.pop(0)
+                yield from ArchiveReader(options).batches(fallback.ranges(deleted, partition.slices[deleted.ledger_id]))
+        tally.report()
+
+
+class _Fallback:
+    """Finds the offloaded files of segments whose ledgers were deleted after the read was planned."""
+
+    def __init__(self, options: StreamOptions) -> None:
+        self._options = options
+        self._indexes: dict[str, Mapping[int, Offloaded]] = {}
+
+    def ranges(self, deleted: EntryRange, part: SegmentSlice) -> list[ArchivedRange]:
+        """Return the part of a range that a file has, and report the rest as lost."""
+        copy = self._copy(part.stream, part.number)
+        if copy is None or copy.segment.ledger_id != deleted.ledger_id:
+            why = f"ledger {deleted.ledger_id} of segment {part.number} was deleted before it was read"
+            report_loss(self._options, part.stream, why)
+            return []
+        first = max((deleted.first, 0), part.first)
+        if first < copy.segment.first[1:]:
+            report_loss(self._options, part.stream, f"segment {part.number} was truncated before it was read")
+            first = copy.segment.first[1:]
+        stop = part.stop[1] if part.stop is not None and part.stop[0] == deleted.last else None
+        return [ArchivedRange.of(part.stream, copy, first[0], deleted.last, first[1], stop)]
+
+    def _copy(self, stream: str, number: int) -> Offloaded | None:
+        if self._options.read_from != "ledger" and number not in self._indexes.get(stream, {}):
+            reads = self._options.reads
+            opening = namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout)
+            with opening as connected, suppress(StreamNotFoundError):
+                self._indexes[stream] = connected.run(connected.client.offloads(stream).load())
+        return self._indexes.get(stream, {}).get(number)
