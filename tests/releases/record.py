@@ -26,16 +26,22 @@ def portable(member):
     return None if Path(member.name).name.startswith("LOG") else member
 
 
+def extract(commit, directory):
+    """Unpack the source of a commit, and return its entry for `PYTHONPATH`."""
+    source = subprocess.check_output(["git", "archive", commit, "src"], cwd=HERE.parents[1])
+    subprocess.run(["tar", "x", "-C", directory], input=source, check=True)
+    return f"{directory}/src"
+
+
 def record(commit, parts):
     target = DATA / commit
     target.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as scratch:
-        source = subprocess.check_output(["git", "archive", commit, "src"], cwd=HERE.parents[1])
-        subprocess.run(["tar", "x", "-C", scratch], input=source, check=True)
+        source = extract(commit, scratch)
 
         def run(work, *arguments):
             work.mkdir(exist_ok=True)
-            environment = {**os.environ, "PYTHONPATH": f"{scratch}/src:{HERE.parents[1]}"}
+            environment = {**os.environ, "PYTHONPATH": f"{source}:{HERE.parents[1]}"}
             return subprocess.check_output([sys.executable, *arguments], cwd=work, env=environment, text=True)
 
         def store_cluster(name, module, *arguments):
