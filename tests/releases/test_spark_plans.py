@@ -55,7 +55,10 @@ def released(commit, directory):
 
 @pytest.fixture(
     scope="module",
-    params=[None, *(pytest.param(each.name, marks=pytest.mark.long) for each in RELEASES if each.name != WITHOUT_STREAMS)],
+    params=[
+        None,
+        *(pytest.param(each.name, marks=pytest.mark.long) for each in RELEASES if each.name != WITHOUT_STREAMS),
+    ],
 )
 def release(request):
     return request.param
@@ -180,7 +183,14 @@ class Stream:
         self.namespace = sync.open_namespace(self.uri)
 
     def change(self):
-        steps = {self.append: 10, self.truncate: 3, self.offload: 3, self.back_up: 2, self.restore: 2, self.recreate: 0.5}
+        steps = {
+            self.append: 10,
+            self.truncate: 3,
+            self.offload: 3,
+            self.back_up: 2,
+            self.restore: 2,
+            self.recreate: 0.5,
+        }
         (step,) = self.dice.choices(list(steps), steps.values())
         step()
         print(step.__name__, "from", repr(self.records[self.first].position), "to", repr(self.records[-1].position))

@@ -16,7 +16,7 @@ from .traffic import combine
 
 
 def status(monitor: Monitor) -> dict[str, Any]:
-    """What the header of every view shows."""
+    """Return the cluster status for the header of every view."""
     picture, scan = monitor.picture, monitor.scan
     worst = max((finding.severity for finding in findings(monitor)), default=Severity.NOTE)
     complete = scan.finished is not None and monitor.marks is not None
@@ -34,7 +34,7 @@ def status(monitor: Monitor) -> dict[str, Any]:
 
 
 def findings(monitor: Monitor) -> list[Finding]:
-    """Those of `doctor` and those that only the console can see, the worst first."""
+    """Return the findings of `doctor` and of the console itself, the worst first."""
     found = list(_own_findings(monitor))
     if monitor.picture is not None:
         picture = replace(monitor.picture, ledgers=monitor.scan.ledgers)

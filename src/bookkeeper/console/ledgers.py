@@ -24,7 +24,7 @@ _ID = re.compile(r"[0-9]{1,19}|0x[0-9a-fA-F]{1,16}")
 
 
 async def search(monitor: Monitor, request: Request) -> dict[str, Any]:
-    """Newest first. `q` is a ledger id or a custom metadata value."""
+    """Return a page of ledgers, newest first. `q` is a ledger id or a custom metadata value."""
     driver, _ = await monitor.connection()
     given, index = request.parameters, monitor.scan.index
     query = given.get("q", "").strip()

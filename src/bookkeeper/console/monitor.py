@@ -65,7 +65,7 @@ class BookieMetrics:
 
 
 class Monitor:
-    """Runs from `start` to `close`."""
+    """Polls the metadata store and the bookies in the background, from `start` to `close`."""
 
     def __init__(self, runtime: Runtime, config: ServerConfiguration, interval: float) -> None:
         self.runtime = runtime
@@ -116,7 +116,7 @@ class Monitor:
         return self.picture.writable | self.picture.read_only if self.picture else frozenset()
 
     async def connection(self) -> tuple[MetadataDriver, BookKeeper]:
-        """Waits for the first poll. Raises `ServiceUnavailable` during an outage."""
+        """Return the driver and the client after the first poll. Raises `ServiceUnavailable` during an outage."""
         await self._polled.wait()
         if self._opened is None or self.store_error:
             raise ServiceUnavailable(f"cannot read the metadata store: {self.store_error}")

@@ -38,7 +38,7 @@ def formatted(data: bytes | None, limit: int) -> dict[str, Any] | None:
 
 
 def _indented(text: str) -> str:
-    """Only white space changes, so long numbers and repeated keys appear as they are stored."""
+    """Indent JSON. Only white space changes, so long numbers and repeated keys appear as they are stored."""
     parts, depth = [], 0
     for token in _JSON_TOKEN.findall(text):
         depth += (token in ("{", "[")) - (token in ("}", "]"))

@@ -110,7 +110,7 @@ def _value(record: Record) -> bytes | None:
 
 
 def describe(record: Record, value_bytes: int) -> dict[str, Any]:
-    """A record that cannot be decoded is shown as its stored bytes, with the reason."""
+    """Return a record as JSON. One that cannot be decoded is shown as its stored bytes, with the reason."""
     found: dict[str, Any] = {
         "position": position_text(record.position),
         "txid": str(record.txid),

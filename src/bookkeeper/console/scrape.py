@@ -49,14 +49,14 @@ def metrics_endpoint(
 
 
 class Scraper:
-    """Raises `ConfigurationError`."""
+    """An HTTP client for the bookies' metrics. Its constructor raises `ConfigurationError`."""
 
     def __init__(self, runtime: Runtime, config: ServerConfiguration) -> None:
         self._client = HttpClient(runtime, config, TIMEOUT_SECONDS)
         self._credentials = Authenticator(runtime, config)
 
     async def fetch(self, endpoint: Endpoint) -> str:
-        """The metrics page. Raises `ScrapeError`."""
+        """Return a bookie's metrics page. Raises `ScrapeError`."""
         token = self._credentials.read_only_token() if endpoint.id == "httpserver" else None
         try:
             status, page = await self._client.request(endpoint, "GET", "/metrics", token)

@@ -46,7 +46,7 @@ View = Callable[[Request], Awaitable[dict[str, Any]]]
 
 @dataclass(frozen=True, slots=True)
 class ConsoleOptions:
-    """See `bookkeeper console --help`."""
+    """The options of `bookkeeper console`."""
 
     host: str = "127.0.0.1"
     port: int = 8090

@@ -53,7 +53,7 @@ class Streams:
         await self._held.aclose()
 
     async def search(self, request: Request) -> dict[str, Any]:
-        """By name. `q` is a part of the name."""
+        """Return a page of the streams whose name contains `q`."""
         try:
             namespace = await self.namespace(request)
         except NamespaceNotBoundError:
@@ -92,7 +92,7 @@ class Streams:
         }
 
     async def records(self, request: Request) -> dict[str, Any]:
-        """`from` is where to start, as for `stream read`, and `q` the text to search for."""
+        """Return a page of the records that contain `q`. `from` is a start as for `stream read`."""
         name, start, query = (request.parameters.get(key, "") for key in ("name", "from", "q"))
         return await records.page(self._monitor.runtime, await self.namespace(request), name, start.strip(), query)
 
@@ -142,7 +142,7 @@ class Streams:
         return self._opened[where]
 
     async def _names(self, namespace: Namespace) -> list[str]:
-        """A long listing outlives the request that started it."""
+        """Return the cached stream names. A long listing outlives the request that started it."""
         now = self._monitor.runtime.now
 
         async def listing() -> tuple[float, list[str]]:
@@ -157,7 +157,7 @@ class Streams:
 
 
 async def part(work: Awaitable[Any], timeout: float | None = None) -> dict[str, Any]:
-    """A value or an error."""
+    """Await one part of a view, and return its value or its error as JSON."""
     try:
         async with asyncio.timeout(timeout or PART_TIMEOUT_SECONDS):
             return {"value": await work}

@@ -38,7 +38,7 @@ MAX_GROUPS_AGE_SECONDS = 30.0
 
 
 class TopicViews:
-    """Uses the namespaces of `streams`."""
+    """Serves the Topics and Groups views for the configured namespaces."""
 
     def __init__(self, monitor: Monitor, streams: Streams) -> None:
         self._now = monitor.runtime.now
@@ -46,7 +46,7 @@ class TopicViews:
         self._groups: dict[Namespace, tuple[float, dict[str, StoredGroup]]] = {}
 
     async def topics(self, request: Request) -> dict[str, Any]:
-        """By name. `q` is a part of the name."""
+        """Return a page of the topics whose name contains `q`."""
         try:
             namespace = await self._streams.namespace(request)
         except NamespaceNotBoundError:
@@ -99,7 +99,7 @@ class TopicViews:
         }
 
     async def groups(self, request: Request) -> dict[str, Any]:
-        """By name. `q` is a part of the name."""
+        """Return a page of the consumer groups whose name contains `q`."""
         try:
             namespace = await self._streams.namespace(request)
         except NamespaceNotBoundError:
@@ -131,7 +131,7 @@ class TopicViews:
         }
 
     async def _all_groups(self, namespace: Namespace) -> dict[str, StoredGroup]:
-        """Replaying the groups' logs is costly, so the result is reused for a multiple of the time that it took."""
+        """Return all groups. Replaying their logs is costly, so the result is cached for a multiple of that time."""
         if namespace not in self._groups or self._groups[namespace][0] < self._now():
             started, groups = self._now(), await read_groups(namespace)
             age = min(MAX_GROUPS_AGE_SECONDS, LISTING_PAUSE_FACTOR * (self._now() - started))

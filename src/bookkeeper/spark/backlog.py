@@ -57,7 +57,7 @@ class BacklogListener(listener.StreamingQueryListener):
             self._server.server_close()
 
     def onQueryStarted(self, event: listener.QueryStartedEvent) -> None:  # noqa: N802
-        """A query has no backlog before its first batch."""
+        """Do nothing: a query has no backlog before its first batch."""
 
     def onQueryProgress(self, event: listener.QueryProgressEvent) -> None:  # noqa: N802
         progress: Mapping[str, Any] = json.loads(event.progress.json)

@@ -1,4 +1,4 @@
-"""Bounds of ids: what conditions leave of all ledgers, or of all entries of a ledger."""
+"""Sets of ids that result from the conditions of `where`."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ..types import MAX_LEDGER_ID
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
-    """What filters leave of ledger or entry ids: a range and, if not None, members of a list."""
+    """An inclusive range of integers, optionally restricted to those in `among`."""
 
     least: int = 0
     greatest: int = MAX_LEDGER_ID
@@ -20,16 +20,16 @@ class Bounds:
         return self.least <= number <= self.greatest and (self.among is None or number in self.among)
 
     def within(self, least: int, greatest: int) -> Bounds:
-        """Also between these, inclusive."""
+        """Return the intersection with an inclusive range."""
         return Bounds(max(self.least, least), min(self.greatest, greatest), self.among)
 
     def one_of(self, numbers: Iterable[int]) -> Bounds:
-        """Also one of these."""
+        """Return the intersection with a set of numbers."""
         among = frozenset(numbers)
         return Bounds(self.least, self.greatest, among if self.among is None else among & self.among)
 
     def pieces(self, first: int, last: int) -> list[tuple[int, int]]:
-        """The parts of `first`..`last` that are inside, ascending."""
+        """Return the maximal runs of members between `first` and `last`, in order."""
         first, last = max(first, self.least), min(last, self.greatest)
         if self.among is None:
             return [(first, last)] if first <= last else []

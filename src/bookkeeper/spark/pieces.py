@@ -1,4 +1,4 @@
-"""Consecutive entries that a task has read: what readers give, and batches are made of."""
+"""The runs of entries that a task's reader passes on for conversion to rows."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ if TYPE_CHECKING:
     from ..metadata.ledger_metadata import LedgerMetadata
 
 Copies = dict[int, dict[BookieId, None]]
-"""Entry id -> bookies whose copy is not good."""
+"""The bookies with a damaged or missing copy, by entry id."""
 
 
 @dataclass(frozen=True)
 class Piece:
-    """Consecutive entries, ready to become rows."""
+    """Consecutive entries of a ledger, with its metadata and the bad copies that were found."""
 
     metadata: LedgerMetadata
     run: PackedRun
@@ -28,7 +28,7 @@ class Piece:
 
 
 def bad_flags(piece: Piece) -> npt.NDArray[np.bool_]:
-    """For each entry whether some copy of it is not good."""
+    """Return the mask of the entries that have a damaged or missing copy."""
     flags = np.zeros(piece.run.rows, np.bool_)
     for entry_id in piece.bad:
         flags[entry_id - piece.run.first] = True

@@ -1,4 +1,4 @@
-"""From a selection of ledgers to pieces of work of about equal size.
+"""Splits a selection of ledgers into partitions of about equal size.
 
 1. The selection becomes ledger ids: those named, those found in ranges, those whose custom metadata fits.
 2. Each ledger gets a *snapshot*: how far it is read, and how many bytes that is. A closed ledger says so itself. For
@@ -33,14 +33,14 @@ log = logging.getLogger(__name__)
 AT_ONCE = 32
 """Ledgers looked up at the same time."""
 
-LOOKED_UP = 4096
-"""Ledgers whose metadata are in memory at a time, if only what is read of them is kept."""
+LOOKUP_BATCH = 4096
+"""The number of ledgers whose metadata is held in memory at a time."""
 
 PROBE_BELOW = 256
 """Ranges of up to so many ids are looked up id by id; for others all ids of the cluster are listed."""
 
 PIECE_COST = 64 << 10
-"""Bytes that could be read in the time it takes to begin with another range."""
+"""The fixed cost of starting a range, as the bytes that could be read in that time."""
 
 NOTHING: Mapping[int, int | None] = {}
 
@@ -52,9 +52,9 @@ class EntryRange(NamedTuple):
     first: int
     last: int
     bytes: int
-    """Of payload; an estimate from the ledger's average."""
+    """The payload size, estimated from the ledger's average."""
     records: int = 0
-    """An estimate, too; 0: nobody asked."""
+    """The estimated number of records; 0 unless partitions are limited by records."""
 
     @property
     def entries(self) -> int:
@@ -63,10 +63,10 @@ class EntryRange(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What a read consists of."""
+    """The ledgers of a read, and the entry ranges of each task."""
 
     snapshots: tuple[Snapshot, ...]
-    """Ascending by ledger id, without those left out; none, if they were not to be kept."""
+    """The ledgers to read, by ascending id; empty with `keep_snapshots=False`."""
     partitions: tuple[tuple[EntryRange, ...], ...]
 
     @property
@@ -81,10 +81,10 @@ class Plan:
 async def plan_read(
     bk: BookKeeper, options: ReadOptions, already: Mapping[int, int | None] = NOTHING, *, keep_snapshots: bool = True
 ) -> Plan:
-    """Plan a read.
+    """Fix the entries of the selected ledgers, and split them into partitions.
 
     - `already`: ledgers that were read up to an entry before, or (None) to their end.
-    - `keep_snapshots`: without, the plan has partitions only: for very many ledgers.
+    - `keep_snapshots`: pass False to save memory with very many ledgers.
 
     Raises `NoSuchLedgerOnMetadataError`, `UnauthorizedError`, and what opening a ledger raises."""
     greatest = MAX_LEDGER_ID if options.entries_to is None else options.entries_to
@@ -112,7 +112,7 @@ def _next(last: int | None) -> int:
 async def take_snapshots(
     bk: BookKeeper, options: ReadOptions, already: Mapping[int, int | None] = NOTHING
 ) -> AsyncIterator[Snapshot]:
-    """The ledgers that are selected, and within `where`, ascending, each as of now; without those read to their end."""
+    """Yield a snapshot of each selected ledger by ascending id, except those `already` read to their end."""
     named = frozenset(options.selection.ids)
     within = options.where.ledgers
 
@@ -138,14 +138,14 @@ async def take_snapshots(
         async for ledger_id in selected_ids(bk, options.selection)
         if ledger_id in within and already.get(ledger_id, 0) is not None
     ]
-    for start in range(0, len(ids), LOOKED_UP):
-        for snapshot in await gather_bounded(look_up, ids[start : start + LOOKED_UP], AT_ONCE):
+    for start in range(0, len(ids), LOOKUP_BATCH):
+        for snapshot in await gather_bounded(look_up, ids[start : start + LOOKUP_BATCH], AT_ONCE):
             if snapshot is not None:
                 yield snapshot
 
 
 async def selected_ids(bk: BookKeeper, selection: Selection) -> AsyncIterator[int]:
-    """The ids that are named or listed, ascending; whether they exist and fit is not known yet."""
+    """Yield the candidate ledger ids in order, without checking their existence or custom metadata."""
     ids = dict.fromkeys(selection.ids)
     wide = [(first, last) for first, last in selection.ranges if last - first >= PROBE_BELOW]
     for first, last in selection.ranges:
@@ -161,7 +161,7 @@ async def selected_ids(bk: BookKeeper, selection: Selection) -> AsyncIterator[in
 
 
 def fits(metadata: LedgerMetadata, selection: Selection) -> bool:
-    """Whether a ledger has the custom metadata that is wanted."""
+    """Return whether a ledger's custom metadata matches the selection."""
     if not selection.custom:
         return True
     has = {key.lower(): value for key, value in metadata.custom_metadata.items()}
@@ -169,13 +169,13 @@ def fits(metadata: LedgerMetadata, selection: Selection) -> bool:
 
 
 async def closed_metadata(bk: BookKeeper, ledger_id: int) -> LedgerMetadata:
-    """The metadata of a ledger that should be closed. "Closed" is final; any other state may be a stale read."""
+    """Return the metadata of a ledger that should be closed. Any other state may be stale, and is read again."""
     metadata = await bk.get_ledger_metadata(ledger_id)
     return metadata if metadata.closed else await bk.get_ledger_metadata(ledger_id, fresh=True)
 
 
 async def snapshot_of(bk: BookKeeper, metadata: LedgerMetadata, options: ReadOptions) -> Snapshot | None:
-    """How far a ledger is to be read; None if `openLedgers` leaves it out."""
+    """Return the readable part of a ledger, or None if `openLedgers` skips it."""
     if metadata.closed:
         return Snapshot(metadata, metadata.last_entry_id, metadata.length)
     if options.open_ledgers == "skip":
@@ -199,7 +199,7 @@ async def snapshot_by_id(bk: BookKeeper, ledger_id: int, options: ReadOptions, *
 
 
 def cut(snapshot: Snapshot, entries: Bounds) -> list[EntryRange]:
-    """A snapshot's wanted entries, by fragment."""
+    """Return a ledger's entries within the bounds, as ranges that do not cross fragments."""
     if snapshot.last < 0:
         return []
     average = snapshot.bytes / (snapshot.last + 1)
@@ -211,7 +211,7 @@ def cut(snapshot: Snapshot, entries: Bounds) -> list[EntryRange]:
 
 
 def fragments(metadata: LedgerMetadata, last: int) -> list[tuple[int, int]]:
-    """First and last entry of each non-empty fragment, up to entry `last`."""
+    """Return the first and last entry of each non-empty fragment, up to entry `last`."""
     firsts = [first for first in metadata.ensembles if first <= last]
     ends = [*(first - 1 for first in firsts[1:]), last]
     return list(zip(firsts, ends, strict=True)) if firsts else []
@@ -228,7 +228,7 @@ def partitioned(
 
 
 def counted(piece: EntryRange, each: float, most: int) -> list[EntryRange]:
-    """A range, whose entries have `each` records, in equal parts of at most so many; a single entry may have more."""
+    """Split a range with `each` records per entry into equal parts of at most `most` records, or of one entry."""
     parts = min(piece.entries, -(-piece.entries // max(1, int(most / each))))
     cut_up = split(piece, max(1, piece.bytes), None, parts)
     return [part._replace(records=math.ceil(part.entries * each)) for part in cut_up]
@@ -237,11 +237,9 @@ def counted(piece: EntryRange, each: float, most: int) -> list[EntryRange]:
 def into_partitions(
     ranges: Sequence[EntryRange], target: int, at_least: int, most: int | None = None
 ) -> list[tuple[EntryRange, ...]]:
-    """Partitions of about `target` bytes; at least so many, if there are that many entries; of at most `most` records,
-    if the ranges are `counted`.
+    """Split and pack ranges into `at_least` partitions or more, of about `target` bytes and at most `most` records.
 
-    To begin with a range costs time, too. So a wish for many partitions divides what all of it costs, not the payload:
-    thousands of small ledgers stay as few tasks as were asked for.
+    `at_least` divides the total cost including `PIECE_COST`, so thousands of small ledgers still make few tasks.
     """
     if at_least == 1:
         return pack([part for piece in ranges for part in split(piece, target)], target, 1, most)
@@ -257,8 +255,7 @@ def into_partitions(
 
 
 def split(piece: EntryRange, target: int, share: int | None = None, least: int = 1) -> list[EntryRange]:
-    """A range in equal parts of about `target` bytes, at least so many; none of them larger than `share`, unless it is
-    one entry."""
+    """Split a range into `least` or more equal parts of about `target` bytes. Only one entry may exceed `share`."""
     count = piece.entries
     parts = max(least, round(piece.bytes / target))
     if share is not None:
@@ -280,14 +277,13 @@ def split(piece: EntryRange, target: int, share: int | None = None, least: int =
 def pack(
     ranges: Sequence[EntryRange], target: int, at_least: int = 1, most: int | None = None
 ) -> list[tuple[EntryRange, ...]]:
-    """Neighbours together, up to about `target` bytes and `most` records; at least so many partitions, if there are
-    that many ranges."""
+    """Group adjacent ranges, up to `target` bytes and `most` records, into `at_least` partitions if possible."""
     partitions: list[tuple[EntryRange, ...]] = []
     current: list[EntryRange] = []
     size = records = 0
     for number, piece in enumerate(ranges):
         cost = piece.bytes + PIECE_COST
-        one_each = len(ranges) - number < at_least - len(partitions)  # what is left is needed for partitions of its own
+        one_each = len(ranges) - number < at_least - len(partitions)  # each remaining range needs its own partition
         full = size + cost > target or (most is not None and records + piece.records > most)
         if current and (full or one_each):
             partitions.append(tuple(current))

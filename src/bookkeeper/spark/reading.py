@@ -1,17 +1,12 @@
-"""What a task does: read ranges of entries, in order, as columns.
+"""Reads a task's ranges of ledger entries, in order, as columns.
 
-Theory of operation
+Ranges are read in *chunks* of about `CHUNK_BYTES`, estimated from the ledger's average entry size. A chunk is one
+request. If entries are larger than expected, the response ends early and the rest becomes the next chunk, so at most
+`readConcurrency` responses are in memory.
 
-- The ranges of a partition are read in *chunks* of about `CHUNK_BYTES`, `readConcurrency` of them at a time, handed out
-  in order. How many entries a chunk has comes from the ledger's average size. A chunk is one request; where entries
-  are larger than expected, the answer ends early and the rest becomes the next chunk. So no more than `readConcurrency`
-  answers are in memory, whatever the entries are like.
-- Digests are checked once, while an answer is made columns. A damaged copy is counted and read from another replica by
-  the client.
-- The ledger's metadata are read when its first chunk is. When an entry cannot be read they are read again, because
-  re-replication may have moved the fragment meanwhile. If that does not help, each replica is asked what it has, so
-  that the error says which bookies are to blame and whether the entry is lost or only out of reach.
-- What comes depends on the ranges alone: a repeated task gives the same rows.
+Digests are checked while a response is decoded; a damaged copy is counted and read from another replica. After a failed
+read the metadata is reloaded, because re-replication may have moved the fragment. If that does not help, every replica
+is probed, so that the error names the bookies and says whether the entry is lost or only unavailable.
 """
 
 from __future__ import annotations
@@ -43,15 +38,15 @@ log = logging.getLogger(__name__)
 
 CHUNK_BYTES = 2 << 20
 PAUSES = (0.0, 0.5, 2.0)
-"""Seconds before another attempt to read what no replica gave."""
+"""Seconds before each retry of a read that failed on all replicas."""
 
 SLACK = 2
-"""An answer may be so many times larger than expected before it is cut."""
+"""The size limit of a response, as a multiple of the expected size."""
 
 
 @dataclass
 class Tally:
-    """What a task met."""
+    """The entries that a task has read, and the damage that it found."""
 
     entries: int = 0
     bytes: int = 0
@@ -61,7 +56,7 @@ class Tally:
     """Entries left out because no replica has them: ledger, entry."""
 
     def report(self) -> None:
-        """Warn of what is wrong with the cluster although the read went on."""
+        """Log a warning for damaged copies and skipped entries."""
         by_bookie: dict[BookieId, list[str]] = {}
         for ledger_id, entry_id, bookie in self.damaged:
             by_bookie.setdefault(bookie, []).append(f"{ledger_id}:{entry_id}")
@@ -76,7 +71,7 @@ class Tally:
 
 
 class _Ledger:
-    """An opened ledger of a task."""
+    """The metadata, digest and known damage of a ledger that a task reads."""
 
     def __init__(self, bk: BookKeeper, metadata: LedgerMetadata, options: ReadOptions, tally: Tally) -> None:
         self.metadata = metadata
@@ -90,20 +85,20 @@ class _Ledger:
         self.bad.setdefault(entry_id, {})[bookie] = None
 
     def take_bad(self, first: int, last: int) -> Copies:
-        """What is known of the copies of these entries; forgotten here."""
+        """Remove and return the damaged copies recorded for the entries `first` to `last`."""
         if not self.bad:
             return {}
         return {entry: self.bad.pop(entry) for entry in list(self.bad) if first <= entry <= last}
 
 
 def digest_of(metadata: LedgerMetadata, options: ReadOptions) -> Digest:
-    """The digest that protects a ledger's entries. The oldest records name none: CRC32 was the default then."""
+    """Return the digest of a ledger's entries. The oldest metadata names none, and means CRC32."""
     password = options.password_for(metadata.password, metadata.ledger_id)
     return digest_for(metadata.digest_type or DigestType.CRC32, password)
 
 
 class RangeReader:
-    """Reads the ranges of one partition: `pieces()` gives them in order."""
+    """Reads the entry ranges of one partition, with prefetching and retries."""
 
     def __init__(
         self,
@@ -114,7 +109,7 @@ class RangeReader:
         *,
         stop_at_deleted: bool = False,
     ) -> None:
-        """`stop_at_deleted`: a deleted ledger ends `pieces()` without an error; the caller must handle `unread`."""
+        """Prepare a read. With `stop_at_deleted`, a deleted ledger ends `pieces()` and sets `unread`."""
         self.unread: list[EntryRange] = []
         """What is left after such a stop, starting in the deleted ledger."""
         self._stop_at_deleted = stop_at_deleted
@@ -127,7 +122,7 @@ class RangeReader:
         self._rate = RateLimit(bk.context.runtime, options.max_bytes_per_second)
 
     async def pieces(self) -> AsyncGenerator[Piece, None]:
-        """All entries of the ranges. Raises `ReplicaError` for one that cannot be read."""
+        """Yield the entries of all ranges in order. Raises `ReplicaError` for one that cannot be read."""
         planned = self._chunks()
 
         def plan(in_flight: int) -> EntryRange | None:
@@ -158,7 +153,7 @@ class RangeReader:
                 await asyncio.wait(left)
 
     def _from(self, chunk: EntryRange) -> list[EntryRange]:
-        """The ranges from the start of a chunk on."""
+        """Return the remaining ranges from the start of a chunk on."""
         own, *later = dropwhile(lambda each: each.ledger_id != chunk.ledger_id or each.last < chunk.first, self._ranges)
         return [own._replace(first=chunk.first), *later]
 
@@ -171,7 +166,7 @@ class RangeReader:
             self._forget(piece.ledger_id)
 
     def _forget(self, ledger_id: int) -> None:
-        """Keep no more ledgers than chunks under way may need."""
+        """Evict the cached ledgers that no chunk in flight needs."""
         for known in list(self._ledgers)[: -self._options.read_concurrency - 1]:
             if known != ledger_id and self._ledgers[known].done():
                 del self._ledgers[known]
@@ -186,7 +181,7 @@ class RangeReader:
         return _Ledger(self._bk, await self._bk.get_ledger_metadata(ledger_id), self._options, self._tally)
 
     async def _read(self, chunk: EntryRange) -> tuple[int, Piece | None]:
-        """Some entries from the beginning of a chunk, and the id of the last; None for what is lost and left out."""
+        """Read a prefix of a chunk. Return its last entry id, and its entries unless they were skipped as lost."""
         try:
             ledger, run = await self._patiently(chunk)
         except DataLossError:
@@ -206,7 +201,7 @@ class RangeReader:
         return run.last, Piece(ledger.metadata, run, bad)
 
     async def _patiently(self, chunk: EntryRange) -> tuple[_Ledger, PackedRun]:
-        """Read, and try again where that may help. Raises `ReplicaError` that names the bookies."""
+        """Read a chunk, retrying with reloaded metadata. Raises a `ReplicaError` that names the bookies."""
         pauses = iter(PAUSES)
         while True:
             ledger = await self._ledger(chunk.ledger_id)

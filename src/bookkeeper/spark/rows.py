@@ -1,17 +1,6 @@
-"""Columns of entries as Spark knows them: their types, and record batches that fit exactly.
+"""The columns of raw ledgers, and the conversion of entries to Arrow batches. docs/spark.md describes the columns.
 
-| column | type | meaning |
-|---|---|---|
-| ledger_id, entry_id | bigint | where the entry is |
-| payload | binary | what the writer appended |
-| length | bigint | payload bytes of the ledger up to and including this entry |
-| last_confirmed | bigint | the last add confirmed that the writer knew when it sent the entry |
-| bookies | array<string> | the bookies that must have a copy, in the order they are asked |
-| bad_copies | array<string> | bookies whose copy was found damaged while the entry was read; with verify=all, every \
-bookie without a good copy |
-| digest_ok | boolean | with verify=all: whether every copy is good |
-
-Spark takes a batch only if its schema is the expected one to the letter: types, order, and that all may be null.
+Spark accepts a batch only if its schema matches exactly in types, order and nullability.
 """
 
 from __future__ import annotations
@@ -60,21 +49,21 @@ ARROW_TYPES: dict[str, pa.DataType] = {
 
 SMALL_BYTES = 128 << 10
 SMALL_ROWS = 4096
-"""Batches that are smaller than both are put together."""
+"""Batches below both sizes are concatenated."""
 
 
 def spark_schema(columns: Iterable[str]) -> StructType:
-    """The Spark schema of these columns."""
+    """Return the Spark schema of these ledger columns."""
     return StructType([StructField(name, SPARK_TYPES[name], nullable=True) for name in columns])
 
 
 def arrow_schema(columns: Iterable[str]) -> pa.Schema:
-    """The Arrow schema of these columns."""
+    """Return the Arrow schema of these ledger columns."""
     return pa.schema([pa.field(name, ARROW_TYPES[name]) for name in columns])
 
 
 def adopt_schema(options: ReadOptions, schema: StructType) -> ReadOptions:
-    """The options for a schema that the user gave. Raises `OptionError` if it does not fit the data."""
+    """Return the options with the columns of a user's schema. Raises `OptionError` for a wrong name or type."""
     columns = check_columns([field.name for field in schema.fields])
     for field in schema.fields:
         if field.dataType != SPARK_TYPES[field.name]:
@@ -92,7 +81,7 @@ def adopt_schema(options: ReadOptions, schema: StructType) -> ReadOptions:
 
 
 class BatchMaker:
-    """Makes record batches of pieces."""
+    """Converts ledger entries to Arrow batches with one row per entry."""
 
     def __init__(self, options: ReadOptions) -> None:
         self._columns = options.columns
@@ -101,12 +90,12 @@ class BatchMaker:
         self._max_rows = options.max_batch_rows
 
     def batches(self, pieces: Iterable[Piece]) -> Iterator[pa.RecordBatch]:
-        """All rows of the pieces, in order; small pieces together."""
+        """Yield the entries in order, in batches within the size limits."""
         made = ((self._batch(part), part.run.payload_bytes) for piece in pieces for part in self._parts(piece))
         return gathered(made, self._max_bytes, self._max_rows)
 
     def _parts(self, piece: Piece) -> Iterator[Piece]:
-        """The piece, cut where it is larger than a batch may be."""
+        """Split a run of entries that exceeds the size limits of a batch."""
         run = piece.run
         start = 0
         while start < run.rows:
@@ -121,13 +110,12 @@ class BatchMaker:
 
 
 def gathered(batches: Iterable[tuple[pa.RecordBatch, int]], max_bytes: int, max_rows: int) -> Iterator[pa.RecordBatch]:
-    """Batches, each with the bytes that it has of payloads: small ones together, within these bounds; those with too
-    many rows cut."""
+    """Concatenate small batches and split those with too many rows. Each input comes with its payload size."""
     waiting: list[pa.RecordBatch] = []
     rows = size = 0
     for batch, more in batches:
         if waiting and (size + more > max_bytes or rows + batch.num_rows > max_rows):
-            yield _together(waiting)
+            yield _concatenated(waiting)
             waiting, rows, size = [], 0, 0
         if batch.num_rows > max_rows:
             yield from (batch.slice(start, max_rows) for start in range(0, batch.num_rows, max_rows))
@@ -136,20 +124,20 @@ def gathered(batches: Iterable[tuple[pa.RecordBatch, int]], max_bytes: int, max_
         rows += batch.num_rows
         size += more
         if size >= SMALL_BYTES or rows >= SMALL_ROWS:
-            yield _together(waiting)
+            yield _concatenated(waiting)
             waiting, rows, size = [], 0, 0
     if waiting:
-        yield _together(waiting)
+        yield _concatenated(waiting)
 
 
-def _together(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
+def _concatenated(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
     if len(batches) == 1:
         return batches[0]
     return pa.Table.from_batches(batches).combine_chunks().to_batches()[0]
 
 
 def _array(name: str, piece: Piece) -> pa.Array:
-    from ..client.reads.arrow import column  # the client: who plans needs the types only
+    from ..client.reads.arrow import column  # planners need only the types, not the client
 
     run = piece.run
     match name:

@@ -1,14 +1,9 @@
-"""The data source `bookkeeper`: `spark.read.format("bookkeeper")`.
+"""The data source behind `spark.read.format("bookkeeper")`, which PySpark discovers through `pyspark_bookkeeper`.
 
-PySpark finds it without a call, because the package `pyspark_bookkeeper` has a `DefaultSource`. Every method here runs
-in a Python worker of Spark: the constructor, `schema` and `partitions` on the driver's machine, `read`
-on the executors. What a task needs travels in its partition and in the pickled reader.
+Every method runs in one of Spark's Python workers: `read` on the executors, the others on the driver's machine. Most of
+those processes only ask for a schema or create a reader, so the client is imported lazily.
 
-Of one query Spark starts several such processes, one after the other, of which most ask for a schema or make a reader:
-the client, and all that it needs, is imported where it is used.
-
-The reader takes no filters from Spark (`pushFilters`): Spark keeps one plan for each `load()`, and the filters of one
-query would decide what another query on the same DataFrame reads. `where` does the same where it is safe, at load time.
+There is no `pushFilters`; the module `where` explains why.
 """
 
 from __future__ import annotations
@@ -41,13 +36,13 @@ from .writing.sink_options import SinkOptions
 
 
 class BatchReader(DataSourceReader):
-    """Reads ledgers in parallel."""
+    """Reads raw ledgers for `spark.read`."""
 
     def __init__(self, options: ReadOptions) -> None:
         self._options = options
 
     def partitions(self) -> list[InputPartition]:
-        """Plans the read: one partition a task."""
+        """Fix the entries to read, and split them into tasks."""
         from .planning import plan_read
         from .session import session
 
@@ -57,7 +52,7 @@ class BatchReader(DataSourceReader):
         return [Partition(ranges) for ranges in plan.partitions]
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        """A task's rows."""
+        """Yield the rows of one partition, on an executor."""
         from .streaming.tasks import read_ledgers
 
         if isinstance(partition, Partition):  # else Spark's placeholder for a read without partitions
@@ -65,29 +60,29 @@ class BatchReader(DataSourceReader):
 
 
 class BookKeeperDataSource(DataSource):
-    """Ledgers as rows, an entry each, and streams, a record each. Options: see `options`, and docs/spark.md."""
+    """The Spark source and sink, with one row per ledger entry or stream record. docs/spark.md lists the options."""
 
     _schemas: Schemas | None = None
-    """What `schema` has looked up. Spark pickles this object and calls `reader` on a copy."""
+    """The stored schemas that `schema` found. Spark pickles this object and calls `reader` on a copy."""
 
     @classmethod
     def name(cls) -> str:
-        """What to say to `spark.read.format`."""
+        """Return the name for `spark.read.format`."""
         return "bookkeeper"
 
     def schema(self) -> StructType:
-        """The columns asked for."""
+        """Return the columns of a read that declares no schema."""
         with plain_errors():
             if is_of_tables(self.options):
                 return TableOptions.parse(self.options).spark_schema
             if is_of_streams(self.options):
-                # Spark does not say yet whether it reads once or on and on: what goes with only one comes out later.
+                # Batch or streaming is not known yet, so the options of only one of them are checked later.
                 self._schemas = stored_schemas(self.options, wait=row_mode(self.options) == "typed")
                 return default_schema(self.options, self._schemas)
             return spark_schema(ReadOptions.parse(self.options, Operation.LEDGERS).columns)
 
     def reader(self, schema: StructType) -> DataSourceReader:
-        """For a batch read."""
+        """Return the reader for `spark.read`."""
         with plain_errors():
             if is_of_tables(self.options):
                 from .tables.scanning import TableReader
@@ -98,7 +93,7 @@ class BookKeeperDataSource(DataSource):
             return BatchReader(adopt_schema(ReadOptions.parse(self.options), schema))
 
     def streamReader(self, schema: StructType) -> DataSourceStreamReader:  # noqa: N802
-        """For `readStream`. What is wrong the reader tells: of an error that is raised here Spark tells another."""
+        """Return the reader for `readStream`. It raises option errors later, since Spark hides those raised here."""
         try:
             require_streaming_source()
             if is_of_streams(self.options):
@@ -112,7 +107,7 @@ class BookKeeperDataSource(DataSource):
         return read_options(self.options, schema, schemas, streaming=streaming)
 
     def writer(self, schema: StructType, overwrite: bool) -> DataSourceWriter:
-        """For `df.write`."""
+        """Return the writer for `df.write`."""
         from .writing.writers import RecordWriter, plan
 
         with plain_errors():
@@ -120,7 +115,7 @@ class BookKeeperDataSource(DataSource):
             return RecordWriter(options, plan(options, schema, overwrite), overwrite)
 
     def streamWriter(self, schema: StructType, overwrite: bool) -> DataSourceStreamWriter:  # noqa: N802
-        """For `writeStream`."""
+        """Return the writer for `writeStream`."""
         from .writing.writers import QueryWriter, plan
 
         with plain_errors():

@@ -23,7 +23,7 @@ _SCALARS = {
 
 
 def stored_type(kind: sql.DataType, path: str = "") -> DataType:
-    """Raises `OptionError` for a type that cannot be stored, `SchemaError` for ambiguous names."""
+    """Convert a Spark type to a stream's type. Raises `OptionError` if unsupported, `SchemaError` if ambiguous."""
     match kind:
         case sql.StructType():
             return struct_of((each.name, stored_type(each.dataType, f"{path}{each.name}.")) for each in kind.fields)
@@ -44,7 +44,7 @@ def stored_type(kind: sql.DataType, path: str = "") -> DataType:
 
 
 def spark_type(kind: DataType) -> Any:
-    """Invert `stored_type`. Everything is nullable."""
+    """Convert a stream's type to a Spark type that is nullable at every level."""
     match kind.name:
         case "struct":
             return sql.StructType([sql.StructField(name, spark_type(child)) for name, child in kind.fields])

@@ -19,7 +19,10 @@ from .streaming.stream_options import StreamOptions
 def register_views(
     spark: SparkSession, uri: str, pattern: str, prefix: str, given: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return the stream of each view. The session's settings record them, so that a later call can drop stale ones."""
+    """Create a temporary view of each matching stream and topic, and return the source of each view.
+
+    The session's settings record the views, so that a later call can drop stale ones.
+    """
     options = StreamOptions.parse({**given, "uri": uri, "streamPattern": pattern}, streaming=False, typed=True)
     reads = options.reads
     with namespace_session(uri, reads.configuration(), reads.metadata_timeout) as here:

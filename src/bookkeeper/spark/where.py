@@ -1,4 +1,4 @@
-"""`where`: conditions given when something is loaded.
+"""Parses the option `where`, which filters a read at load time.
 
     ledger_id in (5, 7) and entry_id between 100 and 200        of ledgers
     txid >= 1700000000000 and segment < 12                      of streams (`streaming.conditions`)
@@ -36,7 +36,7 @@ _CONDITION = re.compile(
 _AND = re.compile(r"and\b", re.IGNORECASE)
 
 Read = Callable[[str], int]
-"""What the text of a value means. Raises `ValueError`."""
+"""Converts a literal to an integer. Raises `ValueError`."""
 
 
 class Condition(NamedTuple):
@@ -49,14 +49,14 @@ class Condition(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Where:
-    """What is left of ledger ids and of entry ids."""
+    """The ledger ids and entry ids that `where` allows."""
 
     ledgers: Bounds = ALL
     entries: Bounds = ALL
 
     @classmethod
     def parse(cls, text: str) -> Where:
-        """Raises `OptionError` that says where a text is no such condition."""
+        """Parse the option `where` for raw ledgers. Raises `OptionError` with the location of a syntax error."""
         found = parse_conditions(text, {"ledger_id": int, "entry_id": int})
         return cls(found["ledger_id"], found["entry_id"])
 
@@ -64,7 +64,7 @@ class Where:
 def parse_conditions(
     text: str, columns: Mapping[str, Read], others: list[Condition] | None = None
 ) -> dict[str, Bounds]:
-    """What is left of each column's values. Raises `OptionError` that says where a text is no such condition.
+    """Parse conditions into the allowed values of each column. Raises `OptionError` for a syntax error.
 
     - `columns`: those that may be named, in lower case, and how their values are read.
     - `others`: receives the conditions on any other column, which are otherwise refused.

@@ -1,4 +1,4 @@
-"""Where to start reading, as people type it into a command or the console."""
+"""Parses the start positions that users type into a command or the console."""
 
 from __future__ import annotations
 

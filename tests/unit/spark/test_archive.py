@@ -40,7 +40,7 @@ def copy(of: SegmentMetadata) -> Offloaded:
     return Offloaded(of, sequence_id=0, entries=1, bytes=1, rows=3, uri="", file_bytes=1, sums="")
 
 
-def test_what_is_complete_and_old_enough_is_offloaded() -> None:
+def test_old_completed_segments_are_offloaded() -> None:
     segments = [segment(1).truncate(None), *map(segment, (2, 3, 4, 5)), segment(6, completed=False)]
     assert [each.number for each in wanted(segments, (), 10_000, 0)] == [2, 3, 4, 5]
     assert [each.number for each in wanted(segments, (3,), 10_000, 1)] == [2, 4]
@@ -52,7 +52,7 @@ def test_what_is_complete_and_old_enough_is_offloaded() -> None:
 @given(
     st.sets(st.integers(1, 6)), st.none() | st.integers(1, 8), st.integers(0, 6), st.integers(0, 7), st.integers(0, 9)
 )
-def test_nothing_is_deleted_but_what_is_in_the_archive_and_read(
+def test_only_offloaded_and_consumed_segments_are_deleted(
     archived: set[int], unread: int | None, complete: int, old: int, keep: int
 ) -> None:
     segments = [segment(number, completed=number <= complete) for number in range(1, 7)]

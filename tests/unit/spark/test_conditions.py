@@ -46,7 +46,7 @@ def fits(row: tuple[int, int, int, int | None], conditions: list[tuple[str, str,
 
 
 @given(ROWS, CONDITIONS)
-def test_those_rows_are_given_that_fit(
+def test_only_matching_rows_are_returned(
     rows: list[tuple[int, int, int, int | None]], conditions: list[tuple[str, str, int]]
 ) -> None:
     where = Conditions.parse(" and ".join(f"{name} {operator} {n}" for name, operator, n in conditions))
@@ -55,7 +55,7 @@ def test_those_rows_are_given_that_fit(
 
 
 @given(ROWS.filter(bool), CONDITIONS, st.booleans())
-def test_no_segment_is_left_out_that_has_such_rows(
+def test_a_segment_with_matching_rows_is_never_pruned(
     rows: list[tuple[int, int, int, int | None]], conditions: list[tuple[str, str, int]], keyed: bool
 ) -> None:
     """Of a stream whose records have no times of their own the time is the transaction id."""
@@ -70,7 +70,7 @@ def test_no_segment_is_left_out_that_has_such_rows(
         assert where.may_hold(completed, keyed=keyed, by_txid=True)
 
 
-def test_segments_are_left_out() -> None:
+def test_segments_are_pruned() -> None:
     segment = SegmentMetadata(ledger_id=1, first_txid=100, number=2, start_sequence_id=50)
     closed = segment.complete(last_txid=200, records=10, last=DLSN(2, 0, 0), completed_ms=0, start_sequence_id=50)
     for text, open_one, closed_one in (
@@ -103,7 +103,7 @@ def test_times() -> None:
 @pytest.mark.parametrize(
     "text", ["", "payload = 1", "txid = 'x'", "timestamp > 'noon'", "txid < 1 and", "txid < 1 or 2"]
 )
-def test_what_is_no_condition(text: str) -> None:
+def test_invalid_conditions_are_refused(text: str) -> None:
     with pytest.raises(OptionError, match="segment, txid, sequence_id and timestamp"):
         StreamOptions.parse({"uri": "x", "stream": "a", "where": text}, streaming=False)
 

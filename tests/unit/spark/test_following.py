@@ -73,7 +73,7 @@ async def publish(namespace: Namespace, epoch: int, tasks: int) -> None:
     await commit(namespace, epoch, messages, merge=MergePolicy(target=0))
 
 
-async def test_a_batch_looks_up_what_is_new_and_once(namespace: Namespace, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_batch_reads_only_new_metadata(namespace: Namespace, monkeypatch: pytest.MonkeyPatch) -> None:
     options = StreamOptions.parse({**OPTIONS, "minPollInterval": "1ms"}, streaming=True)
     await publish(namespace, 0, 5)
     planner = StreamPlanner(namespace, options)

@@ -27,7 +27,7 @@ bounds = st.builds(
 
 
 @given(bounds, st.integers(0, 30), st.integers(0, 30))
-def test_pieces_of_bounds_are_what_is_inside(inside: Bounds, first: int, last: int) -> None:
+def test_runs_cover_exactly_the_members_of_bounds(inside: Bounds, first: int, last: int) -> None:
     pieces = inside.pieces(first, last)
     assert [n for a, b in pieces for n in range(a, b + 1)] == [n for n in range(first, last + 1) if n in inside]
     assert all(a <= b for a, b in pieces)

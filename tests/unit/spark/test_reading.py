@@ -49,7 +49,7 @@ async def test_all_entries_in_order(cluster: FakeCluster, protocol: str, quorums
     assert bool(batches) == (protocol == "auto" and quorums[0] == quorums[1])
 
 
-async def test_what_is_read_is_paid_for(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_reads_count_against_the_rate_limit(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     spent: list[tuple[float, float]] = []
 
     async def take(limit: RateLimit, size: float) -> None:
@@ -95,7 +95,7 @@ async def test_an_entry_without_a_good_copy_ends_the_read_and_names_the_bookies(
     assert tally.lost == [(ledger.id, 7)]
 
 
-async def test_what_is_only_out_of_reach_is_never_left_out(cluster: FakeCluster) -> None:
+async def test_unavailable_entries_are_never_skipped(cluster: FakeCluster) -> None:
     ledger = await make_ledger(cluster, 20)
     for bookie in ledger.bookies[1:]:
         ledger.corrupt(bookie, 7)
@@ -124,7 +124,7 @@ async def test_a_bookie_that_comes_back_is_asked_again(cluster: FakeCluster) -> 
 
 @pytest.mark.parametrize("protocol", ["auto", "v3"])
 @pytest.mark.parametrize("quorums", [(3, 3, 2), (3, 2, 2)])
-async def test_every_copy_is_looked_at(cluster: FakeCluster, protocol: str, quorums: tuple[int, int, int]) -> None:
+async def test_every_copy_is_verified(cluster: FakeCluster, protocol: str, quorums: tuple[int, int, int]) -> None:
     ledger = await make_ledger(cluster, 40, quorums=quorums)
     bk = await cluster.connect(protocol=protocol)
     clean = await check_copies(bk, ledger.metadata, DIGEST, 0, 39)
@@ -169,7 +169,7 @@ async def test_a_bookie_that_cannot_be_asked_says_nothing_about_its_copies(clust
 
 
 @pytest.mark.parametrize("quorums", [(3, 3, 2), (3, 2, 2)])
-async def test_what_a_bookie_does_not_list_is_missing_even_if_it_serves_it(
+async def test_an_unlisted_entry_is_missing_even_if_the_bookie_serves_it(
     cluster: FakeCluster, quorums: tuple[int, int, int]
 ) -> None:
     ledger = await make_ledger(cluster, 30, quorums=quorums)

@@ -120,7 +120,7 @@ def test_entries_without_envelopes() -> None:
     assert [row["payload"] for row in found] == EVEN + UNEVEN
 
 
-def test_damage_is_told_with_its_place() -> None:
+def test_corruption_is_reported_with_its_position() -> None:
     body = encode_records(UNEVEN, [1] * 90, 1)
     for damaged in (encode_entry(body[:-1]), encode_entry(body)[:-1], b"\x07" + encode_entry(body)[1:]):
         with pytest.raises(CorruptEntryError, match="stream s, segment 4, ledger 7, entry 1: "):

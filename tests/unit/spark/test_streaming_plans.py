@@ -59,12 +59,12 @@ def test_equal_offsets_are_equal_texts(offset: Offset, chance: st.DrawFn) -> Non
 @pytest.mark.parametrize(
     "wrong", [{}, {"v": 2, "s": {}}, {"v": 1}, {"v": 1, "s": {"a": {"l": -1, "e": 0}}}, {"v": 1, "s": {"a": 3}}]
 )
-def test_what_is_no_offset_is_an_error(wrong: dict[str, object]) -> None:
+def test_a_malformed_offset_is_an_error(wrong: dict[str, object]) -> None:
     with pytest.raises(OptionError):
         Offset.from_json(wrong)
 
 
-def test_a_first_batch_reads_again_what_it_read() -> None:
+def test_a_replayed_first_batch_keeps_its_start() -> None:
     """Whatever Spark is told of the start by then."""
     start = Offset(STREAMS, {"a": at(1, 7)}, first=True)
     end = start.to({"a": at(1, 9)})
@@ -77,7 +77,7 @@ def test_a_first_batch_reads_again_what_it_read() -> None:
     assert end.to(end.positions) is end
 
 
-def test_what_is_found_later_begins_where_it_was_found() -> None:
+def test_a_discovered_stream_keeps_its_start() -> None:
     """Also when the batch is repeated, and the stream has been truncated meanwhile."""
     start = Offset(STREAMS, {"a": at(1, 7)})
     end = start.to({"a": at(1, 7), "b": at(2, 3)}, {"b": at(2, 0)})
@@ -165,7 +165,7 @@ def test_the_last_entry_may_be_read_in_part() -> None:
     assert log(*THREE).between(at(1, 3, 2), at(1, 3, 2)) == []
 
 
-def test_what_was_truncated_before_it_was_read_is_lost() -> None:
+def test_truncation_of_unread_records_is_a_loss() -> None:
     shorter = log(truncated(THREE[0], status=2), truncated(THREE[1], status=1, min_entry=2, min_slot=1), THREE[2])
     position, lost = shorter.resume(at(1, 3, after=11))
     assert repr(position) == repr(at(2, 2, 1, 12))
@@ -179,7 +179,7 @@ def test_what_was_truncated_before_it_was_read_is_lost() -> None:
 
 
 @pytest.mark.parametrize("start", [at(2, 1, after=12), at(2, 0, after=11), at(4, 0), at(1, 6, after=21)])
-def test_a_stream_made_anew_is_not_taken_for_the_old_one(start: DLSN) -> None:
+def test_a_recreated_stream_is_detected(start: DLSN) -> None:
     anew = log(extent(1, 21, 5, True), extent(2, 22, 4))
     position, lost = anew.resume(start)
     assert repr(position) == repr(at(1, 0))
@@ -201,7 +201,7 @@ def test_one_large_entry_is_read_by_itself() -> None:
     assert big["x"].between(start["x"], stop["x"])[0][1:3] == (0, 0)
 
 
-def test_a_batch_waits_until_it_is_worth_its_while() -> None:
+def test_a_batch_waits_for_its_minimum_size() -> None:
     patience = Patience(100, 60.0)
     assert patience.is_due(1, None), "the first one comes at once"
     assert not patience.is_due(99, 59.0)
@@ -213,7 +213,7 @@ def test_a_batch_waits_until_it_is_worth_its_while() -> None:
     assert sum(each.entries for name in logs for each in logs[name].between(starts[name], ends[name])) == 25
 
 
-def test_every_log_gets_on_while_others_have_much() -> None:
+def test_a_small_backlog_is_not_starved() -> None:
     logs = {"large": Layout((extent(1, 11, 10_000, True),)), "small": Layout((extent(1, 12, 3, True),))}
     starts = {name: at(1, 0) for name in logs}
     ends = {name: one.end(at(1, 0)) for name, one in logs.items()}

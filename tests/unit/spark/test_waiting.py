@@ -28,7 +28,7 @@ def planner(namespace: Namespace, **options: str) -> StreamPlanner:
     return StreamPlanner(namespace, parsed)
 
 
-async def test_a_query_begins_when_all_its_streams_are_there(namespace: Namespace) -> None:
+async def test_a_query_starts_when_all_its_streams_exist(namespace: Namespace) -> None:
     await namespace.create("a")
     beginning = asyncio.ensure_future(planner(namespace, waitForStream="1min").initial_offset())
     done, _ = await asyncio.wait([beginning], timeout=0.1)
@@ -37,7 +37,7 @@ async def test_a_query_begins_when_all_its_streams_are_there(namespace: Namespac
     assert (await beginning).to_json()["s"] == {"a": {"l": 1, "e": 0}, "b": {"l": 1, "e": 0}}
 
 
-async def test_it_waits_for_so_long_only(namespace: Namespace) -> None:
+async def test_the_wait_times_out(namespace: Namespace) -> None:
     for options in ({"waitForStream": "50ms"}, {}):
         with pytest.raises(StreamNotFoundError, match="a"):
             await planner(namespace, **options).initial_offset()

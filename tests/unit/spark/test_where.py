@@ -39,7 +39,7 @@ def _holds(condition: tuple[str, tuple[object, ...]], row: dict[str, int]) -> bo
 
 
 @given(st.lists(conditions, min_size=1, max_size=4), st.integers(0, 11), st.integers(0, 11))
-def test_what_is_left_is_what_the_conditions_say(
+def test_bounds_match_the_conditions(
     wanted: list[tuple[str, tuple[object, ...]]], ledger_id: int, entry_id: int
 ) -> None:
     where = Where.parse(" AND ".join(map(_text, wanted)))
@@ -64,6 +64,6 @@ def test_what_is_left_is_what_the_conditions_say(
         "(ledger_id = 5)",
     ],
 )
-def test_what_cannot_be_understood_is_refused(text: str) -> None:
+def test_syntax_errors_are_refused(text: str) -> None:
     with pytest.raises(OptionError, match="join conditions with and"):
         Where.parse(text)

@@ -76,7 +76,7 @@ async def test_a_transaction_id_is_found_at_its_first_record(store: StoreUnderTe
     await writer.abort()
 
 
-async def test_what_was_sealed_ends_with_its_last_record(store: StoreUnderTest) -> None:
+async def test_a_sealed_stream_ends_with_its_last_record(store: StoreUnderTest) -> None:
     writer = await write_some(store)
     records = await all_of(store)
     await writer.mark_end()
@@ -94,7 +94,7 @@ async def test_a_reader_ends_before_a_position(store: StoreUnderTest) -> None:
     await writer.abort()
 
 
-async def test_read_gives_all_in_pieces_and_can_be_gone_on_with_anywhere(store: StoreUnderTest) -> None:
+async def test_read_returns_all_records_and_resumes_anywhere(store: StoreUnderTest) -> None:
     writer = await write_some(store)
     records = await all_of(store)
     for most in (1, 2, 7, 1000):
@@ -130,7 +130,7 @@ async def test_a_wait_that_ends_early_loses_nothing(store: StoreUnderTest) -> No
     await writer.abort()
 
 
-async def test_read_goes_on_where_it_found_the_end(store: StoreUnderTest) -> None:
+async def test_read_resumes_at_the_previous_end(store: StoreUnderTest) -> None:
     writer = await write_some(store)
     reader = StreamReader(store, tail=False)
     while await reader.read():

@@ -57,7 +57,7 @@ async def test_a_reader_begins_at_any_transaction_id(store: StoreUnderTest) -> N
         assert await read(StreamReader(store, TxId(txid), tail=False)) == expected
 
 
-async def test_a_stored_position_is_read_on_from(store: StoreUnderTest) -> None:
+async def test_a_reader_resumes_at_a_stored_position(store: StoreUnderTest) -> None:
     async with await writer_of(store) as writer:
         await writer.append_batch([b"%d" % n for n in range(20)], txid=1)
     found: list[int] = []
@@ -90,7 +90,7 @@ async def test_a_tail_follows_over_rolls_until_the_stream_is_sealed(store: Store
     assert found == list(range(13))
 
 
-async def test_a_tail_goes_on_after_a_writer_that_died(store: StoreUnderTest) -> None:
+async def test_a_tail_continues_after_a_dead_writer(store: StoreUnderTest) -> None:
     records = aiter(StreamReader(store))
     first = await writer_of(store)
     await first.append(b"0", txid=0)
@@ -141,7 +141,7 @@ async def test_a_tail_that_meets_a_segment_before_the_last_one_is_completed_numb
     await store.complete(second.complete(last_txid=2, records=1, last=None, completed_ms=0, start_sequence_id=2))
 
 
-async def test_a_tail_goes_on_behind_a_segment_that_was_taken_back(store: StoreUnderTest) -> None:
+async def test_a_tail_continues_after_a_removed_empty_segment(store: StoreUnderTest) -> None:
     """Its writer died before its first record; the number is used again, with another ledger."""
     await write(store, 0, 3)
     await store.load()
@@ -160,7 +160,7 @@ async def test_a_tail_goes_on_behind_a_segment_that_was_taken_back(store: StoreU
     await records.aclose()  # type: ignore[attr-defined]
 
 
-def test_a_segment_that_is_gone_was_taken_back_unless_a_later_one_shows_that_it_was_completed() -> None:
+def test_a_missing_segment_was_empty_unless_a_later_one_exists() -> None:
     begun = SegmentMetadata(ledger_id=1, first_txid=0, number=5)
     before, again, after = (SegmentMetadata(ledger_id=n, first_txid=0, number=n) for n in (4, 5, 6))
     done = begun.complete(last_txid=0, records=1, last=DLSN(5, 0, 0), completed_ms=0, start_sequence_id=0)
@@ -174,7 +174,7 @@ def test_a_segment_that_is_gone_was_taken_back_unless_a_later_one_shows_that_it_
     assert not was_taken_back([before, again], done)
 
 
-async def test_the_latest_position_is_behind_what_can_be_read(store: StoreUnderTest) -> None:
+async def test_the_latest_position_follows_the_visible_records(store: StoreUnderTest) -> None:
     await write(store, 0, 5)
     reader = StreamReader(store, LATEST)
     assert await reader.locate() == DLSN(3, 0, 0)

@@ -43,7 +43,7 @@ async def check(store: StoreUnderTest) -> list[CheckedSegment]:
 
 
 @pytest.mark.parametrize("end", [{}, {"seal": True}, {"leave_open": True}], ids=str)
-async def test_what_writers_leave_is_whole(store: StoreUnderTest, end: dict[str, bool]) -> None:
+async def test_a_written_stream_passes_verification(store: StoreUnderTest, end: dict[str, bool]) -> None:
     await fill(store, **end)
     found = await check(store)
     assert [(each.records, each.findings) for each in found] == [(4, []), (4, []), (4, []), (2, [])]

@@ -1,4 +1,4 @@
-"""Entries of archived segments: what a task reads of a file. Pure."""
+"""The ranges of offloaded files that tasks read. Pure."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ from ...streams.retention.offloaded import Offloaded
 
 @dataclass(frozen=True, slots=True)
 class ArchivedRange:
-    """Entries of one segment, in a file."""
+    """The entries `first` to `last` of a segment, in its offloaded file."""
 
     uri: str
     rows: int
-    """That the file has in all."""
+    """The number of rows that the whole file must have."""
     first: int
     last: int
     first_slot: int = 0
-    """Records of entry `first` that are left out."""
+    """The first record to read in entry `first`."""
     stop_slot: int | None = None
-    """The first record of entry `last` that is left out; None: none is."""
+    """The first record to omit in entry `last`; None reads it to the end."""
     bytes: int = 0
-    """Of payload; an estimate."""
+    """The estimated payload size."""
     sums: str | None = None
     """The checksums that the file's footer must have."""
     first_txid: int | None = None
@@ -41,7 +41,7 @@ class ArchivedRange:
         return cls(copy.uri, copy.rows, first, last, slot, stop, size, copy.sums, tag=tag, stream=stream)
 
     def parts(self, wanted: int) -> list[ArchivedRange]:
-        """The same in pieces of about so many bytes."""
+        """Split the range into parts of about `wanted` bytes."""
         count = min(max(1, -(-self.bytes // wanted)), self.last - self.first + 1)
         entries = self.last - self.first + 1
         bounds = [self.first + entries * part // count for part in range(count + 1)]

@@ -1,10 +1,8 @@
-"""One file of an archive: a completed segment of a stream as Parquet.
+"""Writes and verifies the Parquet file of a completed segment.
 
     ARCHIVE/<stream, percent-encoded>/<segment, 18 digits>-<ledger>.parquet
 
 `streams.archive.parquet` describes the format and reads it.
-
-Theory of operation
 
 - A task writes to a temporary name, which Spark ignores, and computes checksums of the rows. It syncs the file, reads
   it back and compares checksums and record count. Then it renames the file and syncs the directories. Only then does
@@ -44,7 +42,7 @@ TEMPORARY = ".parquet.tmp"
 
 @dataclass(frozen=True)
 class Archived:
-    """A file that is whole."""
+    """The row count, checksums and size of a verified file."""
 
     rows: int
     sums: str
@@ -52,7 +50,7 @@ class Archived:
 
 
 def file_name(stream: str, number: int, ledger_id: int) -> str:
-    """Below the archive."""
+    """Return the path of a segment's file, relative to the archive."""
     return f"{quote(stream, safe='')}/{number:018d}-{ledger_id}.parquet"
 
 
@@ -71,7 +69,7 @@ def with_rows(
 
 
 def _fits_parquet(column: DataType) -> bool:
-    """Earlier releases stored columns that do not. Their values stay in the payload."""
+    """Return whether Parquet can hold a column's type. Earlier releases allowed others, which stay in the payload."""
     try:
         check_storable(column, depth=1)
     except SchemaError:
@@ -82,14 +80,14 @@ def _fits_parquet(column: DataType) -> bool:
 def archive(
     files: fs.FileSystem, path: str, identity: str, schema: pa.Schema, batches: Iterable[pa.RecordBatch], rows: int
 ) -> Archived:
-    """Make a file of a segment, or find it made.
+    """Write a segment's file, or reuse an intact one from an earlier attempt.
 
-    - `identity`: which stream and segment it is, in all its lives.
-    - `rows`: how many there must be; negative: it is not known.
+    - `identity`: names the segment uniquely, even across recreations of its stream.
+    - `rows`: the expected number of rows; negative for a partly truncated segment.
 
-    Raises `ArchiveError` if there is another file of this name, or what is written is not what is to be.
+    Raises `ArchiveError` if the path holds another segment's file, or the new file fails verification.
     """
-    found = _made(files, path, identity)
+    found = _existing(files, path, identity)
     if found is not None and (rows < 0 or found.rows >= rows):
         return found
     make_directory(files, path.rpartition("/")[0])
@@ -110,8 +108,8 @@ def archive(
     return Archived(sums.rows, str(sums), files.get_file_info(path).size)
 
 
-def _made(files: fs.FileSystem, path: str, identity: str) -> Archived | None:
-    """What somebody made before; None: there is nothing that is whole."""
+def _existing(files: fs.FileSystem, path: str, identity: str) -> Archived | None:
+    """Verify an existing file of this segment; return None if it is missing or damaged."""
     try:
         with opened(files, path) as parquet:
             footer = parquet.metadata.metadata or {}
@@ -122,7 +120,7 @@ def _made(files: fs.FileSystem, path: str, identity: str) -> Archived | None:
     except FileNotFoundError:
         return None
     except (pa.ArrowException, OSError, KeyError, UnicodeDecodeError):
-        return None  # it is damaged: it is made anew
+        return None  # damaged, so it is written again
     if str(sums) != footer.get(SUMS, b"").decode():
         return None
     return Archived(sums.rows, str(sums), files.get_file_info(path).size)
@@ -141,7 +139,7 @@ def verify(copy: Offloaded) -> None:
 
 
 def read_back(files: fs.FileSystem, path: str) -> RowSums:
-    """Sum up what a file holds."""
+    """Read a file and return the checksums of its rows."""
     sums = RowSums()
     with opened(files, path) as parquet:
         for batch in parquet.iter_batches():

@@ -1,4 +1,4 @@
-"""Checksums of a segment's rows, in order: what was read, and what is in the file, must have the same."""
+"""Order-sensitive checksums that compare a segment's rows with those in its offloaded file."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ BYTES = ("payload", "key")
 
 
 class RowSums:
-    """CRC-32C over each column."""
+    """A running CRC-32C of each column of a segment's rows."""
 
     def __init__(self) -> None:
         self.rows = 0
         self.bytes = 0
-        """Of payload."""
+        """The total payload size."""
         self._crcs: dict[str, int] = {}
 
     def add(self, batch: pa.RecordBatch) -> None:
-        """The next rows, however they are cut into batches."""
+        """Add the next rows. The result does not depend on the batch boundaries."""
         if not batch.num_rows:
             return
         for name in NUMBERS:

@@ -1,9 +1,8 @@
-"""How much a batch reads (spec streams §17.4). Pure.
+"""Admission control: decides how much a micro-batch reads (spec streams §17.4). Pure.
 
-Spark knows one limit at a time; here entries, bytes and records may be limited at once, and the tightest applies. A
-batch is shared among the sources of a query in proportion to their backlog, and each gets something while the limit
-allows. `entry_shares` shares whole entries, and `record_shares` records. Sizes are the averages of a ledger. An entry or record
-that exceeds a limit is read by itself, so a query always advances.
+Spark supports one limit at a time; here entries, bytes and records may all be limited, and the tightest applies. A
+batch is shared among a query's sources in proportion to their backlog, and each gets something while the limit allows.
+Sizes are a ledger's averages. An entry or record that exceeds a limit is read by itself, so a query always advances.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ class Backlog(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Of one batch, over all logs; None: without."""
+    """The maximum size of a micro-batch, over all sources. None means no limit."""
 
     entries: int | None = None
     bytes: int | None = None
@@ -41,7 +40,7 @@ class Limits:
         return self == UNLIMITED
 
     def load(self, cost: Cost) -> float:
-        """Which share of the limits something takes; more than 1 is too much."""
+        """Return the fraction of the tightest limit that a read uses."""
         limits = (self.entries, self.bytes, self.records)
         return max((used / limit for used, limit in zip(cost, limits, strict=True) if limit is not None), default=0.0)
 
@@ -51,15 +50,15 @@ UNLIMITED = Limits()
 
 @dataclass(frozen=True, slots=True)
 class Patience:
-    """How long a query waits until a batch is worth its while."""
+    """The minimum size of a micro-batch, and the longest wait for it."""
 
     entries: int = 0
-    """Waiting over all logs: then it is."""
+    """The option `minEntriesPerTrigger`."""
     delay: float = 900.0
-    """Seconds after the last batch: then it is in any case."""
+    """The option `maxTriggerDelay`, in seconds."""
 
     def is_due(self, entries: int, waited: float | None) -> bool:
-        """`waited`: seconds since the last batch; None: this is the first one that the process makes."""
+        """Return whether to run a batch now. `waited`: seconds since this driver's last batch, if it had one."""
         return waited is None or waited >= self.delay or entries >= self.entries
 
 
@@ -100,7 +99,7 @@ def record_shares(backlogs: Mapping[str, Sequence[Cost]], limits: Limits) -> dic
 
 
 def _apportion(counts: Mapping[str, int], records: int) -> dict[str, int]:
-    """The largest remainder method, after one record for each stream whose share would be less."""
+    """Divide records among streams by the largest remainder method, giving each at least one if possible."""
     shares, total = dict.fromkeys(counts, 0), sum(counts.values())
     names = sorted((name for name, count in counts.items() if count), key=counts.__getitem__)
     if records < len(names):
@@ -116,7 +115,7 @@ def _apportion(counts: Mapping[str, int], records: int) -> dict[str, int]:
 
 
 def _prefix(parts: Sequence[Cost], records: float) -> tuple[float, float]:
-    """The entries and bytes of the first records."""
+    """Estimate the entries and bytes that the first records of a backlog occupy."""
     entries = size = 0.0
     for part in parts:
         if records <= 0:
@@ -127,7 +126,7 @@ def _prefix(parts: Sequence[Cost], records: float) -> tuple[float, float]:
 
 
 def _fill(parts: Sequence[Backlog], limits: Limits, room: float) -> int:
-    """How many entries fit into a share of the limits, behind the first one, which has its place."""
+    """Count the first entry of a backlog, plus the following ones that fit into the fraction `room` of the limits."""
     taken = 1
     for number, part in enumerate(parts):
         count = part.entries - (number == 0)

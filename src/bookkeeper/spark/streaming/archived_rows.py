@@ -1,4 +1,4 @@
-"""The rows of archived segments, as a read of the stream wants them: with other columns, from and to any record."""
+"""Reads ranges of offloaded files as the rows of a stream."""
 
 from __future__ import annotations
 
@@ -15,70 +15,70 @@ from .records import TYPES
 from .stream_options import StreamOptions
 from .subscription import topic_partition
 
-_FROM = {
+_RENAMED = {
     "topic": "stream", "value": "payload", "offset": "sequence_id",
 }  # fmt: skip
 """Columns that have another name in the file."""
 
-Make = Callable[[pa.RecordBatch, int | None], pa.Array]
-_MADE: dict[str, tuple[tuple[str, ...], Make]] = {
+Compute = Callable[[pa.RecordBatch, int | None], pa.Array]
+_COMPUTED: dict[str, tuple[tuple[str, ...], Compute]] = {
     "dlsn": (("segment", "entry_id", "slot"), lambda batch, tag: _dlsns(batch, tag)),
     "partition": ((), lambda batch, _: pa.array([0] * batch.num_rows, pa.int32())),
     "timestampType": ((), lambda batch, _: pa.array([0] * batch.num_rows, pa.int32())),
 }
-"""Columns that no file has: what they are made of, and how."""
+"""The columns that files lack, each with its input columns and the function that computes it."""
 
 
 def _dlsns(batch: pa.RecordBatch, tag: int | None) -> pa.Array:
-    places = zip(*(batch.column(name).to_pylist() for name in ("segment", "entry_id", "slot")), strict=True)
-    return pa.array([str(DLSN(*place).tagged(tag)) for place in places], pa.string())
+    positions = zip(*(batch.column(name).to_pylist() for name in ("segment", "entry_id", "slot")), strict=True)
+    return pa.array([str(DLSN(*position).tagged(tag)) for position in positions], pa.string())
 
 
 class ArchiveReader:
-    """Makes record batches of ranges of archived segments."""
+    """Converts ranges of offloaded files to Arrow batches with the columns of a read."""
 
     def __init__(self, options: StreamOptions) -> None:
         self._columns = options.columns
         self._subscribed = options.topics is not None
         self._max_rows = options.reads.max_batch_rows
-        self._renamed = _FROM if options.txid_as_timestamp else {**_FROM, "timestamp": "event_time"}
+        self._renamed = _RENAMED if options.txid_as_timestamp else {**_RENAMED, "timestamp": "event_time"}
         self.schema = pa.schema([pa.field(name, TYPES[name][1]) for name in self._columns])
 
     def batches(self, ranges: Sequence[ArchivedRange]) -> Iterator[pa.RecordBatch]:
-        """All rows, in order. Raises `ArchiveError` for a file that is gone, damaged, or another one."""
+        """Yield the rows of the ranges in order. Raises `ArchiveError` for a missing, damaged or replaced file."""
         for piece in ranges:
-            yield from self._of(piece)
+            yield from self._read(piece)
 
-    def _of(self, piece: ArchivedRange) -> Iterator[pa.RecordBatch]:
+    def _read(self, piece: ArchivedRange) -> Iterator[pa.RecordBatch]:
         with open_copy(piece.uri, piece.rows, piece.sums, setting) as parquet:
             groups = row_groups(parquet.metadata, piece.first, piece.last)
-            for batch in parquet.iter_batches(self._max_rows, row_groups=groups, columns=self._wanted(piece)):
+            for batch in parquet.iter_batches(self._max_rows, row_groups=groups, columns=self._file_columns(piece)):
                 rows = batch.filter(_within(batch, piece))
                 if rows.num_rows:
                     yield pa.RecordBatch.from_arrays(
                         [self._column(rows, name, piece) for name in self._columns], schema=self.schema
                     )
 
-    def _wanted(self, piece: ArchivedRange) -> list[str]:
-        """Of the file."""
+    def _file_columns(self, piece: ArchivedRange) -> list[str]:
+        """Return the columns to read from the file."""
         wanted = {"entry_id": None, "slot": None}
         if piece.first_txid is not None or piece.stop_txid is not None:
             wanted["txid"] = None
         for name in self._columns:
-            wanted.update(dict.fromkeys(_MADE[name][0] if name in _MADE else (self._renamed.get(name, name),)))
+            wanted.update(dict.fromkeys(_COMPUTED[name][0] if name in _COMPUTED else (self._renamed.get(name, name),)))
         return list(wanted)
 
     def _column(self, rows: pa.RecordBatch, name: str, piece: ArchivedRange) -> pa.Array:
         if self._subscribed and name in ("topic", "partition"):
             topic, partition = topic_partition(piece.stream)
             return pa.repeat(pa.scalar(topic if name == "topic" else partition, TYPES[name][1]), rows.num_rows)
-        if name in _MADE:
-            return _MADE[name][1](rows, piece.tag)
+        if name in _COMPUTED:
+            return _COMPUTED[name][1](rows, piece.tag)
         return rows.column(self._renamed.get(name, name)).cast(TYPES[name][1])
 
 
 def _within(batch: pa.RecordBatch, piece: ArchivedRange) -> pa.Array:
-    """Which rows are in a range."""
+    """Return the mask of the rows that lie in a range."""
     entry, slot = batch.column("entry_id"), batch.column("slot")
     begun = pc.or_(
         pc.greater(entry, piece.first),

@@ -1,4 +1,4 @@
-"""Reports changes of a running query's streams that are not appends: other columns, and overwrites."""
+"""Reports changes of a query's sources other than appends: data loss, changed columns and overwrites."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def report_loss(options: StreamOptions, source: str, why: str) -> None:
 
 
 class SourceChanges:
-    """Each check raises `SourceChangedError` with `failOnSourceChange`. Otherwise it logs each change once."""
+    """Detects changed columns and overwrites. Raises with `failOnSourceChange`, and otherwise logs each once."""
 
     def __init__(self, options: StreamOptions) -> None:
         self._options = options

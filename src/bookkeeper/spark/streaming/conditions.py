@@ -1,16 +1,8 @@
-"""`where` on streams: which records of a read are given (spec streams §17.2).
+"""The option `where` on streams, such as `txid between 100 and 200 and segment >= 3` (spec streams §17.2).
 
-    txid between 100 and 200 and segment >= 3
-    timestamp >= '2024-01-01T00:00:00Z'
-
-Theory of operation
-
-Of each batch only the rows that fit are given: that alone decides. Before that whole segments are left out, when their
-records say of themselves that none of theirs can fit. So a condition changes nothing but which rows there are: places,
-limits and checkpoints are those of the whole stream.
-
-A time is the column `timestamp`: where records have times of their own it says nothing of the transaction ids, by which
-segments could be left out.
+The driver prunes segments by their metadata, and tasks filter the remaining rows. Offsets, limits and checkpoints are
+those of the unfiltered stream. A condition on `timestamp` cannot prune a keyed stream, whose records have their own
+times.
 """
 
 from __future__ import annotations
@@ -29,7 +21,7 @@ from ..where import Condition, Read, parse_conditions
 
 @dataclass(frozen=True, slots=True)
 class Conditions:
-    """What is left of the values of some columns."""
+    """The values that `where` allows in each column."""
 
     segment: Bounds = ALL
     txid: Bounds = ALL
@@ -37,11 +29,11 @@ class Conditions:
     timestamp: Bounds = ALL
     """Milliseconds since 1970."""
     stored: tuple[Condition, ...] = ()
-    """Those on the columns of typed rows."""
+    """The conditions on the columns of typed rows."""
 
     @classmethod
     def parse(cls, text: str, *, typed: bool = False) -> Conditions:
-        """Raises `OptionError` that says where a text is no such condition."""
+        """Parse the option `where`. Raises `OptionError` with the location of a syntax error."""
         columns: dict[str, Read] = {"segment": int, "txid": int, "sequence_id": int, "timestamp": moment}
         stored: list[Condition] = []
         bounds = parse_conditions(text, columns, stored if typed else None)
@@ -53,10 +45,7 @@ class Conditions:
         return tuple(name for name in self.__slots__ if name != "stored" and getattr(self, name) != ALL)
 
     def may_hold(self, segment: SegmentMetadata, *, keyed: bool, by_txid: bool) -> bool:
-        """Whether a segment may have records that fit.
-
-        - `keyed`: they may have times of their own. `by_txid`: else transaction ids are times.
-        """
+        """Return whether a segment may have matching records. `by_txid`: transaction ids are times."""
         last_txid = segment.last_txid if segment.completed else MAX_LEDGER_ID
         first = segment.sequence_id
         last = first + segment.records - 1 if segment.completed else MAX_LEDGER_ID
@@ -70,7 +59,7 @@ class Conditions:
         return all(bounds.pieces(least, greatest) for bounds, least, greatest in known)
 
     def filtered(self, batches: Iterable[pa.RecordBatch], columns: list[str]) -> Iterator[pa.RecordBatch]:
-        """The rows that fit, with these columns; the batches have those of `columns` besides."""
+        """Yield the matching rows, projected to `columns`. The input must include the compared columns."""
         for batch in batches:
             rows = batch
             for name in self.columns:
@@ -95,8 +84,7 @@ def within_times(batches: Iterable[pa.RecordBatch], times: Mapping[str, Bounds])
 
 
 def moment(text: str) -> int:
-    """Milliseconds since 1970 of a number, or a time in quotes as ISO 8601 has it; without a zone it is UTC. Raises
-    `ValueError`."""
+    """Parse a number or a quoted ISO 8601 time (UTC by default) as epoch milliseconds. Raises `ValueError`."""
     if not text.startswith("'"):
         return int(text)
     time = datetime.fromisoformat(text.strip("'"))
@@ -105,7 +93,7 @@ def moment(text: str) -> int:
 
 
 def _holds(column: pa.Array, bounds: Bounds) -> pa.Array:
-    """For each value whether it fits; null does not."""
+    """Return the mask of the values within the bounds. Null does not match."""
     import pyarrow.compute as pc  # slow to import, and planners do not need it
 
     if pa.types.is_timestamp(column.type):

@@ -1,7 +1,6 @@
-"""How far behind a query is (spec streams §17.7): Spark lets Python sources report no metrics, but two places.
+"""Computes a streaming query's lag from its progress report (spec streams §17.7).
 
-A query's progress has the place that it has read to, and the ends that were seen last. How many records are between,
-the namespace can count: it reads an entry at each end, and metadata between them.
+Python sources cannot report metrics, but the report has the offset reached and the latest available one.
 """
 
 from __future__ import annotations
@@ -17,12 +16,9 @@ from .offsets import STREAMS, Offset
 
 
 async def records_behind(namespace: Namespace, progress: Mapping[str, Any]) -> dict[str, int]:
-    """For each stream that a query reads, how many records it has not read yet; without streams that are gone.
+    """Count the unread records of each stream of a query. Deleted streams and other sources are omitted.
 
-    - `progress`: `query.lastProgress`, or `event.progress` of a `StreamingQueryListener`.
-
-    Raises `OptionError` for offsets that are none of this source; those of other sources have another shape, and are
-    left out.
+    `progress` is `query.lastProgress`, or a listener's `event.progress`. Raises `OptionError` for a malformed offset.
     """
     found: dict[str, int] = {}
     for source in progress["sources"]:

@@ -1,19 +1,10 @@
-"""Positions as Spark stores them between the batches of a query (spec streams §17.4). Pure.
+"""The offsets that Spark stores in a query's checkpoint, and their JSON (spec streams §17.4). Pure.
 
-    {"i0": {...}, "s": {"clicks": {"a": 17, "e": 43, "l": 7}}, "v": 1}
+Spark does not store where a query started, and asks again when it replays the first batch, by which time *latest* has
+moved. But it logs a batch's end before it runs the batch. So the end offset carries the start (`i0`), and the first
+batch runs at once even if it is empty.
 
-`s`: streams, by name, with segment (`l`), entry (`e`), slot (`o`, unless 0), and the ledger before (`a`). Of raw
-ledgers `r` stands in position of `s`, and the names are their ids. `i0`: where streams begin that are read for the first
-time; so it is in the offset that ends the query's first batch, and where streams were found later that fit a pattern.
-
-Theory of operation
-
-Spark never stores where a query began, and asks again whenever the first batch is repeated: *latest* is somewhere else
-by then. But the end of a batch is in its log before the batch is read. So the start travels in that, and who reads the
-first batch takes it from there: a repeated first batch reads what it read before. The first batch comes at once, even
-if there is nothing to read, so that no start is forgotten.
-
-Spark compares offsets as text. Keys are sorted at all levels, so that equal positions are equal texts.
+Spark compares offsets as text, so keys are sorted at all levels.
 """
 
 from __future__ import annotations
@@ -32,14 +23,14 @@ Positions = Mapping[str, DLSN]
 
 
 @dataclass(frozen=True, slots=True)
-class Offset:  # noqa: PLW1641
-    """A position in each log of a query."""
+class Offset:
+    """The next position to read in each stream or ledger of a query."""
 
     kind: str
     """`STREAMS` or `LEDGERS`."""
     positions: Positions
     initial: Positions | None = None
-    """Where those logs begin that the batch before this end was the first to read; None: there are none."""
+    """The start of each source that the batch ending here reads for the first time, if there are any."""
     first: bool = False
     """Whether this is the start of a query: nothing is stored yet."""
 
@@ -48,7 +39,7 @@ class Offset:  # noqa: PLW1641
         return isinstance(other, Offset) and self.to_json() == other.to_json()
 
     def to_json(self) -> dict[str, Any]:
-        """As Spark is given it."""
+        """Return the form that Spark stores in the checkpoint."""
         made: dict[str, Any] = {"first": True} if self.first else {}
         if self.initial is not None:
             made["i0"] = _encode(self.initial)
@@ -56,7 +47,7 @@ class Offset:  # noqa: PLW1641
 
     @classmethod
     def from_json(cls, found: Mapping[str, Any]) -> Self:
-        """Raises `OptionError` for what is no offset of this source."""
+        """Parse an offset from a checkpoint. Raises `OptionError` if it is malformed or of another source."""
         try:
             if found["v"] != FORMAT:
                 raise ValueError("unknown format version")
@@ -67,9 +58,9 @@ class Offset:  # noqa: PLW1641
             raise OptionError(f"the checkpoint has an invalid offset for this source ({error}): {found}") from None
 
     def to(self, positions: Positions, added: Positions | None = None) -> Offset:
-        """The end of a batch that begins here. This very offset if it reads nothing, and is not the first one.
+        """Return the end offset of a batch that starts here; this very object for an empty batch after the first.
 
-        - `added`: where logs begin that are not in this offset.
+        `added` has the start of each source that this offset lacks.
         """
         if not self.first and positions == self.positions:
             ledgers = ((position.tag, self.positions[name].tag) for name, position in positions.items())
@@ -79,7 +70,7 @@ class Offset:  # noqa: PLW1641
         return Offset(self.kind, positions, initial if self.first or initial else None)
 
     def start_for(self, end: Offset) -> Offset:
-        """Where the batch really begins that ends with `end`."""
+        """Return the actual start of the batch from here to `end`, using the starts recorded in `end`."""
         if end.initial is None:
             return self
         if self.first:

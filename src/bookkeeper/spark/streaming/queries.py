@@ -1,10 +1,6 @@
-"""What Spark calls to read streams, once or on and on (spec streams §17.3, §17.4).
+"""Spark's reader interfaces for batch reads of streams and for streaming queries (spec streams §17.3, §17.4).
 
-Of a query the reader lives in one process of the driver's machine; what a task needs travels in its partition. Nothing
-that Spark asks for depends on what the process remembers: it may be another one the next time.
-
-Spark starts processes that only make a reader, to send it elsewhere. The client is imported where it is used, so that
-those do not wait for it.
+Some of Spark's processes only create a reader and pickle it. The client is imported lazily, so that they start quickly.
 """
 
 from __future__ import annotations
@@ -74,25 +70,25 @@ def _read(options: StreamOptions, partition: InputPartition) -> Iterator[pa.Reco
 
 
 class RecordReader(DataSourceReader):
-    """Reads streams once, from one place to another."""
+    """Reads streams for `spark.read`, between a starting and an ending position."""
 
     def __init__(self, options: StreamOptions) -> None:
         self._options = options
 
     def partitions(self) -> list[InputPartition]:
-        """Plans the read: what is read is fixed here."""
+        """Fix the records to read, and split them into tasks."""
         from .stream_planner import StreamPlanner
 
         with plain_errors(), _connected(self._options) as connected:
             return list(connected.run(StreamPlanner(connected.client, self._options).batch_partitions()))
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        """A task's rows."""
+        """Return the rows of one partition, on an executor."""
         return _read(self._options, partition)
 
 
 class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
-    """Reads streams or ledgers on and on."""
+    """Reads streams or raw ledgers for `spark.readStream`."""
 
     def __init__(self, options: StreamOptions) -> None:
         self._options = options
@@ -100,11 +96,11 @@ class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._committed: dict[str, Any] | None = None
 
     def initialOffset(self) -> dict[str, Any]:  # noqa: N802
-        """Where a new query starts."""
+        """Return where a new query starts."""
         return self._driver.run(lambda planner: planner.initial_offset()).to_json()
 
     def getDefaultReadLimit(self) -> ReadLimit:  # noqa: N802
-        """One of the limits, so that Spark knows that there is any: which ones there are is known here."""
+        """Return one of the trigger's limits, to signal that there are any. The planner applies all of them."""
         from pyspark.sql.streaming.datasource import ReadAllAvailable, ReadMaxBytes, ReadMaxRows, ReadMinRows
 
         limits = self._options.limits
@@ -115,11 +111,11 @@ class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         return ReadMaxRows(rows) if rows is not None else ReadMaxBytes(limits.bytes or 1)
 
     def prepareForTriggerAvailableNow(self) -> None:  # noqa: N802
-        """From now on there is nothing new."""
+        """Make the query stop at the data that exists now."""
         self._driver.run(lambda planner: planner.fix_target())
 
     def latestOffset(self, start: dict[str, Any], limit: ReadLimit) -> dict[str, Any]:  # noqa: N802
-        """Where the next batch ends; `start` if there is nothing to read."""
+        """Return where the next batch ends, or `start` if there is nothing to read."""
         from pyspark.sql.streaming.datasource import ReadAllAvailable
 
         limited = not isinstance(limit, ReadAllAvailable)
@@ -131,11 +127,11 @@ class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         return end.to_json()
 
     def reportLatestOffset(self) -> dict[str, Any] | None:  # noqa: N802
-        """The ends of the logs as they were seen last: for `sources[].latestOffset` of the query's progress."""
+        """Return the last known end of each source, for the query's progress report."""
         return self._driver.run(lambda planner: planner.available_offset()).to_json()
 
     def partitions(self, start: dict[str, Any], end: dict[str, Any]) -> list[InputPartition]:
-        """The tasks of a batch; the same for the same offsets."""
+        """Return the tasks of a batch. The same offsets give the same rows."""
         with plain_errors():
             begin, stop = Offset.from_json(start), Offset.from_json(end)
         partitions = self._driver.run(lambda planner: planner.partitions(begin, stop))
@@ -143,7 +139,7 @@ class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         return list(partitions)
 
     def commit(self, end: dict[str, Any]) -> None:
-        """A batch is done. Spark says so late, and not of the last one: nothing but `sourceId` depends on it."""
+        """Move the subscriber `sourceId` past a finished batch. Spark calls this late, and not for the last one."""
         if self._options.source_id is None or end == self._committed:
             return
         self._committed = end
@@ -152,11 +148,11 @@ class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         self._driver.run(lambda planner: planner.commit(reached))
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:
-        """A task's rows."""
+        """Return the rows of one partition, on an executor."""
         return _read(self._options, partition)
 
     def __getstate__(self) -> dict[str, Any]:
-        """Tasks get the options; what follows the logs stays."""
+        """Pickle only the options: the planner and its connection stay on the driver."""
         return {"_options": self._options}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -164,32 +160,29 @@ class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
 
 class RefusedQuery(DataSourceStreamReader):
-    """Says what is wrong with the options, at the first call that Spark reports as it is."""
+    """A reader whose every method raises an option error, which Spark would hide if `streamReader` raised it."""
 
     def __init__(self, error: BookKeeperError) -> None:
         self._error = error
 
     def initialOffset(self) -> dict[str, Any]:  # noqa: N802
-        """Raises the error."""
         with plain_errors():
             raise self._error
 
     def latestOffset(self, start: object = None, limit: object = None) -> dict[str, Any]:  # noqa: N802, ARG002
-        """Raises the error."""
         return self.initialOffset()
 
     def partitions(self, start: dict[str, Any], end: dict[str, Any]) -> list[InputPartition]:  # noqa: ARG002
-        """Raises the error."""
         self.initialOffset()
         return []
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:  # noqa: ARG002
-        """Raises the error: Spark builds the tasks' reader separately, so it can be the only one that failed."""
+        """Raise the option error in a task. Spark builds the tasks' reader separately, so only that may fail."""
         with plain_errors():
             raise self._error
 
 
 def adopt_ledger_schema(options: StreamOptions, schema: StructType) -> StreamOptions:
-    """The options for a schema that the user gave. Raises `OptionError`."""
+    """Return the options with the columns of a user's schema for raw ledgers. Raises `OptionError`."""
     reads = adopt_schema(options.reads, schema)
     return replace(options, reads=reads, columns=reads.columns)

@@ -22,7 +22,7 @@ _DLSN = np.dtype([("version", "u1"), ("segment", ">i8"), ("entry", ">i8"), ("slo
 
 
 class Columns:
-    """The records that lie within a task's range."""
+    """Builds Arrow columns from the decoded records that lie within a task's range."""
 
     def __init__(
         self,
@@ -44,7 +44,7 @@ class Columns:
         self.rows = len(self._records.slots)
 
     def column(self, name: str, kind: pa.DataType) -> pa.Array:
-        """Return one of `records.TYPES`. Raises `CorruptEntryError`."""
+        """Return the column with this name in `records.TYPES`. Raises `CorruptEntryError`."""
         records, segment = self._records, self._segment
         match name:
             case "payload" | "value":
@@ -81,7 +81,7 @@ class Columns:
         return split_keyed(self._records.payloads)
 
     def _txids(self) -> buffers.Int64s:
-        """Records that were written before their segment was published take its transaction id."""
+        """Return the transaction ids. Records written before their segment was published take its first one."""
         return np.maximum(self._records.txids, self._segment.first_txid)
 
     def _times(self, kind: pa.DataType, *, by_txid: bool) -> pa.Array:
@@ -102,6 +102,6 @@ class Columns:
 
 
 def _unless_restorable(payload: bytes) -> bytes | None:
-    """For offload: a kv1 payload, unless the other columns reproduce it."""
+    """Return a kv1 payload for an offloaded file, or None if the other columns reproduce it."""
     record = KeyedRecord.decode(payload)
     return None if 0 <= (record.event_ms or 0) <= LATEST_MS and record.encode() == payload else payload

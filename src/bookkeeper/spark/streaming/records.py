@@ -1,21 +1,6 @@
-"""Records of streams as columns (spec streams §17.2): what a task makes of entries.
+"""The columns of stream records, and the conversion of ledger entries to them (spec streams §17.2).
 
-| column | type | meaning |
-|---|---|---|
-| stream | string | its name |
-| segment, ledger_id, entry_id, slot | bigint, bigint, bigint, int | where the record is |
-| dlsn | string | the same as the text of a position |
-| txid | bigint | transaction id |
-| sequence_id | bigint | number in the stream, from 0 |
-| timestamp | timestamp | the transaction id as milliseconds since 1970, if it can be; null with txidAsTimestamp=false |
-| payload | binary | what was appended |
-| key, headers | binary, array of key and value | of streams whose codec is kv1; else null |
-
-Files that segments were offloaded to (`archive.segment_file`) have event_time besides: the record's own time, or null.
-
-With rowMode=kafka the columns are those of Spark's Kafka source: a stream that is read by its own name is a topic with
-one partition, and the offset of a record is its sequence id. Of a stream whose codec is kv1 (`formats.keyed`) the
-payload is the value alone, and the timestamp the record's own, if it has one.
+docs/spark.md describes the columns. Only offloaded files have `event_time`, the record's own time, and `raw_payload`.
 """
 
 from __future__ import annotations
@@ -75,13 +60,13 @@ TYPES: dict[str, tuple[DataType, pa.DataType]] = {
 
 
 def record_schema(columns: Iterable[str]) -> StructType:
-    """The Spark schema of these columns."""
+    """Return the Spark schema of these record columns."""
     marks = {name: {SOURCE_COLUMN: name} for name in ("stream", "topic", "partition", "offset")}
     return StructType([StructField(name, TYPES[name][0], True, marks.get(name)) for name in columns])
 
 
 def adopt_record_schema(options: StreamOptions, schema: StructType) -> StreamOptions:
-    """The options for a schema that the user gave. Raises `OptionError` if it does not fit the data."""
+    """Return the options with the columns of a user's schema. Raises `OptionError` for a wrong name or type."""
     columns = check_columns([field.name for field in schema.fields], tuple(TYPES))
     if not set(columns) <= set(options.every):
         raise OptionError(f"the schema has unavailable columns; choose from {', '.join(options.every)}")
@@ -96,7 +81,7 @@ def adopt_record_schema(options: StreamOptions, schema: StructType) -> StreamOpt
 
 
 class RecordBatches:
-    """Makes record batches of pieces of entries."""
+    """Decodes the entries of a stream into Arrow batches with one row per record."""
 
     def __init__(self, options: StreamOptions, slices: Mapping[int, SegmentSlice]) -> None:
         self._columns = options.columns
@@ -108,7 +93,7 @@ class RecordBatches:
         self.schema = pa.schema([pa.field(name, TYPES[name][1]) for name in self._columns])
 
     def batches(self, pieces: Iterable[Piece]) -> Iterator[pa.RecordBatch]:
-        """All records, in order; a batch may be larger than its bounds by what one entry has."""
+        """Yield the records in order. A batch may exceed `maxBatchBytes` by one entry."""
         return gathered(self._parts(pieces), self._max_bytes, self._max_rows)
 
     def _parts(self, pieces: Iterable[Piece]) -> Iterator[tuple[pa.RecordBatch, int]]:

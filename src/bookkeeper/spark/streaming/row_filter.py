@@ -47,11 +47,11 @@ class RowCondition:
     operator: str
     values: tuple[Any, ...]
     on_driver: tuple[Any, ...]
-    """With times in the driver's zone, which is that of a session that sets none."""
+    """The values with times in the driver's zone, for a session that sets no zone."""
 
     @classmethod
     def bind(cls, condition: Condition, row: DataType) -> RowCondition:
-        """Raises `OptionError` for an unknown column, or a value of another type."""
+        """Resolve a condition against a row type. Raises `OptionError` for an unknown column or a mistyped value."""
         kind, path = row, []
         for part in re.findall(NAME, condition.column):
             name = part[1:-1].replace("``", "`") if part.startswith("`") else part
@@ -73,7 +73,7 @@ class RowCondition:
         )
 
     def holds(self, rows: pa.RecordBatch, zone: tzinfo | None) -> pa.Array:
-        """Return true, false or null for each row."""
+        """Evaluate the condition to true, false or null for each row."""
         import pyarrow.compute as pc  # slow to import, and planners do not need it
 
         column = reduce(lambda parent, name: pc.struct_field(parent, [name]), self.path[1:], rows[self.path[0]])

@@ -1,4 +1,4 @@
-"""Ends a limited batch after each stream's share of records, also within an entry.
+"""Finds where a limited micro-batch ends in each stream, if necessary within an entry.
 
 An entry can hold thousands of records. If a batch took whole entries, one stream would run ahead of the others, and a
 watermark would drop their rows. Counting a backlog reads the entries at its ends. A segment that is read from its

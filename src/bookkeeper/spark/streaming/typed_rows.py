@@ -88,7 +88,7 @@ def _listed(given: Mapping[str, str]) -> list[str]:
 
 
 def _common_row(schemas: Schemas) -> DataType | None:
-    """The columns of all streams; None unless there are some and all are typed."""
+    """Return the merged columns of the streams; None if there are no streams or one is untyped."""
     rows = [schema.row for schema in schemas.values() if schema is not None]
     if not rows or len(rows) < len(schemas):
         return None

@@ -87,7 +87,7 @@ class Location:
 
     @property
     def name(self) -> str:
-        """The same for all spellings of an address, without options or credentials."""
+        """The canonical spelling of the address, without options or credentials."""
         if self.is_local:
             return normpath(self.plain_path)
         return f"{'s3' if self.is_s3 else self.scheme}://{self.host}{self.plain_path}"
@@ -147,7 +147,7 @@ class Location:
         return {key: {"true": True, "false": False}.get(value, value) for key, value in parse_qsl(self.query)}
 
     def _credentials(self, setting: Setting | None) -> dict[str, Any]:
-        """Empty if the AWS SDK is to find them."""
+        """Return the S3 credentials in Hadoop's settings; empty to let the AWS SDK find them."""
         provider = self._s3_setting(setting, "aws.credentials.provider") or ""
         if provider.strip().endswith("AnonymousAWSCredentialsProvider") and "," not in provider:
             return {"anonymous": True}

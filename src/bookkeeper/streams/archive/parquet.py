@@ -135,7 +135,7 @@ def _rows(copy: Offloaded, start: DLSN, keyed: bool) -> Iterator[_Row]:
 
 
 def _payloads(batch: pa.RecordBatch, keyed: bool) -> list[bytes]:
-    """The bytes that were appended. Keys in a file without a codec show that the stream was keyed at the time."""
+    """Rebuild the appended bytes of each row. Keys in a file without a codec show that the stream was keyed."""
     values = batch.column("payload")
     keys, headers, times = (batch.column(name) for name in ("key", "headers", "event_time"))
     if not keyed and not values.null_count and all(c.null_count == len(c) for c in (keys, headers, times)):

@@ -23,7 +23,7 @@ PREFETCH_BATCHES = 32
 
 
 class Pause(Enum):
-    """Ends a round of prefetching."""
+    """A marker that a scan yields to end a round of prefetching."""
 
     SEGMENT_END = "segment end"
     """Resumed when more records are wanted."""
@@ -35,7 +35,7 @@ Batches = AsyncGenerator[RecordBatch | Pause, None]
 
 
 class Cursor:
-    """The one position under `read`, `batches` and iteration."""
+    """A reader's position and buffered records, shared by `read`, `batches` and iteration."""
 
     def __init__(self, start: StartAt) -> None:
         self.at: StartAt | Record | RecordBatch = start
@@ -98,7 +98,7 @@ class Cursor:
         return batch
 
     def records(self) -> Iterator[Record]:
-        """The shared iterator over the next entry's records. The caller sets `at` to each record it takes."""
+        """Return the shared iterator over the next entry's records. The caller sets `at` to each record it takes."""
         if not length_hint(self._records) and self._batches:
             self._current = self._pop()
             self._records = iter(list(self._current.records()))
@@ -138,7 +138,7 @@ class Prefetcher:
     """Fills a cursor's buffer on demand, in a task that outlives the callers' waits."""
 
     def __init__(self, cursor: Cursor, scan: Callable[[int, Callable[[], None]], Batches]) -> None:
-        """`scan` gets the epoch, and a function to call before it waits for new records."""
+        """Prepare a scan. `scan` gets the epoch, and a function to call before it waits for new records."""
         self.epoch = cursor.epoch
         self.ended = False
         self.error: Exception | None = None

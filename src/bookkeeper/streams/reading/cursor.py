@@ -1,4 +1,4 @@
-"""What a reader reads next, from the list of segments (spec streams §9.1, §9.3)."""
+"""Look-ups in a stream's ordered list of segments (spec streams §9.1, §9.3). Pure."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from ..segments import segments_from, start_sequence_id
 
 @dataclass(frozen=True, slots=True)
 class Start:
-    """Where a reader begins: in `segment` at `position`."""
+    """A position at which reading can start, and the segment that holds it."""
 
     segment: SegmentMetadata
     position: DLSN
 
 
 def find_start(segments: Sequence[SegmentMetadata], position: DLSN, *, ignore_truncation: bool = False) -> Start | None:
-    """The first segment that has this position or later ones; None: it is not begun yet."""
+    """Return the first retained position at or after this one; None if its segment does not exist yet."""
     for segment in segments_from(segments, position.segment):
         if ignore_truncation:
             return Start(numbered(segments, segment), max(position, DLSN(segment.number, 0, 0)))
@@ -40,9 +40,9 @@ def first_retained(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN:
 
 
 def was_taken_back(segments: Sequence[SegmentMetadata], begun: SegmentMetadata) -> bool:
-    """Whether a segment that was in progress, and whose ledger is gone before anything was read, had no records: then
-    its number is used again. If it was completed, truncated and deleted meanwhile, a later one is there: the newest
-    completed segment always stays.
+    """Return whether an open segment whose ledger is gone was removed as empty, so that its number is reused.
+
+    If it was completed and purged instead, a later segment exists, because the newest completed one is always kept.
     """
     if begun.completed:
         return False
@@ -54,7 +54,7 @@ def was_taken_back(segments: Sequence[SegmentMetadata], begun: SegmentMetadata) 
 
 
 def numbered(segments: Sequence[SegmentMetadata], segment: SegmentMetadata) -> SegmentMetadata:
-    """With its sequence id, which one in progress gets from the one before it; that may still be in progress, too."""
+    """Return a segment with its first sequence id. An open one takes it from its predecessor, if that is completed."""
     if segment.completed or segment.version < FIRST_WITH_SEQUENCE:
         return segment
     before = next((other for other in segments if other.number == segment.number - 1), None)
@@ -64,13 +64,15 @@ def numbered(segments: Sequence[SegmentMetadata], segment: SegmentMetadata) -> S
 
 
 def lacks_number(segment: SegmentMetadata) -> bool:
-    """Whether its sequence id was not known yet when the list was read: `numbered` with a later list may know."""
+    """Return whether a segment's first sequence id is still unknown. `numbered` may find it in a newer list."""
     return not segment.completed and segment.version >= FIRST_WITH_SEQUENCE and segment.start_sequence_id == -1
 
 
 def find_txid(segments: Sequence[SegmentMetadata], txid: int) -> DLSN:
-    """The beginning of the segment that has the first record with this transaction id or a higher one; where the next
-    segment will begin, if all are lower. Right only for streams whose transaction ids never fall."""
+    """Return the start of the segment that holds the first record with at least this transaction id.
+
+    If all are lower, return the start of the next segment. Assumes that transaction ids never decrease.
+    """
     for segment in segments:
         left = segment.truncation is not Truncation.TRUNCATED
         if left and (not segment.completed or (segment.records > 0 and segment.last_txid >= txid)):
@@ -79,5 +81,5 @@ def find_txid(segments: Sequence[SegmentMetadata], txid: int) -> DLSN:
 
 
 def after(segments: Sequence[SegmentMetadata]) -> DLSN:
-    """Behind all segments."""
+    """Return the start of the segment after the last one."""
     return DLSN(segments[-1].number + 1 if segments else 1, 0, 0)

@@ -34,7 +34,7 @@ ARCHIVE_SEEK_ENTRIES = 32
 
 @dataclass(frozen=True, slots=True)
 class Catalog:
-    """What a namespace stores about a stream besides its segments."""
+    """Access to a stream's metadata other than its segments: offload index, truncation mark, codec and schema."""
 
     runtime: Runtime
     offloads: OffloadIndex
@@ -54,7 +54,7 @@ class StillOpen(Exception):
 
 
 class History:
-    """Read access to one stream."""
+    """Lists a stream's segments and reads their entries, from ledgers or from offloaded files."""
 
     def __init__(self, store: SegmentStore, catalog: Catalog | None = None) -> None:
         self.store = store
@@ -76,7 +76,7 @@ class History:
         return await self.with_offloaded((await self.store.load()).segments)
 
     async def near(self, position: DLSN | None, ahead: int = 0) -> Sequence[SegmentMetadata]:
-        """Return the segments that decide how a reader continues at a position; all of them without a position."""
+        """Return the segments needed to resume at a position, or all segments without one."""
         if position is None:
             return await self.segments()
         return await self.sufficient(await self.store.listed(Focus(position.segment, ahead=ahead)), position)
@@ -88,7 +88,7 @@ class History:
         return await self.sufficient(live, after(live) if found is None else DLSN(found.number, 0, 0))
 
     async def sufficient(self, live: Sequence[SegmentMetadata], position: DLSN) -> Sequence[SegmentMetadata]:
-        """Return a window if it gives the same answers at a position as the whole list; otherwise the whole list."""
+        """Return a partial segment list if it suffices to resume at a position; otherwise the whole list."""
         if not isinstance(live, Window):
             return await self.with_offloaded(live)
         self.is_long = self._had_completed = True

@@ -1,4 +1,4 @@
-"""What a stream holds (spec streams §9.4).
+"""Finds a stream's first and last record, and counts its records (spec streams §9.4).
 
 Every record says how many user records of its segment come before it, and so does every control record. So counting
 needs one entry of a segment at most, however long it is.
@@ -23,7 +23,7 @@ from .search import decode_stored
 
 
 async def first_record(store: SegmentStore, catalog: Catalog | None = None) -> Record:
-    """The first one that is left. Raises `StreamEmptyError`."""
+    """Return the oldest retained record. Raises `StreamEmptyError`."""
     async with aclosing(StreamReader(store, tail=False, catalog=catalog).batches()) as batches:
         async for batch in batches:
             return next(batch.records())
@@ -31,7 +31,7 @@ async def first_record(store: SegmentStore, catalog: Catalog | None = None) -> R
 
 
 async def last_record(store: SegmentStore, catalog: Catalog | None = None) -> Record:
-    """The last one that readers can see. Raises `StreamEmptyError`."""
+    """Return the newest visible record. Raises `StreamEmptyError`."""
     history = History(store, catalog)
     segments = await history.segments()
     keyed, schema = await history.keyed(), await history.schema()
@@ -65,10 +65,7 @@ async def _last_entry(history: History, segment: SegmentMetadata) -> tuple[int, 
 
 
 async def count_records(store: SegmentStore, start: DLSN, until: DLSN | None, catalog: Catalog | None = None) -> int:
-    """How many there are from one position to before another; None: to what readers can see now.
-
-    What is truncated is not counted.
-    """
+    """Count the retained records from `start` to before `until`, or to the visible end if that is None."""
     history, total = History(store, catalog), 0
     segments = await history.segments()
     check_position(segments, start)

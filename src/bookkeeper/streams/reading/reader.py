@@ -202,7 +202,7 @@ class StreamReader:
         self._cursor.resolved(start, position, max(min_txid, start_txid))
 
     async def _check_history(self) -> None:
-        """After a lost session: a position from before a restore must not be acknowledged."""
+        """Raise `NotOwnerError` if a restore has undone the reader's position. Called after a lost session."""
         try:
             segments = await self._history.segments()  # no window: the position may move meanwhile
         except StreamNotFoundError as error:

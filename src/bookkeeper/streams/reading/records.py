@@ -1,4 +1,4 @@
-"""What readers return: records, and the records of an entry as a batch."""
+"""The records and batches that stream readers return."""
 
 from __future__ import annotations
 

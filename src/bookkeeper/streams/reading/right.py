@@ -1,4 +1,4 @@
-"""The right to read a stream alone, or for a subscriber (spec streams §6, §11)."""
+"""The locks of an exclusive reader or a subscriber (spec streams §6, §11)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .subscriptions import Subscriptions
 
 
 class ReadRight:
-    """Held by a reader until it is closed. As with writers, who has lost it hears of it with the next batch."""
+    """The locks that a reader holds until it is closed. It notices a lost lock at its next batch."""
 
     def __init__(self, subscriptions: Subscriptions, subscriber: str | None) -> None:
         self._locks: list[LogLock] = []
@@ -22,7 +22,7 @@ class ReadRight:
         self._committing = asyncio.Lock()
 
     async def take(self, tree: RecordTree, directory: str, lock: Callable[[], LogLock], timeout: float | None) -> None:
-        """Wait for one more lock. Raises as `LogLock.acquire`."""
+        """Acquire an additional lock. Raises as `LogLock.acquire`."""
         while True:
             await tree.make(directory)
             taken = lock()
@@ -34,17 +34,17 @@ class ReadRight:
             return
 
     def validate_with(self, validate: Callable[[], Awaitable[None]]) -> None:
-        """See `LogLock.validate`."""
+        """Set the check that must pass before a lock is acquired again after a lost session."""
         for lock in self._locks:
             lock.validate = validate
 
     def check(self) -> None:
-        """Raises `NotOwnerError` if another client reads in its place, `LockError` if the reader was closed."""
+        """Raise `NotOwnerError` if another reader has taken a lock, or `LockError` if the reader was closed."""
         for lock in self._locks:
             lock.check()
 
     async def commit(self, position: DLSN, *, forward_only: bool = False, min_txid: int = -1) -> None:
-        """Store where the subscriber goes on."""
+        """Store the position at which the subscriber resumes."""
         if self._subscriber is None:
             raise IncorrectParameterError("the reader has no subscriber: pass one to open_reader")
         async with self._committing:
@@ -53,5 +53,5 @@ class ReadRight:
             )
 
     async def release(self) -> None:
-        """Idempotent. Cancelling the caller leaves no lock held."""
+        """Release all locks, even if the caller is cancelled. Idempotent."""
         await asyncio.shield(asyncio.gather(*(lock.release() for lock in self._locks)))

@@ -105,14 +105,14 @@ class Scan:
             self._follower = abandoned.start()
 
     async def _revealed(self) -> bool:
-        """At the end of an open segment: whether a dead writer had left records there, so that it is read again."""
+        """Recover a dead writer's segment, once per scan; return whether that made more records visible."""
         if self._options.abandoned is None or self._checked_writer:
             return False
         self._checked_writer = True
         return await self._options.abandoned.try_recover()
 
     async def _lost(self, start: Start) -> LostRecords | None:
-        """After a failed read: the records to skip, if that is allowed and they are lost for good."""
+        """Return the records to skip after a failed read, if skipping is allowed and they are lost for good."""
         if not self._options.skip_lost:
             return None
         segments = await self._history.segments()
@@ -159,7 +159,7 @@ class Scan:
             self._passed.add((segment.ledger_id, segment.completed))
 
     async def _ledger_missing(self, segment: SegmentMetadata) -> None:
-        """Return if the scan may look for its position again; raise if records are missing."""
+        """Handle a segment whose ledger does not exist: prepare to continue, or raise if records are missing."""
         self._reuses = 0
         segments = await self._history.segments()
         listed = next((each for each in segments if each.ledger_id == segment.ledger_id), None)

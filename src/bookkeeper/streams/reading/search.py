@@ -1,7 +1,6 @@
-"""Finds records in a segment (spec streams §9.1).
+"""Decodes a segment's entries and finds records in them by binary search (spec streams §9.1).
 
-Transaction ids never fall along a stream, so the entry that has one is found by halving: each step reads one entry.
-Java probes several entries at once; where both find a record, it is the same one.
+Each step reads one entry. Java probes several at once, and finds the same record.
 """
 
 from __future__ import annotations
@@ -18,9 +17,9 @@ from ..formats.stored import StoredRecords
 
 
 def decode_stored(segment: SegmentMetadata, entry: LedgerEntry) -> StoredRecords:
-    """The records of an entry; those that were written before they got their place have the segment's transaction id.
+    """Decode the records of an entry. Raises `CorruptEntryError`.
 
-    Raises `CorruptEntryError`.
+    Records that were written before their segment was published take its first transaction id.
     """
     try:
         stored = decode_entry(entry.data, enveloped=segment.enveloped)
@@ -33,10 +32,9 @@ def decode_stored(segment: SegmentMetadata, entry: LedgerEntry) -> StoredRecords
 async def find_in_ledger(
     ledger: LedgerReader, segment: SegmentMetadata, column: Callable[[StoredRecords], Sequence[int]], least: int
 ) -> DLSN:
-    """Where the first retained record is whose value in an ascending column is at least `least`; after the last
-    visible entry if there is none.
+    """Return the position of the first retained record whose value in an ascending column is at least `least`.
 
-    Raises `CorruptEntryError`, and what reading raises.
+    Without one, return the position after the last visible entry. Raises `CorruptEntryError` and the client's errors.
     """
     first = segment.first
     low, end = first.entry, ledger.last_add_confirmed + 1

@@ -146,7 +146,7 @@ def missing_ledger(segments: Sequence[SegmentMetadata], segment: SegmentMetadata
 
 
 async def resolve(history: History, start: StartAt, options: ScanOptions) -> tuple[DLSN, int]:
-    """Return the position, and the lowest transaction id to read from there on. Raises `TruncatedError`."""
+    """Return the position of a start, and the lowest transaction id to read from there. Raises `TruncatedError`."""
     segments = await _segments_for(history, start)
     if isinstance(start, DLSN):
         start = continued(segments, start, options)

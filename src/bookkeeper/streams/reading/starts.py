@@ -50,7 +50,7 @@ StartAt = DLSN | TxId | SequenceId | Latest | datetime
 
 
 def checked_position(given: object) -> DLSN:
-    """Raises `SegmentFormatError`, `WrongTypeError`."""
+    """Convert an argument to a position. Raises `SegmentFormatError`, `WrongTypeError`."""
     if isinstance(given, str):
         return DLSN.parse(given)
     if not isinstance(given, tuple | list) or len(given) != 3 or not all(isinstance(n, Integral) for n in given):
@@ -60,7 +60,7 @@ def checked_position(given: object) -> DLSN:
 
 
 def checked_start(given: object) -> StartAt:
-    """Raises `SegmentFormatError`, `WrongTypeError`."""
+    """Convert an argument to a reader's start. Raises `SegmentFormatError`, `WrongTypeError`."""
     if isinstance(given, TxId | SequenceId | Latest | datetime):
         return given
     if not isinstance(given, str | tuple | list):

@@ -1,14 +1,13 @@
-"""Positions that readers keep with the stream (spec streams §11).
+"""The stored positions of a stream's subscribers (spec streams §11).
 
-    <stream>/subscribers/<id>             the position to go on from, as text; empty: none yet
-    <stream>/subscribers/<id>/readLock    who reads for this subscriber now; its data: empty, or "POSITION TXID"
+    <stream>/subscribers/<id>             the position at which to resume, as text; empty if there is none
+    <stream>/subscribers/<id>/readLock    the lock of the subscriber's reader; its data is empty or "POSITION TXID"
 
 "POSITION TXID" keeps a start at a transaction id until a record is acknowledged: a reader that resumes at exactly this
 position omits lower ids. Java ignores it.
 
-A subscriber has a name of its own choice. What it has not read stays in the stream, if the stream's retention protects
-subscribers, and they do from their first reader on. Java stores the position of the last record that was read, and
-reads that one again; ours that of the next record, which Java takes as it is.
+Retention can protect a subscriber's unread records, starting with its first reader. Java stores the position of the
+last record read, and reads it again. We store that of the next record, which Java accepts.
 """
 
 from __future__ import annotations
@@ -97,7 +96,7 @@ class Subscriptions:
         lock: LogLock | None = None,
         min_txid: int = -1,
     ) -> None:
-        """With `lock`, store only while it is held."""
+        """Write a subscriber's position by compare-and-set. With `lock`, write only while it is held."""
         path, data = self._paths.subscriber(subscriber), stored_text(position).encode()
         start_path = self._paths.subscriber_lock(subscriber)
         start = b"%b %d" % (data, min_txid) if min_txid > 0 else b""
@@ -121,7 +120,7 @@ class Subscriptions:
                     await self._tree.commit([*guard, *writes])
                 return
             except (RecordChanged, RecordExists, NoSuchRecord):
-                continue  # look again
+                continue
 
     async def delete(self, subscriber: str) -> None:
         """Delete a subscriber if it exists, so that retention no longer keeps its unread records.

@@ -1,8 +1,7 @@
-"""Whether a stream is whole (spec streams §4.3, §5.4, §9.2).
+"""Verifies a stream's integrity (spec streams §4.3, §5.4, §9.2).
 
-The list of segments is checked by itself, then each segment against its ledger: that every record can be read, that
-records count on by one, that transaction ids never fall, and that the segment says of its end what is there. Nothing is
-changed, and a writer is not disturbed.
+The segment list is checked first, then each segment against its ledger: every record is readable, record numbers are
+consecutive, transaction ids never decrease, and the metadata matches the end. Nothing is changed or fenced.
 """
 
 from __future__ import annotations
@@ -21,8 +20,8 @@ from ..formats.segment import FIRST_NUMBERED, FIRST_WITH_SEQUENCE, SegmentMetada
 from ..segments import SegmentStore
 from .search import decode_stored
 
-MOST_FINDINGS = 100
-"""Of one segment; more say nothing new."""
+MAX_FINDINGS = 100
+"""The limit for one segment."""
 
 
 @dataclass(slots=True)
@@ -41,14 +40,14 @@ class CheckedSegment:
     """Whether its ledger was deleted, which is normal for a truncated segment."""
 
     def find(self, what: str) -> None:
-        if len(self.findings) < MOST_FINDINGS:
+        if len(self.findings) < MAX_FINDINGS:
             self.findings.append(what)
 
 
 async def verify_stream(store: SegmentStore) -> AsyncGenerator[CheckedSegment, None]:
-    """Check all segments, oldest first; each is given out when it was read.
+    """Check each segment, oldest first, and yield its result.
 
-    Raises `StreamNotFoundError`. A bookie or store that does not answer is a finding of the segment.
+    Raises `StreamNotFoundError`. A bookie or store that does not respond is a finding of the segment.
     """
     segments = (await store.load()).segments
     before: SegmentMetadata | None = None
@@ -60,7 +59,7 @@ async def verify_stream(store: SegmentStore) -> AsyncGenerator[CheckedSegment, N
 
 
 def check_order(before: SegmentMetadata | None, segment: SegmentMetadata) -> list[str]:
-    """What is wrong with a segment behind another one. Pure."""
+    """Return the inconsistencies between a segment and its predecessor."""
     if before is None:
         return []
     found = []
@@ -99,21 +98,21 @@ async def _check_ledger(store: SegmentStore, checked: CheckedSegment) -> None:
 
 async def _check_records(ledger: LedgerReader, checked: CheckedSegment) -> None:
     segment = checked.segment
-    seen = _Seen(segment)
+    seen = _RecordCheck(segment)
     last = ledger.last_add_confirmed if segment.completed else await ledger.read_last_add_confirmed()
     if last >= 0:
         async with aclosing(ledger.entries(0, last)) as entries:
             async for entry in entries:
                 try:
-                    seen.look_at(entry, checked)
+                    seen.add(entry, checked)
                 except CorruptEntryError as error:
                     checked.find(str(error))
     if segment.completed:
         seen.compare(checked)
 
 
-class _Seen:
-    """How far a segment was read."""
+class _RecordCheck:
+    """Checks the order of a segment's records as they are read."""
 
     def __init__(self, segment: SegmentMetadata) -> None:
         self._segment = segment
@@ -121,10 +120,10 @@ class _Seen:
         self._txid = segment.first_txid
         self._last: DLSN | None = None
         self._end: DLSN | None = None
-        """Of control records, too: a segment that was recovered names the last record of any kind."""
+        """The last record of any kind: a recovered segment's metadata may name a control record."""
 
-    def look_at(self, entry: LedgerEntry, checked: CheckedSegment) -> None:
-        """Raises `CorruptEntryError`."""
+    def add(self, entry: LedgerEntry, checked: CheckedSegment) -> None:
+        """Check and count the records of the next entry. Raises `CorruptEntryError`."""
         for record in decode_stored(self._segment, entry):
             at = DLSN(self._segment.number, entry.entry_id, record.slot)
             place = f"entry {entry.entry_id}, slot {record.slot}"
@@ -142,7 +141,7 @@ class _Seen:
                 checked.bytes += len(record.payload)
 
     def compare(self, checked: CheckedSegment) -> None:
-        """With what the segment says of itself."""
+        """Compare the records that were read with the segment's metadata."""
         segment = self._segment
         if checked.records != segment.records:
             checked.find(f"has {checked.records} records, its metadata says {segment.records}")
