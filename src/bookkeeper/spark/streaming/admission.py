@@ -62,9 +62,6 @@ class Patience:
         return waited is None or waited >= self.delay or entries >= self.entries
 
 
-IMPATIENT = Patience()
-
-
 def entry_shares(backlogs: Mapping[str, Sequence[Backlog]], limits: Limits) -> dict[str, int]:
     """Return how many entries a batch takes from each source, given its unread entries in each ledger."""
     counts = {name: sum(part.entries for part in parts) for name, parts in backlogs.items()}
