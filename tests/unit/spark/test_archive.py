@@ -141,5 +141,12 @@ def test_a_file_must_be_what_was_written(file: str, tmp_path: Path) -> None:
         list(ArchiveReader(_options()).batches([ArchivedRange(file, 17, 0, 9)]))
 
 
+def test_a_file_of_a_truncated_segment_is_reused_only_if_it_has_all_retained_records(tmp_path):
+    """A restore can move the truncation point back."""
+    files, path = fs.LocalFileSystem(), str(tmp_path / "1.parquet")
+    found = [archive(files, path, "this", SCHEMA, [batch(PLACES)[first:]], -1).rows for first in (10, 12, 4)]
+    assert found == [8, 8, 14]
+
+
 def _options() -> StreamOptions:
     return StreamOptions.parse({"uri": "zk://x/y", "stream": "s"}, streaming=False)

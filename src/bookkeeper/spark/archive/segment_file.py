@@ -17,6 +17,7 @@ import uuid
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from urllib.parse import quote
 
 import pyarrow as pa
@@ -88,7 +89,12 @@ def archive(
     Raises `ArchiveError` if the path holds another segment's file, or the new file fails verification.
     """
     found = _existing(files, path, identity)
-    if found is not None and (rows < 0 or found.rows >= rows):
+    if found is not None and rows < 0:  # a restore may have undone part of the truncation that the file reflects
+        batches = iter(batches)
+        if (head := next(batches, None)) is None or _starts_by(files, path, head["sequence_id"][0].as_py()):
+            return found
+        batches = chain([head], batches)
+    elif found is not None and found.rows >= rows:
         return found
     make_directory(files, path.rpartition("/")[0])
     temporary = f"{path.rpartition('/')[0]}/.{uuid.uuid4()}{TEMPORARY}"
@@ -124,6 +130,13 @@ def _existing(files: fs.FileSystem, path: str, identity: str) -> Archived | None
     if str(sums) != footer.get(SUMS, b"").decode():
         return None
     return Archived(sums.rows, str(sums), files.get_file_info(path).size)
+
+
+def _starts_by(files: fs.FileSystem, path: str, sequence_id: int) -> bool:
+    """Return whether a file's first record has at most this sequence id."""
+    with opened(files, path) as parquet:
+        first = next(parquet.iter_batches(1, columns=["sequence_id"]), None)
+    return first is not None and first["sequence_id"][0].as_py() <= sequence_id
 
 
 def verify(copy: Offloaded) -> None:
