@@ -351,8 +351,8 @@ class SimulatedTransport(asyncio.Transport):
         self._notify_closed(error)
 
     def _notify_closed(self, error: Exception | None) -> None:
-        assert self.protocol is not None
-        self.protocol.connection_lost(error)
+        if self.protocol is not None:
+            self.protocol.connection_lost(error)
 
     def process_died(self) -> None:
         """Close the connection as the operating system does when its process is killed."""
@@ -442,6 +442,8 @@ class SimulatedNetwork(Network):
 
 @io_callback
 def _accept(transport: SimulatedTransport, factory: Callable[[], asyncio.Protocol]) -> None:
+    if transport.is_closing():  # reset while it waited in the backlog
+        return
     protocol = factory()
     transport.protocol = protocol
     protocol.connection_made(transport)
