@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import compress, cycle, islice
+from typing import TypeAlias, TypeVar
 
 from ..errors import BookKeeperError, LockError, NotOwnerError
 from ..streams.topics import Topic, TopicExistsError, TopicLimitError, TopicNotFoundError
 from ..streams.topics.catalog import MAX_PARTITIONS, MAX_REPLICAS
 from ..streams.topics.configs import BOOLEANS, MAX_INT, NAMES, NUMBERS, checked_configs, default_configs, size_warning
 from ..streams.topics.topic import OFFSETS_TOPIC, Configs, State, check_topic_name, is_topic_name
+from . import wire
 from .cluster import Cluster
 from .errors import CloseConnection, Code, KafkaError, kafka_error
 from .messages import Message, Request
@@ -52,6 +54,9 @@ _SET, _DELETE, _APPEND, _SUBTRACT = range(4)
 
 _NO_ACLS = KafkaError(Code.SECURITY_DISABLED, "this broker has no ACLs: every authenticated client may do everything")
 
+_Resource: TypeAlias = wire.DescribeConfigsResource | wire.AlterConfigsResource | wire.IncrementalAlterConfigsResource
+T = TypeVar("T")
+
 
 def reachable_brokers(cluster: Cluster, listener: str) -> dict[int, Message]:
     """Return the address of each broker that has this listener. Raises `CloseConnection` if the view may be stale."""
@@ -75,20 +80,19 @@ class AdminApis:
 
     # --- metadata ---
 
-    async def describe_cluster(self, request: Request) -> Message:
-        if request.body.get("endpoint_type", 1) != 1:
+    async def describe_cluster(self, request: Request[wire.DescribeClusterRequest]) -> Message:
+        if request.body["endpoint_type"] != 1:
             return KafkaError(Code.MISMATCHED_ENDPOINT_TYPE, "there are only brokers: use bootstrap.servers").fields()
-        cluster, brokers = self._cluster, reachable_brokers(self._cluster, request.listener)
-        return {
-            "brokers": [*brokers.values()],
-            "cluster_id": cluster.cluster_id,
-            "controller_id": cluster.controller_id,
-        }
+        return self._cluster_fields(request.listener)
 
-    async def metadata(self, request: Request) -> Message:
-        cluster, wanted = self._cluster, request.body["topics"]
+    def _cluster_fields(self, listener: str) -> Message:
+        cluster, brokers = self._cluster, [*reachable_brokers(self._cluster, listener).values()]
+        return {"brokers": brokers, "cluster_id": cluster.cluster_id, "controller_id": cluster.controller_id}
+
+    async def metadata(self, request: Request[wire.MetadataRequest]) -> Message:
+        cluster, wanted = self._cluster, request.body["topics"] or ()
         reachable_brokers(cluster, request.listener)
-        everything = wanted is None or (not wanted and request.version == 0)
+        everything = request.body["topics"] is None or (not wanted and request.version == 0)
         by_id = cluster.names
         names = (
             await self._catalog.names()
@@ -105,7 +109,7 @@ class AdminApis:
             unknown = (each for each in wanted if each["name"] is None and each["topic_id"].hex() not in by_id)
             topics = [topic for topic in topics if topic["name"]]
             topics += [{**each, "error_code": Code.UNKNOWN_TOPIC_ID} for each in unknown]
-        return await self.describe_cluster(request) | {"topics": topics}
+        return self._cluster_fields(request.listener) | {"topics": topics}
 
     async def _discover(self, names: list[str], create: bool, limit: int) -> dict[str, Code]:
         """Adopt streams with these names, or create topics. Return the codes of the creations that failed."""
@@ -172,13 +176,13 @@ class AdminApis:
     # --- topics ---
 
     async def _for_each(
-        self, items: list[Message], keys: tuple[str, ...], serve: Callable[[Message], Awaitable[Message | None]]
+        self, items: Sequence[T], serve: Callable[[T], Awaitable[Message | None]], identify: Callable[[T], Message]
     ) -> list[Message]:
-        """Serve the resources of a request concurrently. `keys` name the fields that identify one."""
-        counts = Counter(await paced(lambda item: tuple(item[key] for key in keys), items))
+        """Serve the resources of a request concurrently. `identify` returns the response fields that name one."""
+        counts = Counter(await paced(lambda item: tuple(identify(item).values()), items))
 
-        async def one(item: Message) -> Message:
-            identity = {key: item[key] for key in keys}
+        async def one(item: T) -> Message:
+            identity = identify(item)
             try:
                 if counts[tuple(identity.values())] > 1:
                     raise KafkaError(Code.INVALID_REQUEST, "the request names this resource twice")
@@ -188,8 +192,8 @@ class AdminApis:
 
         return await gather_paced(one, items, CONCURRENT_TOPICS)
 
-    async def create_topics(self, request: Request) -> Message:
-        async def create(wanted: Message) -> Message:
+    async def create_topics(self, request: Request[wire.CreateTopicsRequest]) -> Message:
+        async def create(wanted: wire.CreatableTopic) -> Message:
             if (name := wanted["name"]) in self._cluster.topics and await self._catalog.get(name):
                 raise TopicExistsError(f"topic {name} already exists")
             count, factor = _shape(wanted)
@@ -211,27 +215,27 @@ class AdminApis:
                 "configs": await self._topic_configs(topic),
             }
 
-        return {"topics": await self._for_each(request.body["topics"], ("name",), create)}
+        return {"topics": await self._for_each(request.body["topics"], create, lambda each: {"name": each["name"]})}
 
-    async def create_partitions(self, request: Request) -> Message:
-        async def grow(wanted: Message) -> None:
+    async def create_partitions(self, request: Request[wire.CreatePartitionsRequest]) -> Message:
+        async def grow(wanted: wire.CreatePartitionsTopic) -> None:
             topic = await self._catalog.get(wanted["name"]) if wanted["assignments"] else None
-            if topic is not None and 0 < wanted["count"] - topic.partitions != len(wanted["assignments"]):
+            if topic is not None and 0 < wanted["count"] - topic.partitions != len(wanted["assignments"] or ()):
                 raise KafkaError(Code.INVALID_REPLICA_ASSIGNMENT, "expected one assignment for each new partition")
             await self._catalog.add_partitions(wanted["name"], wanted["count"], dry_run=request.body["validate_only"])
             await self._cluster.await_leaders([wanted["name"]])
 
-        return {"results": await self._for_each(request.body["topics"], ("name",), grow)}
+        return {"results": await self._for_each(request.body["topics"], grow, lambda each: {"name": each["name"]})}
 
-    async def delete_topics(self, request: Request) -> Message:
-        async def delete(wanted: Message) -> Message:
+    async def delete_topics(self, request: Request[wire.DeleteTopicsRequest]) -> Message:
+        async def delete(wanted: wire.DeleteTopicState) -> Message:
             if not self._config.delete_topic_enable:
                 code = Code.TOPIC_DELETION_DISABLED if request.version >= 3 else Code.INVALID_REQUEST
                 raise KafkaError(code, "delete.topic.enable is false")
             topic_id = wanted["topic_id"].hex() if any(wanted["topic_id"]) else None
             if (wanted["name"] is None) == (topic_id is None):
                 raise KafkaError(Code.INVALID_REQUEST, "give either the name or the id of a topic")
-            if not is_topic_name(name := self._cluster.names.get(topic_id, "") if topic_id else wanted["name"]):
+            if not is_topic_name(name := self._cluster.names.get(topic_id, "") if topic_id else wanted["name"] or ""):
                 raise KafkaError(Code.UNKNOWN_TOPIC_ID if topic_id else Code.UNKNOWN_TOPIC_OR_PARTITION)
             try:
                 await self._catalog.delete(name, topic_id=topic_id)
@@ -242,16 +246,17 @@ class AdminApis:
             return {"name": name}
 
         await self._cluster.refresh()
+        named: list[wire.DeleteTopicState]
         named = [{"name": name, "topic_id": bytes(16)} for name in request.body["topic_names"]]
-        return {"responses": await self._for_each([*named, *request.body["topics"]], ("name", "topic_id"), delete)}
+        return {"responses": await self._for_each([*named, *request.body["topics"]], delete, dict)}
 
-    async def alter_partition_reassignments(self, request: Request) -> Message:
+    async def alter_partition_reassignments(self, request: Request[wire.AlterPartitionReassignmentsRequest]) -> Message:
         """Only the number of replicas counts, as the whole topic's factor. The controller still chooses the leaders."""
 
-        async def reassign(wanted: Message) -> Message:
+        async def reassign(wanted: wire.ReassignableTopic) -> Message:
             topic, factors = self._cluster.topics.get(wanted["name"]), []
 
-            def check(each: Message) -> Message:
+            def check(each: wire.ReassignablePartition) -> Message:
                 try:
                     if not (topic and is_topic_name(topic.name) and 0 <= each["partition_index"] < topic.partitions):
                         raise KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
@@ -259,25 +264,25 @@ class AdminApis:
                         raise KafkaError(Code.NO_REASSIGNMENT_IN_PROGRESS)
                     factors.append(_assigned_factor([each["replicas"]]))
                 except KafkaError as error:
-                    return each | error.fields()
-                return each | {"error_message": None}
+                    return {**each, **error.fields()}
+                return {**each, "error_message": None}
 
             results = await paced(check, wanted["partitions"])
             if topic is not None and factors:
                 await self._declare(topic, max(factors))
-            return wanted | {"partitions": results}
+            return {**wanted, "partitions": results}
 
         await self._cluster.refresh()
         return {"error_message": None, "responses": await gather_paced(reassign, request.body["topics"], 1)}
 
-    async def list_partition_reassignments(self, _request: Request) -> Message:
+    async def list_partition_reassignments(self, _request: Request[object]) -> Message:
         """A reassignment moves no data, so none is ever in progress."""
         return {"error_message": None}
 
     # --- configurations ---
 
-    async def describe_configs(self, request: Request) -> Message:
-        async def describe(resource: Message) -> Message:
+    async def describe_configs(self, request: Request[wire.DescribeConfigsRequest]) -> Message:
+        async def describe(resource: wire.DescribeConfigsResource) -> Message:
             name, keys = resource["resource_name"], set(resource["configuration_keys"] or ())
             if resource["resource_type"] == BROKER:
                 if name and name not in map(str, self._cluster.brokers):
@@ -294,9 +299,7 @@ class AdminApis:
             plain: Message = {} if request.body["include_synonyms"] else {"synonyms": []}
             return {"configs": [config | plain for config in configs if not keys or config["name"] in keys]}
 
-        return {
-            "results": await self._for_each(request.body["resources"], ("resource_type", "resource_name"), describe)
-        }
+        return {"results": await self._for_each(request.body["resources"], describe, _resource_id)}
 
     async def _topic_configs(self, topic: Topic) -> list[Message]:
         own = {name: value for name, value in topic.configs.items() if value is not None}
@@ -318,46 +321,52 @@ class AdminApis:
             configs.append(config | {"read_only": True, "is_sensitive": secret})
         return configs
 
-    async def alter_configs(self, request: Request) -> Message:
+    async def alter_configs(self, request: Request[wire.AlterConfigsRequest]) -> Message:
         """Replace all configurations of a topic."""
 
-        def changes(wanted: list[Message], old: Configs) -> Configs:
-            return dict.fromkeys(old) | {each["name"]: each["value"] for each in wanted}
+        async def alter(resource: wire.AlterConfigsResource) -> None:
+            values = {each["name"]: each["value"] for each in resource["configs"]}
+            await self._alter(resource, values, lambda old: dict.fromkeys(old) | values, request.body["validate_only"])
 
-        return await self._alter(request, changes)
+        return {"responses": await self._for_each(request.body["resources"], alter, _resource_id)}
 
-    async def incremental_alter_configs(self, request: Request) -> Message:
-        def changes(wanted: list[Message], old: Configs) -> Configs:
-            """MirrorMaker deletes each configuration that has its default, also those of a newer Kafka."""
+    async def incremental_alter_configs(self, request: Request[wire.IncrementalAlterConfigsRequest]) -> Message:
+        def changes(wanted: Sequence[wire.IncrementalAlterableConfig], old: Configs) -> Configs:
+            # MirrorMaker deletes each configuration that has its default, also those of a newer Kafka.
             known = (each for each in wanted if each["name"] in NAMES or each["config_operation"] != _DELETE)
             return {each["name"]: _altered(each, old.get(each["name"])) for each in known}
 
-        return await self._alter(request, changes)
+        async def alter(resource: wire.IncrementalAlterConfigsResource) -> None:
+            values = {each["name"]: each["value"] for each in resource["configs"] if each["config_operation"] == _SET}
+            await self._alter(resource, values, partial(changes, resource["configs"]), request.body["validate_only"])
 
-    async def _alter(self, request: Request, changes: Callable[[list[Message], Configs], Configs]) -> Message:
-        async def alter(resource: Message) -> None:
-            if resource["resource_type"] != TOPIC:
-                message = "only topics can be configured this way: change a broker's settings and restart it"
-                raise KafkaError(Code.INVALID_REQUEST, message)
-            change = partial(changes, resource["configs"])
-            checked_configs({c["name"]: c["value"] for c in resource["configs"] if not c.get("config_operation")})
-            _warn(
-                await self._catalog.configure(resource["resource_name"], change, dry_run=request.body["validate_only"])
-            )
-            await self._cluster.refresh()
+        return {"responses": await self._for_each(request.body["resources"], alter, _resource_id)}
 
-        return {"responses": await self._for_each(request.body["resources"], ("resource_type", "resource_name"), alter)}
+    async def _alter(
+        self, resource: _Resource, values: Configs, change: Callable[[Configs], Configs], dry_run: bool
+    ) -> None:
+        """Validate the `values` that a request sets, then apply `change` to the topic's configurations."""
+        if resource["resource_type"] != TOPIC:
+            message = "only topics can be configured this way: change a broker's settings and restart it"
+            raise KafkaError(Code.INVALID_REQUEST, message)
+        checked_configs(values)
+        _warn(await self._catalog.configure(resource["resource_name"], change, dry_run=dry_run))
+        await self._cluster.refresh()
 
     # --- ACLs ---
 
-    async def describe_acls(self, _request: Request) -> Message:
+    async def describe_acls(self, _request: Request[object]) -> Message:
         return _NO_ACLS.fields()
 
-    async def create_acls(self, request: Request) -> Message:
+    async def create_acls(self, request: Request[wire.CreateAclsRequest]) -> Message:
         return {"results": [_NO_ACLS.fields()] * len(request.body["creations"])}
 
-    async def delete_acls(self, request: Request) -> Message:
+    async def delete_acls(self, request: Request[wire.DeleteAclsRequest]) -> Message:
         return {"filter_results": [_NO_ACLS.fields()] * len(request.body["filters"])}
+
+
+def _resource_id(resource: _Resource) -> Message:
+    return {"resource_type": resource["resource_type"], "resource_name": resource["resource_name"]}
 
 
 def _warn(topic: Topic) -> None:
@@ -365,7 +374,7 @@ def _warn(topic: Topic) -> None:
         log.warning("%s", warning)
 
 
-def _shape(wanted: Message) -> tuple[int, int]:
+def _shape(wanted: wire.CreatableTopic) -> tuple[int, int]:
     """Return the partitions and the replication factor of a new topic, each -1 for the default."""
     count, factor, assignments = wanted["num_partitions"], wanted["replication_factor"], wanted["assignments"]
     if factor != -1 and not 1 <= factor <= MAX_REPLICAS:
@@ -379,7 +388,7 @@ def _shape(wanted: Message) -> tuple[int, int]:
     return len(assignments), _assigned_factor([each["broker_ids"] for each in assignments])
 
 
-def _assigned_factor(assignments: list[list[int]]) -> int:
+def _assigned_factor(assignments: list[Sequence[int]]) -> int:
     """A broker may appear twice, as it does in Metadata when there are too few."""
     factor = len(assignments[0])
     if not 1 <= factor <= MAX_REPLICAS or any(len(each) != factor or min(each) < 0 for each in assignments):
@@ -400,13 +409,13 @@ def _config(name: str, value: str | None, source: int) -> Message:
     }
 
 
-def _altered(change: Message, old: str | None) -> str | None:
+def _altered(change: wire.IncrementalAlterableConfig, old: str | None) -> str | None:
     """Return a configuration's value after one operation of IncrementalAlterConfigs."""
     operation, value = change["config_operation"], change["value"]
     if operation == _DELETE:
         return None
     if operation == _SET and value is not None:
-        return str(value)
+        return value
     if operation not in (_APPEND, _SUBTRACT) or value is None or change["name"] != "cleanup.policy":
         raise KafkaError(Code.INVALID_CONFIG, f"operation {operation} with this value is invalid for {change['name']}")
     items, given = set((old or "delete").split(",")), set(map(str.strip, value.split(",")))

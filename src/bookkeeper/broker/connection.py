@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from struct import Struct
-from typing import cast
+from typing import Any, cast
 
 from ..bookie.stats import OpStats
 from ..errors import BookKeeperError
@@ -22,6 +22,7 @@ from ..runtime import Runtime, TaskScope
 from ..security.handshake import printable
 from ..security.tls import TlsContext, describe
 from ..security.transport import TlsTransport
+from . import wire
 from .codec import ELEMENTS_AT_ONCE, Decoder, LargeMessage
 from .config import MIB, BrokerConfiguration, Listener
 from .errors import CloseConnection, Code, KafkaError
@@ -56,7 +57,7 @@ _LONG_POLLS = "Fetch", "JoinGroup", "SyncGroup"
 """These are of no use without their response."""
 _API_KEYS = [{"api_key": KEYS[name], "min_version": low, "max_version": high} for name, (low, high) in VERSIONS.items()]
 
-Handler = Callable[[Request], Awaitable[Message]]
+Handler = Callable[[Request[Any]], Awaitable[Message]]
 Reply = Callable[[Message | CloseConnection | None], None]
 """Ends a request with a response, by closing the connection, or with None silently."""
 
@@ -68,7 +69,7 @@ class Service:
     runtime: Runtime
     config: BrokerConfiguration
     handlers: Mapping[str, Handler]
-    produce: Callable[[Request, Reply], Callable[[], Awaitable[None]] | None]
+    produce: Callable[[Request[Any], Reply], Callable[[], Awaitable[None]] | None]
     """Starts a request. If that is much work, it returns a function that does the rest."""
     receiving: Pool
     """The bytes of large requests that have arrived, until the requests have started."""
@@ -362,7 +363,7 @@ class Connection(asyncio.Protocol):
         if not self._authenticated and api.name not in ("ApiVersions", "SaslHandshake", "SaslAuthenticate"):
             raise CloseConnection(f"it sent {api.name} without authenticating: configure SASL in the client")
         self._pending.append(pending := _Pending(api, correlation_id, now))
-        request = Request(body, version, client_id, self._host, self._listener.name)
+        request: Request[Any] = Request(body, version, client_id, self._host, self._listener.name)
         reply = partial(self._reply, pending)
         if key == _PRODUCE:
             if (rest := self._service.produce(request, reply)) is not None:
@@ -389,7 +390,7 @@ class Connection(asyncio.Protocol):
         self._unreserve()
         self._process()
 
-    async def _handle(self, api: Api, request: Request, reply: Reply) -> None:
+    async def _handle(self, api: Api, request: Request[Any], reply: Reply) -> None:
         try:
             outcome: Message | CloseConnection = await self._service.handlers[api.name](request)
         except (CloseConnection, BookKeeperError) as error:  # the client then retries, perhaps at another broker
@@ -400,16 +401,16 @@ class Connection(asyncio.Protocol):
         self._blocking = None
         reply(outcome)
 
-    def _authenticate(self, handshake: bool, request: Request, reply: Reply) -> None:
-        service = self._service
-        response: Message = {"mechanisms": service.config.mechanisms(self._listener)}
+    def _authenticate(self, handshake: bool, request: Request[Any], reply: Reply) -> None:
+        service, offered = self._service, self._service.config.mechanisms(self._listener)
+        response: Message = {"mechanisms": offered}
         try:
             if self._authenticated or handshake != (self._sasl is None):
                 raise KafkaError(Code.ILLEGAL_SASL_STATE, f"listener {self._listener.name} expects no SASL request now")
             if self._sasl is not None:
-                response["auth_bytes"] = self._sasl.step(request.body["auth_bytes"])
+                response["auth_bytes"] = self._sasl.step(cast(wire.SaslAuthenticateRequest, request.body)["auth_bytes"])
                 self._authenticated = self._sasl.user is not None
-            elif (mechanism := request.body["mechanism"]) not in response["mechanisms"]:
+            elif (mechanism := cast(wire.SaslHandshakeRequest, request.body)["mechanism"]) not in offered:
                 raise KafkaError(Code.UNSUPPORTED_SASL_MECHANISM, f"the listener does not offer {mechanism}")
             else:
                 assert service.users is not None

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import compress
+from typing import Any, TypeAlias, TypeVar
 
 from ..errors import BookKeeperError
 from ..streams.topics.offsets import end_of_epoch
 from ..streams.topics.topic import Topic, is_topic_name
+from . import wire
 from .appender import ENTRY_BYTES
 from .batches import ZSTD, codec_of
 from .errors import Code, KafkaError, kafka_error
@@ -43,13 +45,17 @@ OPEN_SECONDS = 2.0
 LATEST, EARLIEST, MAX_TIMESTAMP, EARLIEST_LOCAL, LATEST_TIERED = range(-1, -6, -1)
 FIRST_VERSIONS = {LATEST: 0, EARLIEST: 0, MAX_TIMESTAMP: 7, EARLIEST_LOCAL: 8, LATEST_TIERED: 9}
 
+_AnyTopic: TypeAlias = wire.FetchTopic | wire.ListOffsetsTopic | wire.OffsetForLeaderTopic | wire.DeleteRecordsTopic
+T = TypeVar("T", bound=_AnyTopic)
+P = TypeVar("P")
+
 
 class _Cursor:
     """One partition of a fetch."""
 
     __slots__ = ("batches", "capacity", "error", "index", "offset", "partition", "read")
 
-    def __init__(self, wanted: Message) -> None:
+    def __init__(self, wanted: wire.FetchPartition) -> None:
         self.index: int = wanted["partition"]
         self.offset: int = wanted["fetch_offset"]
         self.capacity: int = max(wanted["partition_max_bytes"], 1)
@@ -66,7 +72,7 @@ class _Fetch:
     As in Kafka, only the first batch of a response may exceed a limit. It is from the first partition that has one.
     """
 
-    def __init__(self, shared: Shared, pool: Pool, traffic: Traffic, request: Request) -> None:
+    def __init__(self, shared: Shared, pool: Pool, traffic: Traffic, request: Request[wire.FetchRequest]) -> None:
         self._cache = shared.cache
         self._pool = pool
         self._traffic = traffic
@@ -232,25 +238,24 @@ class ConsumerApis:
         self._pool = pool
         self._traffic = traffic
 
-    async def fetch(self, request: Request) -> Message:
+    async def fetch(self, request: Request[wire.FetchRequest]) -> Message:
         if request.body["session_id"] and request.body["session_epoch"] > 0:
             return {"error_code": Code.FETCH_SESSION_ID_NOT_FOUND}
         topics, names = request.body["topics"], self._shared.cluster.names
-        if request.version >= FIRST_VERSION_WITH_TOPIC_IDS:
-            for topic in topics:
-                topic["topic"] = names.get(topic["topic_id"].hex())
-        cursors = await paced(self._cursor, ((topic, wanted) for topic in topics for wanted in topic["partitions"]))
+        by_id = request.version >= FIRST_VERSION_WITH_TOPIC_IDS
+        named = [(names.get(topic["topic_id"].hex()) if by_id else topic["topic"], topic) for topic in topics]
+        cursors = await paced(self._cursor, ((name, wanted) for name, topic in named for wanted in topic["partitions"]))
         seconds = min(max(request.body["max_wait_ms"], 0) / 1000, MAX_WAIT_SECONDS)
         await _Fetch(self._shared, self._pool, self._traffic, request).run(cursors, seconds)
         return {"responses": await _regrouped(topics, await paced(self._result, cursors))}
 
-    def _cursor(self, item: tuple[Message, Message]) -> _Cursor:
-        topic, wanted = item
+    def _cursor(self, item: tuple[str | None, wire.FetchPartition]) -> _Cursor:
+        name, wanted = item
         cursor = _Cursor(wanted)
         try:
-            if topic["topic"] is None:
+            if name is None:
                 raise KafkaError(Code.UNKNOWN_TOPIC_ID)
-            cursor.partition = self._partitions.get(topic["topic"], cursor.index, wanted["current_leader_epoch"])
+            cursor.partition = self._partitions.get(name, cursor.index, wanted["current_leader_epoch"])
         except KafkaError as error:
             cursor.error = error.with_traceback(None)
         return cursor
@@ -275,13 +280,11 @@ class ConsumerApis:
 
     async def _for_partitions(
         self,
-        request: Request,
-        keys: tuple[str, str],
-        serve: Callable[[Partition, Message], Awaitable[Message]],
-        failed: Message,
+        topics: Sequence[T],
+        serve: Callable[[Partition, P], Awaitable[Message]],
+        locate: Callable[[T, P], tuple[str, int, int]],
     ) -> Message:
-        """Serve the partitions of a request concurrently. `keys` name the fields with the topic and the index."""
-        name_key, index_key = keys
+        """Serve the partitions of a request concurrently. `locate` returns one's topic name, index and leader epoch."""
         refreshed = False
 
         async def find(name: str, index: int, epoch: int) -> Partition:
@@ -294,26 +297,22 @@ class ConsumerApis:
                 refreshed = True
             return self._partitions.get(name, index, epoch)
 
-        async def one(item: tuple[str, Message]) -> Message:
-            name, wanted = item
+        async def one(item: tuple[T, Any]) -> Message:
+            name, index, epoch = locate(*item)
+            # The APIs differ in these fields, and the encoder ignores those that a response lacks.
+            result: Message = {"partition": index, "partition_index": index, "low_watermark": -1}
             try:
-                partition = await find(name, wanted[index_key], wanted.get("current_leader_epoch", -1))
-                return {index_key: wanted[index_key], **await serve(partition, wanted)}
+                return result | await serve(await find(name, index, epoch), item[1])
             except BookKeeperError as error:
                 if not isinstance(error, KafkaError):
-                    log.warning("cannot serve partition %d of %r: %s", wanted[index_key], name, error)
-                return {
-                    index_key: wanted[index_key],
-                    **failed,
-                    **kafka_error(error, Code.NOT_LEADER_OR_FOLLOWER).fields(),
-                }
+                    log.warning("cannot serve partition %d of %r: %s", index, name, error)
+                return result | kafka_error(error, Code.NOT_LEADER_OR_FOLLOWER).fields()
 
-        topics = request.body["topics"]
-        items = [(topic[name_key], wanted) for topic in topics for wanted in topic["partitions"]]
+        items = [(topic, wanted) for topic in topics for wanted in topic["partitions"]]
         return {"topics": await _regrouped(topics, await gather_paced(one, items, CONCURRENT_PARTITIONS))}
 
-    async def list_offsets(self, request: Request) -> Message:
-        async def serve(partition: Partition, wanted: Message) -> Message:
+    async def list_offsets(self, request: Request[wire.ListOffsetsRequest]) -> Message:
+        async def serve(partition: Partition, wanted: wire.ListOffsetsPartition) -> Message:
             time_ms, found = wanted["timestamp"], None
             if time_ms < 0 and request.version < FIRST_VERSIONS.get(time_ms, request.version + 1):
                 raise KafkaError(Code.UNSUPPORTED_VERSION)
@@ -328,27 +327,33 @@ class ConsumerApis:
                 return {}
             return {"offset": found[0], "timestamp": found[1], "leader_epoch": self._shared.cluster.epoch}
 
-        return await self._for_partitions(request, ("name", "partition_index"), serve, {})
+        return await self._for_partitions(
+            request.body["topics"], serve, lambda t, p: (t["name"], p["partition_index"], p["current_leader_epoch"])
+        )
 
-    async def offset_for_leader_epoch(self, request: Request) -> Message:
+    async def offset_for_leader_epoch(self, request: Request[wire.OffsetForLeaderEpochRequest]) -> Message:
         """Tell a consumer where the records of its epoch end, which reveals that a metadata restore lost some."""
 
-        async def serve(partition: Partition, wanted: Message) -> Message:
+        async def serve(partition: Partition, wanted: wire.OffsetForLeaderPartition) -> Message:
             epoch, current, end = wanted["leader_epoch"], self._shared.cluster.epoch, await partition.latest()
             if not 0 <= epoch <= current:
                 return {}
             diverges = end_of_epoch(partition.log.segments, epoch, current)
             return {"leader_epoch": epoch, "end_offset": end if diverges is None else diverges}
 
-        return await self._for_partitions(request, ("topic", "partition"), serve, {})
+        return await self._for_partitions(
+            request.body["topics"], serve, lambda t, p: (t["topic"], p["partition"], p["current_leader_epoch"])
+        )
 
-    async def delete_records(self, request: Request) -> Message:
-        async def serve(partition: Partition, wanted: Message) -> Message:
+    async def delete_records(self, request: Request[wire.DeleteRecordsRequest]) -> Message:
+        async def serve(partition: Partition, wanted: wire.DeleteRecordsPartition) -> Message:
             return {"low_watermark": await partition.delete_records(wanted["offset"])}
 
-        return await self._for_partitions(request, ("name", "partition_index"), serve, {"low_watermark": -1})
+        return await self._for_partitions(
+            request.body["topics"], serve, lambda t, p: (t["name"], p["partition_index"], -1)
+        )
 
-    async def describe_log_dirs(self, request: Request) -> Message:
+    async def describe_log_dirs(self, request: Request[wire.DescribeLogDirsRequest]) -> Message:
         """A broker shows one directory, the namespace, with the partitions that it leads."""
         cluster, wanted = self._shared.cluster, request.body["topics"]
         named = {each["topic"]: set(each["partitions"]) for each in wanted or () if each["topic"] in cluster.topics}
@@ -370,7 +375,7 @@ class ConsumerApis:
         return {"results": [{"log_dir": self._shared.namespace.path, "topics": topics}]}
 
 
-async def _regrouped(topics: list[Message], results: list[Message]) -> list[Message]:
+async def _regrouped(topics: Sequence[_AnyTopic], results: list[Message]) -> list[Message]:
     """Return the topics of a request with these results in place of their partitions."""
     rest = iter(results)
-    return await paced(lambda topic: topic | {"partitions": [next(rest) for _ in topic["partitions"]]}, topics)
+    return await paced(lambda topic: {**topic, "partitions": [next(rest) for _ in topic["partitions"]]}, topics)

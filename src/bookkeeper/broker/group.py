@@ -18,6 +18,7 @@ from functools import partial
 
 from ..runtime import Runtime, TimerHandle
 from ..streams.topics import StoredGroup, StoredMember
+from . import wire
 from .config import BrokerConfiguration
 from .errors import Code, KafkaError
 from .messages import Message, Request, subscribed_topics
@@ -26,6 +27,7 @@ MAX_CLIENT_ID = 200
 FIRST_VERSION_WITH_ID_REQUIRED = 4
 FIRST_VERSION_WITH_SKIP = 9
 
+JoinRequest = Request[wire.JoinGroupRequest]
 Response = asyncio.Future[Message]
 
 
@@ -113,7 +115,7 @@ class Group:
 
     # --- requests ---
 
-    def join(self, request: Request) -> Response | Message:
+    def join(self, request: JoinRequest) -> Response | Message:
         """Raises `KafkaError`."""
         body = request.body
         member_id, instance_id = body["member_id"], body["group_instance_id"]
@@ -134,13 +136,11 @@ class Group:
             return self._joined(known)
         return self._await_rebalance(known)
 
-    def sync(self, body: Message) -> Response | Message:
+    def sync(self, body: wire.SyncGroupRequest) -> Response | Message:
         """Raises `KafkaError`."""
         member = self._current(body["member_id"], body["group_instance_id"], body["generation_id"])
-        if body["protocol_type"] not in (None, self.protocol_type) or body["protocol_name"] not in (
-            None,
-            self.protocol,
-        ):
+        protocol_type, protocol = body["protocol_type"], body["protocol_name"]
+        if protocol_type not in (None, self.protocol_type) or protocol not in (None, self.protocol):
             raise KafkaError(Code.INCONSISTENT_GROUP_PROTOCOL)
         if self.state is GroupState.PREPARING:
             raise KafkaError(Code.REBALANCE_IN_PROGRESS)
@@ -155,7 +155,7 @@ class Group:
             self._store_generation().add_done_callback(partial(self._assignments_stored, self.generation))
         return response
 
-    def heartbeat(self, body: Message) -> None:
+    def heartbeat(self, body: wire.HeartbeatRequest) -> None:
         """Raises `KafkaError`."""
         self._current(body["member_id"], body["group_instance_id"], body["generation_id"])
         if self.state is GroupState.PREPARING:
@@ -215,10 +215,10 @@ class Group:
             return False
         return subscribed_topics(self.protocol_type, old) == subscribed_topics(self.protocol_type, new)
 
-    def _new_id(self, request: Request) -> str:
+    def _new_id(self, request: JoinRequest) -> str:
         return f"{(request.body['group_instance_id'] or request.client_id)[:MAX_CLIENT_ID]}-{self._runtime.uuid()}"
 
-    def _join_new(self, request: Request, protocols: dict[str, bytes]) -> Response | Message:
+    def _join_new(self, request: JoinRequest, protocols: dict[str, bytes]) -> Response | Message:
         body = request.body
         if body["member_id"]:
             self._offered.pop(body["member_id"]).cancel()
@@ -241,7 +241,7 @@ class Group:
         self._offered.pop(member_id).cancel()
         self._try_complete()
 
-    def _replace_static(self, member: Member, request: Request, same_topics: bool) -> Response:
+    def _replace_static(self, member: Member, request: JoinRequest, same_topics: bool) -> Response:
         """Fence the previous incarnation of a restarted static member. A stable group needs no rebalance."""
         member.respond({"error_code": Code.FENCED_INSTANCE_ID})
         old_id, member.id = member.id, self._new_id(request)
@@ -416,7 +416,7 @@ class Group:
                 self._store(self._stored)
 
 
-def _update(member: Member, request: Request, protocols: dict[str, bytes]) -> None:
+def _update(member: Member, request: JoinRequest, protocols: dict[str, bytes]) -> None:
     body = request.body
     member.client_id, member.client_host = request.client_id[:MAX_CLIENT_ID], f"/{request.client_host}"
     member.session_timeout_ms, member.protocols = body["session_timeout_ms"], protocols

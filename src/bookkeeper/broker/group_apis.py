@@ -12,6 +12,7 @@ from ..streams.topics import CommittedOffset, StoredGroup, Topic
 from ..streams.topics.groups import TopicPartition, commit_change, partition_of_group, removal_change
 from ..streams.topics.offsets import resume_offset
 from ..streams.topics.topic import OFFSETS_TOPIC, is_topic_name
+from . import wire
 from .admin import reachable_brokers
 from .coordinator import Coordinator, Coordinators
 from .errors import Code, KafkaError, transactions_refused
@@ -30,7 +31,8 @@ _FIRST_VERSION_WITH_BATCHED_FIND = 4
 _FIRST_VERSION_WITH_BATCHED_FETCH = 8
 _FIRST_COMMIT_VERSION_WITH_NOT_FOUND = 9
 
-_Api = Callable[["GroupApis", Request], Awaitable[Message]]
+_Api = Callable[["GroupApis", Request[Any]], Awaitable[Message]]
+_Commits = dict[TopicPartition, wire.OffsetCommitRequestPartition]
 
 
 def _code(error: BookKeeperError) -> Code:
@@ -42,7 +44,7 @@ def _top_level_error(api: _Api) -> _Api:
     """Report an API's errors in its response's `error_code`."""
 
     @wraps(api)
-    async def serve(self: GroupApis, request: Request) -> Message:
+    async def serve(self: GroupApis, request: Request[Any]) -> Message:
         try:
             return await api(self, request)
         except BookKeeperError as error:
@@ -57,11 +59,6 @@ async def _by_topic(keys: Iterable[TopicPartition], result: Callable[[TopicParti
     return [{"name": name, "partitions": partitions} for name, partitions in topics.items()]
 
 
-def _partitions(request: Request) -> dict[TopicPartition, Message]:
-    topics = request.body["topics"]
-    return {(topic["name"], each["partition_index"]): each for topic in topics for each in topic["partitions"]}
-
-
 class GroupApis:
     """Only the classic group protocol is supported."""
 
@@ -71,12 +68,12 @@ class GroupApis:
         self._cluster = shared.cluster
         self._coordinators = coordinators
 
-    async def find_coordinator(self, request: Request) -> Message:
+    async def find_coordinator(self, request: Request[wire.FindCoordinatorRequest]) -> Message:
         if request.version < _FIRST_VERSION_WITH_BATCHED_FIND:
             return await self._find(request, request.body["key"])
         return {"coordinators": await gather_paced(partial(self._find, request), request.body["coordinator_keys"], 1)}
 
-    async def _find(self, request: Request, key: str) -> Message:
+    async def _find(self, request: Request[wire.FindCoordinatorRequest], key: str) -> Message:
         cluster, failed = self._cluster, {"key": key, "node_id": -1, "port": -1}
         if request.body["key_type"] != _GROUP_KEY:
             other = KafkaError(Code.INVALID_REQUEST, "this broker supports only classic consumer groups")
@@ -93,19 +90,19 @@ class GroupApis:
                 return brokers[leader] | {"key": key, "error_message": None}
         return failed | KafkaError(Code.COORDINATOR_NOT_AVAILABLE).fields()
 
-    async def consumer_group_heartbeat(self, _request: Request) -> Message:
+    async def consumer_group_heartbeat(self, _request: Request[object]) -> Message:
         message = "this broker supports only the classic group protocol: set group.protocol=classic"
         return KafkaError(Code.UNSUPPORTED_VERSION, message).fields()
 
     # --- membership ---
 
-    async def _group(self, request: Request) -> Group:
-        if not request.body["group_id"]:
+    async def _group(self, group_id: str) -> Group:
+        if not group_id:
             raise KafkaError(Code.INVALID_GROUP_ID)
-        return (await self._coordinators.of(request.body["group_id"])).group(request.body["group_id"])
+        return (await self._coordinators.of(group_id)).group(group_id)
 
     @_top_level_error
-    async def join_group(self, request: Request) -> Message:
+    async def join_group(self, request: Request[wire.JoinGroupRequest]) -> Message:
         body, config = request.body, self._config
         if not 0 < len(body["group_id"]) <= MAX_GROUP_ID:
             raise KafkaError(Code.INVALID_GROUP_ID)
@@ -122,29 +119,29 @@ class GroupApis:
         return response if isinstance(response, dict) else await response
 
     @_top_level_error
-    async def sync_group(self, request: Request) -> Message:
-        response = (await self._group(request)).sync(request.body)
+    async def sync_group(self, request: Request[wire.SyncGroupRequest]) -> Message:
+        response = (await self._group(request.body["group_id"])).sync(request.body)
         return response if isinstance(response, dict) else await response
 
     @_top_level_error
-    async def heartbeat(self, request: Request) -> Message:
-        (await self._group(request)).heartbeat(request.body)
+    async def heartbeat(self, request: Request[wire.HeartbeatRequest]) -> Message:
+        (await self._group(request.body["group_id"])).heartbeat(request.body)
         return {}
 
     @_top_level_error
-    async def leave_group(self, request: Request) -> Message:
-        group = await self._group(request)
+    async def leave_group(self, request: Request[wire.LeaveGroupRequest]) -> Message:
+        group = await self._group(request.body["group_id"])
         if request.version < _FIRST_VERSION_WITH_BATCHED_LEAVE:
             group.leave(request.body["member_id"], None)
 
-        async def leave(member: Message) -> Message:
+        async def leave(member: wire.MemberIdentity) -> Message:
             try:
-                (await self._group(request)).leave(member["member_id"], member["group_instance_id"])
+                (await self._group(request.body["group_id"])).leave(member["member_id"], member["group_instance_id"])
             except KafkaError as error:
                 if error.error_code not in (Code.UNKNOWN_MEMBER_ID, Code.FENCED_INSTANCE_ID):
                     raise
-                member["error_code"] = error.error_code
-            return member
+                return {**member, "error_code": error.error_code}
+            return {**member}
 
         return {"members": await gather_paced(leave, request.body["members"], 1)}
 
@@ -154,9 +151,9 @@ class GroupApis:
         topic = self._cluster.topics.get(key[0])
         return topic if topic is not None and is_topic_name(key[0]) and 0 <= key[1] < topic.partitions else None
 
-    async def offset_commit(self, request: Request) -> Message:
-        body, wanted = request.body, _partitions(request)
-        group_id, codes = body["group_id"], dict[TopicPartition, Code]()
+    async def offset_commit(self, request: Request[wire.OffsetCommitRequest]) -> Message:
+        group_id, topics, codes = request.body["group_id"], request.body["topics"], dict[TopicPartition, Code]()
+        wanted = {(topic["name"], each["partition_index"]): each for topic in topics for each in topic["partitions"]}
         try:
             if len(group_id) > MAX_GROUP_ID:
                 raise KafkaError(Code.INVALID_GROUP_ID)
@@ -174,7 +171,7 @@ class GroupApis:
             codes = dict.fromkeys(wanted, _code(error)) | codes
         return {"topics": await _by_topic(wanted, lambda key: {"error_code": codes.get(key, Code.NONE)})}
 
-    async def _moves_without_epoch(self, group_id: str, wanted: dict[TopicPartition, Message]) -> bool:
+    async def _moves_without_epoch(self, group_id: str, wanted: _Commits) -> bool:
         """Such an offset gets this broker's epoch, and would be set back if the records before it had a higher one."""
         stored = (await self._coordinators.of(group_id)).stored.get(group_id, StoredGroup()).offsets
         return any(
@@ -188,7 +185,7 @@ class GroupApis:
         return dict.fromkeys((key for key, topic in topics if topic is None), Code.UNKNOWN_TOPIC_OR_PARTITION)
 
     async def _commit(
-        self, request: Request, wanted: dict[TopicPartition, Message], codes: dict[TopicPartition, Code]
+        self, request: Request[wire.OffsetCommitRequest], wanted: _Commits, codes: dict[TopicPartition, Code]
     ) -> None:
         """Store the valid offsets, and add the others to `codes`."""
         body, offsets = request.body, {}
@@ -210,18 +207,18 @@ class GroupApis:
             with_epoch = {key for key in offsets if 0 <= wanted[key]["committed_leader_epoch"] <= self._cluster.epoch}
             await asyncio.shield(coordinator.append(commit_change(group_id, offsets, with_epoch)))
 
-    def _committed(self, wanted: Message, topic: Topic, now_ms: int) -> CommittedOffset:
+    def _committed(self, wanted: wire.OffsetCommitRequestPartition, topic: Topic, now_ms: int) -> CommittedOffset:
         epoch = wanted["committed_leader_epoch"]
         epoch = epoch if 0 <= epoch < self._cluster.epoch else self._cluster.epoch
         return CommittedOffset(wanted["committed_offset"], topic.id, epoch, wanted["committed_metadata"] or "", now_ms)
 
-    async def offset_fetch(self, request: Request) -> Message:
+    async def offset_fetch(self, request: Request[wire.OffsetFetchRequest]) -> Message:
         if request.version < _FIRST_VERSION_WITH_BATCHED_FETCH:
             return await self._offsets(request.body)
         groups = {each["group_id"]: each for each in request.body["groups"]}
         return {"groups": await gather_paced(self._offsets, groups.values(), 1)}
 
-    async def _offsets(self, body: Message) -> Message:
+    async def _offsets(self, body: wire.OffsetFetchRequest | wire.OffsetFetchRequestGroup) -> Message:
         group_id, topics = body["group_id"], body["topics"]
         wanted = [(topic["name"], index) for topic in topics or () for index in topic["partition_indexes"]]
         none: Message = {"committed_offset": -1}
@@ -253,8 +250,9 @@ class GroupApis:
         return {"committed_offset": offset, "committed_leader_epoch": epoch, "metadata": committed.metadata}
 
     @_top_level_error
-    async def offset_delete(self, request: Request) -> Message:
-        group_id, wanted = request.body["group_id"], _partitions(request)
+    async def offset_delete(self, request: Request[wire.OffsetDeleteRequest]) -> Message:
+        group_id, topics = request.body["group_id"], request.body["topics"]
+        wanted = {(topic["name"], each["partition_index"]): None for topic in topics for each in topic["partitions"]}
         codes = await self._unknown(wanted)
         coordinator = await self._existing(group_id)
         if (subscribed := coordinator.group(group_id).subscriptions()) is None:
@@ -272,8 +270,9 @@ class GroupApis:
         return coordinator
 
     @_top_level_error
-    async def list_groups(self, request: Request) -> Message:
-        states, types = ({each.lower() for each in request.body[key]} for key in ("states_filter", "types_filter"))
+    async def list_groups(self, request: Request[wire.ListGroupsRequest]) -> Message:
+        states = {each.lower() for each in request.body["states_filter"]}
+        types = {each.lower() for each in request.body["types_filter"]}
         found = []
         for coordinator in list(self._coordinators.open.values()):
             await asyncio.sleep(0)
@@ -287,7 +286,7 @@ class GroupApis:
                     found.append({"group_id": name, "group_type": "classic", **_summary(group)})
         return {"groups": found}
 
-    async def describe_groups(self, request: Request) -> Message:
+    async def describe_groups(self, request: Request[wire.DescribeGroupsRequest]) -> Message:
         async def describe(group_id: str) -> Message:
             coordinator = await self._coordinators.of(group_id)
             if not coordinator.exists(group_id):
@@ -309,7 +308,7 @@ class GroupApis:
 
         return {"groups": await _for_groups(request.body["groups"], describe)}
 
-    async def delete_groups(self, request: Request) -> Message:
+    async def delete_groups(self, request: Request[wire.DeleteGroupsRequest]) -> Message:
         async def delete(group_id: str) -> Message:
             coordinator = await self._existing(group_id)
             if coordinator.group(group_id).members:
@@ -320,11 +319,11 @@ class GroupApis:
         return {"results": await _for_groups(request.body["groups_names"], delete)}
 
 
-def _summary(group: Group) -> dict[str, Any]:
+def _summary(group: Group) -> Message:
     return {"protocol_type": group.protocol_type, "group_state": group.state.value}
 
 
-async def _for_groups(group_ids: list[str], serve: Callable[[str], Awaitable[Message]]) -> list[Message]:
+async def _for_groups(group_ids: Iterable[str], serve: Callable[[str], Awaitable[Message]]) -> list[Message]:
     results = []
     for group_id in dict.fromkeys(group_ids):
         await asyncio.sleep(0)

@@ -10,7 +10,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from functools import cache
-from typing import Any, NamedTuple
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from kafka.protocol import admin, consumer, metadata, producer, sasl
 
@@ -18,7 +18,9 @@ from . import codec
 from .pacing import run_paced
 
 Message = dict[str, Any]
-"""Keys are Kafka's field names in snake case."""
+"""An untyped message, such as a response. Keys are Kafka's field names in snake case."""
+
+Body = TypeVar("Body", covariant=True)
 
 VERSIONS = {
     "Produce": (0, 11),  # librdkafka does not compress unless version 0 is listed
@@ -129,10 +131,10 @@ class Api(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
-    """A decoded request, and where it came from."""
+class Request(Generic[Body]):
+    """A decoded request, and where it came from. `Body` is a type of `wire`."""
 
-    body: Message
+    body: Body
     version: int
     client_id: str
     client_host: str

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 
 from ..errors import BookKeeperError
+from . import wire
 from .batches import Decompressor, ProducedBatch, parse_batch
 from .connection import Reply
 from .errors import CloseConnection, Code, KafkaError, kafka_error, transactions_refused
@@ -24,10 +25,10 @@ BATCH_WORK, RECORD_WORK = 8192, 64
 class _Produce:
     """A request, from its start until every partition has an outcome."""
 
-    __slots__ = ("acks", "failure", "outstanding", "reply", "size", "topics")
+    __slots__ = ("body", "failure", "outstanding", "reply", "size", "topics")
 
-    def __init__(self, acks: int, reply: Reply) -> None:
-        self.acks = acks
+    def __init__(self, body: wire.ProduceRequest, reply: Reply) -> None:
+        self.body = body
         self.reply = reply
         self.topics: list[Message] = []
         self.outstanding = 1
@@ -42,7 +43,7 @@ class _Produce:
         self.outstanding -= 1
         if self.outstanding:
             return
-        if self.acks:
+        if self.body["acks"]:
             self.reply({"responses": self.topics})
         elif self.failure is None:
             self.reply(None)
@@ -62,9 +63,9 @@ class ProducerApis:
         self._decompressor = Decompressor(shared.config.decompressed_max_bytes)
         self._work = 0
 
-    def produce(self, request: Request, reply: Reply) -> Callable[[], Awaitable[None]] | None:
+    def produce(self, request: Request[wire.ProduceRequest], reply: Reply) -> Callable[[], Awaitable[None]] | None:
         """Queue the batches. The connection must await the returned rest, if any, before it starts another request."""
-        turns = self._turns(request, _Produce(request.body["acks"], reply))
+        turns = self._turns(_Produce(request.body, reply))
         return partial(self._take_turns, turns) if next(turns, False) else None
 
     async def _take_turns(self, turns: Iterator[bool]) -> None:
@@ -73,8 +74,8 @@ class ProducerApis:
             await asyncio.sleep(0)
             await self._pool.until_free()
 
-    def _turns(self, request: Request, produce: _Produce) -> Iterator[bool]:
-        for number, topic in enumerate(request.body["topic_data"], 1):
+    def _turns(self, produce: _Produce) -> Iterator[bool]:
+        for number, topic in enumerate(produce.body["topic_data"], 1):
             if not number % ELEMENTS_PER_TURN:
                 yield True
             results: list[Message] = []
@@ -83,16 +84,16 @@ class ProducerApis:
                 if self._work >= WORK_PER_TURN:
                     self._work = 0
                     yield True
-                results.append(self._queue(request, produce, topic["name"], data["index"], data["records"] or b""))
+                results.append(self._queue(produce, topic["name"], data["index"], data["records"] or b""))
         produce.finish_one()
 
-    def _queue(self, request: Request, produce: _Produce, name: str, index: int, data: bytes) -> Message:
+    def _queue(self, produce: _Produce, name: str, index: int, data: bytes) -> Message:
         """Return the partition's part of the response, which is filled in when the batch has an outcome."""
         result, decompressor = {"index": index, "base_offset": -1}, self._decompressor
         before = decompressor.output_bytes
         try:
             partition = self._partitions.get(name, index)
-            self._check(request, produce)
+            self._check(produce)
             largest = self._shared.cluster.largest_record
             batch = parse_batch(data, partition.topic.configs, self._wall_ms(), decompressor, largest)
         except KafkaError as error:
@@ -108,10 +109,10 @@ class ProducerApis:
         self._partitions.append(partition, batch, partial(self._appended, produce, result, partition, batch))
         return result
 
-    def _check(self, request: Request, produce: _Produce) -> None:
-        if request.body["transactional_id"] is not None:
+    def _check(self, produce: _Produce) -> None:
+        if produce.body["transactional_id"] is not None:
             raise transactions_refused()
-        if produce.acks not in (-1, 0, 1):
+        if produce.body["acks"] not in (-1, 0, 1):
             raise KafkaError(Code.INVALID_REQUIRED_ACKS)
         if produce.size > (limit := self._shared.config.socket_request_max_bytes):
             message = f"the request exceeds {limit} bytes when it is decompressed (socket.request.max.bytes)"
@@ -130,7 +131,7 @@ class ProducerApis:
             self._traffic.produced(partition.topic.name, batch.record_count, len(batch.data))
         produce.finish_one()
 
-    async def init_producer_id(self, request: Request) -> Message:
+    async def init_producer_id(self, request: Request[wire.InitProducerIdRequest]) -> Message:
         try:
             if request.body["transactional_id"] == "":
                 raise KafkaError(Code.INVALID_REQUEST)
