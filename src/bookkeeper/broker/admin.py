@@ -25,13 +25,13 @@ log = logging.getLogger(__name__)
 
 CONCURRENT_TOPICS = 8
 MAX_AUTO_CREATED = 100
-"""Per request. Clients ask again for the others."""
+"""The most topics that one Metadata request creates. Clients retry for the rest."""
 
 MAX_LISTED_STREAMS = 1000
-"""A listing adopts no more streams, so that it cannot fill the topic list."""
+"""The most streams that a listing of all topics adopts, so that it cannot fill the topic list."""
 
 TOPIC, BROKER = 2, 4
-"""Resource types."""
+"""Kafka's resource types in the configuration APIs."""
 _TOPIC_CONFIG, _BROKER_CONFIG, _DEFAULT_CONFIG = 1, 4, 5
 _BOOLEAN, _STRING, _INT, _LONG, _DOUBLE, _LIST = 1, 2, 3, 5, 6, 7
 _TYPES = {
@@ -70,7 +70,7 @@ def reachable_brokers(cluster: Cluster, listener: str) -> dict[int, Message]:
 
 
 class AdminApis:
-    """The bookies do the replication. Clients see as many replicas as they declared, all of them in sync."""
+    """Handlers for the admin APIs. Bookies replicate the data, so the declared replicas always appear in sync."""
 
     def __init__(self, shared: Shared) -> None:
         self._namespace = shared.namespace
@@ -115,16 +115,16 @@ class AdminApis:
         """Adopt streams with these names, or create topics. Return the codes of the creations that failed."""
         cluster, errors = self._cluster, {}
         valid = compress(names, await paced(is_topic_name, names))
-        doubtful = [name for name in valid if (topic := cluster.topics.get(name)) is None or topic.adopted]
-        if not doubtful:
+        unverified = [name for name in valid if (topic := cluster.topics.get(name)) is None or topic.adopted]
+        if not unverified:
             return {}
         before = cluster.topics
         try:
-            await self._catalog.adopt(doubtful, limit)
+            await self._catalog.adopt(unverified, limit)
         except TopicLimitError as error:
             log.warning("some streams cannot be served as topics: %s", error)
         await cluster.refresh()
-        for name in [name for name in doubtful if name not in cluster.topics][: MAX_AUTO_CREATED * create]:
+        for name in [name for name in unverified if name not in cluster.topics][: MAX_AUTO_CREATED * create]:
             try:
                 await self._catalog.create(name, self._config.num_partitions)
                 log.info("created topic %s on its first use", name)
@@ -133,7 +133,7 @@ class AdminApis:
             except BookKeeperError as error:
                 log.warning("cannot create topic %s: %s", name, error)
                 errors[name] = kafka_error(error, Code.LEADER_NOT_AVAILABLE).error_code
-        await cluster.await_leaders([name for name in doubtful if name not in before])
+        await cluster.await_leaders([name for name in unverified if name not in before])
         return errors
 
     def _describe(self, name: str, brokers: dict[int, Message], error: Code | None) -> Message:
@@ -164,12 +164,12 @@ class AdminApis:
         return {"name": name, "topic_id": bytes.fromhex(topic.id), "partitions": partitions}
 
     def _factor(self, topic: Topic) -> int:
-        """A topic without a declared replication factor has one that satisfies its `min.insync.replicas`."""
+        """Return the declared replication factor, or else a default that satisfies `min.insync.replicas`."""
         minimum = topic.configs.get("min.insync.replicas") or ""  # release 0.2.0 stored any text
         needed = min(int(minimum), MAX_REPLICAS) if minimum.isdecimal() else 1
         return self._cluster.factors.get(topic.id) or max(needed, self._config.default_replication_factor)
 
-    async def _declare(self, topic: Topic, factor: int) -> None:
+    async def _declare_factor(self, topic: Topic, factor: int) -> None:
         await self._catalog.declare_replication_factor(topic, factor)
         await self._cluster.refresh_factors()
 
@@ -196,7 +196,7 @@ class AdminApis:
         async def create(wanted: wire.CreatableTopic) -> Message:
             if (name := wanted["name"]) in self._cluster.topics and await self._catalog.get(name):
                 raise TopicExistsError(f"topic {name} already exists")
-            count, factor = _shape(wanted)
+            count, factor = _partitions_and_factor(wanted)
             count = self._config.num_partitions if count == -1 else count
             configs = {each["name"]: each["value"] for each in wanted["configs"] if each["value"] is not None}
             topic = await self._catalog.create(
@@ -206,7 +206,7 @@ class AdminApis:
                 dry_run=request.body["validate_only"],
                 replication_factor=factor if factor > 0 else None,
             )
-            _warn(topic)
+            _warn_about_size(topic)
             await self._cluster.await_leaders([topic.name])
             return {
                 "topic_id": bytes.fromhex(topic.id),
@@ -251,7 +251,7 @@ class AdminApis:
         return {"responses": await self._for_each([*named, *request.body["topics"]], delete, dict)}
 
     async def alter_partition_reassignments(self, request: Request[wire.AlterPartitionReassignmentsRequest]) -> Message:
-        """Only the number of replicas counts, as the whole topic's factor. The controller still chooses the leaders."""
+        """Store the number of replicas as the topic's replication factor. The controller still chooses the leaders."""
 
         async def reassign(wanted: wire.ReassignableTopic) -> Message:
             topic, factors = self._cluster.topics.get(wanted["name"]), []
@@ -269,14 +269,14 @@ class AdminApis:
 
             results = await paced(check, wanted["partitions"])
             if topic is not None and factors:
-                await self._declare(topic, max(factors))
+                await self._declare_factor(topic, max(factors))
             return {**wanted, "partitions": results}
 
         await self._cluster.refresh()
         return {"error_message": None, "responses": await gather_paced(reassign, request.body["topics"], 1)}
 
     async def list_partition_reassignments(self, _request: Request[object]) -> Message:
-        """A reassignment moves no data, so none is ever in progress."""
+        """Report that no reassignment is in progress, since reassignments move no data."""
         return {"error_message": None}
 
     # --- configurations ---
@@ -350,7 +350,7 @@ class AdminApis:
             message = "only topics can be configured this way: change a broker's settings and restart it"
             raise KafkaError(Code.INVALID_REQUEST, message)
         checked_configs(values)
-        _warn(await self._catalog.configure(resource["resource_name"], change, dry_run=dry_run))
+        _warn_about_size(await self._catalog.configure(resource["resource_name"], change, dry_run=dry_run))
         await self._cluster.refresh()
 
     # --- ACLs ---
@@ -369,12 +369,12 @@ def _resource_id(resource: _Resource) -> Message:
     return {"resource_type": resource["resource_type"], "resource_name": resource["resource_name"]}
 
 
-def _warn(topic: Topic) -> None:
+def _warn_about_size(topic: Topic) -> None:
     if warning := size_warning(topic):
         log.warning("%s", warning)
 
 
-def _shape(wanted: wire.CreatableTopic) -> tuple[int, int]:
+def _partitions_and_factor(wanted: wire.CreatableTopic) -> tuple[int, int]:
     """Return the partitions and the replication factor of a new topic, each -1 for the default."""
     count, factor, assignments = wanted["num_partitions"], wanted["replication_factor"], wanted["assignments"]
     if factor != -1 and not 1 <= factor <= MAX_REPLICAS:
@@ -389,7 +389,7 @@ def _shape(wanted: wire.CreatableTopic) -> tuple[int, int]:
 
 
 def _assigned_factor(assignments: list[Sequence[int]]) -> int:
-    """A broker may appear twice, as it does in Metadata when there are too few."""
+    """Validate replica assignments and return their replication factor. As in Metadata, a broker may repeat."""
     factor = len(assignments[0])
     if not 1 <= factor <= MAX_REPLICAS or any(len(each) != factor or min(each) < 0 for each in assignments):
         message = f"each partition needs the same number of broker ids, from 1 to {MAX_REPLICAS}"

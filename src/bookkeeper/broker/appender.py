@@ -141,7 +141,7 @@ class Appender:
         return None
 
     def _when_durable(self, done: Outcome, outcome: int | KafkaError) -> None:
-        """Answer a duplicate. Its first copy may still be in flight, and may yet fail."""
+        """Respond to a duplicate batch once the original, which may still be in flight and fail, is durable."""
         if self._latest is None:
             done(outcome)
         else:
@@ -160,7 +160,7 @@ class Appender:
         done(offset)
 
     def encode(self, append: _Append, position: int, entry: int) -> list[tuple[bytes, int]]:
-        """Return the entries of a batch, after a snapshot if one is due. Every segment starts with a snapshot."""
+        """Encode a batch as entries, preceded by a producer snapshot if one is due or the segment is new."""
         batch, entries, prefix = append.batch, [], b""
         segment = self.writer.core.sender.segment
         assert segment is not None
@@ -193,7 +193,7 @@ class Appender:
 
 
 def _failure(future: asyncio.Future[Positions]) -> KafkaError | None:
-    """A failed append may still be in the log, which only REQUEST_TIMED_OUT tells a client."""
+    """Return a failed append's error, or None. REQUEST_TIMED_OUT tells clients that the batch may be stored."""
     error = future.exception()
     return None if error is None else kafka_error(error, Code.REQUEST_TIMED_OUT)
 

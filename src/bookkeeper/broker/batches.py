@@ -63,10 +63,10 @@ class Decompressor:
         self._limit = limit
         self._buffer: memoryview | None = None
         self.output_bytes = 0
-        """In total. A failed attempt counts as the limit, which it may have reached."""
+        """The total decompressed bytes. A failed attempt counts as the limit, which it may have reached."""
 
     def decompress(self, codec: int, data: memoryview) -> bytes:
-        """Raises `KafkaError`."""
+        """Decompress the records of a batch. Raises `KafkaError` if they are malformed or exceed the limit."""
         if not GZIP <= codec <= ZSTD:
             raise KafkaError(Code.UNSUPPORTED_COMPRESSION_TYPE, f"unknown compression type {codec}")
         self._buffer = buffer = self._buffer or memoryview(bytearray(self._limit))
@@ -87,7 +87,7 @@ class Decompressor:
         return bytes(buffer[:size])
 
     def _snappy(self, data: memoryview, buffer: memoryview) -> int:
-        """Java frames its blocks as the Xerial library does; librdkafka sends one plain block."""
+        """Decompress Snappy into `buffer` and return the size. Java uses Xerial framing, librdkafka one raw block."""
         snappy: Any = cramjam.snappy
         framed = data[: len(_XERIAL_MAGIC)] == _XERIAL_MAGIC
         at, size = _XERIAL_HEADER_SIZE * framed, 0
@@ -111,7 +111,7 @@ class Decompressor:
 def parse_batch(
     data: bytes, configs: Configs, now_ms: int, decompressor: Decompressor, largest: int = LARGEST_RECORD
 ) -> ProducedBatch:
-    """Validate what a Produce request holds for one partition of a topic with these configs. Raises `KafkaError`."""
+    """Parse one partition's batch of a Produce request and check it against the topic configs. Raises `KafkaError`."""
     if len(data) > PREFIX.size and data[PREFIX.size] < MAGIC:
         raise KafkaError(Code.UNSUPPORTED_FOR_MESSAGE_FORMAT, "only message format 2 (Kafka 0.11) is supported")
     if len(data) < HEADER_SIZE or PREFIX.unpack_from(data)[1] + _UNCOUNTED != len(data):
@@ -156,7 +156,7 @@ def _check_times(summary: transcode.Summary, configs: Configs, now_ms: int) -> N
 
 
 def with_offset(batch: ProducedBatch, offset: int, epoch: int) -> bytes:
-    """Return a producer's batch as consumers get it, still compressed."""
+    """Return a produced batch with its base offset and leader epoch set for consumers, still compressed."""
     return PREFIX.pack(offset, len(batch.data) - _UNCOUNTED, epoch) + memoryview(batch.data)[PREFIX.size :]
 
 

@@ -40,7 +40,7 @@ FINISH_AFTER_SECONDS = 10.0
 """The controller finishes a topic operation that has made no progress for this long."""
 
 LEVEL = 1
-"""See `Node.level`."""
+"""The feature level that this broker registers, for rolling upgrades (`Node.level`)."""
 
 LARGEST_RECORD_AT_LEVEL_0 = (1 << 20) - 20
 REMEMBERED_ADDRESSES = 2000
@@ -67,13 +67,13 @@ async def repeat(what: str, step: Callable[[], Awaitable[object]], interval: flo
 
 
 class Cluster:
-    """One broker's view. `on_change` is called after the topics, the brokers or its own registration have changed."""
+    """A broker's registration and its cached view of the topics and brokers. Calls `on_change` when these change."""
 
     def __init__(self, namespace: Namespace, node_id: int | None, on_change: Callable[[], None]) -> None:
         self.catalog = Topics(namespace)
         self.topics: Mapping[str, Topic] = {}
         self.brokers: dict[int, Node] = {}
-        """By node id, oldest first."""
+        """The running brokers by node id, oldest first."""
         self.node_id = -1 if node_id is None else node_id
         self.cluster_id = ""
         self.leader_epoch = LeaderEpoch(namespace)
@@ -82,7 +82,7 @@ class Cluster:
         self.names: dict[str, str] = {}
         """The topics' names by id."""
         self._level = LEVEL
-        """The lowest among the running brokers."""
+        """The lowest feature level among the running brokers."""
         self._node_ids = Table(namespace.context.tree, f"{namespace.path}/{DIRECTORY}/node-ids")
         frame = namespace.client.context.config.nettyMaxFrameSizeBytes
         self._largest_record = min(LARGEST_RECORD, frame - frame // 200 - 512)  # LZ4 can enlarge an entry
@@ -138,13 +138,13 @@ class Cluster:
         return exists and now is not None and now.leaders[partition] == self.node_id and self.active
 
     async def confirm(self, topic: Topic, partition: int) -> None:
-        """Check `leads` with the metadata store. Raises `KafkaError` and `MetadataError`."""
+        """Verify in the metadata store that this broker leads a partition. Raises `KafkaError`, `MetadataError`."""
         await self.refresh()
         if not self.leads(topic, partition):
             raise KafkaError(Code.NOT_LEADER_OR_FOLLOWER)
 
     async def refresh(self) -> None:
-        """Update the view to a state after this call began. Concurrent callers share the reads."""
+        """Reload the topics and brokers, including all changes before this call. Concurrent callers share the reads."""
         needed = self._refreshes_started + 1
         async with self._refreshing:
             if self._refreshes_done >= needed:
@@ -174,7 +174,7 @@ class Cluster:
             await self._changed.wait()
 
     async def await_leaders(self, names: Sequence[str]) -> None:
-        """Wait briefly until those of these topics that exist are in service and assigned by the controller."""
+        """Wait briefly until all partitions of these topics have running leaders. Missing topics are ignored."""
 
         def settled() -> bool:
             topics = (topic for topic in map(self.topics.get, names) if topic and topic.state is not State.DELETING)
@@ -237,14 +237,14 @@ class Cluster:
         raise ConfigurationError("could not get a node id: set node.id")
 
     async def _claim_id(self, stored: Rows) -> Rows:
-        """Add this broker's addresses, and those of the running ones, which release 0.2.0 does not store."""
+        """Return the address-to-id table with this broker and all running ones, which release 0.2.0 does not add."""
         running = {str(each): node.id for node in self.brokers.values() for each in node.endpoints.values()}
         running |= dict.fromkeys(map(str, self._endpoints.values()), self._choose_id({**stored, **running}))
         stopped = [row for row in stored.items() if row[0] not in running and row[1] not in running.values()]
         return dict(stopped[-REMEMBERED_ADDRESSES:]) | running
 
     def _choose_id(self, known: Rows) -> int:
-        """Clients keep one connection for each id. So an address keeps its id, and a new address gets an unused one."""
+        """Return this address's previous node id, or an unused one, since clients keep one connection per id."""
         others = {node.id: node for node in self.brokers.values() if node.endpoints != self._endpoints}
         if not self._fixed_id:
             used = {*known.values(), *others}
@@ -324,7 +324,7 @@ class ProducerIds:
         self._reserving = asyncio.Lock()
 
     async def next(self) -> int:
-        """Raises `MetadataError`, `StreamMetadataError` and `KafkaError`."""
+        """Return a new producer id. Raises `MetadataError`, `StreamMetadataError` and `KafkaError`."""
         async with self._reserving:
             for _ in range(MAX_ATTEMPTS):
                 if self._next < self._block_end and self._runtime.now() < self._block_expiry:

@@ -43,10 +43,10 @@ MAX_IN_FLIGHT = 64
 REQUESTS_PER_ITERATION = 32
 
 STALL_SECONDS = 30.0
-"""For authenticating, and for making no progress in sending a request or in reading a response."""
+"""The timeout for authentication, and for a request or response transfer that makes no progress."""
 
 HOLD_SECONDS = 5.0
-"""For completing the transfer of a request or response while its pool of memory is exhausted."""
+"""The timeout for transferring a request or response while its memory pool is exhausted."""
 
 _HEADER = Struct(">ihh4s")
 """Size of the rest, API key, version and correlation id."""
@@ -54,7 +54,7 @@ _HEADER = Struct(">ihh4s")
 _SIZE_BYTES = 4
 _PRODUCE, _API_VERSIONS = KEYS["Produce"], KEYS["ApiVersions"]
 _LONG_POLLS = "Fetch", "JoinGroup", "SyncGroup"
-"""These are of no use without their response."""
+"""APIs whose requests are cancelled when the client disconnects."""
 _API_KEYS = [{"api_key": KEYS[name], "min_version": low, "max_version": high} for name, (low, high) in VERSIONS.items()]
 
 Handler = Callable[[Request[Any]], Awaitable[Message]]
@@ -64,13 +64,13 @@ Reply = Callable[[Message | CloseConnection | None], None]
 
 @dataclass(slots=True)
 class Service:
-    """What the connections of a broker have in common."""
+    """The handlers, memory pools, limits and statistics that all connections of a broker share."""
 
     runtime: Runtime
     config: BrokerConfiguration
     handlers: Mapping[str, Handler]
     produce: Callable[[Request[Any], Reply], Callable[[], Awaitable[None]] | None]
-    """Starts a request. If that is much work, it returns a function that does the rest."""
+    """Starts a Produce request. For a large one, it returns a function that does the remaining work."""
     receiving: Pool
     """The bytes of large requests that have arrived, until the requests have started."""
     producing: Pool
@@ -98,7 +98,7 @@ class _Pending:
 
 
 class Connection(asyncio.Protocol):
-    """Errors in a request close this connection and affect no other."""
+    """Reads one client's requests, dispatches them and writes the responses. An error closes only this connection."""
 
     def __init__(self, service: Service, listener: Listener) -> None:
         self._service = service
@@ -118,15 +118,15 @@ class Connection(asyncio.Protocol):
         self._needed = 0
         """The size of the next request as far as it is known, or 0 until that request may start."""
         self._reserved = 0
-        """In `receiving`, for the next request."""
+        """The bytes of the next request that are charged to the `receiving` pool."""
         self._unsent = 0
-        """In `sending`."""
+        """The bytes of unsent responses that are charged to the `sending` pool."""
         self._pending: deque[_Pending] = deque()
         self._blocking: asyncio.Task[None] | None = None
         self._decoded: tuple[Api, str, Message] | None = None
-        """The API, client id and body of the next request, if it was decoded in turns."""
+        """The API, client id and body of the next request, if it was decoded incrementally."""
         self._coding = 0
-        """The messages that are being decoded or encoded in turns. No request starts meanwhile."""
+        """The number of messages being decoded or encoded incrementally. No request starts meanwhile."""
         self._reading = self._writable = True
         self._closing = self._processing = self._lost = self._polling = False
         self._opened_at = self._active_at = service.runtime.now()
@@ -249,7 +249,7 @@ class Connection(asyncio.Protocol):
             (self._transport.resume_reading if reading else self._transport.pause_reading)()
 
     def _may_read(self) -> bool:
-        """Count what has arrived of a large request, and return whether there is memory for more."""
+        """Charge a large request's received bytes to the memory pool, and return whether reading may continue."""
         service, arrived = self._service, min(self._buffered, self._needed)
         if arrived < _SIZE_BYTES + SMALL_REQUEST:
             return self._buffered < _SIZE_BYTES + SMALL_REQUEST
@@ -324,13 +324,13 @@ class Connection(asyncio.Protocol):
         self._needed = 0
 
     def _decode(self, key: int, version: int, data: bytes, start: int, end: int) -> tuple[Api, str, Message] | None:
-        """Return None for a request with many elements. It stays in the buffer until `_decoded` is set."""
+        """Decode a request. For a large one, return None and keep it buffered until a task has set `_decoded`."""
         try:
             api = find_api(key, 0 if key == _API_VERSIONS and version > VERSIONS["ApiVersions"][1] else version)
             decoder = Decoder(data, start, end, api.flexible, ELEMENTS_AT_ONCE)
             return api, decoder.client_id(), {} if api.name == "ConsumerGroupHeartbeat" else decoder.struct(api.request)
         except LargeMessage:
-            self._in_turns(partial(self._decode_large, api, Decoder(data, start, end, api.flexible)))
+            self._run_incrementally(partial(self._decode_large, api, Decoder(data, start, end, api.flexible)))
             return None
         except (ValueError, LookupError) as error:
             raise CloseConnection(f"cannot decode a request: {error}") from None
@@ -344,7 +344,7 @@ class Connection(asyncio.Protocol):
             self._note_rejection("protocol", f"cannot decode a request: {error}")
             self.close()
 
-    def _in_turns(self, work: Callable[[], Awaitable[None]]) -> None:
+    def _run_incrementally(self, work: Callable[[], Awaitable[None]]) -> None:
         async def run() -> None:
             try:
                 await work()
@@ -461,7 +461,7 @@ class Connection(asyncio.Protocol):
                     pending.response = pending.api.encode_response(pending.correlation_id, outcome)
                 except LargeMessage:
                     pending.response = None
-                    self._in_turns(partial(self._encode_large, pending, outcome))
+                    self._run_incrementally(partial(self._encode_large, pending, outcome))
         self._flush()
         self._process()
 

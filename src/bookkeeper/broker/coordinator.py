@@ -46,11 +46,11 @@ SNAPSHOT_SEGMENTS = 16
 
 LOAD_WAIT_SECONDS = 2.0
 UNBOUNDED = 1 << 60
-"""For a writer's queue. Each connection has at most one change in flight, which is the bound."""
+"""The writer's queue limit. The real bound is that each connection has at most one change in flight."""
 
 
 class Coordinator:
-    """Serves its groups from its creation until `close`."""
+    """The group coordinator for one partition of the offsets topic. It runs from construction until `close`."""
 
     def __init__(self, shared: Shared, topic: Topic, index: int) -> None:
         self.topic = topic
@@ -83,11 +83,11 @@ class Coordinator:
 
     @property
     def is_unwritable(self) -> bool:
-        """Whether the latest change could not be stored, and that was lately."""
+        """Whether the most recent write failed, within the last `UNWRITABLE_SECONDS`."""
         return self._runtime.now() - self._failed_at < UNWRITABLE_SECONDS
 
     async def loaded(self) -> None:
-        """Wait briefly for the state. Raises `KafkaError`."""
+        """Wait briefly until the groups are loaded from the log. Raises `KafkaError`."""
         if self._writer is None:
             try:
                 async with asyncio.timeout(LOAD_WAIT_SECONDS):
@@ -98,28 +98,28 @@ class Coordinator:
             raise KafkaError(Code.NOT_COORDINATOR)
 
     async def confirm(self) -> None:
-        """Prove that the state has every acknowledged change. Raises `BookKeeperError`."""
+        """Verify that this coordinator still owns the log, so that its state is current. Raises `BookKeeperError`."""
         if (writer := self._writer) is not None:
             await writer.confirm_ownership()
         if writer is None or writer is not self._writer:
             raise KafkaError(Code.NOT_COORDINATOR)
 
     async def durable(self) -> None:
-        """Wait until the state as it is now is stored. Raises `BookKeeperError`."""
+        """Wait until all changes so far are durable. Raises `BookKeeperError`."""
         if self._writer is None:
             raise KafkaError(Code.NOT_COORDINATOR)
         if self._latest is not None:
             await asyncio.shield(self._latest)
 
     def now_ms(self) -> int:
-        """The time according to the bookies too, so that one wrong clock cannot expire offsets."""
+        """Return the time, checked against the bookies' clocks so that one wrong clock cannot expire offsets."""
         return round(self._runtime.now() * 1000) + self._clock_offset_ms
 
     def exists(self, group_id: str) -> bool:
         return group_id in self.stored or group_id in self.groups
 
     def group(self, group_id: str, *, create: bool = False) -> Group:
-        """Return a group. Unless it exists or is created, the result is an empty one that is not kept."""
+        """Return a group. A missing one is registered with `create`; otherwise it is empty and temporary."""
         if (group := self.groups.get(group_id)) is not None:
             return group
         stored, limit = self.stored.get(group_id), self._shared.config.group_max_count
@@ -143,7 +143,7 @@ class Coordinator:
         return self.append(generation_change(group_id, generation))
 
     def append(self, change: Change) -> asyncio.Future[DLSN]:
-        """Apply a change and queue it. The future fails if the change may not be durable."""
+        """Apply a change in memory and append it to the log. The future fails if the change may not be durable."""
         apply_change(self.stored, change)
         self._latest = self._queue(encode_change(change))[-1]
         self._latest.add_done_callback(self._written)
@@ -169,7 +169,7 @@ class Coordinator:
             return [failed]
 
     async def _run(self) -> None:
-        """One life of the writer and of the state."""
+        """Lock the log, load the groups from it, and serve them until the writer fails or loses the lock."""
         namespace = self._shared.namespace
         await self._shared.cluster.refresh()
         if not self._shared.cluster.leads(self.topic, self.index):
@@ -215,7 +215,7 @@ class Coordinator:
         await repeat(f"compacting {self._name}", step, min(interval, 1.0))
 
     async def _snapshot(self, stream: Stream, writer: StreamWriter) -> None:
-        """Only completed segments can be truncated, so the snapshot starts a new one."""
+        """Compact the log: write all groups to a new segment, then truncate the completed segments before it."""
         try:
             await writer.roll()
         except (NotEnoughBookiesError, SegmentLimitError):
@@ -272,7 +272,7 @@ class Coordinators:
                     self.open[index] = Coordinator(self._shared, topic, index)
 
     async def close(self) -> None:
-        """Call after the broker has left the cluster."""
+        """Wait until all coordinators have closed. Call this after the broker has left the cluster."""
         assert not self.open
         if self._closing:
             await asyncio.wait(self._closing)

@@ -22,7 +22,7 @@ CATCH_UP_SECONDS = 2.0
 
 
 class LeaderEpoch:
-    """`value` never falls, even if the store is set back."""
+    """Tracks the current leader epoch. `value` never decreases, even after a metadata restore."""
 
     def __init__(self, namespace: Namespace) -> None:
         self.value = 0
@@ -33,14 +33,14 @@ class LeaderEpoch:
         self._reads_started = self._reads_done = 0
 
     def issued(self, ledger_id: int) -> int:
-        """Take note of an id that the counter has issued, and return its epoch."""
+        """Raise the current epoch to at least that of an issued ledger id, and return the id's epoch."""
         if (epoch := epoch_of(ledger_id)) > self.value:
             self.value = epoch
             self._raised.set()
         return epoch
 
     async def catch_up(self) -> None:
-        """Reach the epoch of every record that any broker has served. Concurrent callers share the reads.
+        """Raise the epoch to that of the newest record that any broker has served. Concurrent callers share the reads.
 
         This gives up if the metadata store does not respond, so that groups can commit during a short outage.
         """
@@ -53,7 +53,7 @@ class LeaderEpoch:
                     self._reads_done = self._reads_started
 
     async def synchronise(self) -> None:
-        """Bring this broker and the stored record up to each other and to the id counter."""
+        """Raise the local and the stored epoch to the highest of both and of the ledger id counter's epoch."""
 
         async def change(stored: Rows) -> Rows:
             self.value = max(self.value, stored.get("epoch", 0))
@@ -63,7 +63,7 @@ class LeaderEpoch:
         await self._table.update(change)
 
     async def publish(self) -> None:
-        """Synchronise after the next rise, or after a while for partitions that only native writers use."""
+        """Store the epoch after its next increase, or after a timeout, since native writers also use ledger ids."""
         await first_completed([self._raised.wait(), asyncio.sleep(CHECK_SECONDS)])
         self._raised.clear()
         await self.synchronise()

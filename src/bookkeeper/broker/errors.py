@@ -1,4 +1,4 @@
-"""Kafka's error codes, and their choice for the errors of lower layers."""
+"""Kafka's error codes, and the mapping of storage errors to them."""
 
 from __future__ import annotations
 
@@ -100,14 +100,14 @@ _CODES: dict[type[BaseException], Code] = {
 
 
 def kafka_error(error: BaseException, default: Code) -> KafkaError:
-    """Translate an error. `default` should be a code that clients retry for the API in question."""
+    """Convert an exception to a Kafka error. `default` should be a code that clients retry for the API in question."""
     if isinstance(error, KafkaError):
         return error
     return KafkaError(_CODES.get(type(error), default), str(error))
 
 
 def transactions_refused() -> KafkaError:
-    """Clients fail at once on this code. With most others they retry for a minute."""
+    """Return the error for a transactional request. Clients fail fast on its code, but retry most others."""
     return KafkaError(
         Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, "this broker does not support transactions: unset transactional.id"
     )

@@ -51,7 +51,7 @@ P = TypeVar("P")
 
 
 class _Cursor:
-    """One partition of a fetch."""
+    """The position, remaining size limit and collected batches of one partition in a Fetch request."""
 
     __slots__ = ("batches", "capacity", "error", "index", "offset", "partition", "read")
 
@@ -126,7 +126,7 @@ class _Fetch:
             cursors = unread = [each for each in left if each not in tried]  # their batches left the cache meanwhile
 
     def _take_read(self, cursor: _Cursor) -> bool:
-        """Add what was read, or else what the tail cache has. Return whether the partition still needs `_read`."""
+        """Add a partition's newly read or cached batches to the response. Return whether it needs a bookie read."""
         if cursor.read is not None and cursor.partition is not None:
             (batches, end), cursor.read = cursor.read, None
             self._reserve(-(size := sum(map(len, batches))))
@@ -150,13 +150,13 @@ class _Fetch:
         self._changed.set()
 
     def _limit(self, cursor: _Cursor) -> int:
-        """A fetch takes at most half of the free memory, so that consumers that stall leave some for the others."""
+        """Return how many bytes a partition may add. A fetch gets half the free memory, in case its consumer stalls."""
         free = self._pool.free
         share = max(free // 2 - self._size // 2, MIN_SHARE * (not self._size)) if free else 0
         return min(cursor.capacity, self._capacity - self._reading, share)
 
     def _take_cached(self, cursor: _Cursor) -> bool:
-        """Add what the tail cache has. Return whether the partition needs `_read`."""
+        """Add a partition's batches from the tail cache to the response. Return whether it needs a bookie read."""
         partition = cursor.partition
         if partition is None or cursor.error is not None:
             return False
@@ -230,7 +230,7 @@ class _Fetch:
 
 
 class ConsumerApis:
-    """There are no fetch sessions, so every request names all its partitions."""
+    """Handlers for Fetch and the offset APIs. There are no fetch sessions, so a request lists all its partitions."""
 
     def __init__(self, shared: Shared, partitions: Partitions, pool: Pool, traffic: Traffic) -> None:
         self._shared = shared
@@ -247,7 +247,7 @@ class ConsumerApis:
         cursors = await paced(self._cursor, ((name, wanted) for name, topic in named for wanted in topic["partitions"]))
         seconds = min(max(request.body["max_wait_ms"], 0) / 1000, MAX_WAIT_SECONDS)
         await _Fetch(self._shared, self._pool, self._traffic, request).run(cursors, seconds)
-        return {"responses": await _regrouped(topics, await paced(self._result, cursors))}
+        return {"responses": await _group_by_topic(topics, await paced(self._result, cursors))}
 
     def _cursor(self, item: tuple[str | None, wire.FetchPartition]) -> _Cursor:
         name, wanted = item
@@ -288,7 +288,7 @@ class ConsumerApis:
         refreshed = False
 
         async def find(name: str, index: int, epoch: int) -> Partition:
-            """Consult the metadata store before refusing."""
+            """Return a partition that this broker leads, refreshing the cluster metadata once before failing."""
             nonlocal refreshed
             if not refreshed:
                 with suppress(KafkaError):
@@ -309,7 +309,7 @@ class ConsumerApis:
                 return result | kafka_error(error, Code.NOT_LEADER_OR_FOLLOWER).fields()
 
         items = [(topic, wanted) for topic in topics for wanted in topic["partitions"]]
-        return {"topics": await _regrouped(topics, await gather_paced(one, items, CONCURRENT_PARTITIONS))}
+        return {"topics": await _group_by_topic(topics, await gather_paced(one, items, CONCURRENT_PARTITIONS))}
 
     async def list_offsets(self, request: Request[wire.ListOffsetsRequest]) -> Message:
         async def serve(partition: Partition, wanted: wire.ListOffsetsPartition) -> Message:
@@ -332,7 +332,7 @@ class ConsumerApis:
         )
 
     async def offset_for_leader_epoch(self, request: Request[wire.OffsetForLeaderEpochRequest]) -> Message:
-        """Tell a consumer where the records of its epoch end, which reveals that a metadata restore lost some."""
+        """Return the end offsets of leader epochs, by which consumers detect records lost in a metadata restore."""
 
         async def serve(partition: Partition, wanted: wire.OffsetForLeaderPartition) -> Message:
             epoch, current, end = wanted["leader_epoch"], self._shared.cluster.epoch, await partition.latest()
@@ -354,7 +354,7 @@ class ConsumerApis:
         )
 
     async def describe_log_dirs(self, request: Request[wire.DescribeLogDirsRequest]) -> Message:
-        """A broker shows one directory, the namespace, with the partitions that it leads."""
+        """Report the namespace as the only log directory, with the sizes of the partitions that this broker leads."""
         cluster, wanted = self._shared.cluster, request.body["topics"]
         named = {each["topic"]: set(each["partitions"]) for each in wanted or () if each["topic"] in cluster.topics}
 
@@ -375,7 +375,7 @@ class ConsumerApis:
         return {"results": [{"log_dir": self._shared.namespace.path, "topics": topics}]}
 
 
-async def _regrouped(topics: Sequence[_AnyTopic], results: list[Message]) -> list[Message]:
-    """Return the topics of a request with these results in place of their partitions."""
+async def _group_by_topic(topics: Sequence[_AnyTopic], results: list[Message]) -> list[Message]:
+    """Group a flat list of partition results by the topics of their request."""
     rest = iter(results)
     return await paced(lambda topic: {**topic, "partitions": [next(rest) for _ in topic["partitions"]]}, topics)

@@ -55,7 +55,7 @@ class Member:
     session: TimerHandle | None = None
 
     def respond(self, response: Message) -> None:
-        """End the request that the member is waiting for, if any."""
+        """Complete the member's pending JoinGroup or SyncGroup request, if any."""
         for waiting in (self.joining, self.syncing):
             if waiting is not None and not waiting.done():
                 waiting.set_result(response)
@@ -63,7 +63,7 @@ class Member:
 
 
 class Group:
-    """`store` appends the group's generation to its log, and returns a future of that write."""
+    """A consumer group's members and rebalance state. `store` appends a generation to the coordinator's log."""
 
     def __init__(
         self,
@@ -77,29 +77,29 @@ class Group:
         self.protocol_type = stored.protocol_type
         self.protocol = stored.protocol
         self.members: dict[str, Member] = {}
-        """The first is the leader."""
+        """The members by id. The first is the group leader."""
         self._runtime = runtime
         self._config = config
         self._store = store
         self._stored = StoredGroup(stored.protocol_type, stored.protocol, stored.generation, stored.members)
         """The generation that a new coordinator would continue."""
-        self._offered: dict[str, TimerHandle] = {}
+        self._pending_ids: dict[str, TimerHandle] = {}
         """Member ids that were issued to clients that have yet to join with them."""
         self._deadline: TimerHandle | None = None
         self._initial_delay: TimerHandle | None = None
         for each in stored.members:
             self.members[each.member_id] = Member(*each[:6], {stored.protocol: each.subscription}, each.assignment)
-            self._renew(self.members[each.member_id])
+            self._renew_session(self.members[each.member_id])
 
     @property
     def is_unused(self) -> bool:
-        return not self.members and not self._offered
+        return not self.members and not self._pending_ids
 
     def close(self, code: Code) -> None:
         """Cancel all timers, and end all waiting requests with this code."""
         for member in list(self.members.values()):
             self._remove(member, code)
-        for timer in (self._deadline, self._initial_delay, *self._offered.values()):
+        for timer in (self._deadline, self._initial_delay, *self._pending_ids.values()):
             if timer is not None:
                 timer.cancel()
 
@@ -116,12 +116,12 @@ class Group:
     # --- requests ---
 
     def join(self, request: JoinRequest) -> Response | Message:
-        """Raises `KafkaError`."""
+        """Handle JoinGroup. The result is a future if the member must wait for a rebalance. Raises `KafkaError`."""
         body = request.body
         member_id, instance_id = body["member_id"], body["group_instance_id"]
         protocols = {each["name"]: each["metadata"] for each in body["protocols"]}
-        known = self._static(instance_id) if not member_id else None
-        if member_id and not (member_id in self._offered and instance_id is None):
+        known = self._static_member(instance_id) if not member_id else None
+        if member_id and not (member_id in self._pending_ids and instance_id is None):
             known = self.member(member_id, instance_id)
         self._check_protocols(body["protocol_type"], protocols, known)
         if known is None:
@@ -132,20 +132,20 @@ class Group:
             return self._replace_static(known, request, same_topics)
         leads = known is self._leader
         if not changed and (self.state is GroupState.COMPLETING or (self.state is GroupState.STABLE and not leads)):
-            self._renew(known)
-            return self._joined(known)
+            self._renew_session(known)
+            return self._join_response(known)
         return self._await_rebalance(known)
 
     def sync(self, body: wire.SyncGroupRequest) -> Response | Message:
-        """Raises `KafkaError`."""
-        member = self._current(body["member_id"], body["group_instance_id"], body["generation_id"])
+        """Handle SyncGroup. The result is a future until the leader's assignments are stored. Raises `KafkaError`."""
+        member = self._current_member(body["member_id"], body["group_instance_id"], body["generation_id"])
         protocol_type, protocol = body["protocol_type"], body["protocol_name"]
         if protocol_type not in (None, self.protocol_type) or protocol not in (None, self.protocol):
             raise KafkaError(Code.INCONSISTENT_GROUP_PROTOCOL)
         if self.state is GroupState.PREPARING:
             raise KafkaError(Code.REBALANCE_IN_PROGRESS)
         if self.state is GroupState.STABLE:
-            return self._synced(member)
+            return self._sync_response(member)
         member.respond({"error_code": Code.REBALANCE_IN_PROGRESS})
         member.syncing = response = asyncio.get_running_loop().create_future()
         if member is self._leader:
@@ -156,17 +156,17 @@ class Group:
         return response
 
     def heartbeat(self, body: wire.HeartbeatRequest) -> None:
-        """Raises `KafkaError`."""
-        self._current(body["member_id"], body["group_instance_id"], body["generation_id"])
+        """Handle Heartbeat: renew the member's session. Raises `KafkaError` if it must rejoin."""
+        self._current_member(body["member_id"], body["group_instance_id"], body["generation_id"])
         if self.state is GroupState.PREPARING:
             raise KafkaError(Code.REBALANCE_IN_PROGRESS)
 
     def leave(self, member_id: str, instance_id: str | None) -> None:
-        """An administrator names a static member by its instance id alone. Raises `KafkaError`."""
-        if member_id in self._offered:
-            self._withdraw(member_id)
+        """Remove a member and rebalance. The instance id alone identifies a static member. Raises `KafkaError`."""
+        if member_id in self._pending_ids:
+            self._remove_pending(member_id)
             return
-        static = None if member_id else self._static(instance_id)
+        static = None if member_id else self._static_member(instance_id)
         self._remove(static or self.member(member_id, instance_id), Code.UNKNOWN_MEMBER_ID)
         self._rebalance()
 
@@ -174,7 +174,7 @@ class Group:
         """Raise `KafkaError` unless this client may commit offsets. Without members, anyone may."""
         if generation < 0 and not self.members:
             return
-        self._current(member_id, instance_id, generation)
+        self._current_member(member_id, instance_id, generation)
         if self.state is GroupState.COMPLETING:
             raise KafkaError(Code.REBALANCE_IN_PROGRESS)
 
@@ -184,7 +184,7 @@ class Group:
     def _leader(self) -> Member | None:
         return next(iter(self.members.values()), None)
 
-    def _static(self, instance_id: str | None) -> Member | None:
+    def _static_member(self, instance_id: str | None) -> Member | None:
         if instance_id is None:
             return None
         return next((member for member in self.members.values() if member.instance_id == instance_id), None)
@@ -193,14 +193,16 @@ class Group:
         member = self.members.get(member_id)
         if member is not None and instance_id in (None, member.instance_id):
             return member
-        raise KafkaError(Code.UNKNOWN_MEMBER_ID if self._static(instance_id) is None else Code.FENCED_INSTANCE_ID)
+        raise KafkaError(
+            Code.UNKNOWN_MEMBER_ID if self._static_member(instance_id) is None else Code.FENCED_INSTANCE_ID
+        )
 
-    def _current(self, member_id: str, instance_id: str | None, generation: int) -> Member:
+    def _current_member(self, member_id: str, instance_id: str | None, generation: int) -> Member:
         """Return a member of the current generation, and count the request as a heartbeat."""
         member = self.member(member_id, instance_id)
         if generation != self.generation:
             raise KafkaError(Code.ILLEGAL_GENERATION)
-        self._renew(member)
+        self._renew_session(member)
         return member
 
     def _check_protocols(self, protocol_type: str, protocols: dict[str, bytes], known: Member | None) -> None:
@@ -221,14 +223,14 @@ class Group:
     def _join_new(self, request: JoinRequest, protocols: dict[str, bytes]) -> Response | Message:
         body = request.body
         if body["member_id"]:
-            self._offered.pop(body["member_id"]).cancel()
-        elif len(self.members) + len(self._offered) >= self._config.group_max_size:
+            self._pending_ids.pop(body["member_id"]).cancel()
+        elif len(self.members) + len(self._pending_ids) >= self._config.group_max_size:
             raise KafkaError(Code.GROUP_MAX_SIZE_REACHED)
         member = Member(body["member_id"] or self._new_id(request), body["group_instance_id"])
         if not body["member_id"] and member.instance_id is None and request.version >= FIRST_VERSION_WITH_ID_REQUIRED:
             # A client that retries without knowing its id would otherwise add a member each time.
             seconds = body["session_timeout_ms"] / 1000
-            self._offered[member.id] = self._runtime.call_later(seconds, self._withdraw, member.id)
+            self._pending_ids[member.id] = self._runtime.call_later(seconds, self._remove_pending, member.id)
             return {"error_code": Code.MEMBER_ID_REQUIRED, "member_id": member.id}
         _update(member, request, protocols)
         if not self.members or self._initial_delay is not None:
@@ -237,8 +239,8 @@ class Group:
         self._store_id(member)
         return self._await_rebalance(member)
 
-    def _withdraw(self, member_id: str) -> None:
-        self._offered.pop(member_id).cancel()
+    def _remove_pending(self, member_id: str) -> None:
+        self._pending_ids.pop(member_id).cancel()
         self._try_complete()
 
     def _replace_static(self, member: Member, request: JoinRequest, same_topics: bool) -> Response:
@@ -249,8 +251,8 @@ class Group:
         if self.state is not GroupState.STABLE or not same_topics:
             self._store_id(member)
             return self._await_rebalance(member)
-        self._renew(member)
-        joined = self._joined(member)
+        self._renew_session(member)
+        joined = self._join_response(member)
         if member is self._leader and request.version >= FIRST_VERSION_WITH_SKIP:
             joined["skip_assignment"] = True
         elif member is self._leader:
@@ -264,14 +266,14 @@ class Group:
         self._store_generation().add_done_callback(stored)
         return response
 
-    def _renew(self, member: Member) -> None:
+    def _renew_session(self, member: Member) -> None:
         if member.session is not None:
             member.session.cancel()
         member.session = self._runtime.call_later(member.session_timeout_ms / 1000, self._session_expired, member)
 
     def _session_expired(self, member: Member) -> None:
         if member.joining is not None or member.syncing is not None:
-            self._renew(member)
+            self._renew_session(member)
         else:
             self._remove(member, Code.UNKNOWN_MEMBER_ID)
             self._rebalance()
@@ -287,7 +289,7 @@ class Group:
     def _await_rebalance(self, member: Member) -> Response:
         member.respond({"error_code": Code.REBALANCE_IN_PROGRESS})
         member.joining = response = asyncio.get_running_loop().create_future()
-        self._renew(member)
+        self._renew_session(member)
         self._rebalance()
         return response
 
@@ -303,7 +305,7 @@ class Group:
         self._try_complete()
 
     def _delay_first_rebalance(self) -> None:
-        """Members that start together then get their partitions in one rebalance."""
+        """Restart the initial rebalance delay, so that members that start together need only one rebalance."""
 
         def expire() -> None:
             self._initial_delay = None
@@ -337,7 +339,7 @@ class Group:
             self._complete()
 
     def _try_complete(self) -> None:
-        waiting = self.members and (self._offered or self._initial_delay is not None)
+        waiting = self.members and (self._pending_ids or self._initial_delay is not None)
         if self.state is GroupState.PREPARING and not waiting and all(each.joining for each in self.members.values()):
             self._complete()
 
@@ -359,20 +361,20 @@ class Group:
         self._start_deadline()
         for member in members:
             if member.joining is not None:
-                member.respond(self._joined(member))
-                self._renew(member)
+                member.respond(self._join_response(member))
+                self._renew_session(member)
 
     def _assignments_stored(self, generation: int, write: asyncio.Future[object]) -> None:
-        """After a failed write, the coordinator closes the group."""
+        """Make the group stable and send its assignments. If their write failed, the coordinator closes the group."""
         if write.exception() is None and self.state is GroupState.COMPLETING and self.generation == generation:
             self.state = GroupState.STABLE
             self._cancel_deadline()
             for member in self.members.values():
                 if member.syncing is not None:
-                    member.respond(self._synced(member))
-                    self._renew(member)
+                    member.respond(self._sync_response(member))
+                    self._renew_session(member)
 
-    def _joined(self, member: Member) -> Message:
+    def _join_response(self, member: Member) -> Message:
         leader = self._leader
         assert leader is not None
         return {
@@ -387,7 +389,7 @@ class Group:
             ],
         }
 
-    def _synced(self, member: Member) -> Message:
+    def _sync_response(self, member: Member) -> Message:
         return {"protocol_type": self.protocol_type, "protocol_name": self.protocol, "assignment": member.assignment}
 
     def _store_generation(self) -> asyncio.Future[object]:

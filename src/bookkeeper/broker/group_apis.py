@@ -36,7 +36,7 @@ _Commits = dict[TopicPartition, wire.OffsetCommitRequestPartition]
 
 
 def _code(error: BookKeeperError) -> Code:
-    """After any failure of its storage, a client should look for the coordinator again."""
+    """Return the code for a failed group request. After a storage error, the client rediscovers the coordinator."""
     return error.error_code if isinstance(error, KafkaError) else Code.NOT_COORDINATOR
 
 
@@ -60,7 +60,7 @@ async def _by_topic(keys: Iterable[TopicPartition], result: Callable[[TopicParti
 
 
 class GroupApis:
-    """Only the classic group protocol is supported."""
+    """Handlers for the group and offset commit APIs. Only the classic group protocol is supported."""
 
     def __init__(self, shared: Shared, coordinators: Coordinators) -> None:
         self._namespace = shared.namespace
@@ -172,7 +172,10 @@ class GroupApis:
         return {"topics": await _by_topic(wanted, lambda key: {"error_code": codes.get(key, Code.NONE)})}
 
     async def _moves_without_epoch(self, group_id: str, wanted: _Commits) -> bool:
-        """Such an offset gets this broker's epoch, and would be set back if the records before it had a higher one."""
+        """Return whether a commit changes an offset without giving a leader epoch.
+
+        Such an offset gets this broker's epoch, and would be reset if the records before it had a higher one.
+        """
         stored = (await self._coordinators.of(group_id)).stored.get(group_id, StoredGroup()).offsets
         return any(
             key not in stored or stored[key].offset != each["committed_offset"]
@@ -187,7 +190,7 @@ class GroupApis:
     async def _commit(
         self, request: Request[wire.OffsetCommitRequest], wanted: _Commits, codes: dict[TopicPartition, Code]
     ) -> None:
-        """Store the valid offsets, and add the others to `codes`."""
+        """Commit the valid offsets, and add an error to `codes` for each of the others."""
         body, offsets = request.body, {}
         group_id, generation = body["group_id"], body["generation_id_or_member_epoch"]
         coordinator = await self._coordinators.of(group_id)
@@ -233,7 +236,7 @@ class GroupApis:
             results = dict.fromkeys(wanted, none)
             for key in sorted(offsets) if topics is None else list(results):
                 if key in offsets and self._is_valid(key, offsets[key]):
-                    results[key] = await self._resumption(key, offsets[key], key in with_epoch)
+                    results[key] = await self._fetched_offset(key, offsets[key], key in with_epoch)
         except BookKeeperError as error:
             failed = {"group_id": group_id, "error_code": _code(error)}
             return failed | {"topics": await _by_topic(wanted, lambda _: none | failed)}
@@ -242,8 +245,11 @@ class GroupApis:
     def _is_valid(self, key: TopicPartition, committed: CommittedOffset) -> bool:
         return (topic := self._topic(key)) is not None and topic.id == committed.topic_id
 
-    async def _resumption(self, key: TopicPartition, committed: CommittedOffset, with_epoch: bool) -> Message:
-        """Given an epoch, Java's consumer takes an offset past the end for a truncation, and skips to the end."""
+    async def _fetched_offset(self, key: TopicPartition, committed: CommittedOffset, with_epoch: bool) -> Message:
+        """Return one partition's OffsetFetch result. It has a leader epoch only if the commit had one.
+
+        Given an epoch, Java's consumer treats an offset past the end as a truncation, and skips to the end.
+        """
         stream, epoch = self._cluster.topics[key[0]].stream(key[1]), self._cluster.epoch
         offset = await resume_offset(self._namespace, stream, committed, epoch)
         epoch = epoch if with_epoch else -1

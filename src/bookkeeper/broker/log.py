@@ -1,4 +1,4 @@
-"""The read side of a partition: its range of offsets, and reads by offset and by time (spec broker §3).
+"""The read side of a partition: its range of offsets, and reads by offset (spec broker §3).
 
 The end of the log comes from the completed segments, from the acknowledgements of this broker's writer, or from tailing
 the open segment of a native writer. The open segment of another broker is not tailed: it may hold acknowledged records
@@ -78,7 +78,7 @@ class ArchiveCursors:
 
 
 class Log:
-    """The records of one stream. `on_change` is called after its range or its segments have changed."""
+    """Reads a partition's stream by offset. Calls `on_change` when its offset range or its segments change."""
 
     def __init__(
         self,
@@ -98,9 +98,9 @@ class Log:
         self.lost_records = False
         """Whether records below `end` were dropped. Their offsets are used again, so a new `Log` must take over."""
         self.segments: list[SegmentMetadata] = []
-        """Those whose first offset is known, including offloaded ones."""
+        """The segments whose first offset is known, including offloaded ones."""
         self.ledger_segments: Sequence[SegmentMetadata] = ()
-        """Those in the stream's own list, whose ledgers normally exist."""
+        """The segments in the stream's own list, whose ledgers normally exist."""
         self._context = context
         self._epoch = epoch
         self._archives = archives
@@ -137,7 +137,7 @@ class Log:
     async def close(self) -> None:
         self._closed = True
         await self._stop_tailing()
-        await self._keep_ledger(None)
+        await self._cache_reader(None)
 
     # --- the range of offsets ---
 
@@ -174,7 +174,7 @@ class Log:
                 self._on_change()
 
     def advance(self, end: int, last: DLSN) -> None:
-        """Raise the end. `last` is in the entry with the newest record."""
+        """Advance the high watermark to `end`. `last` is a position in the entry with the newest record."""
         if end > self.end:
             self.end, self._last_entry = end, (last.segment, last.entry)
             self._on_change()
@@ -190,7 +190,7 @@ class Log:
             tasks.spawn(repeat(f"tailing {self.name}", partial(self._poll, segment), 1.0), name="poll")
             tasks.spawn(self.stream.abandoned().follow(), name="abandoned")
         with suppress(NoSuchEntryError, NoSuchLedgerError):
-            self._saw(segment, await (await self._open(segment)).read_last_entry())
+            self._advance_to_entry(segment, await (await self._open(segment)).read_last_entry())
 
     async def _poll(self, segment: SegmentMetadata) -> None:
         async with await self.stream.segments.open(segment) as ledger:
@@ -198,10 +198,10 @@ class Log:
             async with aclosing(entries):
                 async for entry in entries:
                     if entry.entry_id == ledger.last_add_confirmed:
-                        self._saw(segment, entry)
+                        self._advance_to_entry(segment, entry)
         await asyncio.Event().wait()  # the ledger is closed; `refresh` ends this task when the segment is completed
 
-    def _saw(self, segment: SegmentMetadata, entry: LedgerEntry) -> None:
+    def _advance_to_entry(self, segment: SegmentMetadata, entry: LedgerEntry) -> None:
         self.advance(_offset_after(segment, entry), DLSN(segment.number, entry.entry_id, 0))
 
     async def _stop_tailing(self) -> None:
@@ -283,13 +283,13 @@ class Log:
         if self._ledger is not None and self._ledger[0] == segment:
             return self._ledger[1]
         ledger = await self.stream.segments.open(segment)
-        await self._keep_ledger((segment, ledger))
+        await self._cache_reader((segment, ledger))
         if self._closed:
-            await self._keep_ledger(None)
+            await self._cache_reader(None)
         return ledger
 
-    async def _keep_ledger(self, ledger: tuple[SegmentMetadata, LedgerReader] | None) -> None:
-        """Closing a reader only stops its watch, so reads in flight continue."""
+    async def _cache_reader(self, ledger: tuple[SegmentMetadata, LedgerReader] | None) -> None:
+        """Replace the cached ledger reader and close the old one, which does not affect its reads in flight."""
         old, self._ledger = self._ledger, ledger
         if old is not None:
             await old[1].close()
@@ -359,7 +359,7 @@ class _Batches:
         return self._done_bytes + len(self._records.out)
 
     def add_entry(self, entry: LedgerEntry) -> None:
-        """Raises `CorruptEntryError`."""
+        """Add the user records of a ledger entry, up to the size limit. Raises `CorruptEntryError`."""
         try:
             body = open_entry(entry.data) if self._segment.enveloped else entry.data
             if has_record_sets(body):
@@ -375,7 +375,7 @@ class _Batches:
             self._add(encode_records(stored.payloads, stored.txids, stored.positions[0]))
 
     def _add(self, body: bytes) -> None:
-        """Only the first entry is split, so that the next read seldom needs the same entry again."""
+        """Add an entry's records if they fit. Only the first entry is split, so that few entries are read twice."""
         room = self._max_bytes - self._done_bytes - HEADER_SIZE
         self.full = (self.size > 0 and len(self._records.out) + len(body) > room) or not self._records.add(body, room)
         if self._append_time:  # such a batch has one timestamp for all its records

@@ -117,7 +117,7 @@ class Api(NamedTuple):
     response: codec.Field
 
     def encode_response(self, correlation_id: bytes, message: Message) -> list[bytes]:
-        """Return the pieces of a frame. Raises `codec.LargeMessage`."""
+        """Encode a response frame as a list of buffers. Raises `codec.LargeMessage`."""
         header = self._header(correlation_id)
         return codec.encode_frame(header, self.response, self.flexible, message, codec.ELEMENTS_AT_ONCE)
 
@@ -157,7 +157,7 @@ def snake_case(name: str) -> str:
 
 @cache
 def find_api(key: int, version: int) -> Api:
-    """Raises `LookupError` unless the broker supports this version of the API."""
+    """Return the message layouts of an API version. Raises `LookupError` if the broker does not support it."""
     name = NAMES.get(key)
     if name is None or not VERSIONS[name][0] <= version <= VERSIONS[name][1]:
         raise LookupError(f"version {version} of API {name or key} is not supported")
@@ -167,7 +167,7 @@ def find_api(key: int, version: int) -> Api:
 
 
 def _includes(versions: str, version: int) -> bool:
-    """`versions` is `none`, `3`, `3-5` or `3+`."""
+    """Return whether a version is in a range such as `none`, `3`, `3-5` or `3+`."""
     if versions == "none":
         return False
     first, _, last = versions.replace("+", "-32767").partition("-")

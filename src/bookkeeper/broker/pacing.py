@@ -15,7 +15,7 @@ ELEMENTS_PER_TURN = 256
 
 
 async def paced(call: Callable[[T], R], items: Iterable[T]) -> list[R]:
-    """Return `call(item)` for each item."""
+    """Return `call(item)` for each item, periodically yielding to the event loop."""
     results = []
     for item in items:
         results.append(call(item))
@@ -25,14 +25,14 @@ async def paced(call: Callable[[T], R], items: Iterable[T]) -> list[R]:
 
 
 async def run_paced(steps: Iterable[None]) -> None:
-    """Run a generator that yields after each element."""
+    """Exhaust a generator, periodically yielding to the event loop."""
     for number, _ in enumerate(steps, 1):
         if not number % ELEMENTS_PER_TURN:
             await asyncio.sleep(0)
 
 
 async def gather_paced(call: Callable[[T], Awaitable[R]], items: Iterable[T], limit: int) -> list[R]:
-    """Like `gather_bounded`, for calls that may finish without waiting."""
+    """Await `call(item)` for each item, at most `limit` concurrently, yielding to the event loop before each call."""
 
     async def one(item: T) -> R:
         await asyncio.sleep(0)

@@ -44,7 +44,7 @@ VISIBILITY_SECONDS = 0.05
 """Native readers see the last record this long after its acknowledgement. A shorter time costs more adds."""
 
 MAX_WAITING_BYTES = 32 << 20
-"""For one partition without a writer, so that it cannot hold up the others."""
+"""The limit on batches queued for a partition without a writer, so that it cannot block the other partitions."""
 
 SETTINGS_SECONDS = 1.0
 """Refused batches cause at most one read of a stream's codec and schema in this time."""
@@ -69,7 +69,7 @@ CONCURRENT_OPENS = 128
 
 @dataclass(frozen=True, slots=True)
 class Shared:
-    """What the partitions of a broker have in common."""
+    """The services and caches that a broker's partitions, coordinators and handlers share."""
 
     runtime: Runtime
     namespace: Namespace
@@ -86,7 +86,7 @@ def writer_policy(stored: StreamPolicy) -> WritePolicy:
 
 
 async def close_writer(writer: StreamWriter) -> None:
-    """Complete the segment if that is quick. Otherwise leave it to the next owner's recovery."""
+    """Close a writer. After an error or a timeout, abort it and leave its segment to the next owner's recovery."""
     try:
         with suppress(BookKeeperError, TimeoutError):
             async with asyncio.timeout(CLOSE_SECONDS):
@@ -123,7 +123,7 @@ class Partition:
         self._failed_at = -math.inf
         self._tasks = TaskScope(shared.runtime, f"partition {self.log.name}")
         self._tasks.spawn(repeat(f"reading the segments of {self.log.name}", self._follow, 0.1), name="follow")
-        self._tasks.spawn(repeat(f"opening {self.log.name} for writing", self._write), name="write")
+        self._tasks.spawn(repeat(f"opening {self.log.name} for writing", self._run_writer), name="write")
 
     def stop(self, reason: KafkaError) -> None:
         """Refuse further requests. Accepted batches are still written until `close`."""
@@ -138,7 +138,7 @@ class Partition:
         await self.log.close()
 
     def update(self, topic: Topic) -> None:
-        """Adopt a changed record of the same topic."""
+        """Apply updated topic metadata, and reconfigure the writer if necessary."""
         if topic.state is State.READY and (self.topic.state is not State.READY or topic.configs != self.topic.configs):
             self._reconfigured.set()
         self.topic = topic
@@ -170,7 +170,7 @@ class Partition:
 
     @property
     def is_unwritable(self) -> bool:
-        """Whether a writer has failed lately, or could not be opened, and no batch was stored since."""
+        """Whether a writer recently failed or could not be opened, and no batch was stored since."""
         recent = self._shared.runtime.now() - self._failed_at < UNWRITABLE_SECONDS
         return recent and not (self.appender and self.appender.written[0])
 
@@ -227,7 +227,7 @@ class Partition:
                 await self._until(lambda: not self._writer_expected)
 
     def _take_waiting(self) -> Iterator[tuple[ProducedBatch, Outcome]]:
-        """An outcome can start its connection's next request, whose batch must then queue behind the others."""
+        """Dequeue the waiting batches one at a time, since completing one can enqueue its connection's next batch."""
         while self._waiting:
             self._waiting_bytes -= self._waiting[0][0].size
             yield self._waiting.popleft()
@@ -243,8 +243,8 @@ class Partition:
         for _, done in self._take_waiting():
             done(error)
 
-    async def _write(self) -> None:
-        """One life of a writer."""
+    async def _run_writer(self) -> None:
+        """Wait until a writer is needed, open it, and append batches until it fails or must be released."""
         await self._writer_wanted.wait()
         if not (self._waiting or self._writer_expected):
             with suppress(StreamNotFoundError):
@@ -286,7 +286,7 @@ class Partition:
     async def _serve(self, writer: StreamWriter) -> None:
         shared, runtime = self._shared, self._shared.runtime
         await self.log.refresh()
-        table = await load_producers(self.log, runtime.wall_ms(), self._forgotten)
+        table = await load_producers(self.log, runtime.wall_ms(), self._highest_forgotten_id)
         await writer.confirm_ownership()  # so the segments just read are those that the writer recovered
         expiration_ms = shared.config.producer_id_expiration_ms
         self.appender = Appender(
@@ -303,7 +303,7 @@ class Partition:
             self._failed_at = -math.inf
 
     async def _follow_policy(self, writer: StreamWriter) -> None:
-        """Change the writer's rolling in place. A new writer would need a new segment, and so a whole ensemble."""
+        """Apply changed roll limits to the open writer. Reopening it would need a new segment and a full ensemble."""
         while True:
             self._reconfigured.clear()
             if self.topic.configs:
@@ -312,7 +312,7 @@ class Partition:
             await self._reconfigured.wait()
 
     async def _until_settings_differ(self, appender: Appender) -> None:
-        """Clients do not retry INVALID_RECORD, so such a batch waits while the codec and schema are read again."""
+        """Reload the codec and schema before a batch is rejected, which is final. Return once they have changed."""
         settings, writer = self.log.stream.settings, appender.writer
         while True:
             await self._settings_wanted.wait()
@@ -323,8 +323,8 @@ class Partition:
             self._settings_expiry = self._shared.runtime.now() + SETTINGS_SECONDS
             self._append_waiting(appender)
 
-    async def _forgotten(self, lost: bool) -> int:
-        """Producers of a deleted topic continue with their sequence numbers in the next topic of that name."""
+    async def _highest_forgotten_id(self, lost: bool) -> int:
+        """Return the highest producer id whose state may be lost, as when the topic was recreated, or else -1."""
         if lost or await self.log.stream.name_was_used():
             return await self._shared.producer_ids.highest()
         return -1
@@ -332,7 +332,7 @@ class Partition:
     # --- offsets ---
 
     async def is_out_of_range(self, offset: int) -> bool:
-        """Decide about an offset beyond the end. A wrong True would make a consumer skip or repeat records."""
+        """Return whether an offset is certainly past the end. A wrong True makes consumers skip or repeat records."""
         if (appender := self.appender) is not None:
             await appender.writer.confirm_ownership()
             return offset > self.log.end
@@ -346,7 +346,7 @@ class Partition:
         return self.log.end
 
     async def find_time(self, time_ms: int | None) -> tuple[int, int] | None:
-        """Look up a time, or with None the highest timestamp."""
+        """Return the offset and timestamp of the first record at or after a time; with None, of the latest record."""
         await self.ready()
         flushed = 0 if self.appender is None else await self.appender.writer.flush()
         await self.log.refresh()
@@ -398,7 +398,7 @@ class Partition:
             return False
         if self.log.has_open_broker_segment:
             return True
-        return len(await load_producers(self.log, self._shared.runtime.wall_ms(), self._forgotten)) > 0
+        return len(await load_producers(self.log, self._shared.runtime.wall_ms(), self._highest_forgotten_id)) > 0
 
     def _has_snapshot_after(self, segment: SegmentMetadata) -> bool:
         return self.appender is not None and self.appender.written[0] > segment.number
@@ -424,7 +424,7 @@ class Partitions:
         self._tasks.spawn(repeat("closing idle partitions", self._close_idle, 30.0), name="idle")
 
     async def close(self) -> None:
-        """Call after the broker has left the cluster. Waits until the writers have stored their batches."""
+        """Wait until all writers have stored their batches and closed. Call this after leaving the cluster."""
         await self._tasks.close()
         assert not self.open
         if self._closing:
@@ -449,7 +449,7 @@ class Partitions:
         return partition
 
     def append(self, partition: Partition, batch: ProducedBatch, done: Outcome) -> None:
-        """See `Partition.append`."""
+        """Append a batch, and open the topic's other writers early once several partitions have waited for theirs."""
         if not partition.was_written:
             partition.was_written, topic = True, partition.topic
             if partition.appender is None:
@@ -487,7 +487,7 @@ class Partitions:
             task.add_done_callback(self._closing.pop)
 
     async def _close_idle(self) -> None:
-        """Partitions with a writer stay open, because each new writer costs a segment."""
+        """Close idle partitions and offloaded files. Writers stay open, because each new one costs a segment."""
         for partition in list(self.open.values()):
             if partition.appender is None and self._runtime.now() - partition.used_at > IDLE_SECONDS:
                 self._retire(partition, Code.NOT_LEADER_OR_FOLLOWER)

@@ -23,7 +23,7 @@ BATCH_WORK, RECORD_WORK = 8192, 64
 
 
 class _Produce:
-    """A request, from its start until every partition has an outcome."""
+    """A Produce request in flight. It responds once every partition has a result."""
 
     __slots__ = ("body", "failure", "outstanding", "reply", "size", "topics")
 
@@ -52,7 +52,7 @@ class _Produce:
 
 
 class ProducerApis:
-    """Every acknowledged batch is synced on an ack quorum of bookies, whatever `acks` says."""
+    """Handlers for Produce and InitProducerId. Regardless of `acks`, a batch is synced on an ack quorum of bookies."""
 
     def __init__(self, shared: Shared, partitions: Partitions, pool: Pool, traffic: Traffic) -> None:
         self._shared = shared
@@ -64,7 +64,7 @@ class ProducerApis:
         self._work = 0
 
     def produce(self, request: Request[wire.ProduceRequest], reply: Reply) -> Callable[[], Awaitable[None]] | None:
-        """Queue the batches. The connection must await the returned rest, if any, before it starts another request."""
+        """Handle Produce. For a large request, return a continuation to await before starting the next request."""
         turns = self._turns(_Produce(request.body, reply))
         return partial(self._take_turns, turns) if next(turns, False) else None
 
@@ -88,7 +88,7 @@ class ProducerApis:
         produce.finish_one()
 
     def _queue(self, produce: _Produce, name: str, index: int, data: bytes) -> Message:
-        """Return the partition's part of the response, which is filled in when the batch has an outcome."""
+        """Validate and enqueue a batch. Return its partition response, which is filled in when the append completes."""
         result, decompressor = {"index": index, "base_offset": -1}, self._decompressor
         before = decompressor.output_bytes
         try:

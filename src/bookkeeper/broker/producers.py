@@ -19,7 +19,7 @@ REMEMBERED_BATCHES = 5
 """Clients have at most this many batches in flight for a partition."""
 
 MAX_PRODUCERS = 4000
-"""Per partition, so that a snapshot fits a record."""
+"""The limit on producers per partition, so that a snapshot fits in one record."""
 
 SEQUENCES = 1 << 31
 
@@ -33,11 +33,11 @@ class Marker(NamedTuple):
     producer_id: int
     epoch: int
     sequence: int
-    """Of the batch's first record."""
+    """The sequence number of the batch's first record."""
     size: int
-    """The records of the whole batch."""
+    """The number of records in the batch."""
     skipped: int
-    """Its first records that an earlier attempt stored. The others follow the marker."""
+    """The number of leading records that an earlier attempt stored. The others follow the marker."""
 
     def encode(self) -> bytes:
         return MARKER + _MARKER.pack(*self)
@@ -51,9 +51,9 @@ class _Batch(NamedTuple):
     sequence: int
     size: int
     stored: int
-    """Less than `size` if a failure tore the batch."""
+    """The number of stored records: less than `size` after a partial write."""
     offset: int
-    """Of its first record; -1 if other records came between its parts."""
+    """The offset of the first record; -1 if other records came between the batch's parts."""
 
 
 class _Producer(NamedTuple):
@@ -105,7 +105,7 @@ class ProducerTable:
         return 0, -1
 
     def add(self, marker: Marker, records: int, offset: int, now_ms: int) -> int:
-        """Note the number of `records` that follow a marker, from `offset` on. Return the batch's offset, or -1."""
+        """Register a producer's batch, with `records` records stored from `offset` on. Return its base offset or -1."""
         known, batches = 0, tuple[_Batch, ...]()
         if (old := self._producers.pop(marker.producer_id, None)) is not None and old.epoch == marker.epoch:
             known, batches = old.known, old.batches
@@ -121,7 +121,7 @@ class ProducerTable:
         return offset
 
     def expire(self, before_ms: int) -> None:
-        """Drop the producers whose last batch is older."""
+        """Drop the producers that have written nothing since `before_ms`."""
         self._forget([each for each, producer in self._producers.items() if producer.time_ms < before_ms])
 
     def _forget(self, producer_ids: Iterable[int]) -> None:
@@ -135,7 +135,7 @@ class ProducerTable:
         return other
 
     def encode(self) -> bytes:
-        """Return the payload of a snapshot."""
+        """Encode the table as the payload of a snapshot record."""
         parts = [SNAPSHOT, _FORGOTTEN.pack(self._forgotten)]
         for producer_id, (epoch, known, time_ms, batches) in self._producers.items():
             parts.append(_PRODUCER.pack(producer_id, epoch, known, time_ms, len(batches)))

@@ -39,11 +39,11 @@ class _Schedule:
         self.inputs: object = None
         """What the last purge depended on, apart from time and the watched records."""
         self.watches: dict[str, asyncio.Task[None]] = {}
-        """Each ends at the next change, or when it fails."""
+        """The metadata watches by name. Each task ends at the next change, or when its watch fails."""
 
 
 class Retention:
-    """The policy of an adopted stream is left to `stream maintain`, unless a client has configured the topic."""
+    """Periodically purges partitions. An adopted stream without topic configs is left to `stream maintain`."""
 
     def __init__(self, shared: Shared, partitions: Partitions) -> None:
         self._namespace = shared.namespace
@@ -94,7 +94,7 @@ class Retention:
                     log.warning("cannot apply the retention of %s: %s", topic.stream(index), error)
 
     async def _watch(self, schedule: _Schedule, name: str, states: AsyncGenerator[object, None]) -> None:
-        """Return once every later change will end the schedule's watch of this name."""
+        """Start a watch that triggers the partition's next purge, unless it exists, and wait until it is active."""
         started = asyncio.Event()
 
         async def watch() -> None:
@@ -110,7 +110,7 @@ class Retention:
             await started.wait()
 
     async def _maintain(self, topic: Topic, index: int, schedule: _Schedule) -> float:
-        """Return the seconds for which nothing more can expire unless something changes."""
+        """Upgrade a partition's settings and purge it. Return the seconds until the next purge is due."""
         settings = self._namespace.context.settings(topic.stream(index))
         schedule.watches = {name: watch for name, watch in schedule.watches.items() if not watch.done()}
         await self._watch(schedule, "policy", settings.watch())
@@ -151,7 +151,7 @@ class Retention:
         number, size = self._written(topic, index) or (0, 0)
 
         async def with_open_segment(policy: RetentionPolicy | None) -> RetentionPolicy | None:
-            """Kafka counts the open segment too. Once that is completed, it must not count twice."""
+            """Subtract the active segment from the size limit, as Kafka does, unless it was completed meanwhile."""
             if policy is None or policy.keep_bytes is None:
                 return policy
             listed = (await stream.segments.load()).segments

@@ -30,12 +30,12 @@ class Users:
     """The file `sasl.users.file`, with one `NAME=PASSWORD` per line. It is read again when it changes."""
 
     def __init__(self, runtime: Runtime, path: str) -> None:
-        """Raises `ConfigurationError`."""
+        """Read the users file. Raises `ConfigurationError`."""
         self._path = path
         self._version = file_version(path)
         self._passwords = self._read()
         self.secret = runtime.uuid().encode()
-        """Unpredictable, and the source of salts."""
+        """The random key from which SCRAM salts are derived."""
 
     def password(self, name: bytes) -> bytes | None:
         if (version := file_version(self._path)) != self._version:
@@ -58,7 +58,7 @@ class Users:
 
 
 class Authentication:
-    """One client's exchange. `user` is set when it has succeeded."""
+    """One client's SASL exchange. `user` is set when it has succeeded."""
 
     def __init__(self, mechanism: str, users: Users, nonce: str) -> None:
         self.user: str | None = None

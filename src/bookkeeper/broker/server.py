@@ -154,7 +154,7 @@ class Broker:
 
 
 def _handlers(*apis: object) -> dict[str, Handler]:
-    """An API is served by the method that has its name in snake case."""
+    """Map each API to its handler: the method that has the API's name in snake case."""
     return {
         name: getattr(each, snake_case(name)) for name in VERSIONS for each in apis if hasattr(each, snake_case(name))
     }

@@ -9,7 +9,7 @@ from .errors import KafkaError
 
 
 class Traffic:
-    """All counters are by topic, except `errors`, which is by API and error name."""
+    """Counts records and bytes by topic, and errors by API and error name."""
 
     def __init__(self) -> None:
         self.records_in: Counter[str] = Counter()

@@ -233,7 +233,7 @@ async def test_bare_tokens_follow_version_0_of_the_sasl_handshake(k, tmp_path, p
 
 
 @simulated()
-async def test_messages_with_many_elements_are_decoded_and_encoded_in_turns_and_keep_their_order(k, monkeypatch):
+async def test_messages_with_many_elements_are_decoded_and_encoded_incrementally_and_keep_their_order(k, monkeypatch):
     runs = []
     for module in ("connection", "messages"):
         monkeypatch.setattr(

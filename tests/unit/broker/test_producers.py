@@ -20,7 +20,7 @@ def outcome(table, *batch):
         return error.error_code.name
 
 
-def test_the_table_tells_new_repeated_and_misplaced_batches_apart():
+def test_the_table_distinguishes_new_duplicate_and_out_of_order_batches():
     table = ProducerTable(-1)
     assert outcome(table, 7, 0, 2, 2) == "OUT_OF_ORDER_SEQUENCE_NUMBER"
     for number in range(7):
