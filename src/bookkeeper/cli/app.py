@@ -20,7 +20,7 @@ from .. import compiled
 from ..version import __version__
 from .java_arguments import translate
 from .options import JsonOption
-from .output import console, print_json
+from .output import console, print_json, print_line
 
 OPTIONS: dict[str, Any] = {"help_option_names": ["-h", "--help"]}
 
@@ -192,4 +192,4 @@ def version(as_json: JsonOption = False) -> None:
         print_json(parts)
     else:
         for name, number in parts.items():
-            console.print(f"{name} {number}", markup=False, soft_wrap=True)
+            print_line(f"{name} {number}")

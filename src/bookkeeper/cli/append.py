@@ -26,7 +26,7 @@ from typing import Any, Protocol
 from ..errors import BookKeeperError, IncorrectParameterError
 from ..runtime import Runtime
 from ..spark.jobs.ingestion import text
-from .output import progress_bar, remark
+from .output import fail, progress_bar, remark
 from .session import Stop
 
 APPEND_WINDOW = 10_000
@@ -69,6 +69,14 @@ class LineSource:
     def open(self) -> int:
         """A descriptor to read from."""
         return os.dup(0) if self.path is None else os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
+
+
+def line_sources(files: list[Path] | None) -> list[LineSource]:
+    """Return the files, or else standard input. Ends the command if a path is not a file."""
+    for path in files or []:
+        if not path.is_file():
+            fail(f"{path} is not a file")
+    return [LineSource(path) for path in files] if files else [LineSource()]
 
 
 class Input:

@@ -18,9 +18,8 @@ from ..types import BookieId, parse_bookie_id
 from . import remote
 from .options import JsonOption, duration_option, grouped
 from .output import EXIT_USAGE, execute, fail, human_bytes, print_json, print_table, remark
-from .session import client_of, store_of
+from .session import Access, Session, open_session, run_on_cluster
 from .settings import ClusterOptions
-from .target import require_cluster
 
 app = typer.Typer(no_args_is_help=True, help="List the bookies of a cluster, and assign them to groups and racks.")
 
@@ -36,16 +35,15 @@ def list_(
     as_json: JsonOption = False,
 ) -> None:
     """List all bookies with their state, disk space and assigned groups and racks. Exits with 1 if there are none."""
+    if wait:
+        execute(lambda runtime: _wait(runtime, cluster, wait, timeout))
 
-    async def main(runtime: Runtime) -> None:
-        if wait:
-            await _wait(runtime, cluster, wait, timeout)
-        async with client_of(cluster, runtime) as bk:
-            writable = await bk.writable_bookies()
-            readonly = await bk.readonly_bookies() - writable
-            known = await bk.all_bookies()
-            space = await bk.bookie_info()
-            assigned = await _assignments(bk)
+    async def work(session: Session) -> None:
+        writable = await session.client.writable_bookies()
+        readonly = await session.client.readonly_bookies() - writable
+        known = await session.client.all_bookies()
+        space = await session.client.bookie_info()
+        assigned = await _assignments(session.client)
         rows = [
             {
                 "bookie": bookie,
@@ -67,7 +65,7 @@ def list_(
                 "bookie`, or pass --wait if they are starting"
             )
 
-    execute(main)
+    run_on_cluster(cluster, work, Access.CLIENT)
 
 
 async def _assignments(bk: BookKeeper) -> Callable[[BookieId], dict[str, Any]]:
@@ -110,16 +108,15 @@ def assign(
         fail(f"{ALL!r} stands for all bookies, and cannot be the name of a group", EXIT_USAGE)
     address = cluster.target()
 
-    async def main(runtime: Runtime) -> mapping.Assignments:
-        async with store_of(cluster, runtime) as driver:
-            await require_cluster(driver, address)
-            known = {*(await driver.discovery.list_all()).value, *(await mapping.read_assignments(driver.tree)).groups}
-            if not (new or bookie_id in known or await driver.registration.is_registered(bookie_id)):
-                fail(f"{bookie} is not a bookie of {address}: see `bookkeeper bookies list`, or pass --new")
-            await mapping.assign(driver.tree, bookie_id, groups, location)
-            return await mapping.read_assignments(driver.tree)
+    async def work(session: Session) -> mapping.Assignments:
+        driver = session.driver
+        known = {*(await driver.discovery.list_all()).value, *(await mapping.read_assignments(driver.tree)).groups}
+        if not (new or bookie_id in known or await driver.registration.is_registered(bookie_id)):
+            fail(f"{bookie} is not a bookie of {address}: see `bookkeeper bookies list`, or pass --new")
+        await mapping.assign(driver.tree, bookie_id, groups, location)
+        return await mapping.read_assignments(driver.tree)
 
-    now = execute(main)
+    now = run_on_cluster(cluster, work)
     where = f", in rack {now.racks[bookie]}" if bookie in now.racks else ""
     remark(f"{bookie} at {address} has the groups: {', '.join(sorted(now.groups.get(bookie, ()))) or 'none'}{where}")
 
@@ -132,7 +129,7 @@ async def _wait(runtime: Runtime, cluster: ClusterOptions, count: int, timeout: 
     trouble: BookKeeperError | None = None
     found = 0
 
-    async def look(bk: BookKeeper) -> None:
+    async def poll(bk: BookKeeper) -> None:
         nonlocal found
         while (found := len(await bk.writable_bookies())) < count:  # noqa: ASYNC110 - the store decides
             await asyncio.sleep(RETRY_SECONDS)
@@ -141,8 +138,8 @@ async def _wait(runtime: Runtime, cluster: ClusterOptions, count: int, timeout: 
         async with asyncio.timeout(timeout):
             while True:
                 try:
-                    async with client_of(cluster, runtime) as bk:
-                        return await look(bk)
+                    async with open_session(runtime, cluster, Access.CLIENT) as session:
+                        return await poll(session.client)
                 except BookKeeperError as error:
                     trouble = error
                 await asyncio.sleep(RETRY_SECONDS)

@@ -17,7 +17,7 @@ from ..runtime import Runtime
 from ..streams.namespace import Namespace
 from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, log_to_stderr
 from .options import grouped
-from .output import EXIT_USAGE, console, fail
+from .output import EXIT_USAGE, fail, print_line
 from .session import stoppable
 from .stream.common import NamespaceOptions
 
@@ -68,10 +68,10 @@ def broker(
                     from ..broker.metrics import serve_metrics
 
                     address = await stack.enter_async_context(serve_metrics(server))
-                    console.print(f"metrics=http://{address}/metrics", markup=False, soft_wrap=True)
+                    print_line(f"metrics=http://{address}/metrics")
                 await stack.enter_async_context(server)
                 runtime.settle_memory()
-                console.print(f"bootstrap.servers={server.bootstrap_servers}", markup=False, soft_wrap=True)
+                print_line(f"bootstrap.servers={server.bootstrap_servers}")
                 await stop.asked.wait()
 
     where.run(serve, create=True)

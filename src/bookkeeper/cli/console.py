@@ -57,7 +57,7 @@ def console(
             (check_path if where.startswith("/") else parse_namespace)(where)
         with stoppable(signal.SIGHUP) as stop:
             async with serve_console(runtime, config, options) as url:
-                output.console.print(f"console={url}", markup=False, soft_wrap=True)
+                output.print_line(f"console={url}")
                 await stop.asked.wait()
 
     output.execute(main)

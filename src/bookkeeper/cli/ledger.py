@@ -19,14 +19,14 @@ from typing import Annotated, Any
 
 import typer
 
-from ..client.client import BookKeeper
+from ..client.client import RESERVED, BookKeeper
 from ..client.reader import LedgerReader
 from ..client.writer import LedgerWriter
 from ..errors import BookKeeperError, IllegalOpError, NoSuchLedgerOnMetadataError, NotEnoughBookiesError
 from ..metadata.ledger_metadata import LedgerMetadata
 from ..runtime import Runtime
 from ..types import DigestType
-from .append import BadInput, LineSource, append_all
+from .append import BadInput, LineSource, append_all, line_sources
 from .options import JsonOption, PasswordOptions, grouped, pairs
 from .output import (
     EXIT_USAGE,
@@ -34,7 +34,6 @@ from .output import (
     console,
     date_text,
     entries_text,
-    execute,
     fail,
     human_bytes,
     print_json,
@@ -42,7 +41,13 @@ from .output import (
     remark,
     text_of,
 )
-from .session import Stop, client_of, is_reserved, open_reader, stoppable, store_of
+from .session import (
+    Access,
+    Session,
+    Stop,
+    run_on_cluster,
+    stoppable,
+)
 from .settings import ClusterOptions
 from .target import LedgerTargets, announce
 
@@ -108,25 +113,24 @@ def create(
     key = password.secret()
     custom = {name: value.encode() for name, value in pairs("--metadata", metadata)}
 
-    async def main(runtime: Runtime) -> None:
-        async with client_of(cluster, runtime) as bk:
-            try:
-                ledger_id = await bk.reserve_ledger(
-                    ensemble_size=size,
-                    write_quorum=write,
-                    ack_quorum=ack,
-                    password=key,
-                    digest=digest,
-                    custom_metadata=custom,
-                )
-            except NotEnoughBookiesError as error:
-                fail(f"{error}; check `bookkeeper bookies list`, or lower -e and -w")
+    async def work(session: Session) -> None:
+        try:
+            ledger_id = await session.client.reserve_ledger(
+                ensemble_size=size,
+                write_quorum=write,
+                ack_quorum=ack,
+                password=key,
+                digest=digest,
+                custom_metadata=custom,
+            )
+        except NotEnoughBookiesError as error:
+            fail(f"{error}; check `bookkeeper bookies list`, or lower -e and -w")
         if as_json:
             print_json({"ledger": ledger_id})
         else:
             console.print(str(ledger_id))
 
-    execute(main)
+    run_on_cluster(cluster, work, Access.CLIENT)
 
 
 # --- append ---
@@ -147,25 +151,20 @@ def append(
     Lines are sent as they arrive. At the end of the input, or on Ctrl-C or SIGTERM, the command closes the ledger and
     reports how many entries are stored.
     """
-    for path in files or []:
-        if not path.is_file():
-            fail(f"{path} is not a file")
-    sources = [LineSource(path) for path in files] if files else [LineSource()]
+    sources = line_sources(files)
     key = password.secret()
     config = cluster.client_settings()
 
-    async def main(runtime: Runtime) -> int:
-        async with client_of(cluster, runtime) as bk:
-            try:
-                writer = await bk.claim_ledger(ledger_id, password=key)
-            except IllegalOpError as error:
-                fail(f"{error}; a ledger is written once: create another with `bookkeeper ledger create`")
-            with stoppable(signal.SIGHUP) as stop:
-                failure = await _write(runtime, writer, sources, raw, config.nettyMaxFrameSizeBytes, stop)
-                return _report(writer, failure, stop, as_json)
+    async def work(session: Session) -> int:
+        try:
+            writer = await session.client.claim_ledger(ledger_id, password=key)
+        except IllegalOpError as error:
+            fail(f"{error}; a ledger is written once: create another with `bookkeeper ledger create`")
+        with stoppable(signal.SIGHUP) as stop:
+            failure = await _write(session.runtime, writer, sources, raw, config.nettyMaxFrameSizeBytes, stop)
+            return _report(writer, failure, stop, as_json)
 
-    code = execute(main)
-    if code:
+    if code := run_on_cluster(cluster, work, Access.CLIENT):
         raise typer.Exit(code)
 
 
@@ -181,9 +180,7 @@ async def _write(
     except asyncio.CancelledError:
         if stop.signal is None:
             raise
-        task = (
-            asyncio.current_task()
-        )  # asked to stop once more: the ledger is closed, and what it has is still reported
+        task = asyncio.current_task()  # a second signal: the ledger is closed, so still report its contents
         assert task is not None
         task.uncancel()
     return None
@@ -246,17 +243,16 @@ def read(
     if recover:
         announce(cluster, f"ledger {ledger_id}")
 
-    async def main(runtime: Runtime) -> None:
-        async with client_of(cluster, runtime) as bk:
-            record = await bk.get_ledger_metadata(ledger_id)
-            if recover and is_reserved(record):
-                fail(f"ledger {ledger_id} is reserved for `bookkeeper ledger append`: there is nothing to recover")
-            async with await open_reader(bk, ledger_id, key, recover=recover) as reader:
-                await _print_range(reader, first, last, count, printer)
-                if last is None and count is None:
-                    _say_if_open(reader, is_reserved(record))
+    async def work(session: Session) -> None:
+        record = await session.client.get_ledger_metadata(ledger_id)
+        if recover and is_reserved(record):
+            fail(f"ledger {ledger_id} is reserved for `bookkeeper ledger append`: there is nothing to recover")
+        async with await session.client.open_ledger(ledger_id, password=key, recover=recover) as reader:
+            await _print_range(reader, first, last, count, printer)
+            if last is None and count is None:
+                _say_if_open(reader, is_reserved(record))
 
-    execute(main)
+    run_on_cluster(cluster, work, Access.CLIENT)
 
 
 async def _print_range(
@@ -302,12 +298,12 @@ def tail(
     key = password.secret()
     printer = _Printer(raw, as_json)
 
-    async def main(runtime: Runtime) -> None:
-        async with client_of(cluster, runtime) as bk, await open_reader(bk, ledger_id, key) as reader:
+    async def work(session: Session) -> None:
+        async with await session.client.open_ledger(ledger_id, password=key) as reader:
             start = first if first is not None else reader.last_add_confirmed + 1
             await printer.print(reader.tail(start), count, flush=True)
 
-    execute(main)
+    run_on_cluster(cluster, work, Access.CLIENT)
 
 
 class _Printer:
@@ -355,9 +351,8 @@ class _Printer:
 def metadata(ledger_id: LedgerId, cluster: ClusterOptions, as_json: JsonOption = False) -> None:
     """Show a ledger's metadata."""
 
-    async def main(runtime: Runtime) -> None:
-        async with client_of(cluster, runtime) as bk:
-            record = await bk.get_ledger_metadata(ledger_id)
+    async def work(session: Session) -> None:
+        record = await session.client.get_ledger_metadata(ledger_id)
         description = describe(record)
         if as_json:
             print_json(description)
@@ -370,7 +365,7 @@ def metadata(ledger_id: LedgerId, cluster: ClusterOptions, as_json: JsonOption =
             [(str(first), ", ".join(members)) for first, members in record.ensembles.items()],
         )
 
-    execute(main)
+    run_on_cluster(cluster, work, Access.CLIENT)
 
 
 def _shown(key: str, value: Any) -> str:
@@ -411,10 +406,9 @@ def list_(
 ) -> None:
     """List all ledger ids. With --json, include their metadata."""
 
-    async def main(runtime: Runtime) -> None:
-        async with client_of(cluster, runtime) as bk:
-            ids = [ledger_id async for ledger_id in bk.list_ledgers()]
-            records = [record async for record in _records(bk, ids)] if long or as_json else []
+    async def work(session: Session) -> None:
+        ids = [ledger_id async for ledger_id in session.client.list_ledgers()]
+        records = [record async for record in _records(session.client, ids)] if long or as_json else []
         if as_json:
             print_json([describe(record) for record in records])
         elif long:
@@ -423,7 +417,7 @@ def list_(
             for ledger_id in ids:
                 console.print(str(ledger_id))
 
-    execute(main)
+    run_on_cluster(cluster, work, Access.CLIENT)
 
 
 async def _records(bk: BookKeeper, ids: list[int]) -> AsyncIterator[LedgerMetadata]:
@@ -431,6 +425,11 @@ async def _records(bk: BookKeeper, ids: list[int]) -> AsyncIterator[LedgerMetada
     for ledger_id in ids:
         with contextlib.suppress(NoSuchLedgerOnMetadataError):
             yield await bk.get_ledger_metadata(ledger_id)
+
+
+def is_reserved(record: LedgerMetadata) -> bool:
+    """Return whether the ledger still waits for its writer."""
+    return RESERVED in record.custom_metadata
 
 
 def _row(record: LedgerMetadata) -> tuple[str, ...]:
@@ -462,14 +461,12 @@ def delete(
     if not force and not typer.confirm(f"Permanently delete {len(ledger_ids)} ledger(s)?", err=True):
         raise typer.Exit(1)
 
-    async def main(runtime: Runtime) -> None:
-        async with client_of(cluster, runtime) as bk, store_of(cluster, runtime) as driver:
-            await target.verify(driver)
-            for ledger_id in ledger_ids:  # an unknown id suggests the wrong cluster: delete none
-                if await driver.restores.export_ledger(ledger_id) is None:  # an unreadable record may be deleted
-                    await bk.get_ledger_metadata(ledger_id)
-            await ledgers.delete(driver)
+    async def work(session: Session) -> None:
+        for ledger_id in ledger_ids:  # an unknown id suggests the wrong cluster: delete none
+            if await session.driver.restores.export_ledger(ledger_id) is None:  # an unreadable record may be deleted
+                await session.client.get_ledger_metadata(ledger_id)
+        await ledgers.delete(session)
 
-    execute(main)
+    run_on_cluster(target, work, Access.CLIENT)
     if as_json:
         print_json({"deleted": ledger_ids})

@@ -9,15 +9,26 @@ from typing import Annotated, Any
 
 import typer
 
-from ..autorecovery.daemon import connected, repair_with
+from ..autorecovery.daemon import repair_with
 from ..autorecovery.unrecoverable import Loss, Unrecoverable
 from ..errors import BKError, MetadataError, NoSuchLedger, ServiceUnavailable
-from ..runtime import Runtime
 from ..types import MAX_LEDGER_ID
 from .options import JsonOption, grouped
-from .output import EXIT_ERROR, EXIT_USAGE, console, counted, entries_text, execute, fail, print_json, remark, text_of
+from .output import (
+    EXIT_ERROR,
+    EXIT_USAGE,
+    console,
+    counted,
+    entries_text,
+    fail,
+    print_json,
+    print_line,
+    remark,
+    text_of,
+)
+from .session import Access, Session, require_cluster, run_on_cluster
 from .settings import ClusterOptions
-from .target import announce, require_cluster
+from .target import announce
 
 SHOWN_RANGES = 5
 
@@ -58,17 +69,17 @@ def losses(
     target = announce(cluster, "ledgers that cannot be recovered") if options.apply else None
     config, address, results = cluster.settings(), cluster.address(), []
 
-    async def main(runtime: Runtime) -> None:
-        async with connected(runtime, config, address) as (driver, client):
-            await (target.verify(driver) if target else require_cluster(driver, address))
-            ledgers = Unrecoverable(driver, client, repair_with(runtime, config, driver, client), gone)
-            await ledgers.check_gone()
-            async for loss in _process(ledgers, ledger_ids, options.apply):
-                results.append(_as_json(loss, options.apply) | ({"lost": [*_ranges(loss.entries)]} if as_json else {}))
-                if not as_json:
-                    _show(loss, options.apply)
+    async def work(session: Session) -> None:
+        driver, client = session.driver, session.client
+        await require_cluster(driver, address)
+        ledgers = Unrecoverable(driver, client, repair_with(session.runtime, config, driver, client), gone)
+        await ledgers.check_gone()
+        async for loss in _process(ledgers, ledger_ids, options.apply):
+            results.append(_as_json(loss, options.apply) | ({"lost": [*_ranges(loss.entries)]} if as_json else {}))
+            if not as_json:
+                _show(loss, options.apply)
 
-    execute(main)
+    run_on_cluster(target or cluster, work, Access.ADMIN)
     skipped = sum(bool(each["obstacles"]) for each in results)
     if as_json:
         print_json(results)
@@ -137,4 +148,4 @@ def _show(loss: Loss, apply: bool) -> None:
         lines.append(
             f"  {'done' if apply and not loss.obstacles else 'plan'}: {'; '.join(steps) or 'keep all entries'}"
         )
-    console.print("\n".join([*lines, *(f"  skipped: {each}" for each in loss.obstacles)]), soft_wrap=True)
+    print_line("\n".join([*lines, *(f"  skipped: {each}" for each in loss.obstacles)]))

@@ -13,7 +13,7 @@ import logging
 import re
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 import typer
 from rich.console import Console
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
     from rich.progress import Progress
 
     from ..runtime import Runtime
+
+T = TypeVar("T")
 
 EXIT_ERROR = 1
 EXIT_USAGE = 2
@@ -63,7 +65,7 @@ def complain(message: str) -> None:
 
 def remark(message: str) -> None:
     """One line on stderr that nothing is wrong with."""
-    notes.print(message, soft_wrap=True, markup=False)
+    notes.print(message, soft_wrap=True)
 
 
 def sure(question: str) -> bool:
@@ -80,18 +82,21 @@ def sure(question: str) -> bool:
         print(f"Invalid input: {answer}")
 
 
-def execute(main: Callable[[Runtime], Awaitable[Any]]) -> Any:
+def agreed(question: str) -> bool:
+    """Ask for confirmation only on a terminal, because scripts written for Java's shell expect no prompt."""
+    return not sys.stdin.isatty() or sure(question)
+
+
+def execute(main: Callable[[Runtime], Awaitable[T]]) -> T:
     """Run a command's coroutine; turn this package's errors into one line, Ctrl-C into exit code 130."""
     from ..runtime.real import run
 
     if logging.lastResort is not None:  # prints the warnings of commands that do not set up logging
         logging.lastResort.setFormatter(_LiteralFormatter())
     try:
-        return run(main)
-    except ConfigurationError as error:
-        fail(text_of(error), EXIT_USAGE)
-    except (BookKeeperError, OSError) as error:  # TimeoutError is an OSError
-        fail(text_of(error))
+        with cli_errors():
+            result: T = run(main)
+            return result
     except (KeyboardInterrupt, asyncio.CancelledError):
         raise typer.Exit(EXIT_INTERRUPTED) from None
 
@@ -117,6 +122,11 @@ def date_text(ms: int) -> str:
 
 def entries_text(number: int) -> str:
     return counted(number, "entry", "entries")
+
+
+def print_line(text: str) -> None:
+    """Print text to stdout without wrapping it."""
+    console.print(text, soft_wrap=True)
 
 
 def print_json(value: Any) -> None:

@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import asdict, dataclass
+from functools import partial
 from typing import Annotated, Any
 
 import typer
 
-from ..autorecovery.daemon import connected
 from ..autorecovery.rebalancing.plan import OPEN, Plan
 from ..autorecovery.rebalancing.rebalancer import DEFAULT_RATE, DEFAULT_TOLERANCE, Goal, Rebalancer
 from ..client.context import Placement
 from ..client.placement.mapping import read_assignments
 from ..client.placement.pulsar import RESOLVERS
 from ..client.placement.resolver import SCRIPT
-from ..config import ServerConfiguration
+from ..config import ClientConfiguration
 from ..errors import ConfigurationError, MetadataError
 from ..metadata.rebalance_status import RebalanceStatus
 from ..runtime import Runtime
@@ -28,19 +28,17 @@ from .output import (
     EXIT_USAGE,
     activity,
     complain,
-    console,
     counted,
-    execute,
     fail,
     human_bytes,
     notes,
     print_json,
+    print_line,
     print_table,
     remark,
 )
-from .session import store_of
+from .session import Access, Session, run_on_cluster
 from .settings import ClusterOptions
-from .target import require_cluster
 
 MIN_RATE = 1000
 LOG_SECONDS = 10
@@ -91,41 +89,39 @@ def rebalance(
     with --conf. With --apply, it exits with 1 if moves are left undone or a drained bookie is not empty.
     """
     goal, address = options.goal(), cluster.target() if apply else cluster.address()
+    resolver = run_on_cluster(cluster, partial(_rack_resolver, cluster.client_settings()))
+    config = cluster.settings(reppDnsResolverClass=resolver)
 
-    async def main(runtime: Runtime) -> bool:
-        config = await _settings(cluster, runtime)
-        async with connected(runtime, config, address) as (driver, client):
-            rebalancer, report = Rebalancer(config, driver, client, goal), _Report(goal, client.context.placement)
-            if not apply:
-                with activity("reading the ledger metadata"):
-                    plan = await rebalancer.plan()
-                report.plan(plan, as_json)
-                if plan.moves and not as_json:
-                    remark("nothing was changed; add --apply to move the data")
-                return True
-            remark(f"target: the cluster at {address} (instance id {await driver.admin.instance_id()})")
-            with activity("planning") as show:
-                plan = await rebalancer.run(lambda first: report.start(first, as_json), _progress(runtime, show))
-            return report.result(plan, rebalancer.status, rebalancer.failed, as_json)
+    async def work(session: Session) -> bool:
+        runtime, driver, client = session.runtime, session.driver, session.client
+        rebalancer, report = Rebalancer(config, driver, client, goal), _Report(goal, client.context.placement)
+        if not apply:
+            with activity("reading the ledger metadata"):
+                plan = await rebalancer.plan()
+            report.plan(plan, as_json)
+            if plan.moves and not as_json:
+                remark("nothing was changed; add --apply to move the data")
+            return True
+        remark(f"target: the cluster at {address} (instance id {await driver.admin.instance_id()})")
+        with activity("planning") as show:
+            plan = await rebalancer.run(lambda first: report.start(first, as_json), _progress(runtime, show))
+        return report.result(plan, rebalancer.status, rebalancer.failed, as_json)
 
-    if not execute(main):
+    if not run_on_cluster(cluster, work, Access.ADMIN, reppDnsResolverClass=resolver):
         raise typer.Exit(EXIT_ERROR)
 
 
-async def _settings(cluster: ClusterOptions, runtime: Runtime) -> ServerConfiguration:
-    """Use the stored racks unless a resolver is configured: a forgotten --conf must not put replicas in one rack."""
-    settings = cluster.client_settings()
-    async with store_of(cluster, runtime) as driver:
-        await require_cluster(driver, cluster.address())
-        if settings.networkTopologyScriptFileName or settings.reppDnsResolverClass.rpartition(".")[2] != SCRIPT:
-            return cluster.settings()
-        try:
-            if (await read_assignments(driver.tree)).racks:
-                return cluster.settings(reppDnsResolverClass=RESOLVERS[-1])
-        except MetadataError as error:
-            remark(f"warning: cannot read the stored racks: {error}")
+async def _rack_resolver(settings: ClientConfiguration, session: Session) -> str | None:
+    """Choose the stored racks unless a resolver is set: a forgotten --conf must not put replicas in one rack."""
+    if settings.networkTopologyScriptFileName or settings.reppDnsResolverClass.rpartition(".")[2] != SCRIPT:
+        return None
+    try:
+        if (await read_assignments(session.driver.tree)).racks:
+            return RESOLVERS[-1]
+    except MetadataError as error:
+        remark(f"warning: cannot read the stored racks: {error}")
     remark("note: no racks are known; if the clients use a topology script, pass their settings with --conf")
-    return cluster.settings()
+    return None
 
 
 def _progress(runtime: Runtime, show: Callable[[str], None]) -> Callable[[RebalanceStatus], None]:
@@ -176,10 +172,10 @@ class _Report:
             print_json(self._document(plan) | counts | {"failed": failed, "done": done})
             return done
         self._table(plan)
-        _say(f"moved {counted(status.moved_ledgers, 'ledger')} and copied {human_bytes(status.copied_bytes)}")
+        print_line(f"moved {counted(status.moved_ledgers, 'ledger')} and copied {human_bytes(status.copied_bytes)}")
         self._limits(plan)
         if status.moved_ledgers:
-            _say("the old copies are freed by garbage collection and compaction; back up the metadata again now")
+            print_line("the old copies are freed by garbage collection and compaction; back up the metadata again now")
         for ledger_id, error in [*failed.items()][:EXAMPLES]:
             remark(f"warning: ledger {ledger_id} was not moved: {error}")
         if plan.moves:
@@ -187,7 +183,7 @@ class _Report:
         elif self._goal.drain:
             names = ", ".join(self._goal.drain)
             if done:
-                _say(f"no ledger uses {names}")
+                print_line(f"no ledger uses {names}")
             else:
                 complain(f"some ledgers still use {names}")
         return done
@@ -207,11 +203,11 @@ class _Report:
 
     def _summary(self, plan: Plan) -> None:
         if not plan.moves:
-            _say("nothing to move")
+            print_line("nothing to move")
             return
         rate = self._goal.rate
         time = f", about {_duration(plan.size / rate)} at {human_bytes(rate)}/s" if rate else ""
-        _say(f"plan: move {human_bytes(plan.size)} of {counted(len(plan.moves), 'ledger')}{time}")
+        print_line(f"plan: move {human_bytes(plan.size)} of {counted(len(plan.moves), 'ledger')}{time}")
 
     def _limits(self, plan: Plan) -> None:
         """Explain what the plan does not achieve."""
@@ -221,13 +217,15 @@ class _Report:
         for reason, ids in by_reason.items():
             some = ", ".join(map(str, ids[:EXAMPLES])) + (", ..." if len(ids) > EXAMPLES else "")
             advice = "; wait for its writer, or close it with `bookkeeper ledger read --recover`" * (reason == OPEN)
-            _say(f"{counted(len(ids), 'ledger')} ({some}) cannot leave: {reason}{advice}")
+            print_line(f"{counted(len(ids), 'ledger')} ({some}) cannot leave: {reason}{advice}")
         if not plan.balanced:
             reasons = " or ".join(reason for reason, _ in plan.refusals.most_common())
             cause = (
                 f"each emptier bookie {reasons}" if reasons else "the ledgers are too large, open or awaiting repair"
             )
-            _say(f"usage cannot be brought within {100 * self._goal.tolerance:g}% of the fullest bookie's: {cause}")
+            print_line(
+                f"usage cannot be brought within {100 * self._goal.tolerance:g}% of the fullest bookie's: {cause}"
+            )
         for bookie in self._goal.drain:
             if plan.bookies[bookie].writable:
                 remark(
@@ -252,10 +250,6 @@ class _Report:
             "blocked": [{"ledger": each.ledger_id, "reason": each.reason} for each in plan.blocked],
             "balanced": None if self._goal.drain else plan.balanced,
         }
-
-
-def _say(text: str) -> None:
-    console.print(text, soft_wrap=True)
 
 
 def _duration(seconds: float) -> str:

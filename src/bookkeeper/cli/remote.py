@@ -18,9 +18,8 @@ from ..runtime import Runtime
 from ..types import BookieId, is_loopback, parse_bookie_id
 from .options import JsonOption, grouped
 from .output import EXIT_ERROR, EXIT_USAGE, complain, execute, fail, print_json, print_table, remark, text_of
-from .session import store_of
+from .session import open_session
 from .settings import ClusterOptions
-from .target import require_cluster
 
 SETTINGS = "/api/v1/config/server_config"
 MODE = "/api/v1/bookie/state/readonly"
@@ -132,15 +131,15 @@ async def _services(
 ) -> dict[BookieId, BookieServiceInfo]:
     """The registrations of these bookies, or of all running ones."""
     address, found = cluster.target(), {}
-    async with store_of(cluster, runtime) as driver:
-        await require_cluster(driver, address)
+    async with open_session(runtime, cluster) as session:
+        discovery = session.driver.discovery
         if not ids:
-            ids = sorted({bookie for mode in Mode for bookie in (await driver.discovery.list(mode)).value})
-            for bookie in sorted((await driver.discovery.list_all()).value - set(ids)):
+            ids = sorted({bookie for mode in Mode for bookie in (await discovery.list(mode)).value})
+            for bookie in sorted((await discovery.list_all()).value - set(ids)):
                 remark(f"warning: {bookie} is down, and is not changed")
         for bookie in ids:
             try:
-                found[bookie] = await driver.discovery.info(bookie)
+                found[bookie] = await discovery.info(bookie)
             except NoSuchBookie:
                 fail(f"{bookie} is not a running bookie of {address}: see `bookkeeper bookies list`")
     if not found:

@@ -29,7 +29,7 @@ from .configuration.readings import check_data_is_not_elsewhere, differences_fro
 from .configuration.startup import check_clients
 from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, VerboseOption, log_to_stderr
 from .options import grouped
-from .output import console, execute, fail, notes, text_of
+from .output import execute, fail, print_line, remark, text_of
 from .settings import ConfOption, Sources
 
 log = logging.getLogger(__name__)
@@ -193,7 +193,7 @@ async def _recover(runtime: Runtime, config: ServerConfiguration) -> None:
     own = (await identify(runtime, config)).bookie_id
     async with _published(runtime, config, None) as told:
         working = runtime.spawn(run_autorecovery(runtime, config, own, told), name="autorecovery")
-        console.print(f"autorecovery runs as {own}", markup=False, soft_wrap=True)
+        print_line(f"autorecovery runs as {own}")
         asked = runtime.spawn(stop.wait(), name="asked to stop")
         await asyncio.wait([working, asked], return_when=asyncio.FIRST_COMPLETED)
         for task in (working, asked):
@@ -220,11 +220,11 @@ async def _serve(runtime: Runtime, config: ServerConfiguration) -> ExitCode:
             server = Bookie(runtime, config, open_peers=_open_peers, predecessor=server)
     except (BookKeeperError, OSError) as error:
         code = server.exit_code_of(error)
-        notes.print(f"error: {text_of(error)}", markup=False, soft_wrap=True)
+        remark(f"error: {text_of(error)}")
     else:
         log.info("ended with exit code %d", code)
         if server.failure is not None:
-            notes.print(f"error: {text_of(server.failure)}", markup=False, soft_wrap=True)
+            remark(f"error: {text_of(server.failure)}")
     if server.hangs:
         runtime.end_process(code)
     return code
@@ -266,7 +266,7 @@ async def _run(
         return ExitCode.OK
     finally:
         asked.cancel()
-    console.print(f"bookie {server.bookie_id} serves", markup=False, soft_wrap=True)
+    print_line(f"bookie {server.bookie_id} serves")
     healing = _heal(runtime, server, config, told)
     ended = runtime.spawn(server.wait_stopped(), name="end")
     asked = runtime.spawn(stop.wait(), name="asked to stop")

@@ -1,4 +1,7 @@
-"""How commands reach a cluster, and how they are stopped."""
+"""Connects a command to its cluster, and handles the signals that stop it.
+
+A command passes its work to `run_on_cluster`. One that is already on the event loop uses `open_session`.
+"""
 
 from __future__ import annotations
 
@@ -6,37 +9,131 @@ import asyncio
 import contextlib
 import logging
 import signal
-from collections.abc import AsyncIterator, Iterator
-from typing import Any
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Any, TypeVar
 
 import bookkeeper
 
-from ..client.client import RESERVED, BookKeeper
-from ..client.reader import LedgerReader
+from ..client.client import BookKeeper
 from ..config import ClientConfiguration, StoreSettings
+from ..errors import MetadataError, NotInitialized
 from ..metadata import open_driver
 from ..metadata.api import MetadataDriver
-from ..metadata.ledger_metadata import LedgerMetadata
 from ..runtime import Runtime
+from .output import execute
 from .settings import ClusterOptions
 
-
-def client_of(cluster: ClusterOptions, runtime: Runtime, **overrides: Any) -> BookKeeper:
-    """A client with the command's settings, not yet connected."""
-    return connect(cluster.address(), runtime, cluster.client_settings(**overrides))
+T = TypeVar("T")
 
 
-def store_of(
-    cluster: ClusterOptions, runtime: Runtime, *, create: bool = False
-) -> contextlib.AbstractAsyncContextManager[MetadataDriver]:
-    """A connected metadata driver with the command's settings."""
-    return driver_of(cluster.address(), runtime, cluster.settings(), create=create)
+class Access(Enum):
+    """The kind of connection that a command needs."""
+
+    METADATA = auto()
+    """The metadata store, which must hold a cluster."""
+    STORE = auto()
+    """The metadata store, with or without a cluster."""
+    NEW_STORE = auto()
+    """Like `STORE`, but a missing store is created."""
+    CLIENT = auto()
+    """The metadata store and a client with an application's settings."""
+    ADMIN = auto()
+    """The metadata store and a client with autorecovery's settings and credentials."""
 
 
-def connect(uri: str, runtime: Runtime, config: ClientConfiguration | None = None) -> BookKeeper:
-    """A client for a command, not yet connected."""
+@dataclass(frozen=True)
+class Session:
+    """A command's open connections to a cluster."""
+
+    runtime: Runtime
+    driver: MetadataDriver
+    _client: BookKeeper | None = None
+
+    @property
+    def client(self) -> BookKeeper:
+        assert self._client is not None, "needs Access.CLIENT or Access.ADMIN"
+        return self._client
+
+
+@dataclass(frozen=True)
+class Target:
+    """The identity of a cluster before the user confirmed a destructive command."""
+
+    cluster: ClusterOptions
+    exists: bool
+    instance_id: str | None
+
+    @classmethod
+    async def read(cls, cluster: ClusterOptions, driver: MetadataDriver) -> Target:
+        exists = await driver.admin.exists()
+        return cls(cluster, exists, await driver.admin.instance_id() if exists else None)
+
+    def __str__(self) -> str:
+        return f"the cluster at {self.cluster.address()} (instance id {self.instance_id})"
+
+
+def run_on_cluster(
+    where: ClusterOptions | Target,
+    work: Callable[[Session], Awaitable[T]],
+    access: Access = Access.METADATA,
+    **overrides: Any,
+) -> T:
+    """Run `work` in a new session and return its result. An error ends the command with a one-line message."""
+
+    async def main(runtime: Runtime) -> T:
+        async with open_session(runtime, where, access, **overrides) as session:
+            return await work(session)
+
+    return execute(main)
+
+
+@contextlib.asynccontextmanager
+async def open_session(
+    runtime: Runtime, where: ClusterOptions | Target, access: Access = Access.METADATA, **overrides: Any
+) -> AsyncIterator[Session]:
+    """Connect with the command's settings and `overrides`. Raises `MetadataError` if a `Target` was replaced."""
+    cluster = where.cluster if isinstance(where, Target) else where
+    uri, client = cluster.address(), None
+    async with contextlib.AsyncExitStack() as stack:
+        if access is Access.CLIENT:
+            config = cluster.client_settings(**overrides)
+            driver = open_driver(uri, runtime, config)
+            client = await stack.enter_async_context(connect(uri, runtime, config, driver))
+        elif access is Access.ADMIN:
+            from ..autorecovery.daemon import connected
+
+            _quiet_libraries()
+            driver, client = await stack.enter_async_context(connected(runtime, cluster.settings(**overrides), uri))
+        else:
+            opening = driver_of(uri, runtime, cluster.settings(**overrides), create=access is Access.NEW_STORE)
+            driver = await stack.enter_async_context(opening)
+        if isinstance(where, Target):
+            if await Target.read(cluster, driver) != where:
+                raise MetadataError(f"{where} was replaced while this command ran; nothing was changed")
+        elif access is Access.METADATA:
+            await require_cluster(driver, uri)
+        yield Session(runtime, driver, client)
+
+
+async def require_cluster(driver: MetadataDriver, address: str) -> None:
+    """Raise `NotInitialized` if the store has no cluster."""
+    if not await driver.admin.exists():
+        raise NotInitialized(
+            f"there is no cluster in the metadata store {address}: check the URI, or create one with "
+            "`bookkeeper shell initnewcluster`"
+        )
+
+
+def connect(
+    uri: str, runtime: Runtime, config: ClientConfiguration | None = None, driver: MetadataDriver | None = None
+) -> BookKeeper:
+    """Create an unconnected client, by default with the settings from the environment."""
     _quiet_libraries()
-    return bookkeeper.connect(uri, config=config or ClusterOptions(uri).client_settings(), runtime=runtime)
+    return bookkeeper.connect(
+        uri, config=config or ClusterOptions(uri).client_settings(), runtime=runtime, driver=driver
+    )
 
 
 @contextlib.asynccontextmanager
@@ -58,16 +155,6 @@ def _quiet_libraries() -> None:
     logging.getLogger("kazoo").setLevel(logging.CRITICAL)
 
 
-async def open_reader(bk: BookKeeper, ledger_id: int, password: bytes, *, recover: bool = False) -> LedgerReader:
-    """A ledger, to be read. Only with `recover` its writer is fenced and the ledger closed."""
-    return await bk.open_ledger(ledger_id, password=password, recover=recover)
-
-
-def is_reserved(record: LedgerMetadata) -> bool:
-    """Whether the ledger is waiting for its writer."""
-    return RESERVED in record.custom_metadata
-
-
 class Stop:
     """A request to stop, by Ctrl-C or SIGTERM. A second one stops the command at once."""
 
@@ -83,6 +170,18 @@ class Stop:
     def by(self, number: signal.Signals) -> None:
         self.signal = number
         self.asked.set()
+
+    async def race(self, work: Awaitable[T]) -> asyncio.Future[T]:
+        """Wait for `work`, and cancel it if a stop is requested first. Return its finished or cancelled future."""
+        running, requested = asyncio.ensure_future(work), asyncio.ensure_future(self.asked.wait())
+        try:
+            await asyncio.wait([running, requested], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            requested.cancel()
+            running.cancel()
+        if not running.done():
+            await asyncio.wait([running])
+        return running
 
 
 @contextlib.contextmanager

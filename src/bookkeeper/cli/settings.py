@@ -91,11 +91,6 @@ class Sources:
         return ServerConfiguration.from_properties(self.properties, overrides, source, quiet=quiet)
 
 
-def bookie_settings(conf: Path | None, exit_code: int, **overrides: Any) -> ServerConfiguration:
-    """The settings of one bookie, with the `overrides` that are not None on top."""
-    return Sources(conf, exit_code).load(**overrides)
-
-
 @dataclass(frozen=True)
 class ClusterOptions:
     """The cluster that a command works on, and its settings. Every method ends the command on invalid settings."""

@@ -31,7 +31,7 @@ from ..streams.topics.catalog import MAX_REPLICAS
 from ..streams.topics.configs import checked_configs, size_warning
 from ..streams.topics.topic import check_topic_name
 from .options import JsonOption, grouped
-from .output import EXIT_USAGE, console, counted, fail, one_line, print_json, print_table, remark, sure
+from .output import EXIT_USAGE, counted, fail, one_line, print_json, print_line, print_table, remark, sure
 from .stream.common import ForceOption, NamespaceOptions
 
 topic_app = typer.Typer(no_args_is_help=True, help="Create, list, inspect, alter and delete Kafka topics.")
@@ -167,7 +167,7 @@ def topic_info(name: TopicName, at: NamespaceOptions, as_json: JsonOption = Fals
         print_json(_describe(topic, brokers) | {"records": records, "offsets": rows})
         return
     title = f"{name} has {counted(records, 'record')} in {counted(topic.partitions, 'partition')}"
-    console.print("; ".join(filter(None, [title, _configs_text(topic)])), soft_wrap=True)
+    print_line("; ".join(filter(None, [title, _configs_text(topic)])))
     print_table(None, list(rows[0]), [[_or_dash(value) for value in row.values()] for row in rows])
     if topic.compacted:
         remark(NEVER_SHRINKS)
@@ -289,6 +289,6 @@ def group_info(
     members_text = counted(len(group.members), "member")
     uncommitted = sum(row.end - row.start for row in progress if row.committed is None)
     rest = f"; partitions that it has not committed to hold {uncommitted:,} more" if uncommitted else ""
-    console.print(f"{one_line(name)} has {members_text} and a lag of {counted(lag, 'record')}{rest}", soft_wrap=True)
+    print_line(f"{one_line(name)} has {members_text} and a lag of {counted(lag, 'record')}{rest}")
     cells = [(*row[:-1], row.member and f"{row.member.client_id} at {row.member.client_host}") for row in progress]
     print_table(None, Progress._fields, [list(map(_or_dash, row)) for row in cells])

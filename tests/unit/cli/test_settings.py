@@ -9,7 +9,7 @@ from typer.testing import CliRunner
 
 from bookkeeper.cli.app import app
 from bookkeeper.cli.reference import all_commands
-from bookkeeper.cli.settings import ClusterOptions, bookie_settings
+from bookkeeper.cli.settings import ClusterOptions, Sources
 from bookkeeper.metadata import drivers
 
 COMMANDS = {path: command for path, command in all_commands().items() if not hasattr(command, "commands")}
@@ -123,7 +123,7 @@ def test_order_of_address_sources(conf, monkeypatch):
     assert ClusterOptions().address() == "memory://key"
     monkeypatch.setenv("BOOKKEEPER_URI", "memory://variable")
     assert ClusterOptions().address() == "memory://variable"
-    assert bookie_settings(None, 1).metadataServiceUri == "memory://key"
+    assert Sources(None, 1).load().metadataServiceUri == "memory://key"
     assert ClusterOptions("memory://typed", conf).target() == "memory://typed"
 
 

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from bookkeeper.cli.shell import common
+from bookkeeper.cli import output
 from bookkeeper.metadata import LedgerMetadata
 from bookkeeper.metadata.api import MetadataDriver
 from bookkeeper.types import BookieId
@@ -100,7 +100,7 @@ def test_what_makes_no_sense_is_refused(cluster: str) -> None:
 
 def test_who_sits_at_a_terminal_is_asked(cluster: str, monkeypatch: pytest.MonkeyPatch) -> None:
     ids = put(cluster, [OLD])
-    monkeypatch.setattr("bookkeeper.cli.shell.renames.agreed", common.sure)
+    monkeypatch.setattr("bookkeeper.cli.shell.renames.agreed", output.sure)
     code, out, err = shell(*RENAME, "-u", cluster, answer="n\n")
     assert (code, "in all ledgers?" in out, "nothing was changed" in err) == (1, True, True)
     assert ensembles(cluster, ids) == [[OLD]]

@@ -25,7 +25,6 @@ log = logging.getLogger(__name__)
 MOST_WAITING = 100
 
 NOT_PUT = text("Not found method. Should be PUT method", 404)
-BAD_JSON = "Failed to deserialize Object from Json string"
 
 Job = Callable[[], Awaitable[None]]
 

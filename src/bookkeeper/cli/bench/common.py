@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Coroutine, Iterable
 from dataclasses import dataclass, field
 from typing import Annotated, Any
 
 import rich.progress  # noqa: F401  (loaded now, so that the import is not part of the measured time)
-import typer
 
 from ...runtime import Runtime
 from ..latency import Latencies
 from ..options import duration_option
-from ..output import console, execute, human_bytes, print_json, print_table, progress_bar, remark
+from ..output import console, human_bytes, print_json, print_table, progress_bar, remark
 from ..session import Stop
 
 SecondsOption = Annotated[
@@ -64,7 +63,7 @@ class Result:
         )
         console.print("latency, log scale:")
         for row in self.latency.draw():
-            console.print("  " + row, markup=False)
+            console.print("  " + row)
 
 
 def report(result: Result, as_json: bool, stop: Stop, **more: object) -> int:
@@ -76,12 +75,6 @@ def report(result: Result, as_json: bool, stop: Stop, **more: object) -> int:
     else:
         result.show()
     return stop.exit_code
-
-
-def run(main: Callable[[Runtime], Awaitable[int]]) -> None:
-    code = execute(main)
-    if code:
-        raise typer.Exit(code)
 
 
 async def all_done(runtime: Runtime, work: Iterable[Coroutine[Any, Any, None]], seconds: float, result: Result) -> None:

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 from functools import partial
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import typer
 
@@ -18,13 +19,19 @@ from ...client.client import BookKeeper
 from ...client.reader import LedgerReader
 from ...client.writer import LedgerWriter
 from ...errors import BackpressureError, BookKeeperError
+from ...metadata.walking import gather_bounded
 from ...runtime import Runtime
-from ..ledger import quorums
+from ..ledger import AckQuorumOption, EnsembleOption, WriteQuorumOption, quorums
 from ..options import JsonOption, PasswordFileOption, PasswordOptions, duration_option, grouped, size_option
-from ..output import EXIT_USAGE, console, fail
-from ..session import Stop, client_of, open_reader, stoppable
+from ..output import EXIT_USAGE, console, execute, fail
+from ..session import (
+    Access,
+    Stop,
+    open_session,
+    stoppable,
+)
 from ..settings import ClusterOptions
-from .common import Result, SecondsOption, all_done, report, run
+from .common import Result, SecondsOption, all_done, report
 
 BATCH = 64
 """Appends handed in between two looks at the clock, at most."""
@@ -43,19 +50,10 @@ BATCHES_UNDER_WAY = 8
 CALLS_AT_ONCE = 100
 """Ledgers that are created or closed at a time: the metadata store does many together for little more than one."""
 
-T = TypeVar("T")
-
 ProtocolOption = Annotated[
     str | None, typer.Option("--protocol", help="Wire protocol: auto, v2 or v3. Default: from the settings.")
 ]
 SizeOption = Annotated[int, size_option("--size", help="Entry size in bytes.")]
-EnsembleOption = Annotated[int, typer.Option("--ensemble", "-e", min=1, help="Ensemble size.")]
-WriteQuorumOption = Annotated[
-    int | None, typer.Option("--write-quorum", "-w", min=1, help="Write quorum. Default: the ensemble size, at most 3.")
-]
-AckQuorumOption = Annotated[
-    int | None, typer.Option("--ack-quorum", "-a", min=1, help="Ack quorum. Default: a majority of the write quorum.")
-]
 
 
 async def _create(bk: BookKeeper, ensemble: int, write_quorum: int | None, ack_quorum: int | None) -> LedgerWriter:
@@ -63,28 +61,15 @@ async def _create(bk: BookKeeper, ensemble: int, write_quorum: int | None, ack_q
     return await bk.create_ledger(ensemble_size=size, write_quorum=write, ack_quorum=ack, password=PASSWORD)
 
 
-async def _at_once(count: int, call: Callable[[int], Awaitable[T]]) -> list[T]:
-    """`call` for each number below `count`, `CALLS_AT_ONCE` at a time; the results in order."""
-    results: dict[int, T] = {}
-    numbers = iter(range(count))
-
-    async def worker() -> None:
-        for number in numbers:
-            results[number] = await call(number)
-
-    workers = [asyncio.ensure_future(worker()) for _ in range(min(count, CALLS_AT_ONCE))]
-    try:
-        await asyncio.gather(*workers)
-    finally:
-        for each in workers:
-            each.cancel()
-    return [results[number] for number in range(count)]
-
-
-def _connect(runtime: Runtime, cluster: ClusterOptions, protocol: str | None, **settings: object) -> BookKeeper:
+@asynccontextmanager
+async def _connect(
+    runtime: Runtime, cluster: ClusterOptions, protocol: str | None, **settings: object
+) -> AsyncIterator[BookKeeper]:
     if protocol not in (None, "auto", "v2", "v3"):
         fail(f"--protocol {protocol}: expected auto, v2 or v3", EXIT_USAGE)
-    return client_of(cluster, runtime, protocol=protocol, useV2WireProtocol=False if protocol else None, **settings)
+    settings |= {"protocol": protocol, "useV2WireProtocol": False if protocol else None}
+    async with open_session(runtime, cluster, Access.CLIENT, **settings) as session:
+        yield session.client
 
 
 @grouped
@@ -108,19 +93,21 @@ def write(
 
     async def main(runtime: Runtime) -> int:
         async with _connect(runtime, cluster, protocol) as bk:
-            writers = await _at_once(ledgers, lambda _: _create(bk, ensemble, write_quorum, ack_quorum))
+            writers = await gather_bounded(
+                lambda _: _create(bk, ensemble, write_quorum, ack_quorum), range(ledgers), CALLS_AT_ONCE
+            )
             share = max(1, window // ledgers)
             result = Result(f"write {size} B", size)
             with stoppable() as stop:
                 for took, found in ((warm, Result("warm-up", size)), (seconds, result)):
                     await _measure_writes(runtime, writers, size, share, took, found, stop, rate)
-                await _at_once(ledgers, lambda number: writers[number].close(drain=True))
+                await gather_bounded(lambda writer: writer.close(drain=True), writers, CALLS_AT_ONCE)
         if not as_json:
-            console.print(f"ledgers: {', '.join(str(writer.id) for writer in writers)}", markup=False)
+            console.print(f"ledgers: {', '.join(str(writer.id) for writer in writers)}")
         total = sum(writer.last_add_confirmed + 1 for writer in writers)  # the warm-up's among them
         return report(result, as_json, stop, ledgers=[writer.id for writer in writers], total=total)
 
-    run(main)
+    raise typer.Exit(execute(main))
 
 
 async def _measure_writes(
@@ -249,7 +236,7 @@ def read(
     async def main(runtime: Runtime) -> int:
         async with (
             _connect(runtime, cluster, protocol, batchReadEnabled=batch or ranges) as bk,
-            await open_reader(bk, ledger_id, PasswordOptions(password, password_file).secret()) as reader,
+            await bk.open_ledger(ledger_id, password=PasswordOptions(password, password_file).secret()) as reader,
         ):
             last = reader.last_add_confirmed
             if last < 0:
@@ -264,7 +251,7 @@ def read(
                 )
         return report(result, as_json, stop)
 
-    run(main)
+    raise typer.Exit(execute(main))
 
 
 def _spans(last: int, step: int, once: bool, scatter: bool = False) -> Iterator[tuple[int, int]]:
@@ -321,13 +308,13 @@ def tail(
         result = Result(f"tail at {rate}/s", size)
         async with _connect(runtime, cluster, protocol) as writing, _connect(runtime, cluster, protocol) as reading:
             writer = await _create(writing, ensemble, write_quorum, ack_quorum)
-            reader = await open_reader(reading, writer.id, PASSWORD)
+            reader = await reading.open_ledger(writer.id, password=PASSWORD)
             with stoppable() as stop:
                 await _measure_tailing(runtime, writer, reader, size, rate, seconds, result, stop)
             await reader.close()
         return report(result, as_json, stop)
 
-    run(main)
+    raise typer.Exit(execute(main))
 
 
 async def _measure_tailing(

@@ -9,7 +9,17 @@ import typer
 
 from .. import remote
 from ..options import JsonOption
-from ..output import EXIT_ERROR, EXIT_USAGE, complain, console, execute, fail, print_json, print_table
+from ..output import (
+    EXIT_ERROR,
+    EXIT_USAGE,
+    complain,
+    console,
+    execute,
+    fail,
+    print_json,
+    print_line,
+    print_table,
+)
 from ..settings import ConfOption, Sources
 from .report import Report, examine
 
@@ -62,7 +72,7 @@ def _print(report: Report) -> None:
     }
     lines = [f"{name}: {value}" for name, value in facts.items() if value]
     for line in (*lines, *(f"warning: {text}" for text in report.warnings)):
-        console.print(line, soft_wrap=True)
+        print_line(line)
     for text in report.errors:
         complain(text)
     lines = ["The bookie would not start." if report.errors else "The settings are valid."]
@@ -72,4 +82,4 @@ def _print(report: Report) -> None:
         lines.append("Going back to Java was not checked: no data found. Check the working directory and the mounts.")
     elif not report.errors:
         lines.append("Going back to Java is safe after a clean stop.")
-    console.print("\n".join(lines), soft_wrap=True)
+    print_line("\n".join(lines))

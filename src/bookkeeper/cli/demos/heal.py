@@ -165,9 +165,7 @@ async def _demo(runtime: Runtime, directory: Path, file: Path | None) -> None:
     directory.mkdir(parents=True, exist_ok=True)
     source = file if file is not None else default_input(directory)
     async with _stage(runtime, directory) as stage:
-        console.print(
-            f"cluster   {', '.join(b.id for b in stage.cluster.bookies)} on {stage.cluster.uri}", markup=False
-        )
+        console.print(f"cluster   {', '.join(b.id for b in stage.cluster.bookies)} on {stage.cluster.uri}")
         await stage.ingest(source)
         console.print(
             f"input     {human_bytes(source.stat().st_size)} in {len(stage.contents)} ledgers, three copies each"
@@ -206,7 +204,7 @@ async def _lose_one(stage: _Stage, live: _Writer) -> tuple[BookieProcess, float]
     victim = stage.cluster.bookies[0]
     await stage.cluster.kill(victim)
     began = stage.runtime.now()
-    console.print(f"killed    {victim.id}, used by {await stage.naming(victim.id)} ledgers", markup=False)
+    console.print(f"killed    {victim.id}, used by {await stage.naming(victim.id)} ledgers")
 
     async def left() -> str:
         names, marks = await stage.naming(victim.id), await stage.marked()
@@ -226,7 +224,7 @@ async def _wipe_one(stage: _Stage, lost: BookieProcess) -> tuple[BookieProcess, 
     await stage.cluster.terminate(victim)
     for name in ("journal", "ledgers"):
         shutil.rmtree(victim.directory / name)
-    console.print(f"wiped     {victim.id}: journal and ledgers deleted", markup=False)
+    console.print(f"wiped     {victim.id}: journal and ledgers deleted")
     began = stage.runtime.now()
     await stage.cluster.restart(victim)
     expected = {}
@@ -265,10 +263,10 @@ async def _watch(runtime: Runtime, left: Callable[[], Awaitable[str]], beside: C
     while True:
         text = await left()
         if text != said and text:
-            console.print(f"{runtime.now() - began:6.1f} s  {text}{beside()}", markup=False)
+            console.print(f"{runtime.now() - began:6.1f} s  {text}{beside()}")
             said, progressed = text, runtime.now()
         if not text:
-            console.print(f"{runtime.now() - began:6.1f} s  fully replicated", markup=False)
+            console.print(f"{runtime.now() - began:6.1f} s  fully replicated")
             return
         if runtime.now() - progressed > PATIENCE_SECONDS:
             raise DemoFailure(f"repair made no progress for {PATIENCE_SECONDS:.0f} s: {text}")

@@ -24,7 +24,7 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Annotated
@@ -33,14 +33,11 @@ import typer
 
 import bookkeeper
 
-from ...client.client import BookKeeper
-from ...client.reader import LedgerReader
 from ...errors import BookKeeperError
 from ...runtime import Runtime
 from ..latency import Latencies, sparkline
 from ..local.cluster import BookieProcess, LocalCluster
 from ..output import console, execute, fail, human_bytes, notes, print_table
-from ..session import open_reader
 
 DEFAULT_INPUT_BYTES = 32_000_000
 BOOKIE_DIES_AT = 0.5
@@ -158,14 +155,13 @@ async def _demo(runtime: Runtime, directory: Path, file: Path | None, corrupt: b
     console.print(f"input     {human_bytes(source.stat().st_size)} in {total:,} lines")
     run = DemoRun()
     async with LocalCluster(runtime, directory / "cluster", 4) as cluster:
-        console.print(f"cluster   {', '.join(b.id for b in cluster.bookies)} on {cluster.uri}", markup=False)
+        console.print(f"cluster   {', '.join(b.id for b in cluster.bookies)} on {cluster.uri}")
         ledger_id, victim = await _ingest(runtime, cluster, source, total, run)
         acknowledged = run.acknowledged[-1][1]
         if corrupt:
             await _corrupt_everywhere(cluster, source)
         started = runtime.now()
         first_pass = await _verify(runtime, cluster.uri, ledger_id, source, acknowledged)
-        run.events.append((started - started, f"recovered and compared {first_pass:,} entries"))
         read_seconds = runtime.now() - started
         if not victim.running:
             await cluster.restart(victim)
@@ -247,7 +243,10 @@ async def _verify(runtime: Runtime, uri: str, ledger_id: int, source: Path, ackn
     Raises `DemoFailure` when an acknowledged entry is missing or any entry differs.
     """
     count = 0
-    async with _open(runtime, uri, ledger_id) as (_, reader):
+    async with (
+        bookkeeper.connect(uri, runtime=runtime) as bk,
+        bk.open_ledger(ledger_id, password=PASSWORD, recover=True) as reader,
+    ):
         expected = lines(source)
         async for entry in reader.entries():
             if entry.data != next(expected, None):
@@ -256,15 +255,6 @@ async def _verify(runtime: Runtime, uri: str, ledger_id: int, source: Path, ackn
     if count < acknowledged:
         raise DemoFailure(f"{acknowledged - count} of {acknowledged} acknowledged entries are lost")
     return count
-
-
-@contextlib.asynccontextmanager
-async def _open(runtime: Runtime, uri: str, ledger_id: int) -> AsyncIterator[tuple[BookKeeper, LedgerReader]]:
-    async with (
-        bookkeeper.connect(uri, runtime=runtime) as bk,
-        await open_reader(bk, ledger_id, PASSWORD, recover=True) as reader,
-    ):
-        yield bk, reader
 
 
 async def _corrupt_everywhere(cluster: LocalCluster, source: Path) -> None:
@@ -281,7 +271,7 @@ async def _corrupt_everywhere(cluster: LocalCluster, source: Path) -> None:
                 data[match.start()] ^= 1
                 damaged += 1
             log.write_bytes(data)
-    notes.print(f"damaged {damaged} copies of {target[:40]!r}", markup=False)
+    notes.print(f"damaged {damaged} copies of {target[:40]!r}")
     for bookie in running:
         await cluster.restart(bookie)
 
@@ -305,7 +295,7 @@ def _show(
         [
             ("appended and acknowledged", f"{acknowledged:,} of {total:,} entries"),
             ("rate", f"{acknowledged / seconds:,.0f} entries/s, p99 {run.p99_ms:.1f} ms"),
-            *((f"at {when:.1f} s", what) for when, what in run.events[:2]),
+            *((f"at {when:.1f} s", what) for when, what in run.events),
             ("recovered by another process", f"{recovered:,} entries, {human_bytes(data)}, in {read_seconds:.1f} s"),
             ("restarted from its journal", f"{victim.id}: {replayed:,} entries"),
             ("read again", f"with {victim.id} serving and {helper.id} killed"),
@@ -314,7 +304,7 @@ def _show(
         ],
     )
     for row in _chart(run):
-        console.print(row, markup=False)
+        console.print(row)
     console.print("lost = 0")
 
 
@@ -334,7 +324,7 @@ def _chart(run: DemoRun) -> list[str]:
             upcoming = next(samples, None)
         rates.append((acked - previous) / step)
         previous = acked
-    marks = {min(width - 1, int(when / step)): mark for (when, _), mark in zip(run.events[:2], "BW", strict=False)}
+    marks = {min(width - 1, int(when / step)): mark for (when, _), mark in zip(run.events, "BW", strict=False)}
     return [
         "",
         "acknowledged entries per second (B: bookie killed, W: writer killed)",

@@ -30,7 +30,7 @@ from ...errors import StreamNotFoundError
 from ...runtime import Runtime
 from ...streams.namespace import Namespace
 from ..local.cluster import LocalCluster
-from ..output import console, human_bytes, print_table
+from ..output import console, human_bytes, print_line, print_table
 from .ledger import DemoFailure, default_input, lines
 from .pipeline_job import COUNTS, LINES, OTHER, PipelineInput, WindowCount, archived, window_count
 
@@ -85,7 +85,7 @@ async def demo(runtime: Runtime, directory: Path, file: Path | None, chart: Path
     run = stage.run
     _draw(run, made, source.name, chart)
     print_table(None, ["what", "result"], rows)
-    console.print(f"chart     {chart}", markup=False, soft_wrap=True)
+    print_line(f"chart     {chart}")
     console.print(f"duplicates = {run.duplicates}, lost = {run.lost}")
     if run.duplicates or run.lost:
         raise DemoFailure("the pipeline's output does not match its input")
@@ -138,7 +138,7 @@ class _Stage:
             return False
         at = self.runtime.now() - self.run.began
         self.run.progress.append((at, counts[0], counts[1]))
-        console.print(f"{at:6.1f} s  {counts[0]:9,} lines, {counts[1]:5,} window counts", markup=False)
+        console.print(f"{at:6.1f} s  {counts[0]:9,} lines, {counts[1]:5,} window counts")
         return True
 
     async def has_published(self, batches: int) -> bool:
@@ -155,7 +155,7 @@ class _Stage:
     def say(self, what: str) -> None:
         at = self.runtime.now() - self.run.began
         self.run.events.append((at, what))
-        console.print(f"{at:6.1f} s  {what}", markup=False)
+        console.print(f"{at:6.1f} s  {what}")
 
     # --- the driver's life ---
 

@@ -14,10 +14,9 @@ from __future__ import annotations
 
 import asyncio
 import zlib
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING
 
 import bookkeeper
 import bookkeeper.spark
@@ -28,13 +27,11 @@ from ...runtime import Runtime
 from ...spark.launch import spark_session
 from ...types import BookieId
 from ..local.cluster import BookieProcess, LocalCluster
-from ..output import console, human_bytes, print_table
+from ..output import console, human_bytes, print_line, print_table
 from .ledger import DemoFailure, default_input, lines
 
 if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
-
-T = TypeVar("T")
 
 PASSWORD = "demo"
 WORDS = 15
@@ -80,7 +77,7 @@ async def demo(runtime: Runtime, directory: Path, file: Path | None, chart: Path
     console.print(f"input     {human_bytes(source.bytes)} in {source.count:,} lines")
     run = SparkDemoRun()
     async with LocalCluster(runtime, directory / "cluster", 4) as cluster:
-        console.print(f"cluster   {', '.join(b.id for b in cluster.bookies)} on {cluster.uri}", markup=False)
+        console.print(f"cluster   {', '.join(b.id for b in cluster.bookies)} on {cluster.uri}")
         started = runtime.now()
         ledger_id, members = await _ingest(runtime, cluster, source)
         _done(
@@ -96,7 +93,7 @@ async def demo(runtime: Runtime, directory: Path, file: Path | None, chart: Path
     print_table(
         None, ["what", "seconds", "result"], [(what, f"{took:.1f}", result) for what, took, result in run.steps]
     )
-    console.print(f"chart     {chart}", markup=False, soft_wrap=True)
+    print_line(f"chart     {chart}")
     console.print("lost = 0")
 
 
@@ -142,13 +139,13 @@ class _OnSpark:
     async def read(self, ledger: DataFrame) -> None:
         """Rows, bytes and checksum are those of the input."""
         started = self._runtime.now()
-        _compare(await _aside(_totals, ledger), self._source)
+        _compare(await asyncio.to_thread(_totals, ledger), self._source)
         self._done(started, "read by Spark", "rows, bytes and checksum as appended", rate=True)
 
     async def count_words(self, ledger: DataFrame, victim: BookieProcess) -> None:
         """While Spark counts, a bookie of the ledger is killed."""
         started = self._runtime.now()
-        counting = asyncio.ensure_future(_aside(_words, ledger))
+        counting = asyncio.ensure_future(asyncio.to_thread(_words, ledger))
         await asyncio.sleep(KILL_AFTER_SECONDS)
         await self._cluster.kill(victim)
         self._run.words = await counting
@@ -159,16 +156,16 @@ class _OnSpark:
         """The Parquet files give the same rows and counts."""
         started = self._runtime.now()
         spark, uri, output = self._spark, self._cluster.uri, str(parquet)
-        report = await _aside(
+        report = await asyncio.to_thread(
             lambda: bookkeeper.spark.export(spark, uri, ledger_id, output, password=PASSWORD, targetPartitionBytes="8m")
         )
         files = f"{report.files} Parquet files, {human_bytes(report.file_bytes)}, read back"
         self._done(started, "exported, one bookie down", files, rate=True)
         exported = self._spark.read.parquet(str(parquet))
-        _compare(await _aside(_totals, exported), self._source)
-        if await _aside(_words, exported) != self._run.words:
+        _compare(await asyncio.to_thread(_totals, exported), self._source)
+        if await asyncio.to_thread(_words, exported) != self._run.words:
             raise DemoFailure("the word counts of the Parquet files differ from the ledger's")
-        self._run.lengths = await _aside(_lengths, exported)
+        self._run.lengths = await asyncio.to_thread(_lengths, exported)
 
     async def restart(self, victim: BookieProcess) -> None:
         """The bookie that was killed starts again."""
@@ -179,7 +176,7 @@ class _OnSpark:
     async def scrub(self) -> None:
         """Every copy of every entry is there and good."""
         started = self._runtime.now()
-        scrubbed = await _aside(lambda: bookkeeper.spark.scrub(self._spark, self._cluster.uri))
+        scrubbed = await asyncio.to_thread(lambda: bookkeeper.spark.scrub(self._spark, self._cluster.uri))
         if not scrubbed.clean:
             raise DemoFailure(f"the scrub found {scrubbed.statuses}: {scrubbed.problems[0]}")
         self._done(started, "scrubbed", f"{scrubbed.copies:,} copies, clean")
@@ -196,11 +193,6 @@ async def _with_spark(steps: _OnSpark, ledger: DataFrame, ledger_id: int, victim
     await steps.scrub()
 
 
-async def _aside(call: Callable[..., T], *arguments: Any) -> T:
-    """Run something that blocks while the cluster goes on."""
-    return await asyncio.to_thread(call, *arguments)
-
-
 def _done(
     run: SparkDemoRun, runtime: Runtime, started: float, what: str, result: str, source: DemoInput | None = None
 ) -> None:
@@ -208,7 +200,7 @@ def _done(
     if source is not None:
         result += f"; {source.count / seconds:,.0f} lines/s"
     run.steps.append((what, seconds, result))
-    console.print(f"{seconds:6.1f} s  {what}: {result}", markup=False, soft_wrap=True)
+    print_line(f"{seconds:6.1f} s  {what}: {result}")
 
 
 def _totals(frame: DataFrame) -> tuple[int, int, int]:

@@ -8,7 +8,6 @@ from typing import Annotated, Any
 import typer
 
 from ... import compiled
-from ...autorecovery.daemon import connected
 from ...doctor.findings import Finding, Severity, examine
 from ...doctor.look import look
 from ...doctor.picture import Picture, Worth
@@ -18,16 +17,16 @@ from ..options import JsonOption, duration_option, grouped
 from ..output import (
     EXIT_ERROR,
     EXIT_USAGE,
-    console,
     counted,
     execute,
     fail,
     one_line,
     print_json,
+    print_line,
     progress_bar,
     text_of,
 )
-from ..session import store_of
+from ..session import Access, open_session
 from ..settings import ClusterOptions
 from .streams import stream_findings
 from .topics import MAX_LAG
@@ -81,13 +80,12 @@ def doctor(
     Checks the metadata store, every bookie, the metadata of every ledger, and topics and consumer groups. Exits with 0
     if no action is needed, 1 if action is needed, and 2 if the cluster could not be inspected.
     """
-    uri = cluster.address()
-    config = cluster.settings()
     of_streams: list[Finding] = []
 
     async def main(runtime: Runtime) -> Picture:
         try:
-            async with connected(runtime, config, uri) as (driver, client):
+            async with open_session(runtime, cluster, Access.ADMIN) as session:
+                driver, client = session.driver, session.client
                 with progress_bar() as progress:
                     bar = progress.add_task("ledgers", total=None)
                     seen = await look(runtime, driver, client, lambda count: progress.update(bar, completed=count))
@@ -116,29 +114,29 @@ def _lacks_cluster(error: BaseException | None) -> bool:
 async def _is_empty(cluster: ClusterOptions, runtime: Runtime) -> bool:
     """Whether the store exists, and holds no cluster."""
     with suppress(BookKeeperError, OSError):
-        async with store_of(cluster, runtime) as driver:
-            return not await driver.admin.exists()
+        async with open_session(runtime, cluster, Access.STORE) as session:
+            return not await session.driver.admin.exists()
     return False
 
 
 def _show(picture: Picture, findings: list[Finding]) -> None:
     for finding in findings:
-        console.print(f"{MARKS[finding.severity]}: {one_line(finding.what)}", markup=False, soft_wrap=True)
+        print_line(f"{MARKS[finding.severity]}: {one_line(finding.what)}")
         if finding.advice:
-            console.print(f"  {one_line(finding.advice)}", markup=False, soft_wrap=True)
-    console.print(f"this installation runs {compiled.describe()}", markup=False, soft_wrap=True)
+            print_line(f"  {one_line(finding.advice)}")
+    print_line(f"this installation runs {compiled.describe()}")
     if compiled.problem and compiled.mode() != "0":
         advice = (
             "For full speed, reinstall, or run `make compile` in a clone. Both need a C compiler and Python's headers."
         )
-        console.print(f"  {advice}", markup=False, soft_wrap=True)
+        print_line(f"  {advice}")
     if picture.initialised:
         summary = (
             f"{counted(len(picture.writable), 'writable bookie')}, {len(picture.read_only)} read-only, "
             f"{len(picture.gone)} gone; {counted(picture.ledgers.count, 'ledger')}, {picture.ledgers.open.count} open"
         )
         sound = all(finding.severity is Severity.NOTE for finding in findings)
-        console.print(summary + ("; nothing needs to be done" if sound else ""), markup=False, soft_wrap=True)
+        print_line(summary + ("; nothing needs to be done" if sound else ""))
 
 
 def _as_json(picture: Picture, findings: list[Finding]) -> dict[str, Any]:

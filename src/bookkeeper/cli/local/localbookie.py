@@ -18,7 +18,7 @@ from ...errors import ConfigurationError
 from ...metadata.etcd.local_server import LocalEtcd
 from ...spark.launch import require_java, require_packages
 from ...version import install_hint
-from ..output import EXIT_USAGE, cli_errors, console, counted, execute, fail, remark, set_up_logging
+from ..output import EXIT_USAGE, cli_errors, counted, execute, fail, print_line, remark, set_up_logging
 from ..session import Stop, stoppable
 from . import tls as local_tls
 from .cluster import LocalCluster
@@ -114,12 +114,12 @@ async def _local(
             lines = [await stack.enter_async_context(service(cluster)) for service in services]
             _introduce(cluster, spark)
             for line in lines:
-                console.print(line, markup=False, soft_wrap=True)
+                print_line(line)
             if cluster.http:
                 from .console import local_console
 
                 url = await stack.enter_async_context(local_console(cluster))
-                console.print(f"console={url}", markup=False, soft_wrap=True)
+                print_line(f"console={url}")
             await _watch(cluster, spark, stop)
 
 
@@ -128,18 +128,10 @@ async def _started(
 ) -> bool:
     """Start something, which is ended with the stack; False when asked to stop meanwhile."""
     stack.push_async_callback(end)
-    starting = asyncio.ensure_future(start)
-    asked = asyncio.ensure_future(stop.asked.wait())
-    try:
-        await asyncio.wait([starting, asked], return_when=asyncio.FIRST_COMPLETED)
-        if not starting.done():
-            starting.cancel()
-            await asyncio.wait([starting])
-        if starting.cancelled():
-            return False
-        starting.result()
-    finally:
-        asked.cancel()
+    starting = await stop.race(start)
+    if starting.cancelled():
+        return False
+    starting.result()
     return True
 
 
@@ -173,11 +165,11 @@ def _introduce(cluster: LocalCluster, spark: LocalSpark | None) -> None:
     tls = (
         local_tls.write_client_settings(cluster.directory, cluster.uri) if local_tls.enabled(cluster.directory) else ""
     )
-    console.print(f"metadataServiceUri={cluster.uri}", markup=False, soft_wrap=True)
+    print_line(f"metadataServiceUri={cluster.uri}")
     if spark is not None:
-        console.print(f"master={spark.url}", markup=False, soft_wrap=True)
+        print_line(f"master={spark.url}")
     if tls:
-        console.print(tls, markup=False, soft_wrap=True)
+        print_line(tls)
     for name in cluster.left_out:
         remark(f"bookie {name} in this directory is not started: entries stored only there are unavailable")
     remark(

@@ -13,10 +13,9 @@ import typer
 from ...errors import NotInitialized
 from ...metadata.formats.backup import BackupError
 from ...metadata.restores import RestoreRecords
-from ...runtime import Runtime
 from ..options import grouped
-from ..output import EXIT_USAGE, activity, console, counted, execute, fail, remark
-from ..session import store_of
+from ..output import EXIT_USAGE, activity, counted, fail, print_line, remark
+from ..session import Access, Session, run_on_cluster
 from ..settings import ClusterOptions
 from .backup import Contents, back_up, verify
 from .restore import restore
@@ -43,22 +42,23 @@ def backup_command(
         fail("--namespace and --no-streams cannot be combined", EXIT_USAGE)
     uri = cluster.address()
 
-    async def main(runtime: Runtime) -> None:
-        async with store_of(cluster, runtime) as driver:
-            with activity(f"backing up to {file}"):
-                contents, foreign = await back_up(runtime, driver, uri, file, [] if no_streams else namespaces or None)
+    async def work(session: Session) -> None:
+        with activity(f"backing up to {file}"):
+            contents, foreign = await back_up(
+                session.runtime, session.driver, uri, file, [] if no_streams else namespaces or None
+            )
         for path in foreign:
             remark(f"skipped namespace {path}: it is bound to another cluster or address; --namespace includes it")
-        _print(f"wrote {file}: {_describe(contents)}")
+        print_line(f"wrote {file}: {_describe(contents)}")
 
-    execute(main)
+    run_on_cluster(cluster, work, Access.STORE)
 
 
 @app.command("verify")
 def verify_command(file: FileArgument) -> None:
     """Check a backup's checksum and show what it holds."""
     with _verified(file) as (_, contents):
-        _print(f"intact: {_describe(contents)}")
+        print_line(f"intact: {_describe(contents)}")
 
 
 @app.command("restore")
@@ -68,15 +68,14 @@ def restore_command(file: FileArgument, cluster: ClusterOptions) -> None:
     uri = cluster.target()
     with _verified(file) as (opened, contents):
 
-        async def main(runtime: Runtime) -> list[str]:
-            async with store_of(cluster, runtime, create=True) as driver:
-                with activity(f"restoring {file}"):
-                    kept = await restore(runtime, driver, uri, opened, contents)
-                if driver.restores.id_warning:
-                    remark(f"warning: {driver.restores.id_warning}")
-                return kept
+        async def work(session: Session) -> list[str]:
+            with activity(f"restoring {file}"):
+                kept = await restore(session.runtime, session.driver, uri, opened, contents)
+            if session.driver.restores.id_warning:
+                remark(f"warning: {session.driver.restores.id_warning}")
+            return kept
 
-        for path in execute(main):
+        for path in run_on_cluster(cluster, work, Access.NEW_STORE):
             remark(
                 f"kept namespace {path} as the store has it, instead of loading it from the backup. Unless an "
                 "interrupted run of this restore wrote it, it may lack streams and segments of the backup, or refer "
@@ -84,8 +83,8 @@ def restore_command(file: FileArgument, cluster: ClusterOptions) -> None:
                 f"nukeexistingcluster --force`, on ZooKeeper also `zkCli.sh -server HOST:PORT deleteall {path}`, and "
                 "restore again"
             )
-    _print(f"restored to {uri}: {_describe(contents)}")
-    _print(
+    print_line(f"restored to {uri}: {_describe(contents)}")
+    print_line(
         "Garbage collection is suspended. Start the bookies and run `bookkeeper doctor` before you start clients. "
         "It resumes by itself if no ledger is at risk."
     )
@@ -102,25 +101,24 @@ def resume_gc_command(
     """Let bookies delete ledgers again after a restore."""
     uri = cluster.target()
 
-    async def main(runtime: Runtime) -> None:
-        async with store_of(cluster, runtime) as driver:
-            if not await driver.admin.exists():
-                raise NotInitialized(f"there is no cluster at {uri}; check the address")
-            records = RestoreRecords(driver, await driver.admin.instance_id())
-            status = await records.status()
-            if status is None:
-                _print(f"garbage collection is not suspended at {uri}")
-                return
-            if status.id_warning:
-                remark(f"warning: {status.id_warning}")
-            for risk in (risks := status.risks()):
-                remark(risk)
-            if risks and not force:
-                raise BackupError(f"resuming at {uri} may delete this data for good; save it, then pass --force")
-            await records.resume_gc(status.hold.version)
-            _print(f"garbage collection resumed at {uri}")
+    async def work(session: Session) -> None:
+        if not await session.driver.admin.exists():
+            raise NotInitialized(f"there is no cluster at {uri}; check the address")
+        records = RestoreRecords(session.driver, await session.driver.admin.instance_id())
+        status = await records.status()
+        if status is None:
+            print_line(f"garbage collection is not suspended at {uri}")
+            return
+        if status.id_warning:
+            remark(f"warning: {status.id_warning}")
+        for risk in (risks := status.risks()):
+            remark(risk)
+        if risks and not force:
+            raise BackupError(f"resuming at {uri} may delete this data for good; save it, then pass --force")
+        await records.resume_gc(status.hold.version)
+        print_line(f"garbage collection resumed at {uri}")
 
-    execute(main)
+    run_on_cluster(cluster, work, Access.STORE)
 
 
 @contextmanager
@@ -141,7 +139,3 @@ def _describe(contents: Contents) -> str:
         f"{counted(contents.ledgers, 'ledger')} ({contents.open_ledgers} open), {counted(contents.cookies, 'bookie')}, "
         f"{counted(len(contents.namespaces), 'stream namespace')}"
     ) + (f" with {counted(contents.topics, 'topic')}" if contents.topics else "")
-
-
-def _print(text: str) -> None:
-    console.print(text, soft_wrap=True)

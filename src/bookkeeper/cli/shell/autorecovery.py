@@ -8,10 +8,11 @@ import typer
 
 from ...autorecovery import manual
 from ...errors import AlreadyDisabled, AlreadyEnabled
-from ...metadata.api import CheckKind, MetadataDriver, UnderreplicatedLedger
+from ...metadata.api import CheckKind, UnderreplicatedLedger
 from ..options import JsonOption, duration_option, grouped
-from ..output import EXIT_USAGE, console, execute, fail, print_json
-from .common import ClusterOptions, in_cluster
+from ..output import EXIT_USAGE, console, fail, print_json, print_line
+from ..session import Session, run_on_cluster
+from ..settings import ClusterOptions
 
 CHECK_LONG_AGO_MS = 21 * 24 * 3600 * 1000
 """How far back `forceauditchecks` puts the last check."""
@@ -48,11 +49,11 @@ def listunderreplicated(
     def wanted(replicas: Any) -> bool:
         return (not missing or missing in replicas) and (not excluding or excluding not in replicas)
 
-    async def look(driver: MetadataDriver) -> list[tuple[UnderreplicatedLedger, str | None]]:
-        marks = driver.underreplication
+    async def work(session: Session) -> list[tuple[UnderreplicatedLedger, str | None]]:
+        marks = session.driver.underreplication
         return [(mark, await marks.lock_owner(mark.ledger_id)) async for mark in marks.list(wanted)]
 
-    rows = in_cluster(cluster, look)
+    rows = run_on_cluster(cluster, work)
     if as_json:
         print_json([_as_json(mark, worker) for mark, worker in rows])
         return
@@ -80,14 +81,11 @@ def _print_mark(mark: UnderreplicatedLedger, worker: str | None, with_missing: b
 def whoisauditor(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
     """Print the elected auditor."""
 
-    async def look(driver: MetadataDriver) -> str | None:
-        return await driver.auditor.current()
-
-    found = in_cluster(cluster, look)
+    found = run_on_cluster(cluster, lambda session: session.driver.auditor.current())
     if as_json:
         print_json({"auditor": found})
     else:
-        console.print("No auditor elected" if found is None else f"Auditor: {found}", markup=False, soft_wrap=True)
+        print_line("No auditor elected" if found is None else f"Auditor: {found}")
 
 
 @grouped
@@ -99,8 +97,8 @@ def autorecovery(
 ) -> None:
     """Enable or disable autorecovery for the whole cluster. Without options, print its state."""
 
-    async def change(driver: MetadataDriver) -> tuple[bool, str]:
-        marks = driver.underreplication
+    async def change(session: Session) -> tuple[bool, str]:
+        marks = session.driver.underreplication
         if enable:
             try:
                 await marks.enable()
@@ -116,7 +114,7 @@ def autorecovery(
         enabled = await marks.is_enabled()
         return enabled, f"Autorecovery is {'enabled' if enabled else 'disabled'}."
 
-    enabled, text = in_cluster(cluster, change)
+    enabled, text = run_on_cluster(cluster, change)
     if as_json:
         print_json({"enabled": enabled})
     else:
@@ -127,12 +125,12 @@ def autorecovery(
 def queryautorecoverystatus(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
     """List the ledgers that are being re-replicated, with their workers."""
 
-    async def look(driver: MetadataDriver) -> list[tuple[int, str]]:
-        marks = driver.underreplication
+    async def work(session: Session) -> list[tuple[int, str]]:
+        marks = session.driver.underreplication
         owners = [(mark.ledger_id, await marks.lock_owner(mark.ledger_id)) async for mark in marks.list()]
         return [(ledger_id, owner) for ledger_id, owner in owners if owner is not None]
 
-    rows = in_cluster(cluster, look)
+    rows = run_on_cluster(cluster, work)
     if as_json:
         print_json([{"ledger": ledger_id, "worker": owner} for ledger_id, owner in rows])
         return
@@ -159,14 +157,14 @@ def lostbookierecoverydelay(
     if get == (seconds is not None):
         fail("specify exactly one of --get and --set SECONDS", EXIT_USAGE)
 
-    async def change(driver: MetadataDriver) -> int:
-        marks = driver.underreplication
+    async def change(session: Session) -> int:
+        marks = session.driver.underreplication
         if seconds is None:
             return await marks.get_lost_bookie_recovery_delay()
         await marks.set_lost_bookie_recovery_delay(seconds)
         return seconds
 
-    found = in_cluster(cluster, change)
+    found = run_on_cluster(cluster, change)
     if as_json:
         print_json({"lostBookieRecoveryDelay": found})
     elif get:
@@ -178,7 +176,7 @@ def lostbookierecoverydelay(
 @grouped
 def triggeraudit(cluster: ClusterOptions) -> None:
     """Trigger an immediate audit for lost bookies."""
-    in_cluster(cluster, manual.trigger_audit)
+    run_on_cluster(cluster, lambda session: manual.trigger_audit(session.driver))
 
 
 @grouped
@@ -204,18 +202,15 @@ def forceauditchecks(
     }
     if not any(wanted for _, wanted in chosen.values()):
         fail("specify at least one of -calc, -ppc and -rc", EXIT_USAGE)
-    long_ago = execute(_now_ms) - CHECK_LONG_AGO_MS
 
-    async def change(driver: MetadataDriver) -> None:
+    async def change(session: Session) -> int:
+        long_ago = session.runtime.wall_ms() - CHECK_LONG_AGO_MS
         for kind, (_, wanted) in chosen.items():
             if wanted:
-                await driver.underreplication.set_check_time(kind, long_ago)
+                await session.driver.underreplication.set_check_time(kind, long_ago)
+        return long_ago
 
-    in_cluster(cluster, change)
+    long_ago = run_on_cluster(cluster, change)
     for name, wanted in chosen.values():
         if wanted:
             console.print(f"Resetting {name} to : {long_ago}")
-
-
-async def _now_ms(runtime: Any) -> int:
-    return int(runtime.wall_ms())

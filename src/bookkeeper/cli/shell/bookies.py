@@ -9,14 +9,15 @@ import typer
 
 from ...admin.overview import cluster_info
 from ...admin.sizes import size_text
-from ...client.client import BookieInfo, BookKeeper
+from ...client.client import BookieInfo
 from ...errors import MetadataError
 from ...metadata.api import BookieServiceInfo, Endpoint, MetadataDriver, Mode
 from ...runtime import Runtime
 from ...types import BookieId
 from ..options import JsonOption, grouped
-from ..output import EXIT_USAGE, console, fail, print_json, remark
-from .common import ClusterOptions, in_cluster, timed_in_cluster, with_client
+from ..output import EXIT_USAGE, console, fail, print_json, print_line, remark
+from ..session import Access, Session, run_on_cluster
+from ..settings import ClusterOptions
 
 
 @grouped
@@ -33,15 +34,15 @@ def listbookies(
     if readwrite + readonly + every != 1:
         fail("pass exactly one of -rw, -ro and -a", EXIT_USAGE)
 
-    async def look(runtime: Runtime, driver: MetadataDriver) -> list[Place]:
-        discovery = driver.discovery
+    async def work(session: Session) -> list[Place]:
+        discovery = session.driver.discovery
         if every:
             found = await discovery.list_all()
         else:
             found = await discovery.list(Mode.WRITABLE if readwrite else Mode.READ_ONLY)
-        return [await _place(runtime, driver, bookie) for bookie in sorted(found.value)]
+        return [await _place(session.runtime, session.driver, bookie) for bookie in sorted(found.value)]
 
-    rows = timed_in_cluster(cluster, look)
+    rows = run_on_cluster(cluster, work)
     if as_json:
         print_json([{"bookie": row.bookie, "host": row.host, "port": row.port} for row in rows])
         return
@@ -50,7 +51,7 @@ def listbookies(
         return
     console.print("ReadWrite Bookies :" if readwrite else "Readonly Bookies :" if readonly else "All Bookies :")
     for row in rows:
-        console.print(str(row), markup=False, soft_wrap=True)
+        print_line(str(row))
 
 
 @dataclass(frozen=True)
@@ -87,13 +88,13 @@ async def _place(runtime: Runtime, driver: MetadataDriver, bookie: BookieId) -> 
 def bookieinfo(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
     """Show the free and total disk space of all running bookies."""
 
-    async def look(
-        runtime: Runtime, driver: MetadataDriver, client: BookKeeper
-    ) -> tuple[list[Place], dict[BookieId, BookieInfo]]:
-        running = sorted(await client.writable_bookies() | await client.readonly_bookies())
-        return [await _place(runtime, driver, bookie) for bookie in running], await client.bookie_info()
+    async def work(session: Session) -> tuple[list[Place], dict[BookieId, BookieInfo]]:
+        running = sorted(await session.client.writable_bookies() | await session.client.readonly_bookies())
+        return [
+            await _place(session.runtime, session.driver, bookie) for bookie in running
+        ], await session.client.bookie_info()
 
-    places, space = with_client(cluster, look)
+    places, space = run_on_cluster(cluster, work, Access.ADMIN)
     free, total = sum(info.free for info in space.values()), sum(info.total for info in space.values())
     if as_json:
         bookies = [{"bookie": bookie, "free": info.free, "total": info.total} for bookie, info in space.items()]
@@ -113,7 +114,7 @@ def bookieinfo(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
 def clusterinfo(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
     """Show the auditor, the replication status and the number of bookies."""
 
-    found = in_cluster(cluster, cluster_info)
+    found = run_on_cluster(cluster, lambda session: cluster_info(session.driver))
     if not as_json:
         console.print("--------- Cluster Info ---------")
     print_json(found)
@@ -127,13 +128,13 @@ def endpointinfo(
 ) -> None:
     """Show the endpoints and properties that a running bookie publishes."""
 
-    async def look(driver: MetadataDriver) -> BookieServiceInfo:
+    async def work(session: Session) -> BookieServiceInfo:
         try:
-            return await driver.discovery.info(BookieId(bookie))
+            return await session.driver.discovery.info(BookieId(bookie))
         except MetadataError as error:
             fail(f"cannot look up bookie {bookie}: {error}")
 
-    info = in_cluster(cluster, look)
+    info = run_on_cluster(cluster, work)
     if as_json:
         print_json(
             {"bookie": bookie, "properties": dict(info.properties), "endpoints": list(map(_described, info.endpoints))}
@@ -150,7 +151,7 @@ def endpointinfo(
             f"Auth: [{', '.join(at.auth)}]",
             f"Extensions: [{', '.join(at.extensions)}]",
         ]
-    console.print("\n".join(lines), markup=False, soft_wrap=True)
+    print_line("\n".join(lines))
 
 
 def _described(at: Endpoint) -> dict[str, Any]:

@@ -6,12 +6,25 @@ from typing import Annotated
 
 import typer
 
-from ...metadata.api import MetadataDriver
 from ...metadata.uri import parse_service_uri
 from ..options import JsonOption, grouped
-from ..output import EXIT_USAGE, console, fail, print_json
+from ..output import EXIT_USAGE, console, fail, print_json, print_line, sure
+from ..session import Access, Session, run_on_cluster
+from ..settings import ClusterOptions
 from ..target import announce
-from .common import ClusterOptions, in_cluster, sure, with_store
+
+NonInteractiveOption = Annotated[
+    bool,
+    typer.Option(
+        "--nonInteractive",
+        "-nonInteractive",
+        "-n",
+        help="Do not prompt; fail if data exists, unless --force is given.",
+    ),
+]
+ForceFormatOption = Annotated[
+    bool, typer.Option("--force", "-force", "-f", help="With -n, format even if data exists.")
+]
 
 
 @grouped
@@ -19,33 +32,23 @@ def initnewcluster(cluster: ClusterOptions, as_json: JsonOption = False) -> None
     """Create a cluster in the metadata store. Fails if one exists."""
     where = cluster.address()
 
-    async def make(driver: MetadataDriver) -> tuple[bool, str | None]:
-        return await driver.admin.init_new_cluster(), await driver.admin.instance_id()
+    async def make(session: Session) -> tuple[bool, str | None]:
+        return await session.driver.admin.init_new_cluster(), await session.driver.admin.instance_id()
 
-    made, instance_id = with_store(cluster, make, create=True)
+    made, instance_id = run_on_cluster(cluster, make, Access.NEW_STORE)
     if not made:
         fail(f"there is a cluster at {where} already (instance id {instance_id}); nothing was changed")
     if as_json:
         print_json({"uri": where, "instance_id": instance_id})
     else:
-        console.print(f"Successfully initialized new cluster at {where} InstanceId: {instance_id}", soft_wrap=True)
+        print_line(f"Successfully initialized new cluster at {where} InstanceId: {instance_id}")
 
 
 @grouped
 def metaformat(
     cluster: ClusterOptions,
-    non_interactive: Annotated[
-        bool,
-        typer.Option(
-            "--nonInteractive",
-            "-nonInteractive",
-            "-n",
-            help="Do not prompt; fail if data exists, unless --force is given.",
-        ),
-    ] = False,
-    force: Annotated[
-        bool, typer.Option("--force", "-force", "-f", help="With -n, format even if data exists.")
-    ] = False,
+    non_interactive: NonInteractiveOption = False,
+    force: ForceFormatOption = False,
     as_json: JsonOption = False,
 ) -> None:
     """Delete all ledgers and cookies of a cluster, or create the cluster. All data is lost.
@@ -53,12 +56,12 @@ def metaformat(
     Stop the bookies first. They keep their files and refuse to start until you run `bookieformat`.
     """
     where = cluster.address()
-    target = announce(cluster, "all ledgers and cookies", required=False, create=True)
+    target = announce(cluster, "all ledgers and cookies", Access.NEW_STORE)
 
-    async def format_(driver: MetadataDriver) -> str | None:
-        await driver.admin.prepare_format()
-        await driver.admin.format()
-        return await driver.admin.instance_id()
+    async def format_(session: Session) -> str | None:
+        await session.driver.admin.prepare_format()
+        await session.driver.admin.format()
+        return await session.driver.admin.instance_id()
 
     if target.exists:
         if non_interactive and not force:
@@ -68,7 +71,7 @@ def metaformat(
             "This may cause data loss."
         ):
             fail("nothing was changed")
-    instance_id = target.run(format_)
+    instance_id = run_on_cluster(target, format_)
     if as_json:
         print_json({"uri": where, "instance_id": instance_id})
     else:
@@ -108,7 +111,7 @@ def nukeexistingcluster(
         fail("--instanceid and --force are mutually exclusive", EXIT_USAGE)
     if root is not None and root.rstrip("/") != parse_service_uri(where).path:
         fail(f"--zkledgersrootpath {root} is not the path of {where}: nothing was changed")
-    target = announce(cluster, "all metadata", required=False)
+    target = announce(cluster, "all metadata", Access.STORE)
     found = target.instance_id
     if not target.exists:
         _print_nuked(where, None, f"there is no cluster at {where}", as_json)
@@ -118,7 +121,7 @@ def nukeexistingcluster(
     certain = force or instance_id is not None
     if not certain and not sure(f"Remove the cluster at {where} (instance id {found}) with all its ledgers?"):
         fail("nothing was changed")
-    if not target.run(_nuke):
+    if not run_on_cluster(target, lambda session: session.driver.admin.nuke()):
         fail(
             f"the cluster at {where} has registered bookies or unknown nodes under its root: stop the bookies, "
             "or remove those nodes; nothing was changed"
@@ -131,22 +134,14 @@ def _print_nuked(where: str, instance_id: str | None, text: str, as_json: bool) 
     if as_json:
         print_json({"uri": where, "removed": instance_id})
     else:
-        console.print(text, markup=False, soft_wrap=True)
-
-
-async def _nuke(driver: MetadataDriver) -> bool:
-    return await driver.admin.nuke()
+        print_line(text)
 
 
 @grouped
 def whatisinstanceid(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
     """Print the cluster's instance id."""
-
-    async def look(driver: MetadataDriver) -> str | None:
-        return await driver.admin.instance_id()
-
-    where, found = cluster.address(), in_cluster(cluster, look)
+    where, found = cluster.address(), run_on_cluster(cluster, lambda session: session.driver.admin.instance_id())
     if as_json:
         print_json({"uri": where, "instance_id": found})
     else:
-        console.print(f"Metadata Service Uri: {where} InstanceId: {found}", markup=False, soft_wrap=True)
+        print_line(f"Metadata Service Uri: {where} InstanceId: {found}")

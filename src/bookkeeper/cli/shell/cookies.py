@@ -12,13 +12,14 @@ from typing import Annotated
 import typer
 
 from ...errors import ConfigurationError, CookieExists, CookieNotFound, CorruptMetadata, MetadataError
-from ...metadata.api import ANY, MetadataDriver
+from ...metadata.api import ANY
 from ...metadata.formats.cookie import Cookie, encode_cookie, parse_cookie
 from ...types import BookieId, parse_bookie_id
 from ..options import JsonOption, grouped
-from ..output import EXIT_USAGE, console, fail, print_json
+from ..output import EXIT_USAGE, fail, print_json, print_line
+from ..session import Session, run_on_cluster
+from ..settings import ClusterOptions
 from ..target import announce
-from .common import ClusterOptions, in_cluster
 
 BookieArgument = Annotated[str, typer.Argument(help="Bookie id, usually host:port.")]
 FileOption = Annotated[Path, typer.Option("--cookie-file", "-cf", help="File that contains the cookie.")]
@@ -28,17 +29,17 @@ FileOption = Annotated[Path, typer.Option("--cookie-file", "-cf", help="File tha
 def cookie_get(bookie: BookieArgument, cluster: ClusterOptions, as_json: JsonOption = False) -> None:
     """Print a bookie's cookie."""
 
-    async def look(driver: MetadataDriver) -> bytes:
+    async def work(session: Session) -> bytes:
         try:
-            return (await driver.cookies.read(BookieId(bookie))).value
+            return (await session.driver.cookies.read(BookieId(bookie))).value
         except CookieNotFound:
             raise _not_found(bookie) from None
 
-    text = in_cluster(cluster, look).decode(errors="replace")
+    text = run_on_cluster(cluster, work).decode(errors="replace")
     if as_json:
         print_json({"bookie": bookie, "cookie": text})
         return
-    console.print(f"Cookie for bookie '{bookie}' is:\n---\n{text}\n---", markup=False, soft_wrap=True)
+    print_line(f"Cookie for bookie '{bookie}' is:\n---\n{text}\n---")
 
 
 @grouped
@@ -48,13 +49,13 @@ def cookie_create(
     """Store a cookie for a bookie that has none."""
     data = _read(file)
 
-    async def create(driver: MetadataDriver) -> None:
+    async def create(session: Session) -> None:
         try:
-            await driver.cookies.create(BookieId(bookie), data)
+            await session.driver.cookies.create(BookieId(bookie), data)
         except CookieExists:
             raise MetadataError(f"Cookie already exist for bookie '{bookie}'") from None
 
-    in_cluster(cluster, create)
+    run_on_cluster(cluster, create)
     _print_done(bookie, "created", as_json)
 
 
@@ -65,14 +66,14 @@ def cookie_update(
     """Replace a bookie's cookie in the metadata store."""
     data = _read(file)
 
-    async def update(driver: MetadataDriver) -> None:
+    async def update(session: Session) -> None:
         try:
-            found = await driver.cookies.read(BookieId(bookie))
-            await driver.cookies.write(BookieId(bookie), data, found.version)
+            found = await session.driver.cookies.read(BookieId(bookie))
+            await session.driver.cookies.write(BookieId(bookie), data, found.version)
         except CookieNotFound:
             raise _not_found(bookie) from None
 
-    announce(cluster, f"the cookie of {bookie}").run(update)
+    run_on_cluster(announce(cluster, f"the cookie of {bookie}"), update)
     _print_done(bookie, "updated", as_json)
 
 
@@ -80,13 +81,13 @@ def cookie_update(
 def cookie_delete(bookie: BookieArgument, cluster: ClusterOptions, as_json: JsonOption = False) -> None:
     """Delete a bookie's cookie from the metadata store, so that it can start with empty directories."""
 
-    async def delete(driver: MetadataDriver) -> None:
+    async def delete(session: Session) -> None:
         try:
-            await driver.cookies.remove(BookieId(bookie), ANY)
+            await session.driver.cookies.remove(BookieId(bookie), ANY)
         except CookieNotFound:
             raise _not_found(bookie) from None
 
-    announce(cluster, f"the cookie of {bookie}").run(delete)
+    run_on_cluster(announce(cluster, f"the cookie of {bookie}"), delete)
     _print_done(bookie, "deleted", as_json)
 
 
@@ -119,15 +120,12 @@ def cookie_generate(
     except ConfigurationError as error:
         fail(str(error), EXIT_USAGE)
 
-    async def cluster_id(driver: MetadataDriver) -> str | None:
-        return await driver.admin.instance_id()
-
     cookie = Cookie.build(
         named,
         journal_dirs=_listed(journal_dirs),
         ledger_dirs=_listed(ledger_dirs),
         index_dirs=_listed(index_dirs) if index_dirs is not None else None,
-        instance_id=instance_id or in_cluster(cluster, cluster_id),
+        instance_id=instance_id or run_on_cluster(cluster, lambda session: session.driver.admin.instance_id()),
     )
     try:
         output.write_bytes(encode_cookie(cookie))
@@ -136,7 +134,7 @@ def cookie_generate(
     if as_json:
         print_json({"bookie": bookie, "cookie": str(output)})
     else:
-        console.print(f"Successfully saved the generated cookie to {output}", markup=False, soft_wrap=True)
+        print_line(f"Successfully saved the generated cookie to {output}")
 
 
 def _listed(directories: str) -> list[str]:

@@ -16,21 +16,20 @@ import typer
 
 from ...autorecovery.checker import digest_of
 from ...autorecovery.manual import stores_entries
-from ...client.client import BookKeeper
 from ...client.reads.replicas import Copy, CopyStatus, Replicas
 from ...errors import CorruptMetadata, NoSuchLedger
 from ...metadata.api import ANY, MetadataDriver
 from ...metadata.formats.ledger import parse, serialize
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...metadata.walking import records
-from ...runtime import Runtime
 from ...runtime.disk.files import RealFiles
 from ...types import BookieId
 from ..ledger import describe
 from ..options import JsonOption, grouped
-from ..output import EXIT_ERROR, EXIT_USAGE, complain, console, fail, print_json, remark
+from ..output import EXIT_ERROR, EXIT_USAGE, agreed, complain, console, fail, print_json, print_line, remark
+from ..session import Access, Session, run_on_cluster
+from ..settings import ClusterOptions
 from ..target import LedgerTargets, announce
-from .common import ClusterOptions, agreed, in_cluster, with_client
 from .records import JsonLinesOption, json_line
 
 LedgerOption = Annotated[int, typer.Option("--ledgerid", "-ledgerid", "-l", min=0, help="Ledger id.")]
@@ -48,9 +47,9 @@ def listledgers(
 ) -> None:
     """List all ledgers."""
 
-    async def show(driver: MetadataDriver) -> None:
+    async def show(session: Session) -> None:
         separator = "["
-        async with aclosing(_listed(driver, bookie, meta)) as rows:
+        async with aclosing(_listed(session.driver, bookie, meta)) as rows:
             async for ledger_id, record in rows:
                 if as_json:
                     text = json.dumps(describe(record) if record else {"ledger": ledger_id}, indent=2, default=str)
@@ -59,11 +58,11 @@ def listledgers(
                     continue
                 sys.stdout.write(f"ledgerID: {ledger_id}\n")
                 if record is not None:
-                    console.print(metadata_line(record), markup=False, soft_wrap=True)
+                    print_line(metadata_line(record))
         if as_json:
             sys.stdout.write("[]\n" if separator == "[" else "\n]\n")
 
-    in_cluster(cluster, show)
+    run_on_cluster(cluster, show)
 
 
 async def _listed(
@@ -106,20 +105,20 @@ def ledgermetadata(
         fail("--dumptofile and --restorefromfile are mutually exclusive", EXIT_USAGE)
     saved = _saved(restore, ledger_id) if restore is not None else None
 
-    async def work(driver: MetadataDriver) -> LedgerMetadata:
+    async def work(session: Session) -> LedgerMetadata:
         if saved is not None:
-            return await _restored(driver, saved, update)
-        found = (await driver.ledgers.read(ledger_id)).value
+            return await _restored(session.driver, saved, update)
+        found = (await session.driver.ledgers.read(ledger_id)).value
         if dump is not None:
             _write(dump, serialize(found))
         return found
 
-    record = in_cluster(cluster, work) if saved is None else announce(cluster, f"ledger {ledger_id}").run(work)
+    record = run_on_cluster(cluster if saved is None else announce(cluster, f"ledger {ledger_id}"), work)
     if as_json:
         print_json(describe(record))
         return
     console.print(f"ledgerID: {ledger_id}")
-    console.print(metadata_line(record), markup=False, soft_wrap=True)
+    print_line(metadata_line(record))
 
 
 async def _restored(driver: MetadataDriver, record: LedgerMetadata, update: bool) -> LedgerMetadata:
@@ -185,11 +184,11 @@ def readledger(
     if recover:
         announce(cluster, f"ledger {ledger_id}")
 
-    async def work(_runtime: Runtime, _driver: MetadataDriver, client: BookKeeper) -> int:
-        async with client.open_ledger_as_admin(ledger_id, recover=recover) as reader:
+    async def work(session: Session) -> int:
+        async with session.client.open_ledger_as_admin(ledger_id, recover=recover) as reader:
             end = reader.last_add_confirmed if last < 0 else last
             if bookie is not None:
-                replicas = Replicas(client.context, reader.metadata, digest_of(reader.metadata))
+                replicas = Replicas(session.client.context, reader.metadata, digest_of(reader.metadata))
                 return await _print_copies(replicas, BookieId(bookie), first, end, message, as_json)
             if end > reader.last_add_confirmed:
                 complain(f"there is no entry {end}: {reader.last_add_confirmed} is the last confirmed")
@@ -199,7 +198,7 @@ def readledger(
                     _print_entry(about, bytes(entry.data), message, as_json)
             return EXIT_ERROR if end > reader.last_add_confirmed else 0
 
-    if code := with_client(cluster, work):
+    if code := run_on_cluster(cluster, work, Access.ADMIN):
         raise typer.Exit(code)
 
 
@@ -249,7 +248,7 @@ def deleteledger(
     ledgers = LedgerTargets(target, [ledger_id])
     if not force and not agreed(f"Are your sure to delete Ledger : {ledger_id}?"):
         fail("nothing was changed", EXIT_ERROR)
-    target.run(ledgers.delete)
+    run_on_cluster(target, ledgers.delete)
     if as_json:
         print_json({"ledger": ledger_id, "deleted": True})
 

@@ -2,46 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
-from ...autorecovery.daemon import connected, repair_with
+from ...autorecovery.daemon import repair_with
 from ...autorecovery.manual import LedgerOutcome, Recovery, decommission, ledgers_of, remove_cookie
-from ...autorecovery.repair import Repair
 from ...autorecovery.salvage import close_unrecoverable
-from ...client.client import BookKeeper
+from ...config import ServerConfiguration
 from ...errors import ConfigurationError
-from ...metadata.api import MetadataDriver
 from ...metadata.ledger_metadata import LedgerMetadata
-from ...runtime import Runtime
 from ...types import BookieId, parse_bookie_id
 from ..options import JsonOption, grouped, rate_option
-from ..output import EXIT_ERROR, EXIT_USAGE, complain, console, execute, fail, print_json, remark
-from ..target import Target, announce
-from .common import ClusterOptions, sure
-
-
-def _connected(
-    cluster: ClusterOptions,
-    work: Callable[[MetadataDriver, BookKeeper, Repair], Awaitable[Any]],
-    target: Target | None = None,
-    **overrides: object,
-) -> Any:
-    """Run `work` with a driver, a client and repair by the settings that are there; returns what it returns."""
-    uri = cluster.address()
-    config = cluster.settings(**overrides)
-
-    async def main(runtime: Runtime) -> Any:
-        async with connected(runtime, config, uri) as (driver, client):
-            if target is not None:
-                await target.verify(driver)
-            return await work(driver, client, repair_with(runtime, config, driver, client))
-
-    return execute(main)
+from ..output import EXIT_ERROR, EXIT_USAGE, complain, console, fail, print_json, print_line, remark, sure
+from ..session import Access, Session, run_on_cluster
+from ..settings import ClusterOptions
+from ..target import announce
 
 
 def _bookies(text: str) -> list[BookieId]:
@@ -117,7 +96,7 @@ def recover(
     if options.close and (ledger_id is None or options.skip_open or options.query):
         fail("--closeUnrecoverable needs --ledger, and excludes --skipOpenLedgers and --query", EXIT_USAGE)
     if options.query:
-        _print_query(_connected(cluster, partial(_concerned, sources, ledger_id)), sources, as_json)
+        _print_query(run_on_cluster(cluster, partial(_concerned, sources, ledger_id), Access.ADMIN), sources, as_json)
         return
     target = None
     if not dry_run:
@@ -127,8 +106,13 @@ def recover(
         if not options.force and not sure(f"Are you sure to recover {', '.join(sources)}?"):
             fail("nothing was changed", EXIT_ERROR)
     said = (lambda _: None) if as_json else partial(_print_outcome, sources=sources, dry_run=dry_run)
-    job = _Job(sources, ledger_id, options.skip_open, dry_run, options.delete_cookie, options.close, said)
-    outcomes = _connected(cluster, job.run, target, replicationRateByBytes=options.rate)
+    config = cluster.settings(replicationRateByBytes=options.rate)
+    outcomes = run_on_cluster(
+        target or cluster,
+        partial(_recover, sources, options, config, said),
+        Access.ADMIN,
+        replicationRateByBytes=options.rate,
+    )
     if as_json:
         print_json([_as_json(outcome) for outcome in outcomes])
     failed = [outcome for outcome in outcomes if outcome.error]
@@ -136,51 +120,43 @@ def recover(
         fail(f"{len(failed)} of {len(outcomes)} ledgers could not be recovered")
 
 
-async def _concerned(
-    sources: list[BookieId], ledger_id: int | None, driver: MetadataDriver, _client: BookKeeper, _repair: Repair
-) -> list[LedgerMetadata]:
+async def _concerned(sources: list[BookieId], ledger_id: int | None, session: Session) -> list[LedgerMetadata]:
     """The ledgers that name one of these bookies."""
-    return [record async for record in ledgers_of(driver, sources) if ledger_id in (None, record.ledger_id)]
+    return [record async for record in ledgers_of(session.driver, sources) if ledger_id in (None, record.ledger_id)]
 
 
-@dataclass(frozen=True)
-class _Job:
-    """What `recover` was asked to do."""
-
-    sources: list[BookieId]
-    ledger_id: int | None
-    skip_open: bool
-    dry_run: bool
-    delete_cookies: bool
-    close: bool
-    said: Callable[[LedgerOutcome], None]
-    """Told of every ledger when it is done."""
-
-    async def run(self, driver: MetadataDriver, client: BookKeeper, repair: Repair) -> list[LedgerOutcome]:
-        if self.close and self.ledger_id is not None:
-            closed = await close_unrecoverable(
-                driver, client.context, self.ledger_id, self.sources, dry_run=self.dry_run
-            )
-            if closed is not None:
-                verb = "Would close" if self.dry_run else "Closed"
-                remark(f"{verb} ledger {self.ledger_id} at entry {closed.last_entry_id}")
-                if self.dry_run:
-                    return [LedgerOutcome(self.ledger_id, fenced=True)]
-        recovery = Recovery(client, repair, self.sources, skip_open=self.skip_open, dry_run=self.dry_run)
-        outcomes = []
-        unreadable: list[int] = []
-        ids = (record.ledger_id async for record in ledgers_of(driver, self.sources, unreadable))
-        async for outcome in recovery.recover_all(each async for each in ids if self.ledger_id in (None, each)):
-            outcomes.append(outcome)
-            self.said(outcome)
-        for each in unreadable:
-            if self.ledger_id in (None, each):
-                outcomes.append(LedgerOutcome(each, error="its metadata cannot be parsed; see `bookkeeper doctor`"))
-                self.said(outcomes[-1])
-        if self.delete_cookies and not self.dry_run and not any(outcome.error for outcome in outcomes):
-            for bookie in self.sources:
-                await remove_cookie(driver, bookie)
-        return outcomes
+async def _recover(
+    sources: list[BookieId],
+    options: RecoverOptions,
+    config: ServerConfiguration,
+    said: Callable[[LedgerOutcome], None],
+    session: Session,
+) -> list[LedgerOutcome]:
+    """Re-replicate the ledgers of `sources`, and report each outcome as soon as it is known."""
+    driver, client = session.driver, session.client
+    repair = repair_with(session.runtime, config, driver, client)
+    if options.close and options.ledger_id is not None:
+        closed = await close_unrecoverable(driver, client.context, options.ledger_id, sources, dry_run=options.dry_run)
+        if closed is not None:
+            verb = "Would close" if options.dry_run else "Closed"
+            remark(f"{verb} ledger {options.ledger_id} at entry {closed.last_entry_id}")
+            if options.dry_run:
+                return [LedgerOutcome(options.ledger_id, fenced=True)]
+    recovery = Recovery(client, repair, sources, skip_open=options.skip_open, dry_run=options.dry_run)
+    outcomes = []
+    unreadable: list[int] = []
+    ids = (record.ledger_id async for record in ledgers_of(driver, sources, unreadable))
+    async for outcome in recovery.recover_all(each async for each in ids if options.ledger_id in (None, each)):
+        outcomes.append(outcome)
+        said(outcome)
+    for each in unreadable:
+        if options.ledger_id in (None, each):
+            outcomes.append(LedgerOutcome(each, error="its metadata cannot be parsed; see `bookkeeper doctor`"))
+            said(outcomes[-1])
+    if options.delete_cookie and not options.dry_run and not any(outcome.error for outcome in outcomes):
+        for bookie in sources:
+            await remove_cookie(driver, bookie)
+    return outcomes
 
 
 def _marked(ensemble: tuple[BookieId, ...], sources: list[BookieId]) -> str:
@@ -190,14 +166,14 @@ def _marked(ensemble: tuple[BookieId, ...], sources: list[BookieId]) -> str:
 def _print_outcome(outcome: LedgerOutcome, sources: list[BookieId], dry_run: bool) -> None:
     done = "Cannot recover" if outcome.error else "Would recover" if dry_run else "Recovered"
     fence = "  [fence required]" if outcome.fenced else ""
-    console.print(f"{done} ledger {outcome.ledger_id} :{fence}", markup=False, soft_wrap=True)
+    print_line(f"{done} ledger {outcome.ledger_id} :{fence}")
     for move in outcome.moves:
         if move.new is None:
-            console.print(f"  Fragment [{move.first} - {move.last}] : not moved", markup=False, soft_wrap=True)
+            print_line(f"  Fragment [{move.first} - {move.last}] : not moved")
             continue
-        console.print(f"  Fragment [{move.first} - {move.last}] : ", markup=False, soft_wrap=True)
-        console.print(f"    old ensemble : {_marked(move.old, sources)}", markup=False, soft_wrap=True)
-        console.print(f"    new ensemble : {_marked(move.new, sources)}", markup=False, soft_wrap=True)
+        print_line(f"  Fragment [{move.first} - {move.last}] : ")
+        print_line(f"    old ensemble : {_marked(move.old, sources)}")
+        print_line(f"    new ensemble : {_marked(move.new, sources)}")
     if outcome.error:
         complain(f"ledger {outcome.ledger_id}: {outcome.error}")
 
@@ -224,14 +200,10 @@ def _print_query(records: list[LedgerMetadata], sources: list[BookieId], as_json
         return
     console.print("NOTE: Bookies in inspection list are marked with '*'.")
     for record in records:
-        console.print(f"ledger {record.ledger_id} : {record.state.name}", soft_wrap=True)
+        print_line(f"ledger {record.ledger_id} : {record.state.name}")
         for first, ensemble in record.ensembles.items():
-            console.print(f"  {first} : {_marked(ensemble, sources)}", markup=False, soft_wrap=True)
-    console.print(
-        f"summary: [ {', '.join(f'{bookie}={number}' for bookie, number in count.items())} ]",
-        markup=False,
-        soft_wrap=True,
-    )
+            print_line(f"  {first} : {_marked(ensemble, sources)}")
+    print_line(f"summary: [ {', '.join(f'{bookie}={number}' for bookie, number in count.items())} ]")
 
 
 @grouped
@@ -254,19 +226,14 @@ def decommissionbookie(
     def blocked(ledger_id: int, reason: str) -> None:
         remark(f"ledger {ledger_id} is blocked: {reason}")
 
-    async def work(driver: MetadataDriver, _client: BookKeeper, repair: Repair) -> bool:
-        await decommission(driver, repair, source, waits, blocked)
-        return await remove_cookie(driver, source)
+    async def work(session: Session) -> bool:
+        repair = repair_with(session.runtime, cluster.settings(), session.driver, session.client)
+        await decommission(session.driver, repair, source, waits, blocked)
+        return await remove_cookie(session.driver, source)
 
-    had_cookie = _connected(cluster, work, target)
-    console.print(
-        f"The ledgers stored in the given decommissioning bookie: {source} are properly replicated",
-        markup=False,
-        soft_wrap=True,
-    )
+    had_cookie = run_on_cluster(target, work, Access.ADMIN)
+    print_line(f"The ledgers stored in the given decommissioning bookie: {source} are properly replicated")
     if had_cookie:
-        console.print(
-            f"Cookie of the decommissioned bookie: {source} is deleted successfully", markup=False, soft_wrap=True
-        )
+        print_line(f"Cookie of the decommissioned bookie: {source} is deleted successfully")
     else:
         remark(f"bookie {source} had no cookie")

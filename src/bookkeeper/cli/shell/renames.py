@@ -12,14 +12,15 @@ import typer
 from ...autorecovery.renames import Renamed, Renaming
 from ...bookie.node.identity import identify
 from ...errors import ConfigurationError, IllegalOpError
-from ...metadata.api import MetadataDriver, Mode
+from ...metadata.api import Mode
 from ...runtime import Runtime
 from ...runtime.waiting.rate_limit import RateLimit
 from ...types import BookieId, parse_bookie_id
 from ..options import JsonOption, duration_option, grouped
-from ..output import EXIT_ERROR, EXIT_USAGE, complain, console, fail, print_json, remark
+from ..output import EXIT_ERROR, EXIT_USAGE, agreed, complain, console, fail, print_json, remark
+from ..session import Session, run_on_cluster
+from ..settings import ClusterOptions
 from ..target import announce
-from .common import ClusterOptions, agreed, timed_in_cluster
 from .offline.place import check_cluster
 
 
@@ -103,11 +104,11 @@ def updateledgers(
         wanted = f"useHostNameAsBookieID={str(by_name).lower()}"
         fail(f"Expects configuration {wanted} as the option value passed is '{kind}'", EXIT_USAGE)
 
-    async def ids(runtime: Runtime, driver: MetadataDriver) -> Ids:
-        await check_cluster(runtime, config, driver)
-        new = (await identify(runtime, config)).bookie_id
+    async def ids(session: Session) -> Ids:
+        await check_cluster(session.runtime, config, session.driver)
+        new = (await identify(session.runtime, config)).bookie_id
         before = config.model_copy(update={"useHostNameAsBookieID": not by_name})
-        return (await identify(runtime, before)).bookie_id, new
+        return (await identify(session.runtime, before)).bookie_id, new
 
     _rename(cluster, ids, pace)
 
@@ -130,40 +131,37 @@ def update_bookie_in_ledger(
     except ConfigurationError as error:
         fail(str(error), EXIT_USAGE)
 
-    async def ids(_runtime: Runtime, driver: MetadataDriver) -> Ids:
+    async def ids(session: Session) -> Ids:
         for mode in Mode:
-            if old in (await driver.discovery.list(mode)).value:
+            if old in (await session.driver.discovery.list(mode)).value:
                 raise IllegalOpError(f"Source bookie {old} can't be active")
         return old, new
 
     _rename(cluster, ids, pace)
 
 
-def _rename(
-    cluster: ClusterOptions, find: Callable[[Runtime, MetadataDriver], Awaitable[Ids]], pace: PaceOptions
-) -> None:
+def _rename(cluster: ClusterOptions, find: Callable[[Session], Awaitable[Ids]], pace: PaceOptions) -> None:
     """Find out which id takes the place of which, and see it done. Ends the command if some ledger was left alone."""
     pace.check()
     cluster.target()
-    old, new = timed_in_cluster(cluster, find)
+    old, new = run_on_cluster(cluster, find)
     if old == new:
         fail(f"the bookie id is {old} before and after: there is nothing to update")
     target = announce(cluster, f"the ledgers of {old}")
     if not (pace.force or pace.dry_run) and not agreed(f"Replace {old} with {new} in all ledgers?"):
         fail("nothing was changed", EXIT_ERROR)
 
-    async def work(runtime: Runtime, driver: MetadataDriver) -> Renamed:
-        await target.verify(driver)
-        if await find(runtime, driver) != (old, new):
+    async def work(session: Session) -> Renamed:
+        if await find(session) != (old, new):
             raise IllegalOpError("the bookie's address changed while this command ran; nothing was changed")
         reads = pace.reads or 5 * pace.per_second
-        rate = RateLimit(runtime, pace.per_second)
-        renaming = Renaming(driver, old, new, pace=rate, at_once=reads, dry_run=pace.dry_run)
+        rate = RateLimit(session.runtime, pace.per_second)
+        renaming = Renaming(session.driver, old, new, pace=rate, at_once=reads, dry_run=pace.dry_run)
         return await renaming.run(
-            pace.limit, _Progress(runtime, pace.every) if pace.verbose == "true" else lambda _report: None
+            pace.limit, _Progress(session.runtime, pace.every) if pace.verbose == "true" else lambda _report: None
         )
 
-    report = timed_in_cluster(cluster, work)
+    report = run_on_cluster(target, work)
     if pace.as_json:
         print_json({"issued": report.issued, "updated": report.updated, "refused": sorted(report.refused)})
     else:

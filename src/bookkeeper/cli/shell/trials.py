@@ -9,14 +9,11 @@ import typer
 
 from ...admin.sanity import try_bookie, try_ledger
 from ...bookie.node.identity import identify
-from ...client.client import BookKeeper
-from ...errors import ConfigurationError
-from ...metadata.api import MetadataDriver
-from ...runtime import Runtime
 from ...types import BookieId
 from ..options import JsonOption, duration_option, grouped
-from ..output import console, fail, print_json
-from .common import ClusterOptions, with_client
+from ..output import console, print_json
+from ..session import Access, Session, run_on_cluster
+from ..settings import ClusterOptions
 from .places import required
 
 ENTRY = bytes(range(100))
@@ -40,17 +37,17 @@ def simpletest(
 ) -> None:
     """Test the cluster: write a ledger, verify it and delete it."""
 
-    async def work(_runtime: Runtime, _driver: MetadataDriver, client: BookKeeper) -> int:
-        writer = await client.create_ledger(
+    async def work(session: Session) -> int:
+        writer = await session.client.create_ledger(
             ensemble_size=shape.ensemble,
             write_quorum=shape.write_quorum,
             ack_quorum=shape.ack_quorum,
             custom_metadata={"Bookie": b"simpletest"},
         )
-        await try_ledger(client, writer, [ENTRY] * count)
+        await try_ledger(session.client, writer, [ENTRY] * count)
         return writer.id
 
-    ledger_id = with_client(cluster, work)
+    ledger_id = run_on_cluster(cluster, work, Access.ADMIN)
     if as_json:
         print_json({"ledger": ledger_id, "entries": count})
         return
@@ -73,15 +70,12 @@ def bookiesanity(
     """Test the running bookie that --conf describes: write a ledger to it, verify it and delete it."""
     config = required(cluster.sources).load()
 
-    async def work(runtime: Runtime, driver: MetadataDriver, client: BookKeeper) -> BookieId:
-        own = (await identify(runtime, config)).bookie_id
-        await try_bookie(driver, client, own, entries=count, timeout=timeout)
+    async def work(session: Session) -> BookieId:
+        own = (await identify(session.runtime, config)).bookie_id
+        await try_bookie(session.driver, session.client, own, entries=count, timeout=timeout)
         return own
 
-    try:
-        own = with_client(cluster, work)
-    except ConfigurationError as error:
-        fail(str(error))
+    own = run_on_cluster(cluster, work, Access.ADMIN)
     if as_json:
         print_json({"bookie": own, "passed": True})
     else:

@@ -7,13 +7,11 @@ from typing import Annotated, Any
 import typer
 
 from ...autorecovery.diagnosis import Findings, Verdict, judge, look_into
-from ...client.client import BookKeeper
 from ...errors import NoSuchLedgerOnMetadataError
-from ...metadata.api import MetadataDriver
-from ...runtime import Runtime
 from ..options import JsonOption, grouped
-from ..output import EXIT_ERROR, console, fail, print_json, print_table
-from .common import ClusterOptions, with_client
+from ..output import EXIT_ERROR, fail, print_json, print_line, print_table
+from ..session import Access, Session, run_on_cluster
+from ..settings import ClusterOptions
 
 
 @grouped
@@ -28,13 +26,13 @@ def why(
     Exits with 1 if it cannot be read.
     """
 
-    async def look(_runtime: Runtime, driver: MetadataDriver, client: BookKeeper) -> Findings:
+    async def work(session: Session) -> Findings:
         try:
-            return await look_into(driver, client, ledger_id, entry_id)
+            return await look_into(session.driver, session.client, ledger_id, entry_id)
         except NoSuchLedgerOnMetadataError:
             fail(f"there is no ledger {ledger_id}: it was never created, or has been deleted")
 
-    findings = with_client(cluster, look)
+    findings = run_on_cluster(cluster, work, Access.ADMIN)
     verdict = judge(findings)
     if as_json:
         print_json(_as_json(findings, verdict))
@@ -72,20 +70,18 @@ def _show(findings: Findings, verdict: Verdict) -> None:
     metadata = findings.metadata
     confirmed = "unknown" if findings.last_confirmed is None else findings.last_confirmed
     end = f"last entry {metadata.last_entry_id}" if metadata.closed else f"last confirmed {confirmed}"
-    console.print(
+    print_line(
         f"ledger {metadata.ledger_id}: {metadata.state.name}, {end}, ensemble size {metadata.ensemble_size}, "
-        f"write quorum {metadata.write_quorum}, ack quorum {metadata.ack_quorum}",
-        markup=False,
-        soft_wrap=True,
+        f"write quorum {metadata.write_quorum}, ack quorum {metadata.ack_quorum}"
     )
     if findings.marked:
-        console.print(f"marked for repair: copies of {', '.join(findings.marked)}", markup=False, soft_wrap=True)
+        print_line(f"marked for repair: copies of {', '.join(findings.marked)}")
     if findings.witnesses:
         print_table(
             None,
             ["bookie", "state", f"entry {findings.entry_id}"],
             [(each.bookie, each.registration.value, each.text) for each in findings.witnesses],
         )
-    console.print(verdict.summary, markup=False, soft_wrap=True)
+    print_line(verdict.summary)
     if verdict.advice:
-        console.print(verdict.advice, markup=False, soft_wrap=True)
+        print_line(verdict.advice)

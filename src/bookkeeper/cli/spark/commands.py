@@ -360,13 +360,8 @@ def demo(
     master: MasterOption = None,
 ) -> None:
     """Ingest real data, read it with Spark while a bookie is killed, export it, scrub it, and draw a chart."""
-    if file is not None and not file.is_file():
-        fail(f"{file} is not a file")
-    if not chart.absolute().parent.is_dir():
-        fail(f"{chart.absolute().parent} is not a directory")
     with cli_errors():
-        require_packages("matplotlib")
-        require_java()
+        _check_demo(file, chart)
         from ..demos import spark as spark_demo
 
         with tempfile.TemporaryDirectory(prefix="bookkeeper-demo-") as temporary:
@@ -391,14 +386,18 @@ def demo_pipeline(
         with cli_errors():
             pipeline.drive(drive, file)
         return
-    if file is not None and not file.is_file():
-        fail(f"{file} is not a file")
-    if not chart.absolute().parent.is_dir():
-        fail(f"{chart.absolute().parent} is not a directory")
     with cli_errors():
-        require_packages("matplotlib")
-        require_java()
+        _check_demo(file, chart)
         from ..demos import pipeline as pipeline_demo
 
         with tempfile.TemporaryDirectory(prefix="bookkeeper-demo-") as temporary:
             execute(lambda runtime: pipeline_demo.demo(runtime, Path(temporary), file, chart))
+
+
+def _check_demo(file: Path | None, chart: Path) -> None:
+    if file is not None and not file.is_file():
+        fail(f"{file} is not a file")
+    if not chart.absolute().parent.is_dir():
+        fail(f"{chart.absolute().parent} is not a directory")
+    require_packages("matplotlib")
+    require_java()

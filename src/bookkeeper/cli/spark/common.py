@@ -13,16 +13,7 @@ from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, T
 from ...errors import ConfigurationError
 from ...spark.launch import require_packages, spark_session
 from ..options import JsonOption, pairs
-from ..output import (
-    cli_errors,
-    console,
-    counted,
-    entries_text,
-    human_bytes,
-    notes,
-    print_json,
-    remark,
-)
+from ..output import cli_errors, counted, entries_text, human_bytes, notes, print_json, print_line, remark
 from ..settings import SparkClusterOptions
 
 if TYPE_CHECKING:
@@ -213,11 +204,9 @@ def show_amounts(ledgers: int, entries: int, size: int, tasks: int, what: str, a
     if as_json:
         print_json({"ledgers": ledgers, "entries": entries, "bytes": size, "tasks": tasks})
         return
-    console.print(
+    print_line(
         f"{counted(ledgers, 'ledger')} with {entries_text(entries)}, {human_bytes(size)} of payload, in"
-        f" {counted(tasks, 'task')} {what}",
-        markup=False,
-        soft_wrap=True,
+        f" {counted(tasks, 'task')} {what}"
     )
 
 

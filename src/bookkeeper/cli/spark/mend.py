@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ..options import grouped
-from ..output import cli_errors, complain, console, counted, human_bytes, print_json, print_table
+from ..output import cli_errors, complain, counted, human_bytes, print_json, print_line, print_table
 from ..settings import SparkClusterOptions
 from .common import OptionOption, SparkOptions, announce, parsed_as_admin, storage
 from .rereplicate import ApplyOption, AtOnceOption, RateOption
@@ -66,7 +66,7 @@ def _show_plan(plan: MendPlan, as_json: bool) -> None:
         rows = [(name, *(counts.get(each, 0) for each in statuses)) for name, counts in plan.bookies.items()]
         print_table("copies by bookie", ["bookie", *statuses], rows)
     what = f"{counted(plan.copies, 'copy', 'copies')} of {counted(plan.ledgers, 'ledger')}"
-    console.print(f"{what} would be repaired: add --apply to run it", markup=False, soft_wrap=True)
+    print_line(f"{what} would be repaired: add --apply to run it")
 
 
 def show_mended(report: MendReport | None) -> None:
@@ -77,4 +77,4 @@ def show_mended(report: MendReport | None) -> None:
         complain(f"ledger {each['ledger_id']}, {each['bookie']}: {each['status']}: {each['detail'] or each['found']}")
     became = ", ".join(f"{status}: {count:,}" for status, count in report.statuses.items()) or "nothing to do"
     written = f"{counted(report.copies, 'copy', 'copies')} written, {human_bytes(report.bytes)}"
-    console.print(f"repair: {became}; {written}", markup=False, soft_wrap=True)
+    print_line(f"repair: {became}; {written}")

@@ -99,12 +99,12 @@ def _show(report: OffloadReport) -> None:
         ]
         if rows:
             print_table(None, ("stream", "segment", "records", "size"), rows)
-        console.print(f"{segments} ({human_bytes(report.bytes)}) would be offloaded to {report.archive}", markup=False)
+        console.print(f"{segments} ({human_bytes(report.bytes)}) would be offloaded to {report.archive}")
         _show_deletion(report, "would be deleted")
         console.print("dry run: nothing was changed; add --apply to run it")
         return
     files = human_bytes(report.file_bytes)
-    console.print(f"{report.rows:,} records of {segments} offloaded to {report.archive}: {files}", markup=False)
+    console.print(f"{report.rows:,} records of {segments} offloaded to {report.archive}: {files}")
     _show_deletion(report, "deleted")
 
 

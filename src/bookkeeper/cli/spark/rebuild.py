@@ -86,6 +86,6 @@ def _show(report: RebuildReport) -> None:
     for each in report.undecided:
         complain(f"ledger {each['ledger_id']} is undecided: {each['detail']}")
     found = ", ".join(f"{status}: {count:,}" for status, count in report.statuses.items()) or "nothing"
-    console.print(f"ledgers found: {found}", markup=False)
+    console.print(f"ledgers found: {found}")
     if report.inferred:
-        console.print(f"{report.inferred:,} of them have missing or surplus replicas: run scrub", markup=False)
+        console.print(f"{report.inferred:,} of them have missing or surplus replicas: run scrub")

@@ -8,7 +8,7 @@ import typer
 
 from ...types import parse_bookie_id
 from ..options import grouped, rate_option
-from ..output import EXIT_ERROR, cli_errors, complain, console, counted, human_bytes, print_json
+from ..output import EXIT_ERROR, cli_errors, complain, console, counted, human_bytes, print_json, print_line
 from ..settings import SparkClusterOptions
 from .common import (
     LedgersOption,
@@ -82,24 +82,20 @@ def _show_plan(plan: RereplicatePlan, as_json: bool) -> None:
         return
     what = f"{counted(len(plan.ledgers), 'ledger')}, {counted(plan.fragments, 'fragment')}"
     size = f"{counted(plan.total_copies, 'copy', 'copies')} of entries, {human_bytes(plan.total_bytes)} of payload"
-    console.print(f"{what}, {size} would be re-replicated: add --apply to run it", markup=False, soft_wrap=True)
+    print_line(f"{what}, {size} would be re-replicated: add --apply to run it")
     _show_left(plan)
 
 
 def _show_left(plan: RereplicatePlan) -> None:
     if plan.open:
-        console.print(f"{counted(plan.open, 'open ledger')} skipped (see --recover-open)", markup=False)
+        console.print(f"{counted(plan.open, 'open ledger')} skipped (see --recover-open)")
     if plan.more:
-        console.print("the limit of ledgers per run was reached: run the command again afterwards", markup=False)
+        console.print("the limit of ledgers per run was reached: run the command again afterwards")
 
 
 def _show(report: RereplicateReport) -> None:
     for each in report.problems:
         complain(f"ledger {each['ledger_id']}: {each['status']}: {each['detail']}")
     done = ", ".join(f"{status}: {count:,}" for status, count in report.statuses.items()) or "nothing to do"
-    console.print(
-        f"{done}; {counted(report.copies, 'copy', 'copies')} written, {human_bytes(report.bytes)}",
-        markup=False,
-        soft_wrap=True,
-    )
+    print_line(f"{done}; {counted(report.copies, 'copy', 'copies')} written, {human_bytes(report.bytes)}")
     _show_left(report.plan)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ..options import grouped
-from ..output import cli_errors, console, human_bytes, print_json, print_table
+from ..output import cli_errors, console, human_bytes, print_json, print_line, print_table
 from .common import JobOptions, RowsOption, announce, show_amounts, storage, write_rows
 from .mend import EXIT_FOUND, show_mended
 from .rereplicate import RateOption
@@ -104,7 +104,7 @@ def scrub(
 def _show_before(work: Work, as_json: bool) -> None:
     if work.done and not as_json:
         done, units = len(work.done), len(work.plan.units)
-        console.print(f"resuming: {done:,} of {units:,} tasks are already done", markup=False, soft_wrap=True)
+        print_line(f"resuming: {done:,} of {units:,} tasks are already done")
 
 
 def _show(report: ScrubReport) -> None:

@@ -6,14 +6,13 @@ alone goes at once. At the end of the input, or after Ctrl-C or SIGTERM, the com
 
 from __future__ import annotations
 
-import asyncio
 import os
 import signal
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -25,7 +24,7 @@ from ...streams.formats.keyed import Headers, encode_keyed
 from ...streams.formats.records import LARGEST_PAYLOAD
 from ...streams.namespace import Namespace
 from ...streams.writer import StreamWriter
-from ..append import BadInput, Input, LineSource, TextInput
+from ..append import BadInput, Input, LineSource, TextInput, line_sources
 from ..options import JsonOption, duration_option, grouped, pairs
 from ..output import EXIT_USAGE, activity, complain, counted, fail, print_json, remark, text_of
 from ..session import Stop, stoppable
@@ -94,10 +93,7 @@ def append(
     as_json: JsonOption = False,
 ) -> None:
     """Append lines, one record each. Waits for the current writer to leave and recovers its segment."""
-    for path in files or []:
-        if not path.is_file():
-            fail(f"{path} is not a file")
-    sources = [LineSource(path) for path in files] if files else [LineSource()]
+    sources = line_sources(files)
     inputs = [_input(source, raw, text, encoding) for source in sources]
     done, encode = _Appended(), keying.encoder(raw)
 
@@ -169,15 +165,8 @@ def _encoded(lines: list[bytes], encode: Encoder) -> tuple[list[bytes], BadInput
 
 async def _read(lane: Workers, lines: Input | TextInput, stop: Stop) -> list[bytes]:
     """What is read next; nothing at the end, or if `stop` comes first."""
-    reading: asyncio.Future[list[bytes]] = lane.submit(lines.read)
-    asked = asyncio.ensure_future(stop.asked.wait())
-    try:
-        waited: set[asyncio.Future[Any]] = {reading, asked}
-        await asyncio.wait(waited, return_when=asyncio.FIRST_COMPLETED)
-        return reading.result() if reading.done() else []
-    finally:
-        asked.cancel()
-        reading.cancel()
+    reading = await stop.race(lane.submit(lines.read))
+    return [] if reading.cancelled() else reading.result()
 
 
 def _report(name: str, done: _Appended, error: Exception | None, stop: Stop, as_json: bool) -> int:

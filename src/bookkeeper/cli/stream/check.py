@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from contextlib import aclosing
 from dataclasses import asdict
 from typing import Annotated
@@ -15,7 +14,17 @@ from ...streams.namespace import Namespace
 from ...streams.orphans import GRACE_SECONDS, Orphans
 from ...streams.reading.verify import CheckedSegment
 from ..options import JsonOption, duration_option, grouped
-from ..output import EXIT_ERROR, complain, console, counted, print_json, print_table, progress_bar, remark, text_of
+from ..output import (
+    EXIT_ERROR,
+    complain,
+    counted,
+    print_json,
+    print_line,
+    print_table,
+    progress_bar,
+    remark,
+    text_of,
+)
 from ..session import stoppable
 from .common import NamespaceOptions
 
@@ -51,7 +60,7 @@ def verify(
         for name, segments in found.items():
             for each in segments:
                 for finding in each.findings:
-                    console.print(f"{name}, segment {each.segment.number}: {finding}", markup=False, soft_wrap=True)
+                    print_line(f"{name}, segment {each.segment.number}: {finding}")
     wrong = sum(len(each.findings) for segments in found.values() for each in segments)
     total = sum(each.records for segments in found.values() for each in segments)
     remark(f"{counted(total, 'record')} read; {counted(wrong, 'finding') if wrong else 'nothing is wrong'}")
@@ -113,12 +122,7 @@ def maintain(
             return await namespace.maintain(orphan_grace=orphan_grace)
         with stoppable() as stop:
             remark(f"maintaining the streams of {target} every {every:g} s, until Ctrl-C")
-            running = asyncio.ensure_future(namespace.run_maintenance(interval=every, orphan_grace=orphan_grace))
-            asked = asyncio.ensure_future(stop.asked.wait())
-            await asyncio.wait([running, asked], return_when=asyncio.FIRST_COMPLETED)
-            for task in (running, asked):
-                task.cancel()
-            await asyncio.wait([running, asked])
+            running = await stop.race(namespace.run_maintenance(interval=every, orphan_grace=orphan_grace))
             if not running.cancelled() and (error := running.exception()) is not None:
                 raise error
             return 0
@@ -138,17 +142,17 @@ def _say(done: Maintained, target: str, as_json: bool) -> None:
         print_json(counts | {"recovered": list(done.recovered), "orphans": asdict(orphans)})
     else:
         for name in done.recovered:
-            console.print(f"{name}: recovered the last records of a dead writer", markup=False, soft_wrap=True)
+            print_line(f"{name}: recovered the last records of a dead writer")
         for name, segments in deleted.items():
             numbers = ", ".join(map(str, segments))
-            console.print(f"{name}: deleted segments {numbers}", markup=False, soft_wrap=True)
+            print_line(f"{name}: deleted segments {numbers}")
         for ids, fate in (
             (orphans.deleted, "deleted"),
             (orphans.waiting, "left for a later run"),
             (orphans.kept, "kept, because of their entries"),
         ):
             if ids:
-                console.print(f"unreferenced ledgers {fate}: {', '.join(map(str, ids))}", soft_wrap=True)
+                print_line(f"unreferenced ledgers {fate}: {', '.join(map(str, ids))}")
         for name, error in done.failed.items():
             complain(f"{name}: {text_of(error)}")
         remark(

@@ -16,7 +16,7 @@ from ...streams.errors import SegmentFormatError
 from ...streams.namespace import Namespace
 from ...streams.opening import open_namespace
 from ..output import EXIT_USAGE, activity, execute, fail, remark
-from ..session import client_of
+from ..session import Access, open_session
 from ..settings import ClusterOptions
 
 StreamName = Annotated[str, typer.Argument(metavar="STREAM", help="Stream name, such as orders or orders/eu.")]
@@ -66,7 +66,7 @@ class NamespaceOptions:
         async with contextlib.AsyncExitStack() as stack:
             client = None
             if self.namespace.startswith("/") or self.cluster.explicit:
-                client = await stack.enter_async_context(client_of(self.cluster, runtime))
+                client = (await stack.enter_async_context(open_session(runtime, self.cluster, Access.CLIENT))).client
             opening = open_namespace(
                 self.namespace, client=client, create=create, config=self.cluster.client_settings(), runtime=runtime
             )

@@ -16,7 +16,7 @@ from ...streams.retention.truncation import Retained
 from ...streams.rows.schema import StreamSchema
 from ...streams.stream import Stream
 from ..options import JsonOption, grouped
-from ..output import console, counted, date_text, fail, print_json, print_table, remark, sure
+from ..output import counted, date_text, fail, print_json, print_line, print_table, remark, sure
 from .common import ForceOption, NamespaceOptions, StreamName, announce_wait, parse_position
 from .topic_guards import refuse_partition, refuse_topic
 
@@ -76,7 +76,7 @@ def list_(
         print_json(names)
         return
     for name in names:
-        console.print(name, markup=False, soft_wrap=True)
+        print_line(name)
     if parents:
         some = ", ".join(f"{name}/" for name in parents[:5]) + (", ..." if len(parents) > 5 else "")
         remark(f"there are more names below {some}; add --recursive to list them")
@@ -106,11 +106,7 @@ def info(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) ->
         return
     written = f"is written by {found.owner}" if found.owner else "has no writer"
     state = "is sealed" if found.sealed else written
-    console.print(
-        f"{found.name} {state}; {counted(found.records, 'record')} in completed segments",
-        markup=False,
-        soft_wrap=True,
-    )
+    print_line(f"{found.name} {state}; {counted(found.records, 'record')} in completed segments")
     print_table(
         None,
         ["segment", "ledger", "state", "records", "txids", "completed"],
@@ -184,11 +180,9 @@ def truncate(
 @grouped
 def purge(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) -> None:
     """Apply a stream's retention policy once. Without a policy, nothing is deleted."""
-
-    async def work(namespace: Namespace, _: Runtime) -> Retained:
-        return await namespace.purge(name)
-
-    _say_retained(name, at.target(), at.run(work, doing=f"purging {name}"), as_json)
+    _say_retained(
+        name, at.target(), at.run(lambda namespace, _: namespace.purge(name), doing=f"purging {name}"), as_json
+    )
 
 
 def _say_retained(name: str, target: str, done: Retained, as_json: bool) -> None:

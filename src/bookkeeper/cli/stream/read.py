@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import json
 import os
@@ -11,6 +10,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import nullcontext
+from dataclasses import dataclass
 from typing import Annotated
 
 import typer
@@ -49,58 +49,30 @@ LostOption = Annotated[
 ]
 
 
+@dataclass(frozen=True)
+class ReadOptions:
+    """The options that `read` and `tail` share."""
+
+    start: FromOption = ""
+    count: CountOption = None
+    subscriber: SubscriberOption = None
+    raw: RawOption = False
+    as_json: LinesOption = False
+    skip_truncated: SkipOption = False
+    keys: KeysOption = False
+    skip_lost: LostOption = False
+
+
 @grouped
-def read(
-    name: StreamName,
-    at: NamespaceOptions,
-    start: FromOption = "",
-    count: CountOption = None,
-    subscriber: SubscriberOption = None,
-    raw: RawOption = False,
-    as_json: LinesOption = False,
-    skip_truncated: SkipOption = False,
-    keys: KeysOption = False,
-    skip_lost: LostOption = False,
-) -> None:
+def read(name: StreamName, at: NamespaceOptions, options: ReadOptions) -> None:
     """Print a stream's records, one per line, from the beginning or from the subscriber's position."""
-    _print(
-        name,
-        at,
-        _start(start or ("" if subscriber else "earliest")),
-        count,
-        subscriber,
-        _format(raw, as_json, keys),
-        skip_truncated=skip_truncated,
-        skip_lost=skip_lost,
-        tail=False,
-    )
+    _print(name, at, options, tail=False)
 
 
 @grouped
-def tail(
-    name: StreamName,
-    at: NamespaceOptions,
-    start: FromOption = "",
-    count: CountOption = None,
-    subscriber: SubscriberOption = None,
-    raw: RawOption = False,
-    as_json: LinesOption = False,
-    skip_truncated: SkipOption = False,
-    keys: KeysOption = False,
-    skip_lost: LostOption = False,
-) -> None:
+def tail(name: StreamName, at: NamespaceOptions, options: ReadOptions) -> None:
     """Print new records until Ctrl-C, from the end or from the subscriber's position."""
-    _print(
-        name,
-        at,
-        _start(start or ("" if subscriber else "latest")),
-        count,
-        subscriber,
-        _format(raw, as_json, keys),
-        skip_truncated=skip_truncated,
-        skip_lost=skip_lost,
-        tail=True,
-    )
+    _print(name, at, options, tail=True)
 
 
 def _start(text: str) -> StartAt | Last | None:
@@ -117,31 +89,24 @@ def _format(raw: bool, as_json: bool, keys: bool) -> Callable[[Record], bytes]:
     return _json_line if as_json else _payload if raw else _keyed_line if keys else _line
 
 
-def _print(
-    name: str,
-    at: NamespaceOptions,
-    start: StartAt | Last | None,
-    count: int | None,
-    subscriber: str | None,
-    spell: Callable[[Record], bytes],
-    *,
-    skip_truncated: bool,
-    skip_lost: bool,
-    tail: bool,
-) -> None:
+def _print(name: str, at: NamespaceOptions, options: ReadOptions, *, tail: bool) -> None:
+    subscriber = options.subscriber
+    start = _start(options.start or ("" if subscriber else "latest" if tail else "earliest"))
+    spell = _format(options.raw, options.as_json, options.keys)
+
     async def work(namespace: Namespace, _: Runtime) -> int:
         with stoppable() as stop:
             begin = None if start is None else await resolved(namespace, name, start)
             reader = namespace.open_reader(
-                name, begin, tail=tail, subscriber=subscriber, skip_truncated=skip_truncated, skip_lost=skip_lost
+                name,
+                begin,
+                tail=tail,
+                subscriber=subscriber,
+                skip_truncated=options.skip_truncated,
+                skip_lost=options.skip_lost,
             )
-            showing = asyncio.ensure_future(_show(reader, count, spell, acknowledged=subscriber is not None))
-            asked = asyncio.ensure_future(stop.asked.wait())
-            await asyncio.wait([showing, asked], return_when=asyncio.FIRST_COMPLETED)
-            asked.cancel()
-            if not showing.done():
-                showing.cancel()
-                await asyncio.wait([showing])
+            showing = await stop.race(_show(reader, options.count, spell, acknowledged=subscriber is not None))
+            if showing.cancelled():
                 return 0 if tail else stop.exit_code
             try:
                 showing.result()

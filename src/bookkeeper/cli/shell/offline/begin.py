@@ -11,9 +11,9 @@ from ....errors import BookieError, CookieNotFound, MetadataError
 from ....metadata.api import ANY
 from ....runtime import Runtime
 from ...options import JsonOption
-from ...output import execute, fail, print_json
+from ...output import execute, fail, print_json, sure
 from ...settings import ConfOption
-from ..common import sure
+from ..cluster import ForceFormatOption, NonInteractiveOption
 from ..places import configured, configured_for_removal
 from .place import announce_files, execute_exclusively, place_of
 
@@ -44,16 +44,6 @@ def initbookie(conf: ConfOption = None, as_json: JsonOption = False) -> None:
         print(f"Bookie {name} may be started for the first time")
 
 
-NonInteractiveOption = Annotated[
-    bool,
-    typer.Option(
-        "--nonInteractive",
-        "-nonInteractive",
-        "-n",
-        help="Do not prompt; fail if data exists, unless --force is given.",
-    ),
-]
-ForceOption = Annotated[bool, typer.Option("--force", "-force", "-f", help="With -n, format even if data exists.")]
 DeleteCookieOption = Annotated[
     bool,
     typer.Option(
@@ -65,7 +55,7 @@ DeleteCookieOption = Annotated[
 def bookieformat(
     conf: ConfOption = None,
     non_interactive: NonInteractiveOption = False,
-    force: ForceOption = False,
+    force: ForceFormatOption = False,
     delete_cookie: DeleteCookieOption = False,
     as_json: JsonOption = False,
 ) -> None:

@@ -20,9 +20,8 @@ from ....config import ServerConfiguration
 from ....protocol.digest import master_key
 from ....runtime import Runtime
 from ...options import JsonOption
-from ...output import counted, entries_text, fail, print_json
+from ...output import agreed, counted, entries_text, fail, print_json
 from ...settings import ConfOption
-from ..common import agreed
 from ..places import configured
 from .place import announce_files, execute_exclusively, place_of, telling
 

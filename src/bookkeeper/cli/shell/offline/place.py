@@ -26,8 +26,7 @@ from ....runtime import Runtime
 from ....types import BookieId, LedgerState
 from ...directory_lock import exclusive
 from ...output import execute, progress_bar, remark
-from ...session import driver_of
-from ...target import require_cluster
+from ...session import driver_of, require_cluster
 
 SHOWN_LETTERS = 60
 """Of what is being read, at the end of a progress line."""

@@ -15,9 +15,8 @@ from ....metadata.api import ANY
 from ....metadata.formats.cookie import Cookie, parse_cookie
 from ....runtime import Runtime
 from ...options import JsonOption
-from ...output import EXIT_USAGE, execute, fail, print_json
+from ...output import EXIT_USAGE, execute, fail, print_json, sure
 from ...settings import ConfOption
-from ..common import sure
 from ..places import configured, configured_for_removal
 from .place import Place, announce_files, execute_exclusively, place_of
 

@@ -6,9 +6,9 @@ from ....bookie.offline.cookie_repair import plan_repair
 from ....metadata import configured_service_uri
 from ....runtime import Runtime
 from ...options import JsonOption
-from ...output import console, print_json
+from ...output import print_json, print_line
+from ...session import require_cluster
 from ...settings import ConfOption, Sources
-from ...target import require_cluster
 from ..places import required
 from .place import announce_files, execute_exclusively, place_of
 
@@ -35,4 +35,4 @@ def repair_cookie(conf: ConfOption = None, as_json: JsonOption = False) -> None:
     if as_json:
         print_json({"written": written})
     else:
-        console.print(f"wrote the cookie to {', '.join(written)}" if written else "all cookies match", soft_wrap=True)
+        print_line(f"wrote the cookie to {', '.join(written)}" if written else "all cookies match")
