@@ -31,6 +31,16 @@ PasswordOption = Annotated[
 PasswordFileOption = Annotated[
     Path | None, typer.Option("--password-file", help="Read the ledger password from the first line of this file.")
 ]
+NamespaceOption = Annotated[
+    str,
+    typer.Option(
+        "--namespace",
+        "-N",
+        envvar="BOOKKEEPER_NAMESPACE",
+        help="Namespace path in the cluster's metadata store, or an address: distributedlog://zk1:2181/orders",
+    ),
+]
+DEFAULT_NAMESPACE = "/streams"
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 
 

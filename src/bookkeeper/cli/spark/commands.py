@@ -15,18 +15,17 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ...spark.launch import require_java, require_packages
-from ..options import PasswordOptions, duration_option, grouped, pairs
+from ..options import DEFAULT_NAMESPACE, NamespaceOption, PasswordOptions, duration_option, grouped, pairs
 from ..output import cli_errors, console, counted, execute, fail, human_bytes, print_json, print_table, remark
 from ..settings import SparkClusterOptions
 from .common import (
     DryRunOption,
     JobOptions,
     MasterOption,
-    NamespaceOption,
     OptionOption,
     RowsOption,
     SparkOptions,
-    check_namespace,
+    namespace_uri,
     show_amounts,
     storage,
     with_settings,
@@ -104,22 +103,22 @@ def _show_export(report: ExportReport) -> None:
 @grouped
 def export_stream(
     output: Annotated[str, typer.Argument(help="A new directory, or a URI such as s3://bucket/path.")],
-    stream: Annotated[str, typer.Argument(help="Stream to export.")],
+    stream: Annotated[str, typer.Argument(help="Stream to export, or one partition of a topic, such as orders/0.")],
     spark_options: SparkOptions,
     store: SparkClusterOptions,
-    namespace: NamespaceOption,
+    namespace: NamespaceOption = DEFAULT_NAMESPACE,
     resume: Annotated[bool, typer.Option("--resume", help="Redo an interrupted export.")] = False,
     append: Annotated[bool, typer.Option("--append", help="Add new records to a finished export.")] = False,
     compression: Annotated[str, typer.Option("--compression", help="zstd, snappy, gzip, lz4 or none.")] = "zstd",
     option: OptionOption = None,
 ) -> None:
-    """Export a stream to verified Parquet files. A typed stream keeps its columns and types."""
+    """Export a stream or a topic partition to verified Parquet files. A typed stream keeps its columns and types."""
     with cli_errors():
         require_packages()
         from ...spark.jobs import export_stream as work
 
-        options = with_settings(store, "--option", option) | {"uri": namespace, "stream": stream}
-        check_namespace(store, namespace, options)
+        options = with_settings(store, "--option", option)
+        options |= {"uri": namespace_uri(store, namespace, options), "stream": stream}
         with spark_options.on_spark("export", "exporting") as (spark, _):
             report = work.export_stream(spark, options, output, resume=resume, append=append, compression=compression)
     if spark_options.as_json:
@@ -177,12 +176,12 @@ class RecordOptions:
 @grouped
 def ingest(
     source: Annotated[str, typer.Argument(help="A file, directory or glob pattern; with -f jdbc, a table name.")],
-    stream: Annotated[str, typer.Argument(help="Target stream, created if it does not exist.")],
+    stream: Annotated[str, typer.Argument(help="Target stream or Kafka topic. A new name creates a stream.")],
     spark_options: SparkOptions,
     store: SparkClusterOptions,
     once: OnceOptions,
     record: RecordOptions,
-    namespace: NamespaceOption,
+    namespace: NamespaceOption = DEFAULT_NAMESPACE,
     format: Annotated[
         str, typer.Option("--format", "-f", help="text (one record per line), json, csv, parquet, orc or jdbc.")
     ] = "text",
@@ -202,7 +201,7 @@ def ingest(
         float, duration_option("--interval", help="With --follow: seconds between two listings.")
     ] = 10.0,
 ) -> None:
-    """Append files or a JDBC table to a stream.
+    """Append files or a JDBC table to a stream or a Kafka topic.
 
     Rerun with the same checkpoint after a failure or to add new files; no row is duplicated.
     A file that cannot be stored exactly is refused with its line and the cause.
@@ -212,7 +211,7 @@ def ingest(
         from ...spark.jobs import ingest as work
 
         reading, writing = dict(pairs("--option", option)), with_settings(store, "--write-option", write_option)
-        check_namespace(store, namespace, writing)
+        namespace = namespace_uri(store, namespace, writing)
         more = {**asdict(once), **asdict(record)}
         plan = work.IngestPlan(namespace, stream, source, format, reading=reading, writing=writing, **more)
         with spark_options.on_spark("ingest", "previewing" if dry_run else "ingesting") as (spark, on_progress):

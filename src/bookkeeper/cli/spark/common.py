@@ -6,11 +6,13 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Annotated
+from urllib.parse import quote
 
 import typer
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 
 from ...errors import ConfigurationError
+from ...metadata.uri import parse_service_uri
 from ...spark.launch import require_packages, spark_session
 from ..options import JsonOption, pairs
 from ..output import cli_errors, counted, entries_text, human_bytes, notes, print_json, print_line, remark
@@ -34,15 +36,6 @@ OpenOption = Annotated[
     typer.Option(
         "--open-ledgers",
         help="Ledgers still being written: lac (read what is confirmed), skip, or recover (fence and close).",
-    ),
-]
-NamespaceOption = Annotated[
-    str,
-    typer.Option(
-        "--namespace",
-        "-N",
-        envvar="BOOKKEEPER_NAMESPACE",
-        help="Namespace URI, such as distributedlog://zk1:2181/orders.",
     ),
 ]
 DryRunOption = Annotated[bool, typer.Option("--dry-run", "-n", help="Show the plan without changing anything.")]
@@ -157,10 +150,15 @@ def announce(store: SparkClusterOptions, options: ReadOptions, action: str) -> N
     remark(f"{action} in {options.uri}")
 
 
-def check_namespace(store: SparkClusterOptions, namespace: str, options: Mapping[str, str]) -> None:
-    """Raises `ConfigurationError` if the command line names a cluster that the namespace is not bound to."""
-    if not store.cluster.explicit:
-        return
+def namespace_uri(store: SparkClusterOptions, namespace: str, options: Mapping[str, str]) -> str:
+    """Return the URI for `--namespace`, which may be a path in the cluster's metadata store.
+
+    Raises `ConfigurationError` if the namespace is bound to another cluster than the selected one.
+    """
+    if namespace.startswith("/"):
+        namespace = _uri_of_path(store.cluster.target(), namespace)
+    elif not store.cluster.explicit:
+        return namespace
     from ...spark.options import ReadOptions
     from ...spark.session import namespace_session, session_once
 
@@ -175,6 +173,15 @@ def check_namespace(store: SparkClusterOptions, namespace: str, options: Mapping
                 f"namespace {namespace} belongs to {bound.service_uri}, not to {named.uri}: "
                 "correct --namespace or the cluster; nothing was changed"
             )
+    return namespace
+
+
+def _uri_of_path(cluster_uri: str, path: str) -> str:
+    store = parse_service_uri(cluster_uri)
+    if store.scheme in ("etcd", "sqlite"):
+        location = store.text.partition("://")[2]
+        return f"distributedlog-{store.scheme}://{location}{'&' if '?' in location else '?'}namespace={quote(path)}"
+    return f"distributedlog{'-memory' if store.scheme == 'memory' else ''}://{';'.join(store.hosts)}{path}"
 
 
 def storage(conf: list[str] | None) -> AbstractContextManager[None]:

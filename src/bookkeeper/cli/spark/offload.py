@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from ..options import duration_option, grouped
+from ..options import DEFAULT_NAMESPACE, NamespaceOption, duration_option, grouped
 from ..output import EXIT_USAGE, cli_errors, console, counted, fail, human_bytes, print_json, print_table, remark
 from ..settings import SparkClusterOptions
-from .common import NamespaceOption, OptionOption, SparkOptions, check_namespace, storage, with_settings
+from .common import OptionOption, SparkOptions, namespace_uri, storage, with_settings
 from .rereplicate import ApplyOption
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def offload(
     spark_options: SparkOptions,
     store: SparkClusterOptions,
     segments: Segments,
-    namespace: NamespaceOption,
+    namespace: NamespaceOption = DEFAULT_NAMESPACE,
     stream: Annotated[str | None, typer.Argument(help="Stream to offload. Omit it when using --pattern.")] = None,
     pattern: Annotated[
         str | None,
@@ -68,7 +68,7 @@ def offload(
         from ...spark import offload as work
 
         reading: dict[str, Any] = with_settings(store, "--option", option)
-        check_namespace(store, namespace, reading)
+        namespace = namespace_uri(store, namespace, reading)
         if apply and segments.delete:
             remark(f"offloading {stream or pattern} in {namespace} and deleting the offloaded ledgers")
         on_spark = spark_options.on_spark("offload", "offloading") if apply else nullcontext((None, None))

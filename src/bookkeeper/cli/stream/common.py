@@ -15,6 +15,7 @@ from ...streams.dlsn import DLSN
 from ...streams.errors import SegmentFormatError
 from ...streams.namespace import Namespace
 from ...streams.opening import open_namespace
+from ..options import DEFAULT_NAMESPACE, NamespaceOption
 from ..output import EXIT_USAGE, activity, execute, fail, remark
 from ..session import Access, open_session
 from ..settings import ClusterOptions
@@ -28,15 +29,7 @@ class NamespaceOptions:
     """A namespace in the metadata store of a cluster."""
 
     cluster: ClusterOptions
-    namespace: Annotated[
-        str,
-        typer.Option(
-            "--namespace",
-            "-N",
-            envvar="BOOKKEEPER_NAMESPACE",
-            help="Namespace path in the cluster's metadata store, or an address: distributedlog://zk1:2181/orders",
-        ),
-    ] = "/streams"
+    namespace: NamespaceOption = DEFAULT_NAMESPACE
 
     def target(self) -> str:
         """Name the namespace and its store. Destructive commands call this first: it refuses ambiguous settings."""
