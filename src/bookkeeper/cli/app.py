@@ -1,8 +1,7 @@
-"""All commands of `bookkeeper`, by name.
+"""The table of `bookkeeper` commands.
 
-A command's module is imported when the command runs, not before: `bookkeeper --help` and `bookkeeper version` load
-neither the client nor the bookie. What `--help` lists stands here, therefore; a test compares it with what the
-commands say themselves.
+A command's module is imported only when it runs, so `--help` and `version` load neither the client nor the bookie. The
+table therefore repeats each command's summary, and a test keeps the two equal.
 """
 
 from __future__ import annotations
@@ -27,14 +26,14 @@ OPTIONS: dict[str, Any] = {"help_option_names": ["-h", "--help"]}
 
 @dataclass(frozen=True)
 class CommandPlace:
-    """Where a command is: a function, or a Typer of sub-commands, of a module of this package."""
+    """The module and attribute that define a command or a group of subcommands."""
 
     module: str
     name: str
     help: str
 
     def load(self, command: str) -> Any:
-        """The command itself."""
+        """Import the module and build the command."""
         found = getattr(importlib.import_module(f".{self.module}", __package__), self.name)
         if isinstance(found, typer.Typer):
             loaded: Any = get_group(found)
@@ -92,7 +91,7 @@ COMMANDS = {
 
 
 class _Unloaded(TyperCommand):
-    """A command whose module is not imported before its arguments are looked at."""
+    """A placeholder that imports the real command when its arguments are parsed."""
 
     def __init__(self, name: str, home: CommandPlace) -> None:
         super().__init__(name, callback=None, help=home.help)
@@ -104,7 +103,7 @@ class _Unloaded(TyperCommand):
 
 
 class _Commands(TyperGroup):
-    """The commands of `COMMANDS`."""
+    """The top-level group, with a placeholder for each entry of `COMMANDS`."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
@@ -118,7 +117,7 @@ class _Commands(TyperGroup):
 
 
 def _hide_flag_types() -> None:
-    """Recent Typer shows `<bool>` after a flag, as if it took a value, and has no setting for that."""
+    """Hide the `<bool>` that recent Typer shows after flags. Typer has no setting for this."""
     if (shown := getattr(TyperOption, "display_type_rich", None)) is not None:
         method = lambda option, ctx: None if option.is_flag else shown(option, ctx)  # noqa: E731
         setattr(TyperOption, "display_type_rich", method)  # noqa: B010  (older versions lack it)
@@ -166,7 +165,7 @@ def options(
         bool, typer.Option("--version", "-V", is_eager=True, callback=_show_version, help="Print the version.")
     ] = False,
 ) -> None:
-    """Options before the command."""
+    """Declare the options that precede the command name."""
 
 
 def version(as_json: JsonOption = False) -> None:

@@ -1,14 +1,10 @@
-"""What `bookkeeper ledger append` does: lines become entries as they come.
+"""Reads lines from files or standard input, and appends them to a ledger.
 
-Theory of operation
+Input is read on a worker thread, because a pipe or terminal may block indefinitely while the event loop must handle
+acknowledgements and keep the session alive. Each line is sent as soon as it is complete.
 
-- Standard input may be a pipe that says something once an hour, a terminal, or a file of many gigabytes. It is read on
-  a thread of its own, as much as there is at a time; the event loop goes on meanwhile: it sends, takes
-  acknowledgements, and keeps the session alive. A line is sent as soon as it is complete: nothing is held back.
-- What was handed to the writer is waited for before the ledger is closed, whatever ends the command: the end of the
-  input, a line that is too large, Ctrl-C or SIGTERM. So the ledger is closed with all that was accepted, and the
-  command says how much that is. A second Ctrl-C does not wait.
-- When the writer itself fails (fenced, too few bookies), what was acknowledged is what the ledger has.
+Pending appends are awaited before the ledger is closed, also after an oversized line, Ctrl-C or SIGTERM, so it holds
+every accepted line. A second Ctrl-C does not wait. If the writer fails, the ledger keeps the acknowledged entries.
 """
 
 from __future__ import annotations
@@ -30,18 +26,18 @@ from .output import fail, progress_bar, remark
 from .session import Stop
 
 APPEND_WINDOW = 10_000
-"""Appends under way at a time: enough to keep the connections full, little enough to bound memory."""
+"""Maximum appends in flight: enough to keep the connections busy, with bounded memory."""
 
 CHUNK_BYTES = 256 * 1024
-"""Read from the input at a time, at most."""
+"""Maximum size of one read from the input."""
 
 
 class BadInput(BookKeeperError):
-    """A part of the input cannot become an entry. What was before it is stored."""
+    """A line or file cannot be stored as an entry. The input before it is stored."""
 
 
 class Appends(Protocol):
-    """The part of a writer that is used here."""
+    """The members of `LedgerWriter` that `append_all` needs."""
 
     @property
     def length(self) -> int: ...
@@ -51,7 +47,7 @@ class Appends(Protocol):
 
 @dataclass(frozen=True)
 class LineSource:
-    """Where entries come from: a file, or standard input."""
+    """An input file, or standard input if `path` is None."""
 
     path: Path | None = None
 
@@ -59,7 +55,7 @@ class LineSource:
         return "standard input" if self.path is None else str(self.path)
 
     def size(self) -> int | None:
-        """Bytes, if that is known before it is read."""
+        """Return the size in bytes, or None unless it is a regular file."""
         try:
             found = os.fstat(0) if self.path is None else self.path.stat()
         except OSError:
@@ -67,7 +63,7 @@ class LineSource:
         return found.st_size if stat.S_ISREG(found.st_mode) else None
 
     def open(self) -> int:
-        """A descriptor to read from."""
+        """Open the input and return its file descriptor."""
         return os.dup(0) if self.path is None else os.open(self.path, os.O_RDONLY | os.O_CLOEXEC)
 
 
@@ -80,27 +76,24 @@ def line_sources(files: list[Path] | None) -> list[LineSource]:
 
 
 class Input:
-    """The entries of one source, as they come. Used on one worker thread only.
-
-    `limit` is a size that no entry has: where a line is longer already, there is no use in reading on.
-    """
+    """Splits one source into entries, and refuses an unfinished line above `limit` bytes. Not thread-safe."""
 
     def __init__(
         self, source: LineSource, *, raw: bool, limit: int, hint: str = "convert it first, or use --raw"
     ) -> None:
-        """`hint` ends the warning about compressed or UTF-16 input."""
+        """Prepare to read `source`. `hint` is the remedy shown for compressed or UTF-16 input."""
         self._hint = hint
         self._source = source
         self._raw = raw
         self._limit = limit
         self._fd = -1
         self._ended = False
-        self._pieces: list[bytes] = []  # of a line that has no end yet
+        self._pieces: list[bytes] = []  # the unfinished line
         self._pending = 0
         self._lines = 0
 
     def read(self) -> list[bytes]:
-        """Entries that are complete now, one at least; none at the end. Blocks. Raises `BadInput`, `OSError`."""
+        """Return the next complete entries, or none at the end. Blocks. Raises `BadInput`, `OSError`."""
         if self._fd < 0:
             self._fd = self._source.open()
         while not self._ended:
@@ -137,7 +130,7 @@ class Input:
         return entries
 
     def _rest(self) -> list[bytes]:
-        """What follows the last newline; with `raw` everything, be it empty."""
+        """Return the unterminated last line, or with `raw` the whole input, even if it is empty."""
         return [b"".join(self._pieces)] if self._pieces or self._raw else []
 
 
@@ -173,9 +166,9 @@ class TextInput:
 async def append_all(
     runtime: Runtime, writer: Appends, sources: Sequence[LineSource], *, raw: bool, limit: int, stop: Stop
 ) -> None:
-    """Append everything, until the end or until `stop`; what was appended is acknowledged on return.
+    """Append all sources until they end or a stop is requested, and wait for the acknowledgements.
 
-    Raises the error of the first append that failed; else, after all others are acknowledged, `BadInput` or `OSError`.
+    Raises the error of the first failed append, or else the input's `BadInput` or `OSError`.
     """
     window = _Window(writer)
     lane = runtime.workers("input")
@@ -197,20 +190,20 @@ async def append_all(
                     progress.update(task, completed=writer.length)
                 if stop.asked.is_set():
                     return
-            await lane.close()  # not after `stop`: it may sit in a read without an end, and does not keep the process
+            await lane.close()  # not after `stop`: a read may block forever, and does not delay the exit
         finally:
             await window.drain()
 
 
 class _Window:
-    """The appends under way."""
+    """A bounded window of appends in flight."""
 
     def __init__(self, writer: Appends) -> None:
         self._writer = writer
         self._futures: deque[asyncio.Future[int]] = deque()
 
     async def append(self, entry: bytes, where: str) -> None:
-        """Append, when there is room. Raises `BadInput` for an entry that can never be one."""
+        """Append once the window has capacity. Raises `BadInput` if the writer rejects the entry."""
         futures = self._futures
         if len(futures) >= APPEND_WINDOW:
             await asyncio.wait([futures[APPEND_WINDOW // 2]])
@@ -223,7 +216,7 @@ class _Window:
             raise BadInput(f"{where}: {error}") from None
 
     async def meanwhile(self, reading: asyncio.Future[list[bytes]], stop: Stop) -> list[bytes]:
-        """What is read; nothing if `stop` comes first. Raises when an append fails meanwhile."""
+        """Wait for the next entries, or return none on a stop request. Raises if an append fails meanwhile."""
         asked = asyncio.ensure_future(stop.asked.wait())
         try:
             while not reading.done() and not asked.done():
@@ -258,6 +251,6 @@ class _Window:
 
 
 def _looked_at(future: asyncio.Future[int]) -> None:
-    """Marks the error as seen: only the first one is reported."""
+    """Retrieve a future's exception, so that asyncio does not log it."""
     with contextlib.suppress(asyncio.CancelledError):
         future.exception()

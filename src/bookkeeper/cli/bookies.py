@@ -69,7 +69,7 @@ def list_(
 
 
 async def _assignments(bk: BookKeeper) -> Callable[[BookieId], dict[str, Any]]:
-    """The extra columns of a bookie; none if the cluster has no mapping."""
+    """Return a lookup of each bookie's group and rack columns, which are empty if the cluster has no mapping."""
     try:
         found = await mapping.read_assignments(bk.context.driver.tree)
     except MetadataError as error:
@@ -125,7 +125,7 @@ app.command()(remote.readonly)
 
 
 async def _wait(runtime: Runtime, cluster: ClusterOptions, count: int, timeout: float) -> None:
-    """Until `count` bookies are writable. The store may be just coming up, too: what it says counts at the end."""
+    """Wait until `count` bookies are writable. Store errors are retried, because it may be starting too."""
     trouble: BookKeeperError | None = None
     found = 0
 

@@ -1,4 +1,4 @@
-"""The command `broker`."""
+"""The `broker` command, which serves streams to Kafka clients."""
 
 from __future__ import annotations
 

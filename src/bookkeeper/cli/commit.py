@@ -12,7 +12,7 @@ RECORD = "COMMIT"
 
 
 def commit() -> str:
-    """The abbreviated commit id, with `-dirty` if files were changed, or `unknown`."""
+    """Return the abbreviated commit id, with `-dirty` if files were changed, or `unknown`."""
     if (PACKAGE / RECORD).exists():
         return (PACKAGE / RECORD).read_text().strip()
     root = PACKAGE.parents[1]

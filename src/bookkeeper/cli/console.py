@@ -1,4 +1,4 @@
-"""The command `console`."""
+"""The `console` command, which serves the web console."""
 
 from __future__ import annotations
 

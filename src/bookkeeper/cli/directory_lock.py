@@ -18,7 +18,7 @@ from ..errors import BookieError
 
 @contextmanager
 def exclusive(config: ServerConfiguration) -> Iterator[None]:
-    """Lock for a command, which must then check that the bookie is not running. Raises `BookieError`."""
+    """Lock a bookie's files for a command, which must then check that it is stopped. Raises `BookieError`."""
     with ExitStack() as stack:
         _lock(stack, config, fcntl.LOCK_EX)
         yield
@@ -26,7 +26,7 @@ def exclusive(config: ServerConfiguration) -> Iterator[None]:
 
 @contextmanager
 def starting(config: ServerConfiguration) -> Iterator[None]:
-    """Lock for a bookie, until it has opened its index and registered. Raises `BookieError`.
+    """Lock out commands while a bookie opens its index and registers. Raises `BookieError`.
 
     A running bookie does not keep the lock, because the open directory would prevent unmounting a failed disk.
     """

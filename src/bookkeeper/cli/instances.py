@@ -1,21 +1,13 @@
-"""`bookkeeper bookie --instances N`: several bookies of one configuration on one machine, and who looks after them.
+"""Runs and supervises several bookie processes for `bookie --instances N`, since each uses about one core.
 
-A bookie uses about one core, whatever the machine has. So a machine runs several, each a process with what is its own:
+Instances get consecutive ports, which determine their ids, the subdirectories `instance-1`, `instance-2`, ... and by
+default an equal share of the memory budget. All settings are validated before any process starts.
 
-    port          bookiePort, bookiePort + 1, ...; so with httpServerPort and prometheusStatsHttpPort
-    directories   `instance-1`, `instance-2`, ... below each configured directory
-    id            its address, as of every bookie without a bookieId
-    memory        directMemoryBudgetMb, if it is not set: an equal share of what one bookie would take
+If an instance fails during its first startup, all are stopped and the command returns its exit code. After that, a
+failed instance is restarted with backoff while the others keep serving.
 
-Theory of operation
-
-- Nothing is started before all is settled: what cannot be is refused in one line.
-- Until it has served for the first time, an instance that ends ends all: the settings or the machine are wrong. The
-  others are stopped, and its exit code is the command's.
-- Later, an instance that ends is started again, after a pause that grows while that keeps happening, and each time this
-  is said. The others serve on: a ledger has one copy on a machine at most, so one instance is no reason to lose all.
-- SIGTERM, SIGINT and SIGHUP stop all of them in order; SIGQUIT is passed on. If this process is killed, the kernel
-  sends them SIGTERM (`local.child`). Each bookie ends within a bounded time, so they are waited for without one.
+SIGTERM, SIGINT and SIGHUP stop all instances cleanly, and SIGQUIT is forwarded. If the supervisor is killed, they get
+SIGTERM (`local.child`). It waits without a timeout, because each bookie bounds its own shutdown.
 """
 
 from __future__ import annotations
@@ -44,32 +36,29 @@ DIRECTORIES = ("journalDirectories", "ledgerDirectories", "indexDirectories")
 LARGEST_PORT = 65535
 
 PAUSES = Backoff(first=1.0, longest=60.0)
-"""Before an instance is started again."""
+"""The backoff between restarts of an instance."""
 
 LINE_BYTES = 1 << 20
-"""The longest line of an instance that is passed on."""
+"""The longest output line that is forwarded from an instance."""
 
 SERVES = re.compile(rb"bookie \S+ serves")
 
 
 @dataclass
 class Instance:
-    """One of the bookies."""
+    """One supervised bookie process."""
 
     port: int
     settings: Mapping[str, str]
-    """What is its own, above the settings that all of them have."""
+    """The settings that override the shared ones for this instance."""
     pauses: Pauses = field(default_factory=lambda: Pauses(PAUSES))
     process: Process | None = None
     has_served: bool = False
-    """Whether any run of it came up."""
+    """Whether this instance has ever completed its startup."""
 
 
 def instances_of(config: ServerConfiguration, count: int, budget_mb: int) -> list[Instance]:
-    """What each is given. `budget_mb`: memory that one bookie would take by default.
-
-    Raises `ConfigurationError` for settings that do not go with several bookies.
-    """
+    """Assign ports, directories and a share of `budget_mb` to each instance. Raises `ConfigurationError`."""
     if config.bookieId is not None:
         raise ConfigurationError(
             "--instances with bookieId: several bookies cannot share one id; remove bookieId to use host:port ids"
@@ -110,7 +99,7 @@ def _check_ports(ports: Mapping[str, int], count: int) -> None:
 
 
 def check_directories(config: ServerConfiguration, files: Files) -> None:
-    """Raises `ConfigurationError` where a bookie without --instances has its data."""
+    """Raise `ConfigurationError` if a directory holds the data of a bookie that ran without --instances."""
     for key in DIRECTORIES:
         for root in getattr(config, key) or ():
             if files.is_dir(current(root)):
@@ -121,7 +110,7 @@ def check_directories(config: ServerConfiguration, files: Files) -> None:
 
 
 def left_out(config: ServerConfiguration, files: Files, count: int) -> list[str]:
-    """Folders of instances beyond `count`, of an earlier start: their entries are not served."""
+    """Return the directories of earlier instances beyond `count`, whose entries are not served."""
     wanted = {f"{FOLDER}{number}" for number in range(1, count + 1)}
     roots = [root for root in config.ledgerDirectories if files.is_dir(root)]
     return [
@@ -133,7 +122,7 @@ def left_out(config: ServerConfiguration, files: Files, count: int) -> list[str]
 
 
 def as_environment(settings: Mapping[str, Any]) -> dict[str, str]:
-    """Settings as variables BK_<key>."""
+    """Convert settings to environment variables named BK_<key>."""
     return {
         f"BK_{key}": str(value).lower() if isinstance(value, bool) else str(value) for key, value in settings.items()
     }
@@ -142,10 +131,7 @@ def as_environment(settings: Mapping[str, Any]) -> dict[str, str]:
 async def run_instances(
     runtime: Runtime, config: ServerConfiguration, count: int, command: Sequence[str], shared: Mapping[str, Any]
 ) -> int:
-    """Run them until they are asked to stop; returns the exit code.
-
-    `command` starts one, with `shared` settings beside its own. Raises `ConfigurationError`.
-    """
+    """Run `count` bookies with `command` until a stop signal, and return the exit code. Raises `ConfigurationError`."""
     instances = instances_of(config, count, memory_budget(runtime, config) // MIB)
     check_directories(config, runtime.files)
     for path in left_out(config, runtime.files, count):
@@ -154,24 +140,23 @@ async def run_instances(
 
 
 class Supervisor:
-    """See the module."""
+    """Starts the bookie processes, forwards their output, and restarts those that fail."""
 
     def __init__(
         self, runtime: Runtime, instances: Sequence[Instance], command: Sequence[str], environment: Mapping[str, str]
     ) -> None:
-        """`environment`: what all instances have beside the environment of this process."""
         self._runtime = runtime
         self._instances = instances
         self._command = command
         self._environment = environment
         self._stop = asyncio.Event()
         self._culprit: int | None = None
-        """The exit code of the run that ended all."""
+        """The exit code of the instance whose failed startup stopped all others."""
         self._codes: list[int] = []
-        """Of runs that ended when they should."""
+        """The exit codes of the instances that stopped on request."""
 
     async def run(self) -> int:
-        """Until all have ended; returns the exit code."""
+        """Supervise the instances until all have stopped, and return the exit code."""
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             loop.add_signal_handler(number, self._stop.set)
@@ -189,12 +174,12 @@ class Supervisor:
                 instance.process.send_signal(number)
 
     async def _keep(self, instance: Instance) -> None:
-        """Have it running, until all are to stop."""
+        """Run an instance, and restart it after each failure until shutdown."""
         while not self._stop.is_set():
             code = await self._run_once(instance)
             how = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"
             if self._stop.is_set():
-                in_start = code == -signal.SIGTERM  # it was told to stop before it listened to that
+                in_start = code == -signal.SIGTERM  # stopped before it installed its signal handlers
                 self._codes.append(0 if in_start else _exit_code(code))
                 return
             if not instance.has_served:
@@ -211,7 +196,7 @@ class Supervisor:
                 continue
 
     async def _run_once(self, instance: Instance) -> int:
-        """Start it and wait for its end; returns its exit code, or minus the signal's number."""
+        """Run an instance's process, and return its exit code or negated signal number."""
         process = instance.process = await asyncio.create_subprocess_exec(
             sys.executable, "-m", "bookkeeper.cli.local.child", str(os.getpid()), *self._command,
             stdin=DEVNULL, stdout=PIPE, stderr=PIPE, limit=LINE_BYTES, start_new_session=True,
@@ -227,7 +212,7 @@ class Supervisor:
         return await process.wait()
 
     async def _tell(self, instance: Instance, lines: asyncio.StreamReader, out: TextIO) -> None:
-        """Pass on what it says, with its port before it."""
+        """Forward an instance's output, labelled with its port, and detect when it is ready."""
         while True:
             try:
                 line = await lines.readline()
@@ -249,7 +234,7 @@ class Supervisor:
 
 
 def _exit_code(code: int) -> int:
-    """As a shell tells it."""
+    """Convert a negative return code to the shell's 128 + signal number."""
     return 128 - code if code < 0 else code
 
 

@@ -6,14 +6,14 @@ _DIRECTORY_LISTS = ("-l", "-ledgerdirs", "--ledgerdirs", "-i", "-indexdirs", "--
 
 
 def translate(command: str, arguments: list[str]) -> list[str]:
-    """The equivalent arguments in the form that `command` declares."""
+    """Rewrite Java-style arguments into the form that `command` declares."""
     if command == "bookie":
         return _join_directories(arguments)
     return _shell(arguments) if command == "shell" else arguments
 
 
 def _join_directories(arguments: list[str]) -> list[str]:
-    """`-l a b` becomes `-l a,b`."""
+    """Join directory lists with commas: `-l a b` becomes `-l a,b`."""
     joined: list[str] = []
     for argument in arguments:
         if len(joined) > 1 and joined[-2] in _DIRECTORY_LISTS and not argument.startswith("-"):

@@ -13,12 +13,12 @@ class Latencies(Histogram):
     """A histogram of durations in seconds."""
 
     def summary(self) -> dict[str, float]:
-        """Quantiles in milliseconds."""
+        """Return the median, p99, p99.9 and maximum in milliseconds."""
         shares = {"p50_ms": 0.5, "p99_ms": 0.99, "p999_ms": 0.999, "max_ms": 1.0}
         return {name: round(self.quantile(share) * 1000, 3) for name, share in shares.items()}
 
     def draw(self, width: int = 48) -> list[str]:
-        """Lines of text that show the distribution on a logarithmic scale."""
+        """Draw the distribution as text, on a logarithmic scale."""
         used = sorted(+self.buckets)
         if not used:
             return ["(no samples)"]
@@ -32,7 +32,7 @@ class Latencies(Histogram):
 
 
 def sparkline(values: list[float], height: int = 6, mark: dict[int, str] | None = None) -> list[str]:
-    """A chart of values over time, as rows of text with a scale; `mark` puts a letter below a column."""
+    """Draw values over time as a text bar chart. `mark` puts a letter below a column."""
     peak = max(values, default=0.0) or 1.0
     rows = []
     for level in range(height, 0, -1):

@@ -66,10 +66,7 @@ CountOption = Annotated[int | None, typer.Option("--count", "-n", min=1, metavar
 
 
 def quorums(ensemble: int, write_quorum: int | None, ack_quorum: int | None) -> tuple[int, int, int]:
-    """Ensemble size, write quorum and ack quorum; what is not given follows from what is.
-
-    Three copies at most, of which more than a half are waited for.
-    """
+    """Fill in the default quorums: at most three replicas, of which a majority must acknowledge."""
     write = min(3, ensemble) if write_quorum is None else write_quorum
     return ensemble, write, write // 2 + 1 if ack_quorum is None else ack_quorum
 
@@ -171,7 +168,7 @@ def append(
 async def _write(
     runtime: Runtime, writer: LedgerWriter, sources: list[LineSource], raw: bool, limit: int, stop: Stop
 ) -> Exception | None:
-    """Append everything and close the ledger. Returns what went wrong."""
+    """Append all sources and close the ledger. Return the error, if any."""
     try:
         async with writer:
             await append_all(runtime, writer, sources, raw=raw, limit=limit, stop=stop)
@@ -187,7 +184,7 @@ async def _write(
 
 
 def _report(writer: LedgerWriter, error: Exception | None, stop: Stop, as_json: bool) -> int:
-    """Say what is stored. Returns the exit code."""
+    """Report how many entries were stored, and return the exit code."""
     count = writer.last_add_confirmed + 1
     sealed = writer.metadata.closed
     if as_json:
@@ -258,7 +255,7 @@ def read(
 async def _print_range(
     reader: LedgerReader, first: int, last: int | None, count: int | None, printer: _Printer
 ) -> None:
-    """Print entries `first` to `last`, as far as they are there. A missing one is an error, after the others."""
+    """Print the existing entries from `first` to `last`, then fail if the range extends past the end."""
     end = reader.last_add_confirmed
     wanted = end if last is None else last
     if count is not None:
@@ -307,7 +304,7 @@ def tail(
 
 
 class _Printer:
-    """Entries on standard output."""
+    """Writes entries to stdout as lines, raw bytes or JSON."""
 
     def __init__(self, raw: bool, as_json: bool) -> None:
         if raw and as_json:
@@ -316,7 +313,7 @@ class _Printer:
         self._as_json = as_json
 
     async def print(self, entries: AsyncIterator[Any], count: int | None = None, *, flush: bool = False) -> None:
-        """Print all, or the first `count`."""
+        """Print the entries, or only the first `count`."""
         out = sys.stdout.buffer
         try:
             async for entry in entries:
@@ -369,7 +366,7 @@ def metadata(ledger_id: LedgerId, cluster: ClusterOptions, as_json: JsonOption =
 
 
 def _shown(key: str, value: Any) -> str:
-    """A value as people read it."""
+    """Format a metadata field for the table."""
     if key == "ctime":
         return date_text(value)
     if key == "length":
@@ -380,7 +377,7 @@ def _shown(key: str, value: Any) -> str:
 
 
 def describe(record: LedgerMetadata) -> dict[str, Any]:
-    """A ledger's metadata as plain values; the password is left out."""
+    """Convert ledger metadata to JSON values, without the password."""
     return {
         "ledger": record.ledger_id,
         "state": record.state.name,
@@ -421,7 +418,7 @@ def list_(
 
 
 async def _records(bk: BookKeeper, ids: list[int]) -> AsyncIterator[LedgerMetadata]:
-    """Metadata of those ledgers that are not deleted meanwhile."""
+    """Yield the metadata of these ledgers, skipping deleted ones."""
     for ledger_id in ids:
         with contextlib.suppress(NoSuchLedgerOnMetadataError):
             yield await bk.get_ledger_metadata(ledger_id)
@@ -433,7 +430,7 @@ def is_reserved(record: LedgerMetadata) -> bool:
 
 
 def _row(record: LedgerMetadata) -> tuple[str, ...]:
-    """What is known of a ledger's size is in its metadata once it is closed."""
+    """Format a row of `ledger list --long`. Entry count and size are known only for closed ledgers."""
     return (
         str(record.ledger_id),
         "RESERVED" if is_reserved(record) else record.state.name,

@@ -35,7 +35,7 @@ LogFormatOption = Annotated[
 
 
 class TextFormatter(logging.Formatter):
-    """Continuation lines are indented, so that a name from a user cannot forge a record."""
+    """Formats log records as text. Continuation lines are indented, so that user input cannot forge a record."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802
         time = self.formatTime(record, f"%Y-%m-%dT%H:%M:%S.{int(record.msecs):03d}%z")

@@ -1,4 +1,4 @@
-"""The command `losses`."""
+"""The `losses` command, which lists unrecoverable ledgers and accepts their data loss."""
 
 from __future__ import annotations
 

@@ -1,8 +1,4 @@
-"""Entry point of the `bookkeeper` command.
-
-Nothing is imported here but the standard library, so that Ctrl-C is answered from the first moment on, imports
-included.
-"""
+"""Entry point of the `bookkeeper` command. It defers its imports, so that Ctrl-C is handled during them too."""
 
 from __future__ import annotations
 
@@ -12,7 +8,7 @@ import os
 EXIT_INTERRUPTED = 130
 
 STARTUP_GC_THRESHOLD = 200_000
-"""Imports create many objects and no garbage. `runtime.real.run` sets the thresholds for the work itself."""
+"""Defers garbage collection during imports, which create no garbage. `runtime.real.run` resets it."""
 
 
 def main() -> None:

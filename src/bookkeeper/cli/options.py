@@ -1,7 +1,4 @@
-"""What commands are told: options that several share, each said once.
-
-A command asks for options one by one, or for a dataclass of them, which `grouped` spells out for Typer.
-"""
+"""Options that several commands share, options with units, and dataclasses as groups of options."""
 
 from __future__ import annotations
 
@@ -52,7 +49,7 @@ class PasswordOptions:
     password_file: PasswordFileOption = None
 
     def secret(self) -> bytes:
-        """The password. Ends the command if the file cannot be read."""
+        """Return the password. Ends the command if the file cannot be read."""
         if self.password_file is None:
             return self.password.encode()
         try:
@@ -103,7 +100,7 @@ def _parser(number: type[float], with_unit: Callable[[str], float], low: float, 
 
 
 def pairs(flag: str, texts: list[str] | None) -> list[tuple[str, str]]:
-    """What was given with a repeatable KEY=VALUE option. Ends the command at one that is not of this form."""
+    """Split the values of a repeatable KEY=VALUE option. Ends the command if one is malformed."""
     split = [text.partition("=") for text in texts or []]
     for text, (key, equals, _) in zip(texts or [], split, strict=True):
         if not key or not equals:
@@ -112,7 +109,7 @@ def pairs(flag: str, texts: list[str] | None) -> list[tuple[str, str]]:
 
 
 def grouped(command: Callable[..., None]) -> Callable[..., None]:
-    """A command for Typer, made of one that takes dataclasses of options.
+    """Adapt a command that takes dataclasses of options to Typer's flat parameter list.
 
     Each parameter whose type is a dataclass is replaced, where it stands, by a parameter for each field. Groups may
     be nested. Names must differ. The command gets the dataclasses back.
@@ -153,7 +150,7 @@ def _fields(group: type[Any]) -> list[inspect.Parameter]:
 
 
 def _build(group: type[Any], given: dict[str, Any]) -> Any:
-    """An instance of `group`; its values are removed from `given`."""
+    """Build a dataclass of options, removing its values from `given`."""
     types = get_type_hints(group)
     names = [field.name for field in dataclasses.fields(group)]
     return group(**{name: _build(types[name], given) if _is_group(types[name]) else given.pop(name) for name in names})

@@ -1,6 +1,6 @@
-"""How commands speak: tables for people, plain columns for pipes, JSON for scripts, one line for an error.
+"""Output of commands: tables, JSON, progress, prompts, errors and exit codes.
 
-Only what is light is imported here: every command begins with this module.
+Every command imports this module, so it defers expensive imports.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class _LiteralConsole(Console):
 
 console = _LiteralConsole(highlight=False, emoji=False, markup=False)
 notes = _LiteralConsole(stderr=True, highlight=False, emoji=False, markup=False)
-"""Progress and remarks: kept off stdout, which carries results."""
+"""The console for progress and notices. It uses stderr, because stdout carries results."""
 
 
 def fail(message: str, code: int = EXIT_ERROR) -> NoReturn:
@@ -59,12 +59,12 @@ def fail(message: str, code: int = EXIT_ERROR) -> NoReturn:
 
 
 def complain(message: str) -> None:
-    """One line on stderr that something is wrong."""
+    """Print an error to stderr without ending the command."""
     notes.print(Text.assemble(("error:", "bold red"), " ", printable(message)), soft_wrap=True)
 
 
 def remark(message: str) -> None:
-    """One line on stderr that nothing is wrong with."""
+    """Print a notice to stderr."""
     notes.print(message, soft_wrap=True)
 
 
@@ -102,19 +102,19 @@ def execute(main: Callable[[Runtime], Awaitable[T]]) -> T:
 
 
 def text_of(error: BaseException) -> str:
-    """What an error says; of a failed call of the system: what, and of which file. Its name if it says nothing."""
+    """Return an error's message, with the file name of an `OSError`, or its class name if it has none."""
     if isinstance(error, OSError) and error.strerror:
         return f"{error.filename}: {error.strerror}" if error.filename else error.strerror
     return str(error) or type(error).__name__
 
 
 def counted(number: int, one: str, many: str = "") -> str:
-    """A number and its noun: `1 entry`, `2 entries`."""
+    """Format a count with its noun: `1 entry`, `2 entries`."""
     return f"{number:,} {one if number == 1 else many or one + 's'}"
 
 
 def date_text(ms: int) -> str:
-    """Milliseconds since 1970 as date and time of day, UTC; a dash where none is stored."""
+    """Format epoch milliseconds as a UTC time, or a negative value as a dash."""
     if ms < 0:
         return "-"
     return datetime.datetime.fromtimestamp(ms / 1000, datetime.UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
@@ -130,14 +130,14 @@ def print_line(text: str) -> None:
 
 
 def print_json(value: Any) -> None:
-    """One JSON document on stdout."""
+    """Print a JSON document to stdout."""
     sys.stdout.write(json.dumps(value, indent=2, default=str) + "\n")
 
 
 def print_table(title: str | None, columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    """A table on stdout; numbers are right-aligned, with separators. Identifiers are given as text: they get none.
+    """Print a table, as plain unwrapped columns unless stdout is a terminal.
 
-    Where stdout is not a terminal: a line a row, columns two blanks apart, nothing folded or drawn.
+    Numbers are right-aligned and get thousands separators, so pass ids as strings.
     """
     cells = [list(row) for row in rows]
     numeric = [
@@ -178,7 +178,7 @@ def _print_plain(
 
 
 def progress_bar() -> Progress:
-    """A bar on stderr; nothing when stderr is no terminal."""
+    """Create a progress bar on stderr, which is shown only on a terminal."""
     from rich.progress import BarColumn, Progress, ProgressColumn, Task, TaskProgressColumn, TimeRemainingColumn
 
     class Description(ProgressColumn):
@@ -216,7 +216,7 @@ class _LiteralFormatter(logging.Formatter):
 
 
 def set_up_logging(verbose: bool) -> None:
-    """Warnings to stderr; with `verbose` everything."""
+    """Log warnings to stderr, or all levels with `verbose`."""
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(_LiteralFormatter("%(asctime)s %(levelname)-7s %(name)s: %(message)s"))
     logging.basicConfig(level=logging.DEBUG if verbose else logging.WARNING, handlers=[handler])

@@ -1,4 +1,4 @@
-"""The command `rebalance`."""
+"""The `rebalance` command, which evens out disk usage or drains bookies."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ from .settings import ClusterOptions
 
 MIN_RATE = 1000
 LOG_SECONDS = 10
-"""Between progress lines when stderr is not a terminal."""
+"""The interval between progress lines when stderr is not a terminal."""
 EXAMPLES = 5
 
 
@@ -165,7 +165,7 @@ class _Report:
         self._limits(plan)
 
     def result(self, plan: Plan, status: RebalanceStatus, failed: Mapping[int, str], as_json: bool) -> bool:
-        """Returns whether the run succeeded."""
+        """Print the outcome of a rebalance, and return whether it reached its goal."""
         done = not plan.moves and not (plan.blocked if self._goal.drain else failed and not plan.balanced)
         if as_json:
             counts = {"moved_ledgers": status.moved_ledgers, "copied_bytes": status.copied_bytes}

@@ -1,8 +1,4 @@
-"""The reference pages, written from the program itself: `python -m bookkeeper.cli.reference docs`.
-
-`docs/commands.md` lists every command with its options, `docs/settings.md` every setting with its default. A test fails
-when they are not what this module writes; `make docs` writes them anew.
-"""
+"""Generates `docs/commands.md` and `docs/settings.md` for `make docs`. A test fails if they are out of date."""
 
 from __future__ import annotations
 
@@ -66,7 +62,7 @@ In the tables, *No effect* marks a setting that is accepted with a warning. *Alw
 
 
 def all_commands() -> dict[str, Any]:
-    """Every command and group by its path, such as `ledger read`."""
+    """Load all commands and groups, keyed by their path, such as `ledger read`."""
 
     def walk(path: str, command: Any) -> Iterator[tuple[str, Any]]:
         yield path, command
@@ -77,7 +73,7 @@ def all_commands() -> dict[str, Any]:
 
 
 def commands_page() -> str:
-    """Every command, its arguments and options."""
+    """Render the reference of all commands, arguments and options."""
     commands = all_commands()
     options = [param for command in commands.values() for param in _visible(command) if not _is_argument(param)]
     shared: dict[str, str] = {}
@@ -147,13 +143,13 @@ def _item(param: Any) -> str:
 
 
 def _plain(text: str) -> str:
-    """Help without its markup, a paragraph a line."""
+    """Strip the markup from help text, and put each paragraph on one line."""
     paragraphs = inspect.cleandoc(text).replace("<", "&lt;").split("\n\n")
     return "\n\n".join(" ".join(re.sub(r"\[/?(?:bold)?\]", "", each).split()) for each in paragraphs)
 
 
 def settings_page() -> str:
-    """Every setting with its default and description."""
+    """Render the reference of all settings with their defaults."""
     ignored = ", ".join(f"`{key}`" for key in sorted(IGNORED_KEYS, key=str.lower))
     return "\n".join(
         [
@@ -168,7 +164,7 @@ def settings_page() -> str:
 
 
 def _tables(title: str, kind: type[Settings]) -> Iterator[str]:
-    """One table for each comment that heads a group of settings in the class."""
+    """Render a table for each group of settings. A comment in the class starts a group."""
     headings = {key: text for text, key in re.findall(r"(?m)^    # (.+)\n    (\w+):", inspect.getsource(kind))}
     marks = dict.fromkeys(WITHOUT_EFFECT, "*No effect.* ") | dict.fromkeys(ALWAYS_SO, "*Always on.* ")
     for number, (key, text) in enumerate(descriptions(kind).items()):
@@ -184,7 +180,7 @@ def _field_default(field: FieldInfo) -> str:
 
 
 def descriptions(kind: type[Settings]) -> dict[str, str]:
-    """The docstrings of the settings that this class itself declares."""
+    """Return the docstrings of the settings that this class itself declares."""
     (definition,) = ast.parse(inspect.getsource(kind)).body
     assert isinstance(definition, ast.ClassDef)
     found = {}

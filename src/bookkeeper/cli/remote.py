@@ -129,7 +129,7 @@ def _change(cluster: ClusterOptions, options: ChangeOptions, values: Mapping[str
 async def _services(
     runtime: Runtime, cluster: ClusterOptions, ids: list[BookieId]
 ) -> dict[BookieId, BookieServiceInfo]:
-    """The registrations of these bookies, or of all running ones."""
+    """Return the registrations of these bookies, or of all running ones."""
     address, found = cluster.target(), {}
     async with open_session(runtime, cluster) as session:
         discovery = session.driver.discovery
@@ -148,7 +148,7 @@ async def _services(
 
 
 class _Api:
-    """The HTTP APIs of some bookies."""
+    """An authenticated client for the HTTP APIs of the selected bookies."""
 
     def __init__(
         self, runtime: Runtime, config: ServerConfiguration, services: Mapping[BookieId, BookieServiceInfo]
@@ -173,7 +173,7 @@ class _Api:
         return replace(api, host=rpc.host if bound in ("", "0.0.0.0", "::") else bound, protocol=protocol)
 
     async def put(self, bookie: BookieId, path: str, body: Mapping[str, object], **parameters: str) -> Any:
-        """Return the JSON response. Raises `BookKeeperError`."""
+        """Send a PUT request to a bookie, and return its JSON response. Raises `BookKeeperError`."""
         endpoint, target = self._endpoint(bookie), f"{path}?{urlencode({'expected_bookie': bookie, **parameters})}"
         hint = "; its API listens on loopback, so run this on its machine" if is_loopback(endpoint.host) else ""
         try:
@@ -192,7 +192,7 @@ class _Api:
     async def put_all(
         self, path: str, body: Mapping[str, object], **parameters: str
     ) -> tuple[dict[BookieId, Any], dict[BookieId, str]]:
-        """Return the responses and the errors."""
+        """Send a PUT request to all selected bookies, and return the responses and errors by bookie."""
         responses, errors = {}, {}
 
         async def put(bookie: BookieId) -> None:

@@ -1,4 +1,4 @@
-"""`bookkeeper bookie` and `bookkeeper autorecovery`: what runs as a service."""
+"""The `bookie` and `autorecovery` commands, which run until they are stopped."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ log = logging.getLogger(__name__)
 
 
 Told = Callable[[Any], None]
-"""Who hears of autorecovery when it begins in this process."""
+"""A callback that receives the autorecovery service each time it starts in this process."""
 
 
 MAX_INSTANCES = 64
-"""More bookies than a machine has cores are of no use."""
+"""The limit of --instances. More bookies than cores bring no gain."""
 
 
 def _overrides(key: str, long: str, short: str) -> Any:
@@ -79,7 +79,7 @@ class StartOptions:
         }
 
     def _zookeeper(self, sources: Sources) -> str:
-        """As in Java, these options replace the whole address, and the root defaults to /ledgers."""
+        """Build the URI from --zkserver and --zkledgerpath. As in Java, the root defaults to /ledgers."""
         servers = self.zk_servers or sources.values.get("zkServers")
         if self.uri or not servers:
             fail("pass either --uri, or --zkserver with an optional --zkledgerpath", ExitCode.INVALID_CONF)
@@ -165,7 +165,7 @@ def autorecovery(
 
 
 def _settings(sources: Sources, **overrides: Any) -> ServerConfiguration:
-    """The settings of a service. Ends the command if they are not right."""
+    """Load a service's settings and log likely mistakes. Ends the command if they are invalid."""
     config = sources.load(**overrides)
     for warning in (*likely_mistakes(sources), *differences_from_java(sources)):
         log.warning("%s", warning)
@@ -205,7 +205,7 @@ async def _recover(runtime: Runtime, config: ServerConfiguration) -> None:
 async def _serve(runtime: Runtime, config: ServerConfiguration) -> ExitCode:
     with _invalid_settings():
         await check_clients(runtime, config)
-    if config.allocatorPoolingPolicy == "PooledDirect":  # batches and answers are large, and there is always a next one
+    if config.allocatorPoolingPolicy == "PooledDirect":  # reuse the large buffers of batches and responses
         runtime.keep_freed_memory()
     server = Bookie(runtime, config, open_peers=_open_peers)
     stop = asyncio.Event()
@@ -231,7 +231,7 @@ async def _serve(runtime: Runtime, config: ServerConfiguration) -> ExitCode:
 
 
 def _open_peers(runtime: Runtime, config: ServerConfiguration, own: BookieId) -> AbstractAsyncContextManager[Peers]:
-    """The client is imported only when the bookie has entries to fetch."""
+    """Connect to other bookies for self-repair. The client is imported only when it is needed."""
     from .. import peers
 
     return peers.open_peers(runtime, config, own)
@@ -239,7 +239,7 @@ def _open_peers(runtime: Runtime, config: ServerConfiguration, own: BookieId) ->
 
 @contextlib.asynccontextmanager
 async def _published(runtime: Runtime, config: ServerConfiguration, server: Bookie | None) -> AsyncIterator[Told]:
-    """HTTP, as far as it is asked for; loaded by those that need it. Gives who is told of autorecovery in here."""
+    """Serve the HTTP API or metrics if enabled. Yields the callback that registers autorecovery with them."""
     if not config.httpServerEnabled and not (config.statsProviderClass and config.prometheusStatsHttpEnable):
         yield lambda _: None
         return
@@ -252,7 +252,7 @@ async def _published(runtime: Runtime, config: ServerConfiguration, server: Book
 async def _run(
     runtime: Runtime, server: Bookie, config: ServerConfiguration, told: Told, stop: asyncio.Event
 ) -> ExitCode:
-    """Start, serve until something ends it, stop. A request to stop is heard at any time. Raises what `start` does."""
+    """Run a bookie until it fails or is stopped, even during startup. Raises the errors of `Bookie.start`."""
     asyncio.get_running_loop().set_exception_handler(server.on_loop_error)
     asked = runtime.spawn(stop.wait(), name="asked to stop")
     starting = runtime.spawn(_start(server, config), name="start")
@@ -290,7 +290,7 @@ async def _start(server: Bookie, config: ServerConfiguration) -> None:
 
 
 def _heal(runtime: Runtime, server: Bookie, config: ServerConfiguration, told: Told) -> asyncio.Task[None] | None:
-    """Autorecovery in the bookie's process, if it is asked for. It is loaded by bookies that need it."""
+    """Start autorecovery in the bookie's process if it is enabled."""
     if not config.autoRecoveryDaemonEnabled:
         return None
     from ..autorecovery.daemon import run_autorecovery

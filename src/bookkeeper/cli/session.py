@@ -140,7 +140,7 @@ def connect(
 async def driver_of(
     uri: str, runtime: Runtime, config: StoreSettings | None = None, *, create: bool = False
 ) -> AsyncIterator[MetadataDriver]:
-    """A metadata driver for a command, connected. `create`: also to a store that is not there yet."""
+    """Connect to the metadata store at `uri`. With `create`, a missing store is created."""
     _quiet_libraries()
     driver = open_driver(uri, runtime, config or ClusterOptions(uri).settings())
     try:
@@ -151,7 +151,7 @@ async def driver_of(
 
 
 def _quiet_libraries() -> None:
-    """kazoo logs every attempt to connect; a command reports the outcome, once."""
+    """Silence kazoo's log of connection attempts, because the command reports the outcome."""
     logging.getLogger("kazoo").setLevel(logging.CRITICAL)
 
 
@@ -164,7 +164,7 @@ class Stop:
 
     @property
     def exit_code(self) -> int:
-        """What a shell expects of a command that a signal ended; 0 if none did."""
+        """The conventional exit code after a signal (128 + its number), or 0 if there was none."""
         return 0 if self.signal is None else 128 + self.signal
 
     def by(self, number: signal.Signals) -> None:
@@ -186,9 +186,9 @@ class Stop:
 
 @contextlib.contextmanager
 def stoppable(*more: signal.Signals) -> Iterator[Stop]:
-    """While inside, the first Ctrl-C or SIGTERM sets the `Stop`, the second cancels the task that is inside.
+    """Handle stop signals: the first sets the yielded `Stop`, and the second cancels the current task.
 
-    Signals that are ignored stay so: `nohup` and shells that start something in the background ask for that.
+    Ignored signals stay ignored, as `nohup` and background jobs require.
     """
     loop = asyncio.get_running_loop()
     task = asyncio.current_task()

@@ -30,7 +30,7 @@ BOOKIE_KEYS = (
     *("bookieId", "bookiePort", "advertisedAddress", "listeningInterface"),
     *("journalDirectory", "journalDirectories", "ledgerDirectories", "indexDirectories"),
 )
-"""The settings that say which bookie is meant."""
+"""The settings that identify a bookie: its cluster, address and directories."""
 
 CONF_HELP = "Settings file (bk_server.conf). Default: BOOKIE_CONF. Variables BK_<key> override its keys."
 ConfOption = Annotated[Path | None, typer.Option("--conf", "-c", "-conf", metavar="FILE", help=CONF_HELP)]
@@ -69,13 +69,13 @@ class Sources:
         return self.path is None and not self.values
 
     def relocated(self) -> list[str]:
-        """The `BOOKIE_KEYS` whose value in the file a variable replaces."""
+        """Return the `BOOKIE_KEYS` whose value in the file a variable replaces."""
         aliases = {"journalDirectories": "journalDirectory", "metadataServiceUri": "zkServers"}
         named = [key for key in BOOKIE_KEYS if key in self.file or aliases.get(key) in self.file]
         return [key for key in named if self.values.get(key) != self.file.get(key)]
 
     def load(self, **overrides: Any) -> ServerConfiguration:
-        """The settings, with the `overrides` that are not None on top."""
+        """Return the settings, with the `overrides` that are not None on top."""
         try:
             return self.resolve(**overrides)
         except ConfigurationError as error:
@@ -108,14 +108,14 @@ class ClusterOptions:
         return bool(self.uri or (self.conf and _address_in(self.sources.file)))
 
     def settings(self, **overrides: Any) -> ServerConfiguration:
-        """All settings, with the `overrides` that are not None on top. An address is not required."""
+        """Return all settings, with the `overrides` that are not None on top. An address is not required."""
         if self.uri == "":  # usually an unset shell variable: do not fall back to another cluster
             fail("--uri is empty: pass a metadata service URI, or omit the option", EXIT_USAGE)
         default = None if self.conf else os.environ.get("BOOKKEEPER_URI")
         return self.sources.load(**{"metadataServiceUri": self.uri or default or None, **overrides})
 
     def client_settings(self, **overrides: Any) -> ClientConfiguration:
-        """The same for a client. Unsupported security settings are refused."""
+        """Return the client settings with `overrides` applied. Unsupported security settings are refused."""
         try:
             return self.settings(**overrides).client_settings()
         except ConfigurationError as error:
@@ -129,7 +129,7 @@ class ClusterOptions:
         return jaas.settings_in(os.environ) | values  # executors do not inherit BOOKIE_EXTRA_OPTS
 
     def address(self) -> str:
-        """The metadata service URI."""
+        """Return the metadata service URI."""
         return self._address
 
     @cached_property
@@ -143,7 +143,7 @@ class ClusterOptions:
         return address
 
     def target(self) -> str:
-        """The address, for a destructive command: refused if the environment leads away from a typed `--conf`."""
+        """Return the URI for a destructive command. Fails if the environment selects another cluster than `--conf`."""
         address = self.address()
         if self._redirected() or (self.conf and not self.uri and not _address_in(self.sources.values)):
             fail(
@@ -154,7 +154,7 @@ class ClusterOptions:
         return address
 
     def _redirected(self) -> bool:
-        """Whether BK_* variables replace the cluster that a typed `--conf` names."""
+        """Return whether BK_* variables replace the cluster that a typed `--conf` names."""
         if self.uri or not self.conf:
             return False
         named = _address_in(self.sources.file)
@@ -181,7 +181,7 @@ class SparkClusterOptions:
 
 
 def _address_in(values: dict[str, str]) -> str:
-    """The address that these keys spell; empty if they have none."""
+    """Return the metadata service URI that these settings define, or an empty string."""
     settings = StoreSettings.from_mapping({key: values[key] for key in ADDRESS_KEYS if key in values})
     return configured_service_uri(settings) if settings.metadataServiceUri or settings.zkServers else ""
 

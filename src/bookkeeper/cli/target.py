@@ -1,4 +1,4 @@
-"""The cluster that a destructive command works on: named before the prompt, and checked again after it."""
+"""Identifies the target of a destructive command before the prompt, so that it can be verified afterwards."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class LedgerTargets:
         return record.ledger_id in self._found and same_ledger(self._found[record.ledger_id], record)
 
     async def delete(self, session: Session) -> None:
-        """Raises `MetadataError` at an id that now belongs to another ledger."""
+        """Delete the confirmed ledgers. Raises `MetadataError` if an id now belongs to another ledger."""
         for ledger_id in self._ledger_ids:
             if not await remove_ledger(session.driver.ledgers, ledger_id, self._was_found):
                 raise MetadataError(f"ledger {ledger_id} was created while this command ran, so it is kept")

@@ -1,4 +1,4 @@
-"""`bookkeeper bench ...`: how fast a cluster is, as a client sees it."""
+"""The `bench` commands, which measure a cluster's throughput and latency from a client."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a measurement found, and how it is shown."""
+"""Timing and reporting for the benchmarks."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ SecondsOption = Annotated[
 
 @dataclass
 class Result:
-    """What a run measured."""
+    """The entry count, duration and latencies of one benchmark run."""
 
     what: str
     size: int
-    """Bytes of an entry, or a record."""
+    """The size of each entry or record, in bytes."""
     entries: int = 0
     seconds: float = 0.0
     latency: Latencies = field(default_factory=Latencies)
@@ -67,7 +67,7 @@ class Result:
 
 
 def report(result: Result, as_json: bool, stop: Stop, **more: object) -> int:
-    """Show what was measured, be it cut short. Returns the exit code."""
+    """Print the result, even of an interrupted run, and return the exit code."""
     if stop.signal is not None:
         remark(f"interrupted: measured for {result.seconds:.1f} s")
     if as_json:
@@ -78,7 +78,7 @@ def report(result: Result, as_json: bool, stop: Stop, **more: object) -> int:
 
 
 async def all_done(runtime: Runtime, work: Iterable[Coroutine[Any, Any, None]], seconds: float, result: Result) -> None:
-    """Wait for all, with a bar of about so many seconds; note how long it took."""
+    """Run the coroutines concurrently with a progress bar, and record the elapsed time in `result`."""
     started = runtime.now()
     with progress_bar() as progress:
         bar = progress.add_task(result.what, total=seconds)

@@ -1,4 +1,4 @@
-"""Appends to ledgers, reads and tailing.
+"""Benchmarks of ledger appends, reads and tailing.
 
 Latency is from the call of an append, or from the request of a read, to its completion. Rates are of acknowledged
 entries.
@@ -34,21 +34,21 @@ from ..settings import ClusterOptions
 from .common import Result, SecondsOption, all_done, report
 
 BATCH = 64
-"""Appends handed in between two looks at the clock, at most."""
+"""Maximum appends between two readings of the clock."""
 
 PASSWORD = b"bench"
 
 PACE_SECONDS = 0.001
-"""How often an append at a fixed rate looks what is due."""
+"""The interval at which a rate-limited benchmark sends the appends that are due."""
 
 SCATTER = 7919
-"""A scattered read goes on so many entries further: a prime, so that it comes by all of a ledger."""
+"""The stride of scattered reads. A prime, so that they cover the whole ledger."""
 
 BATCHES_UNDER_WAY = 8
-"""So many batches at least make up the window: of fewer, each end would leave much of the window empty."""
+"""Minimum batches per window. With fewer, each completed batch would leave much of the window empty."""
 
 CALLS_AT_ONCE = 100
-"""Ledgers that are created or closed at a time: the metadata store does many together for little more than one."""
+"""The number of ledgers created or closed concurrently, so that the metadata store can batch the requests."""
 
 ProtocolOption = Annotated[
     str | None, typer.Option("--protocol", help="Wire protocol: auto, v2 or v3. Default: from the settings.")
@@ -104,7 +104,7 @@ def write(
                 await gather_bounded(lambda writer: writer.close(drain=True), writers, CALLS_AT_ONCE)
         if not as_json:
             console.print(f"ledgers: {', '.join(str(writer.id) for writer in writers)}")
-        total = sum(writer.last_add_confirmed + 1 for writer in writers)  # the warm-up's among them
+        total = sum(writer.last_add_confirmed + 1 for writer in writers)  # including the warm-up
         return report(result, as_json, stop, ledgers=[writer.id for writer in writers], total=total)
 
     raise typer.Exit(execute(main))
@@ -139,8 +139,8 @@ async def _feed(
     result: Result,
     stop: Stop | None = None,
 ) -> None:
-    """Keep `window` appends under way on one ledger until the deadline or `stop`, then wait for the rest."""
-    under_way: deque[tuple[asyncio.Future[int], float, int]] = deque()  # the last of a batch, its time, how many
+    """Keep `window` appends in flight on one ledger until the deadline or `stop`, then wait for them."""
+    under_way: deque[tuple[asyncio.Future[int], float, int]] = deque()  # per batch: last append, start time, count
     pending = 0
     batch = max(1, min(BATCH, window // BATCHES_UNDER_WAY))
     append = writer.append_nowait
@@ -164,7 +164,7 @@ async def _feed(
 
 
 def _settled(future: asyncio.Future[int], started: float, count: int, now: float, result: Result) -> int:
-    """A batch is done; raises its error. Its latency is that of its last entry, counted for all of them."""
+    """Record a completed batch with the latency of its last entry, or raise its error."""
     future.result()
     result.latency.record(now - started, count)
     result.entries += count
@@ -181,10 +181,7 @@ async def _feed_slowly(
     stop: Stop,
     rate: float,
 ) -> None:
-    """Append what is due at this rate, with at most `window` under way, until the deadline or `stop`; wait for all.
-
-    The latency of each append is from its call on.
-    """
+    """Append at a fixed rate until the deadline or `stop`, with at most `window` in flight, and time each append."""
     under_way: set[asyncio.Future[int]] = set()
     failed: list[asyncio.Future[int]] = []
 
@@ -255,7 +252,7 @@ def read(
 
 
 def _spans(last: int, step: int, once: bool, scatter: bool = False) -> Iterator[tuple[int, int]]:
-    """First and last entry of each read: once up to `last`, or again and again; in a row, or scattered."""
+    """Yield the first and last entry id of each read, repeating the ledger unless `once` is set."""
     while True:
         for place in range(0, last + 1, step):
             first = place * SCATTER % (last + 1) if scatter else place

@@ -1,4 +1,4 @@
-"""`bookkeeper bench stream ...`: appends to a stream, reads, tailing.
+"""Benchmarks of stream appends, reads and tailing.
 
 Latency is from the call of an append, or from the append of a record, to its completion. Rates are of acknowledged
 records.
@@ -29,7 +29,7 @@ from .common import Result, SecondsOption, all_done, report
 app = typer.Typer(no_args_is_help=True, help="Measure a stream: appends, reads and tailing.")
 
 BATCHES_UNDER_WAY = 4
-"""So many batches are not acknowledged at a time."""
+"""The number of concurrent batch appends."""
 
 SizeOption = Annotated[int, size_option("--size", help="Record size in bytes.")]
 NewStream = Annotated[str, typer.Argument(metavar="STREAM", help="Name of a new stream, which is kept afterwards.")]
@@ -72,13 +72,13 @@ def write(
 
 
 def _text(number: int, size: int) -> bytes:
-    """Text that differs from record to record."""
+    """Generate a log-like payload that differs for each `number`."""
     ids = (crc32(b"%d %d" % (number, n)) for n in range(size // 30 + 1))
     return b"".join(b"GET /orders/%d user=%x took %d ms; " % (each % 99991, each, each % 997) for each in ids)[:size]
 
 
 async def _fresh(namespace: Namespace, name: str, policy: WritePolicy | None = None) -> StreamWriter:
-    """The writer of a stream of its own: others' records are no place for ours."""
+    """Create a stream and open its writer. An existing stream is refused, to keep test data out of it."""
     try:
         await namespace.create(name)
     except StreamExistsError:
@@ -95,7 +95,7 @@ async def _feed(
     result: Result,
     stop: Stop,
 ) -> None:
-    """Keep `window` records under way, each given by itself."""
+    """Keep `window` single-record appends in flight for `seconds`."""
     under_way: deque[tuple[asyncio.Future[DLSN], float]] = deque()
     deadline = runtime.now() + seconds
     while runtime.now() < deadline and stop.signal is None:
@@ -107,7 +107,7 @@ async def _feed(
 
 
 async def _settle(runtime: Runtime, under_way: deque[tuple[asyncio.Future[DLSN], float]], result: Result) -> None:
-    """Wait for the oldest record; whatever ended with it is counted, too."""
+    """Wait for the oldest append, and record the latency of all completed ones."""
     await under_way[0][0]
     now = runtime.now()
     while under_way and under_way[0][0].done():

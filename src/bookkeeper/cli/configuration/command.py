@@ -1,4 +1,4 @@
-"""`bookkeeper config`."""
+"""The `config` commands, which check a bookie's settings or change them at run time."""
 
 from __future__ import annotations
 

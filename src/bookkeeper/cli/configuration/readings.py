@@ -1,4 +1,4 @@
-"""Where Java or an earlier release reads the same settings differently.
+"""Detects settings that Java or an earlier release parses differently.
 
 A difference in a directory matters most: a bookie that follows the new reading would start empty beside its data.
 """
@@ -21,7 +21,7 @@ _MISREAD_START = re.compile(rb"\xff\xfe|\xfe\xff|\xef\xbb\xbf[^#!\r\n]")
 
 
 def has_cookie(root: str) -> bool:
-    """Whether a bookie, or the first of several instances, has used this directory."""
+    """Return whether a bookie, or the first of several instances, has used this directory."""
     return any(os.path.exists(Path(root, part, CURRENT, VERSION_FILE)) for part in ("", "instance-1"))
 
 
@@ -52,7 +52,7 @@ def _literal(roots: list[str]) -> str:
 
 
 def _earlier_reading(text: str) -> ServerConfiguration | None:
-    """The directories that releases up to 0.1 took from a file; None if they refused it."""
+    """Return the directories that releases up to 0.1 took from a file; None if they refused it."""
     values: dict[str, str] = {}
     pending = ""
     for raw in text.removeprefix("\ufeff").splitlines():
@@ -70,7 +70,7 @@ def _earlier_reading(text: str) -> ServerConfiguration | None:
 
 
 def differences_from_java(sources: Sources) -> Iterator[str]:
-    """Lines that are read here as their author meant them, but differently by Java."""
+    """Yield a warning for each line that Java would parse differently."""
     properties = sources.properties
     for path in filter(None, (sources.path, *properties.included)):
         if path.is_file() and _MISREAD_START.match(path.read_bytes()):
@@ -90,7 +90,7 @@ def differences_from_java(sources: Sources) -> Iterator[str]:
 
 
 def likely_mistakes(sources: Sources) -> Iterator[str]:
-    """Settings that are valid, but probably do not do what their author expects."""
+    """Yield a warning for each setting that is valid but probably unintended."""
     properties, values = sources.properties, sources.values
     for key in dict.fromkeys((*ServerConfiguration.known_keys(), "journalDirectory")):
         definitions = properties.definitions.get(key, [])

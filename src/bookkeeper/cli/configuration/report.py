@@ -1,4 +1,4 @@
-"""What a bookie would do with its settings and directories. Reads local files only."""
+"""Runs a bookie's startup checks for `config check`. Reads local files only."""
 
 from __future__ import annotations
 
@@ -177,7 +177,7 @@ def _check_directories(runtime: Runtime, config: ServerConfiguration, report: Re
 
 
 def _refused_by_java(sources: Sources, config: ServerConfiguration) -> Iterator[str]:
-    """Combinations that a Java bookie does not start with, although this one does."""
+    """Yield the combinations of settings that only a Java bookie refuses."""
 
     def number(key: str, default: int) -> int:
         text = sources.values.get(key, "").strip()

@@ -1,4 +1,4 @@
-"""Errors in the settings of a service's own clients, which would otherwise appear only after it reports ready."""
+"""Validates a service's client settings at startup, so that errors appear before it reports ready."""
 
 from __future__ import annotations
 

@@ -1,13 +1,10 @@
-"""`bookkeeper demo-heal`: a cluster that makes up for what it loses, with nobody's help.
+"""The `demo-heal` command, which shows a cluster repairing itself.
 
-What happens, in order:
-
-1. Five bookie processes with autorecovery start on the embedded metadata store, in a temporary folder.
-2. The input, a line an entry, is written to ledgers with three copies. A writer begins one more, and goes on.
-3. A bookie is killed with SIGKILL, and never comes back. The others make its copies again; that is shown as it happens.
-4. Every copy of every entry is read from the bookie that must have it, and compared with the input.
-5. Repair is switched off, another bookie is stopped, and all its files are deleted: a new disk. It starts again, takes
-   its place by itself, and copies back what it must have from its peers. Then every copy is compared once more.
+1. Start five bookies with autorecovery on the embedded metadata store.
+2. Write the input to ledgers with three replicas, and keep appending to one more ledger.
+3. Kill a bookie permanently, and show the progress of re-replication.
+4. Compare every replica of every entry with the input.
+5. Disable autorecovery, wipe another bookie's disks, and let it refill from its peers. Compare all replicas again.
 """
 
 from __future__ import annotations
@@ -46,7 +43,7 @@ LEDGERS = 24
 BATCH_ENTRIES = 4096
 LOOK_SECONDS = 0.2
 PATIENCE_SECONDS = 180.0
-"""After which something that should happen by itself counts as not happening."""
+"""The demo fails if repair makes no progress for this long."""
 
 SETTINGS = {
     "autoRecoveryDaemonEnabled": "true",
@@ -94,14 +91,14 @@ class _Writer:
 
 @dataclass
 class _Stage:
-    """The cluster, and what was written to it."""
+    """The demo's cluster and the entries written to it."""
 
     runtime: Runtime
     cluster: LocalCluster
     client: BookKeeper
     driver: MetadataDriver
     contents: dict[int, list[bytes]] = field(default_factory=dict)
-    """Ledger -> its entries."""
+    """The expected entries, by ledger id."""
 
     async def ingest(self, source: Path) -> None:
         """Spread the input over ledgers."""
@@ -114,7 +111,7 @@ class _Stage:
             self.contents[writer.id] = part
 
     async def naming(self, bookie: BookieId) -> int:
-        """How many ledgers name a bookie."""
+        """Count the ledgers whose ensembles include a bookie."""
         return len([record async for record in ledgers_of(self.driver, (bookie,))])
 
     async def marked(self) -> int:
@@ -217,10 +214,9 @@ async def _lose_one(stage: _Stage, live: _Writer) -> tuple[BookieProcess, float]
 
 
 async def _wipe_one(stage: _Stage, lost: BookieProcess) -> tuple[BookieProcess, float, int]:
-    """Stop another bookie and take its files away; wait until it has its entries again. Returns it, how long that
-    took, and its entries."""
+    """Wipe a bookie and wait for its refill. Return the bookie, the elapsed seconds and its entry count."""
     victim = next(bookie for bookie in stage.cluster.bookies if bookie is not lost)
-    await stage.driver.underreplication.disable()  # as for any maintenance: it comes back
+    await stage.driver.underreplication.disable()  # the bookie will return, so do not re-replicate
     await stage.cluster.terminate(victim)
     for name in ("journal", "ledgers"):
         shutil.rmtree(victim.directory / name)
@@ -242,7 +238,7 @@ async def _wipe_one(stage: _Stage, lost: BookieProcess) -> tuple[BookieProcess, 
         for ledger_id, count in expected.items():
             try:
                 has = (await stage.client.list_entries_of(ledger_id, victim.id)).count if count else 0
-            except DataUnknownError:  # it denies nothing until it knows what it has lost
+            except DataUnknownError:  # the ledger is still in limbo
                 has = 0
             missing += count - has
         return f"{missing:,} entries are missing" if missing else ""
@@ -254,10 +250,7 @@ async def _wipe_one(stage: _Stage, lost: BookieProcess) -> tuple[BookieProcess, 
 
 
 async def _watch(runtime: Runtime, left: Callable[[], Awaitable[str]], beside: Callable[[], str] = str) -> None:
-    """Print what is left, whenever that changes, until nothing is, and what goes on beside.
-
-    Raises `DemoFailure` if that takes too long.
-    """
+    """Poll and print the remaining repair work until there is none. Raises `DemoFailure` if it stalls."""
     began = progressed = runtime.now()
     said = ""
     while True:

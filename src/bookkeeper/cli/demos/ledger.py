@@ -1,9 +1,7 @@
-"""`bookkeeper demo`: real data through a real cluster, with a bookie and the writer killed on the way.
-
-What happens, in order:
+"""The `demo` command, which shows that acknowledged entries survive the crash of a bookie and the writer.
 
 1. Four bookie processes start on the embedded metadata store, in a temporary folder.
-2. A writer process appends the input, a line an entry, to a ledger with three copies of which two must acknowledge.
+2. A writer process appends the input, one entry per line, to a ledger with three copies of which two must acknowledge.
    It reports on its stdout how many entries are acknowledged.
 3. Half-way one bookie of the ledger is killed with SIGKILL; the writer replaces it and goes on.
 4. Near the end the writer itself is killed with SIGKILL.
@@ -48,15 +46,15 @@ PASSWORD = b"demo"
 
 
 class DemoFailure(BookKeeperError):
-    """Something was lost or changed."""
+    """A demo found lost or altered data, or could not finish."""
 
 
 @dataclass
 class DemoRun:
-    """What was seen, for the table and the chart."""
+    """The progress samples and events for the final table and chart."""
 
     acknowledged: list[tuple[float, int]] = field(default_factory=list)
-    """(seconds since the start, entries acknowledged so far)."""
+    """Samples of elapsed seconds and entries acknowledged so far."""
     events: list[tuple[float, str]] = field(default_factory=list)
     p99_ms: float = 0.0
 
@@ -89,13 +87,13 @@ def demo(
 
 
 def lines(path: Path) -> Iterator[bytes]:
-    """The input's entries: its lines, newlines included, so that their concatenation is the input."""
+    """Yield the lines of a file with their newlines."""
     with path.open("rb") as stream:
         yield from stream
 
 
 def default_input(directory: Path) -> Path:
-    """The standard library's sources, one after the other, until there is enough."""
+    """Concatenate Python source files into an input of about `DEFAULT_INPUT_BYTES`, and return its path."""
     target = directory / "input.txt"
     size = 0
     roots = [Path(sysconfig.get_paths()["stdlib"]), Path(sysconfig.get_paths()["purelib"])]
@@ -177,7 +175,7 @@ async def _demo(runtime: Runtime, directory: Path, file: Path | None, corrupt: b
 async def _ingest(
     runtime: Runtime, cluster: LocalCluster, source: Path, total: int, run: DemoRun
 ) -> tuple[int, BookieProcess]:
-    """DemoRun the writer process; kill a bookie and then the writer. Returns the ledger and the killed bookie."""
+    """Run the writer process, then kill a bookie and the writer. Return the ledger id and the killed bookie."""
     writer = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "bookkeeper", "demo", str(source), "--write-to", cluster.uri),
         stdout=subprocess.PIPE,
@@ -216,7 +214,7 @@ async def _ingest(
 
 
 async def _member(runtime: Runtime, cluster: LocalCluster, ledger_id: int) -> BookieProcess:
-    """A bookie of the ledger's current ensemble."""
+    """Return a bookie of the ledger's current ensemble."""
     async with bookkeeper.connect(cluster.uri, runtime=runtime) as bk:
         members = (await bk.get_ledger_metadata(ledger_id)).last_ensemble[1]
     return next(bookie for bookie in cluster.bookies if bookie.id == members[0])
@@ -225,14 +223,14 @@ async def _member(runtime: Runtime, cluster: LocalCluster, ledger_id: int) -> Bo
 async def _other_member(
     runtime: Runtime, cluster: LocalCluster, ledger_id: int, victim: BookieProcess
 ) -> BookieProcess:
-    """A bookie that shared the ledger's first fragment with the victim."""
+    """Return a bookie that shared the ledger's first fragment with the victim."""
     async with bookkeeper.connect(cluster.uri, runtime=runtime) as bk:
         members = (await bk.get_ledger_metadata(ledger_id)).ensemble_at(0)
     return next(bookie for bookie in cluster.bookies if bookie.id in members and bookie is not victim)
 
 
 async def _held_by(runtime: Runtime, uri: str, ledger_id: int, bookie: BookieProcess) -> int:
-    """How many entries of the ledger a bookie has."""
+    """Count the ledger's entries on a bookie."""
     async with bookkeeper.connect(uri, runtime=runtime) as bk:
         return (await bk.list_entries_of(ledger_id, bookie.id)).count
 
@@ -309,7 +307,7 @@ def _show(
 
 
 def _chart(run: DemoRun) -> list[str]:
-    """Acknowledged entries a second over time; the kills are marked below."""
+    """Draw the append rate over time as text, with a mark for each kill."""
     width = max(20, min(72, console.width - 14))
     end = run.acknowledged[-1][0]
     step = end / width

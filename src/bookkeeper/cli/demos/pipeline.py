@@ -1,13 +1,9 @@
-"""`bookkeeper spark demo-pipeline`: files to Parquet through two streams, while all that can die is killed.
+"""The `spark demo-pipeline` command, which shows exactly-once processing across crashes.
 
-What happens, in order:
-
-1. Four bookies start on the embedded metadata store, in a temporary folder; the input is cut into files.
-2. A driver of its own process runs the pipeline (`pipeline.py`): ingest, windowed aggregation, Parquet.
-3. A Python worker of Spark, a bookie and the driver with its Java are killed with SIGKILL, each when the sinks have
-   published so many batches. Bookie and driver are started again.
-4. Both streams and the Parquet files are read, and compared with what was computed from the input without Spark.
-5. A chart is saved.
+1. Start four bookies on the embedded metadata store, and split the input into files.
+2. Run `pipeline_job.py` in a separate driver process: ingest, windowed aggregation, Parquet.
+3. Kill a Python worker, a bookie, and the driver with its JVM. Restart the bookie and the driver.
+4. Compare both streams and the Parquet files with results computed without Spark, and save a chart.
 """
 
 from __future__ import annotations
@@ -36,26 +32,26 @@ from .pipeline_job import COUNTS, LINES, OTHER, PipelineInput, WindowCount, arch
 
 LOOK_SECONDS = 0.25
 PATIENCE_SECONDS = 300.0
-"""After which a pipeline that does not go on counts as stuck."""
+"""The demo fails if the pipeline makes no progress for this long."""
 MOST_STARTS = 10
-"""Of the driver: a query may end with a bookie or a worker that was killed, and is begun again."""
+"""Maximum starts of the driver, which may also exit when a bookie or worker is killed."""
 KILL_WORKER_AT, KILL_BOOKIE_AT, KILL_DRIVER_AT = 2, 4, 7
-"""Batches that the sinks have published by then."""
+"""The number of published batches after which each process is killed."""
 
 
 @dataclass
 class PipelineRun:
-    """What was seen, for the table and the chart."""
+    """The progress samples, events and error counts for the final table and chart."""
 
     began: float
     progress: list[tuple[float, int, int]] = field(default_factory=list)
-    """Seconds, records in `lines`, records in `counts`."""
+    """Samples of elapsed seconds and the record counts of the streams `lines` and `counts`."""
     events: list[tuple[float, str]] = field(default_factory=list)
     duplicates: int = 0
     lost: int = 0
 
     def compare(self, what: str, found: Counter[Hashable], expected: Counter[Hashable]) -> str:
-        """Count what is there too often, and what is missing."""
+        """Count the duplicated and missing items, and return a summary."""
         twice, missing = (found - expected).total(), (expected - found).total()
         self.duplicates += twice
         self.lost += missing
@@ -63,7 +59,7 @@ class PipelineRun:
 
 
 async def demo(runtime: Runtime, directory: Path, file: Path | None, chart: Path) -> None:
-    """Run the whole. Raises `DemoFailure` when anything differs."""
+    """Run the pipeline demo. Raises `DemoFailure` if the output does not match the input."""
     source = file if file is not None else default_input(directory)
     made = PipelineInput.of(lines(source), directory)
     if not made.count:
@@ -93,7 +89,7 @@ async def demo(runtime: Runtime, directory: Path, file: Path | None, chart: Path
 
 @dataclass
 class _Stage:
-    """The cluster, the driver, and what is known of them."""
+    """Runs the Spark driver, kills processes and tracks the pipeline's progress."""
 
     runtime: Runtime
     directory: Path
@@ -116,7 +112,7 @@ class _Stage:
         await self.until(lambda: self.has_archived(made))
 
     async def until(self, condition: Callable[[], Awaitable[bool]]) -> None:
-        """Wait, show what happens meanwhile, and start a driver again that ends by itself."""
+        """Wait for a condition, printing progress and restarting the driver if it exits."""
         moved, commits = self.runtime.now(), 0
         while not await condition():
             before, commits = commits, len(list(self.directory.glob("checkpoints/*/commits/[0-9]*")))
@@ -132,7 +128,7 @@ class _Stage:
     # --- progress ---
 
     async def look(self) -> bool:
-        """Whether there are more records than at the last look."""
+        """Sample the streams' record counts, and return whether they changed."""
         counts = [await _records(self.namespace, name) for name in (LINES, COUNTS)]
         if self.run.progress and [*self.run.progress[-1][1:]] == counts:
             return False
@@ -157,19 +153,19 @@ class _Stage:
         self.run.events.append((at, what))
         console.print(f"{at:6.1f} s  {what}")
 
-    # --- the driver's life ---
+    # --- the driver process ---
 
     @property
     def log(self) -> Path:
         return self.directory / "driver.txt"
 
     def said(self) -> str:
-        """The last line of the driver."""
+        """Return the last line of the driver's log."""
         spoken = self.log.read_text(errors="replace").strip().splitlines()
         return spoken[-1] if spoken else "nothing"
 
     async def start_driver(self) -> None:
-        """It does not outlive this process. Raises `DemoFailure` if it was started too often."""
+        """Start the driver as a child that exits with this process. Raises `DemoFailure` after too many starts."""
         self.starts += 1
         if self.starts > MOST_STARTS:
             raise DemoFailure(f"giving up after {MOST_STARTS} driver starts; driver output: {self.said()}")
@@ -194,7 +190,7 @@ class _Stage:
     # --- kills ---
 
     async def kill_worker(self) -> None:
-        """One of the processes in which Spark runs Python; waits until there is one."""
+        """Wait until Spark has a Python worker, and kill it."""
         assert self.driver is not None
         leader = self.driver.pid
         await self.until(lambda: _there(leader))
@@ -208,16 +204,16 @@ class _Stage:
         self.say(f"bookie {victim.id} killed (SIGKILL)")
 
     async def kill_driver(self) -> None:
-        """The bookie comes back together with the driver."""
+        """Kill the driver, then restart it and the killed bookie."""
         await self.end_driver()
         self.say("the driver and its JVM killed (SIGKILL)")
         await self.cluster.restart(self.cluster.bookies[0])
         await self.start_driver()
 
-    # --- the end ---
+    # --- verification ---
 
     async def compare(self, made: PipelineInput) -> list[tuple[str, str]]:
-        """Everything that was written with everything that should have been."""
+        """Compare both streams and the Parquet files with the expected rows, and return the result table."""
         records = Counter[Hashable]((row["number"], row["text"]) for row in await _contents(self.namespace, LINES))
         counted = Counter[Hashable](window_count(row) for row in await _contents(self.namespace, COUNTS))
         kept = Counter[Hashable](archived(self.directory))
@@ -234,7 +230,7 @@ class _Stage:
 
 
 async def _records(namespace: Namespace, stream: str) -> int:
-    """How many a stream has, by its segments."""
+    """Return a stream's record count, or 0 if it does not exist."""
     try:
         return (await namespace.info(stream)).records
     except StreamNotFoundError:
@@ -251,7 +247,7 @@ async def _there(leader: int) -> bool:
 
 
 def _workers(leader: int) -> list[int]:
-    """The Python processes of Spark in a session."""
+    """Return the ids of Spark's Python workers in the process session of `leader`."""
     found = []
     for path in Path("/proc").iterdir():
         if path.name.isdigit():
@@ -262,7 +258,7 @@ def _workers(leader: int) -> list[int]:
 
 
 def _draw(run: PipelineRun, made: PipelineInput, name: str, target: Path) -> None:
-    """Two panels: records over time with what was killed, and the windows that came of them."""
+    """Save a chart of the progress, the kills and the window counts."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 

@@ -1,17 +1,12 @@
-"""The pipeline of `bookkeeper spark demo-pipeline`: what its input is, what its driver does, what must come of it.
+"""The Spark job of `spark demo-pipeline`, with its input and expected output.
 
-Theory of operation
-
-Numbered lines of text lie in JSON files, and both streams hold typed rows. Three steps follow, each exactly once:
+Numbered lines in JSON files pass exactly once through two typed streams:
 
     files --ingest--> stream `lines` --windowed aggregation--> stream `counts` --file sink--> Parquet
 
-The number of a line is its event time, in milliseconds. So the windows of the aggregation are known beforehand, and a
-record that came twice, late or never would show in them. The files are ingested in order, a few at a time, and the
-watermark waits for longer than these few span: no line is ever late. Last comes one more record, whose time
-closes the windows before it.
-
-All three run in one driver, `drive`, until it is killed. Started again, it goes on by its checkpoints.
+A line's number is its event time in milliseconds, so the expected windows are known and reveal any duplicate, late or
+lost record. Files are ingested in order, and the watermark delay exceeds the span of a batch, so no line is late. A
+final record advances the watermark past the last window. A restarted driver resumes from its checkpoints.
 """
 
 from __future__ import annotations
@@ -33,46 +28,46 @@ if TYPE_CHECKING:
     from pyspark.sql import DataFrame, SparkSession
 
 PARTS = 30
-"""Files that the input is cut into, and windows."""
+"""The number of input files, and of aggregation windows."""
 PARTS_AT_ONCE = 3
-"""Files of a batch of the ingest."""
+"""The number of files per ingest batch."""
 LATE_PARTS = 2 * PARTS_AT_ONCE
-"""For which the watermark waits."""
+"""The watermark delay, in windows."""
 BATCHES = 12
-"""Of the aggregation, at least: there must be time to kill something."""
+"""Minimum micro-batches of the aggregation, to leave time for the kills."""
 MOST_LINES = 400_000
-"""Of the input; what is beyond is left out."""
+"""Input lines beyond this number are ignored."""
 KINDS = ("def", "class", "import", "from", "return", "if", "for")
-"""First words of lines that are counted each by itself."""
+"""The leading keywords by which lines are grouped."""
 OTHER = "other"
 
 LOOK_SECONDS = 1
-"""How often the driver looks whether a query has ended."""
+"""The interval at which the driver checks whether a query has terminated."""
 
 LINES, COUNTS = "lines", "counts"
-"""The streams, and the sinks that write them."""
+"""The names of the two streams."""
 
 LINE_COLUMNS = "number bigint, text string"
 COUNT_COLUMNS = "kind string, start bigint, lines bigint, bytes bigint"
 
 Line = tuple[int, str]
 WindowCount = tuple[str, int, int, int]
-"""Kind, first number of the window, lines, bytes."""
+"""A row of the aggregation: keyword, window start, line count and byte count."""
 
 
 @dataclass
 class PipelineInput:
-    """The input, and what must be in `lines` and in `counts` at the end."""
+    """The expected contents of the streams `lines` and `counts`."""
 
     records: Counter[Line] = field(default_factory=Counter)
     windows: Counter[WindowCount] = field(default_factory=Counter)
     count: int = 0
     part: int = 1
-    """Lines of a file, and of a window."""
+    """The number of lines per file and per window."""
 
     @classmethod
     def of(cls, lines: Iterable[bytes], directory: Path) -> PipelineInput:
-        """Number the lines, and write them to files below `directory`, with what the driver must know."""
+        """Write the numbered lines and the driver's plan below `directory`, and return the expected output."""
         numbered = [
             (n, line.rstrip(b"\n").decode(errors="backslashreplace"))
             for n, line in enumerate(islice(lines, MOST_LINES))
@@ -99,7 +94,7 @@ def _windows(numbered: Iterable[Line], part: int) -> Counter[WindowCount]:
 
 
 def kind_of(line: str) -> str:
-    """What a line is counted as: its first word, if that is one of `KINDS`."""
+    """Return a line's first word if it is in `KINDS`, or else `OTHER`."""
     word = re.match(r"[ \t]*([A-Za-z_0-9]*)", line)
     assert word is not None
     found = word[1]
@@ -122,7 +117,7 @@ def _write_files(directory: Path, parts: Iterable[list[Line]]) -> None:
 
 
 def drive(uri: str, directory: Path) -> None:
-    """All steps of the pipeline, in this process, until it is killed. `uri`: of the namespace."""
+    """Run the pipeline on the namespace at `uri` until this process is killed."""
     plan = json.loads((directory / "plan.json").read_text())
     settings = {
         "spark.sql.shuffle.partitions": "2",
@@ -162,7 +157,7 @@ def _followed(spark: SparkSession, uri: str, stream: str, columns: str, **option
 
 
 def _aggregate(spark: SparkSession, uri: str, directory: Path, count: int, part: int) -> Any:
-    """`lines` -> lines and bytes of each kind in each window -> `counts`."""
+    """Start the query that counts lines and bytes by keyword and window, from `lines` into `counts`."""
     from pyspark.sql import functions as F  # noqa: N812
 
     known = ", ".join(f"'{kind}'" for kind in KINDS)
@@ -190,7 +185,7 @@ def _aggregate(spark: SparkSession, uri: str, directory: Path, count: int, part:
 
 
 def _archive(spark: SparkSession, uri: str, directory: Path) -> Any:
-    """`counts` -> Parquet. The stream is there before the aggregation writes: a query follows only what exists."""
+    """Start the query that copies the existing stream `counts` to Parquet."""
     return (
         _followed(spark, uri, COUNTS, COUNT_COLUMNS)
         .coalesce(1)
@@ -201,11 +196,11 @@ def _archive(spark: SparkSession, uri: str, directory: Path) -> Any:
     )
 
 
-# --- what came of it ---
+# --- results ---
 
 
 def archived(directory: Path) -> Counter[WindowCount]:
-    """The rows of the Parquet files that the file sink has committed, by its log; others are of tasks that died."""
+    """Read the Parquet files that the file sink has committed, ignoring those of failed tasks."""
     import pyarrow.parquet as pq
 
     names = set()
@@ -220,5 +215,5 @@ def archived(directory: Path) -> Counter[WindowCount]:
 
 
 def window_count(row: dict[str, Any]) -> WindowCount:
-    """What a record of `counts` says."""
+    """Convert a row of the stream `counts` to a tuple."""
     return row["kind"], row["start"], row["lines"], row["bytes"]

@@ -1,8 +1,6 @@
-"""`bookkeeper spark demo`: real data into a ledger, and Spark on it, with a bookie killed while it reads.
+"""The `spark demo` command, which analyses a ledger with Spark while a bookie is killed.
 
-What happens, in order:
-
-1. Four bookies start on the embedded metadata store, in a temporary folder; the input is appended, a line an entry.
+1. Four bookies start on the embedded metadata store, in a temporary folder; the input is appended, one entry per line.
 2. Spark reads the ledger and compares rows, bytes and a checksum over all lines with the input.
 3. An aggregation over the lines counts words. While it runs, a bookie of the ledger is killed with SIGKILL.
 4. The ledger is exported to Parquet, and Spark gets the same counts from there.
@@ -39,12 +37,12 @@ KILL_AFTER_SECONDS = 0.3
 APPEND_WINDOW = 4000
 
 CHECKSUM = "sum(cast(crc32(payload) as decimal(38, 0)) * (entry_id + 1))"
-"""Depends on every line and on its place."""
+"""A SQL checksum over the content and order of all entries."""
 
 
 @dataclass
 class DemoInput:
-    """What is appended, and what must come back."""
+    """The input file with its line count, size and checksum."""
 
     path: Path
     count: int = 0
@@ -60,16 +58,16 @@ class DemoInput:
 
 @dataclass
 class SparkDemoRun:
-    """What was seen, for the table and the chart."""
+    """The timings and statistics for the final table and chart."""
 
     steps: list[tuple[str, float, str]] = field(default_factory=list)
-    """What, seconds, result."""
+    """The name, duration in seconds and result of each step."""
     words: list[tuple[str, int]] = field(default_factory=list)
     lengths: list[tuple[int, int]] = field(default_factory=list)
 
 
 async def demo(runtime: Runtime, directory: Path, file: Path | None, chart: Path, master: str | None) -> None:
-    """Run the whole. Raises `DemoFailure` when anything differs."""
+    """Run the Spark demo. Raises `DemoFailure` if any result differs from the input."""
     directory.mkdir(parents=True, exist_ok=True)
     source = DemoInput(file if file is not None else default_input(directory))
     if not source.count:
@@ -115,7 +113,7 @@ async def _ingest(runtime: Runtime, cluster: LocalCluster, source: DemoInput) ->
 
 
 async def _has_last(bk: BookKeeper, ledger_id: int, entry_id: int, bookie: BookieId) -> None:
-    """Wait until a bookie has the last entry, and so all: two copies acknowledge an entry, the third follows."""
+    """Wait until a bookie has the last entry, since the third replica may lag behind the ack quorum."""
     for _ in range(300):
         answer = await bk.context.bookies.request(bookie, ReadRequest(ledger_id, entry_id))
         if answer.status == Status.EOK:
@@ -125,7 +123,7 @@ async def _has_last(bk: BookKeeper, ledger_id: int, entry_id: int, bookie: Booki
 
 
 class _OnSpark:
-    """What Spark does with the ledger, a step a method."""
+    """The steps of the demo that run on Spark."""
 
     def __init__(
         self, runtime: Runtime, spark: SparkSession, cluster: LocalCluster, source: DemoInput, run: SparkDemoRun
@@ -137,13 +135,13 @@ class _OnSpark:
         self._run = run
 
     async def read(self, ledger: DataFrame) -> None:
-        """Rows, bytes and checksum are those of the input."""
+        """Check that the ledger's row count, size and checksum match the input."""
         started = self._runtime.now()
         _compare(await asyncio.to_thread(_totals, ledger), self._source)
         self._done(started, "read by Spark", "rows, bytes and checksum as appended", rate=True)
 
     async def count_words(self, ledger: DataFrame, victim: BookieProcess) -> None:
-        """While Spark counts, a bookie of the ledger is killed."""
+        """Count words with Spark, and kill one of the ledger's bookies meanwhile."""
         started = self._runtime.now()
         counting = asyncio.ensure_future(asyncio.to_thread(_words, ledger))
         await asyncio.sleep(KILL_AFTER_SECONDS)
@@ -153,7 +151,7 @@ class _OnSpark:
         self._done(started, "words counted, a bookie killed", f"{victim.id} by SIGKILL; {most}", rate=True)
 
     async def export(self, ledger_id: int, parquet: Path) -> None:
-        """The Parquet files give the same rows and counts."""
+        """Export the ledger, and check that the Parquet files give the same totals and word counts."""
         started = self._runtime.now()
         spark, uri, output = self._spark, self._cluster.uri, str(parquet)
         report = await asyncio.to_thread(
@@ -168,13 +166,13 @@ class _OnSpark:
         self._run.lengths = await asyncio.to_thread(_lengths, exported)
 
     async def restart(self, victim: BookieProcess) -> None:
-        """The bookie that was killed starts again."""
+        """Restart the killed bookie."""
         started = self._runtime.now()
         await self._cluster.restart(victim)
         self._done(started, "bookie restarted", f"{victim.id} replays its journal")
 
     async def scrub(self) -> None:
-        """Every copy of every entry is there and good."""
+        """Verify every replica of every entry."""
         started = self._runtime.now()
         scrubbed = await asyncio.to_thread(lambda: bookkeeper.spark.scrub(self._spark, self._cluster.uri))
         if not scrubbed.clean:
@@ -215,20 +213,20 @@ def _compare(totals: tuple[int, int, int], source: DemoInput) -> None:
 
 
 def _words(frame: DataFrame) -> list[tuple[str, int]]:
-    """The most frequent words of at least two letters."""
+    """Return the most frequent words of at least two letters."""
     words = frame.selectExpr("explode(regexp_extract_all(cast(payload as string), '[A-Za-z_]{2,}', 0)) as word")
     top = words.groupBy("word").count().orderBy("count", "word", ascending=[False, True]).limit(WORDS)
     return [(row["word"], row["count"]) for row in top.collect()]
 
 
 def _lengths(frame: DataFrame) -> list[tuple[int, int]]:
-    """How many lines are that long."""
+    """Return a histogram of the line lengths."""
     rows = frame.selectExpr("least(length(payload), 160) as length").groupBy("length").count().collect()
     return sorted((row["length"], row["count"]) for row in rows)
 
 
 def _draw(run: SparkDemoRun, source: DemoInput, target: Path) -> None:
-    """Three panels: words, lengths of lines, and how long each step took."""
+    """Save a chart of word counts, line lengths and step durations."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
     from matplotlib.ticker import MaxNLocator

@@ -1,1 +1,1 @@
-"""`bookkeeper doctor`: what is wrong with a cluster, and what to do."""
+"""The `doctor` command, and its checks of streams and topics."""

@@ -1,4 +1,4 @@
-"""The command `doctor`."""
+"""The `doctor` command, which prints a cluster's problems and their remedies."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from .streams import stream_findings
 from .topics import MAX_LAG
 
 EXIT_UNSEEN = EXIT_USAGE
-"""The cluster could not be looked at."""
+"""The exit code if the cluster cannot be inspected."""
 
 MARKS = {Severity.DANGER: "danger", Severity.WARNING: "warning", Severity.NOTE: "note"}
 
@@ -112,7 +112,7 @@ def _lacks_cluster(error: BaseException | None) -> bool:
 
 
 async def _is_empty(cluster: ClusterOptions, runtime: Runtime) -> bool:
-    """Whether the store exists, and holds no cluster."""
+    """Return whether the store exists, and holds no cluster."""
     with suppress(BookKeeperError, OSError):
         async with open_session(runtime, cluster, Access.STORE) as session:
             return not await session.driver.admin.exists()

@@ -11,7 +11,7 @@ from ...streams.orphans import read_intents
 from ..output import counted
 
 ORPHAN_AGE_MS = 60_000
-"""A younger intent probably belongs to a writer that is starting a segment."""
+"""Minimum age of a reported unused ledger. A younger one probably belongs to a writer that is starting a segment."""
 
 
 async def orphan_findings(namespace: Namespace) -> list[Finding]:

@@ -68,7 +68,7 @@ async def _stuck(namespace: Namespace) -> list[str]:
 
 
 async def _lacks_ledger(stream: Stream) -> bool:
-    """Whether the ledger of an open segment does not exist."""
+    """Return whether the ledger of an open segment does not exist."""
     for segment in await stream.segments.listed(NEWEST):
         if not segment.completed:
             try:

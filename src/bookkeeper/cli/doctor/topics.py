@@ -22,11 +22,11 @@ ASSIGNMENT_SECONDS = 2.0
 """Partitions are reported as offline only if the controller has not assigned them within this time."""
 
 VISIBILITY_SECONDS = 1.0
-"""Consumers see a record before its stream's readers do, so a commit may be past the end for less than this time."""
+"""The delay before rechecking a commit past a partition's end: consumers see records before stream readers do."""
 
 
 async def topic_findings(namespace: Namespace, max_lag: int) -> list[Finding]:
-    """Raises the errors of the metadata store."""
+    """Check a namespace's topics and consumer groups. Raises `MetadataError`."""
     catalog, path = Topics(namespace), namespace.path
     if not (topics := await catalog.stored()):
         return []

@@ -19,7 +19,7 @@ POLL_SECONDS = 0.5
 
 
 def _start_watchdog(parent: int) -> None:
-    """A process, because a thread would not survive `--exec`."""
+    """Fork a process that terminates this one when `parent` exits. A thread would not survive `--exec`."""
     command = os.getpid()
     if os.fork():
         return
@@ -39,10 +39,10 @@ def main() -> None:
     prctl = getattr(ctypes.CDLL(None, use_errno=True), "prctl", None)
     if prctl is None or prctl(PR_SET_PDEATHSIG, signal.SIGTERM) != 0:
         _start_watchdog(parent)
-    if os.getppid() != parent:  # it ended before we asked
+    if os.getppid() != parent:  # the parent has exited already
         sys.exit(128 + signal.SIGTERM)
     if sys.argv[1:2] == ["--exec"]:
-        os.execv(sys.argv[2], sys.argv[2:])  # what was asked of the kernel holds for the program, too
+        os.execv(sys.argv[2], sys.argv[2:])  # the parent-death signal survives exec
     from ..main import main as command
 
     command()

@@ -7,11 +7,8 @@ Each bookie is a `bookkeeper bookie` process with a configuration file of its ow
     DIR/b1/bk_server.conf  DIR/b1/journal  DIR/b1/ledgers  DIR/b1/log.txt
     DIR/b2/...
 
-A bookie's configuration is written once: its port is part of its identity, which its cookies hold it to. Later only
-what the cluster itself decides is brought up to date in it (the metadata service, settings given in code); what else
-stands there stays. So a cluster may grow, and what a user changed is kept.
-
-The bookies are children that end when this process ends, however it ends.
+A bookie keeps its port, which is part of the identity in its cookies. A restart updates only the metadata service and
+the settings given in code, so a user's edits are kept. The bookies exit with this process, even if it is killed.
 """
 
 from __future__ import annotations
@@ -48,7 +45,7 @@ LOOPBACK = {"listeningInterface": "lo", "httpServerHost": HOST, "prometheusStats
 
 
 class ClusterError(BookKeeperError):
-    """A process of the local cluster did not do what it should."""
+    """A process of the local cluster failed to start."""
 
 
 @dataclass
@@ -61,7 +58,7 @@ class BookieProcess:
     directory: Path
     process: subprocess.Popen[bytes] | None = None
     log_start: int = 0
-    """Where the log of this run begins."""
+    """The offset in the log file at which the current process began to write."""
 
     @property
     def running(self) -> bool:
@@ -77,11 +74,11 @@ class BookieProcess:
 
     @property
     def serves(self) -> bool:
-        """Whether this run has said that it is registered; the registration of one that was killed may outlive it."""
+        """Whether the current process has logged that it is ready. A registration could be its predecessor's."""
         return any(re.fullmatch(r"bookie \S+ serves", line) for line in self._said())
 
     def how_it_ended(self) -> str:
-        """Exit code or signal, and the last thing that this run said."""
+        """Describe the process's exit code or signal, with its last log line."""
         assert self.process is not None
         code = self.process.returncode
         how = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"
@@ -89,7 +86,7 @@ class BookieProcess:
         return f"{how}: {said[-1]}" if said else f"{how} (log: {self.log})"
 
     def _said(self) -> list[str]:
-        """The lines that this run has written."""
+        """Return the log lines of the current process."""
         with contextlib.suppress(OSError), self.log.open("rb") as log:
             log.seek(self.log_start)
             return log.read().decode(errors="replace").strip().splitlines()
@@ -98,7 +95,7 @@ class BookieProcess:
 
 @dataclass
 class LocalCluster:
-    """Bookie processes around one metadata store. Use as `async with`."""
+    """A cluster of local bookie processes that share one metadata store. Use it with `async with`."""
 
     runtime: Runtime
     directory: Path
@@ -136,8 +133,8 @@ class LocalCluster:
     async def start(self) -> None:
         """Start all bookies and wait until each is registered.
 
-        Raises `ConfigurationError` when a cluster runs here already, when a port is taken, or when what is asked for
-        does not go with what is here; nothing is changed then.
+        Raises `ConfigurationError`, before changing anything, if the directory or a port is in use, or if the options
+        conflict with the stored cluster.
         """
         if problem := missing_for_bookies():
             raise ConfigurationError(problem)
@@ -161,13 +158,13 @@ class LocalCluster:
         await self.wait_registered(*self.bookies)
 
     def _environment(self) -> dict[str, str]:
-        """Variables BK_<key> tune the bookies, but may not point them at another store, address or directory."""
+        """Return the bookies' environment, without variables that would change their store, address or directories."""
         keys = (*BOOKIE_KEYS, *LOOPBACK, "allowLoopback", *self.settings)
         own = {prefix + key for prefix in ENVIRONMENT_PREFIXES for key in keys}
         return {name: value for name, value in os.environ.items() if name not in own}
 
     def _driver(self) -> MetadataDriver:
-        """A driver with the credentials that the bookies use."""
+        """Create a metadata driver with the bookies' credentials."""
         first = self.directory / "b1" / "bk_server.conf"
         values = _settings(first) if first.exists() else {}
         values |= ServerConfiguration.environment_values(self._environment())
@@ -190,7 +187,7 @@ class LocalCluster:
             self._lock = -1
 
     def _member(self, number: int) -> BookieProcess:
-        """The bookie with this number, on the port it has had before, if it has been here."""
+        """Describe the bookie with this number, reusing its port if it has run before."""
         directory = self.directory / f"b{number}"
         wanted = self.port_base + number - 1 if self.port_base else 0
         port = _known_port(directory / "bk_server.conf")
@@ -204,12 +201,12 @@ class LocalCluster:
         return BookieProcess(f"b{number}", BookieId(f"127.0.0.1:{port}"), port, directory)
 
     def _free_port(self) -> int:
-        """A port that is free, and that no bookie of the folder has."""
+        """Choose a free port that no bookie in the directory is configured to use."""
         had = {_known_port(path) for path in self.directory.glob("b*/bk_server.conf")}
         return free_port(but=had)
 
     def _check_store(self) -> None:
-        """A cluster stays with the kind of metadata store that it began with."""
+        """Refuse to change the kind of metadata store of an existing cluster."""
         for bookie in self.bookies:
             if bookie.configuration.exists():
                 before = _settings(bookie.configuration).get("metadataServiceUri", self.uri)
@@ -266,7 +263,7 @@ class LocalCluster:
     async def wait_registered(
         self, *bookies: BookieProcess, mode: Mode = Mode.WRITABLE, timeout: float = START_TIMEOUT_SECONDS
     ) -> None:
-        """Wait until these runs of bookies are registered. Raises `ClusterError` when one dies instead."""
+        """Wait until these bookies are registered. Raises `ClusterError` if one exits or the time runs out."""
         driver = self._driver()
         await driver.open()
         try:
@@ -301,11 +298,11 @@ class LocalCluster:
         return bookie
 
     async def kill(self, bookie: BookieProcess) -> None:
-        """SIGKILL, and wait for the end."""
+        """Kill a bookie with SIGKILL, and wait for it to exit."""
         await self._end(bookie, signal.SIGKILL)
 
     async def terminate(self, bookie: BookieProcess) -> None:
-        """A clean stop."""
+        """Stop a bookie with SIGTERM, and wait for it to exit."""
         await self._end(bookie, signal.SIGTERM)
 
     async def restart(self, bookie: BookieProcess, mode: Mode = Mode.WRITABLE) -> None:
@@ -338,7 +335,7 @@ class LocalCluster:
             await loop.run_in_executor(None, process.wait)
 
     def resident_bytes(self, bookie: BookieProcess) -> int:
-        """Memory the process holds now."""
+        """Return the resident memory of a bookie's process."""
         assert bookie.process is not None
         pages = int(Path(f"/proc/{bookie.process.pid}/statm").read_text().split()[1])
         return pages * os.sysconf("SC_PAGE_SIZE")
@@ -357,7 +354,7 @@ def _http_variables(bookie: BookieProcess, free: int) -> dict[str, str]:
 
 
 def _known_port(conf: Path) -> int | None:
-    """The port in a configuration; None if it is not there yet."""
+    """Return the `bookiePort` of a settings file, or None if the file does not exist."""
     if not conf.exists():
         return None
     text = _settings(conf).get("bookiePort", "")
@@ -367,7 +364,7 @@ def _known_port(conf: Path) -> int | None:
 
 
 def _with_setting(text: str, key: str, value: str) -> str:
-    """A properties file with one setting changed, or added."""
+    """Set or add one key in the text of a properties file."""
     line = f"{key}={escape(value)}"
     changed, count = re.subn(rf"(?m)^\s*{re.escape(key)}\s*[=:].*$", lambda _: line, text)
     return changed if count else f"{text.rstrip()}\n{line}\n"

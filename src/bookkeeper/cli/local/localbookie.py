@@ -1,4 +1,4 @@
-"""`bookkeeper localbookie`: a cluster of bookies on this machine, and of Spark, for as long as the command runs."""
+"""The `localbookie` command, which runs a local cluster with an optional broker, console and Spark."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ from .cluster import LocalCluster
 from .spark_cluster import LocalSpark
 
 SMALL_FILES = {"journalPreAllocSizeMB": 2, "dbStorage_reservedSpaceMb": 2}
-"""The defaults set aside about 100 MB per bookie."""
+"""Settings that reduce preallocation, which by default takes about 100 MB per bookie."""
 
 Service = Callable[[LocalCluster], contextlib.AbstractAsyncContextManager[str]]
-"""Runs beside the bookies, and yields the line that announces it."""
+"""A service that runs with the bookies, and yields the line that announces its address."""
 
 PortBaseOption = Annotated[
     int,
@@ -92,7 +92,7 @@ def localbookie(
 
 
 def _broker(port: int | None) -> Service:
-    """Raises `ConfigurationError` if the extra is not installed."""
+    """Load the broker service. Raises `ConfigurationError` if its extra is not installed."""
     from .broker import local_broker
 
     return partial(local_broker, port=port)
@@ -126,7 +126,7 @@ async def _local(
 async def _started(
     start: Coroutine[None, None, None], stop: Stop, stack: contextlib.AsyncExitStack, end: Callable[[], Awaitable[None]]
 ) -> bool:
-    """Start something, which is ended with the stack; False when asked to stop meanwhile."""
+    """Start a service that stops when `stack` closes. Return False if a stop request interrupts it."""
     stack.push_async_callback(end)
     starting = await stop.race(start)
     if starting.cancelled():
@@ -137,7 +137,7 @@ async def _started(
 
 @contextlib.asynccontextmanager
 async def _store(directory: Path, zookeeper: bool, etcd: bool) -> AsyncIterator[str]:
-    """The address of the metadata store; "" for the embedded one."""
+    """Run the chosen metadata server and yield its URI, or an empty string for the embedded store."""
     if etcd:
         if zookeeper:
             raise ConfigurationError("pass either --zookeeper or --etcd")
@@ -183,7 +183,7 @@ def _introduce(cluster: LocalCluster, spark: LocalSpark | None) -> None:
 
 
 async def _watch(cluster: LocalCluster, spark: LocalSpark | None, stop: Stop) -> None:
-    """Until asked to stop; says so when a bookie, or what belongs to Spark, ends by itself."""
+    """Report bookies and Spark processes that exit, until a stop is requested."""
     reported: set[str] = set()
     while not stop.asked.is_set():
         for member in cluster.bookies:

@@ -25,7 +25,7 @@ from .cluster import LOOK_SECONDS, ClusterError
 START_TIMEOUT_SECONDS = 120.0
 STOP_TIMEOUT_SECONDS = 30.0
 WORKER_MEMORY = "1g"
-"""For executors of one worker."""
+"""The memory that each worker offers to its executors."""
 
 
 @dataclass
@@ -35,13 +35,13 @@ class LocalSpark:
     directory: Path
     workers: int
     url: str = ""
-    """What to give as `--master`; known when it has started."""
+    """The master's URL for `--master`, set by `start`."""
     page: str = ""
     """The master's web page."""
     _processes: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
 
     async def start(self) -> None:
-        """Start all, and wait until every worker is registered. Raises `ClusterError` when one ends instead."""
+        """Start the master and workers, and wait until all are registered. Raises `ClusterError`."""
         self.directory.mkdir(parents=True, exist_ok=True)
         port = free_port(2)
         page = port + 1
@@ -60,7 +60,7 @@ class LocalSpark:
             raise ClusterError(f"Spark did not start within {START_TIMEOUT_SECONDS:.0f} s: {self.directory}") from None
 
     async def stop(self) -> None:
-        """Stop all; kill those that do not end in time."""
+        """Stop the master and workers, and kill those that do not exit in time."""
         loop = asyncio.get_running_loop()
         for process in reversed(self._processes.values()):
             process.terminate()
@@ -72,11 +72,11 @@ class LocalSpark:
                 await loop.run_in_executor(None, process.wait)
 
     def ended(self) -> list[str]:
-        """Names of those that have ended by themselves."""
+        """Return the names of the processes that have exited."""
         return [name for name, process in self._processes.items() if process.poll() is not None]
 
     def log(self, name: str) -> Path:
-        """Where a process prints."""
+        """Return the path of a process's log file."""
         return self.directory / f"{name}.log"
 
     def _spawn(self, name: str, kind: str, *arguments: str) -> None:
@@ -102,7 +102,7 @@ class LocalSpark:
             )
 
     async def _until_alive(self, workers: int) -> None:
-        """Until the master says that so many workers are alive."""
+        """Wait until the master reports this many live workers."""
         loop = asyncio.get_running_loop()
         while await loop.run_in_executor(None, self._alive) < workers:
             if ended := self.ended():
@@ -110,14 +110,14 @@ class LocalSpark:
             await asyncio.sleep(LOOK_SECONDS)
 
     def _alive(self) -> int:
-        """Workers that the master counts; -1: it does not answer yet."""
+        """Return the master's count of live workers, or -1 if it does not respond yet."""
         with contextlib.suppress(OSError), urllib.request.urlopen(f"{self.page}/json/", timeout=5) as answer:
             return int(json.load(answer)["aliveworkers"])
         return -1
 
 
 def _home() -> Path:
-    """Where PySpark is installed, with all of Spark."""
+    """Return PySpark's installation directory, which serves as SPARK_HOME."""
     found = importlib.util.find_spec("pyspark")
     assert found is not None, "the caller has looked"
     assert found.origin is not None

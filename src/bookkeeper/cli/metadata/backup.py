@@ -54,12 +54,12 @@ from .namespaces import ATTEMPTS, belongs_to, find_namespaces, read_namespace
 log = logging.getLogger(__name__)
 
 LONGEST_LINE = 128 * 1024 * 1024
-"""Bytes; more than the largest record of any store takes in Base64."""
+"""Maximum bytes per line of a backup. It exceeds any store's largest record in Base64."""
 
 
 @dataclass(slots=True)
 class Contents:
-    """What a verified backup holds."""
+    """The header, checksum and record counts of a verified backup."""
 
     header: Header
     sha256: str = ""
@@ -77,7 +77,7 @@ def read_lines(file: BinaryIO) -> Iterator[Line]:
 
 
 def verify(file: BinaryIO) -> Contents:
-    """Read the whole file. Raises `BackupError`."""
+    """Verify a backup's checksum and count its records. Raises `BackupError`."""
     lines = read_lines(file)
     header = next(lines)
     assert isinstance(header, Header)
@@ -147,7 +147,7 @@ async def write_backup(driver: MetadataDriver, header: Header, namespaces: Seque
 
 
 def _check_destination(path: Path, instance_id: str) -> None:
-    """A scheduled backup of a cluster that was re-initialised by mistake must not replace the last good one."""
+    """Refuse to overwrite anything but this cluster's backup, so that a re-initialised one keeps its last good copy."""
     if not path.parent.is_dir():
         raise BackupError(f"directory {path.parent} does not exist")
     if not path.exists():
@@ -215,7 +215,7 @@ async def _read_with_open_ledgers(driver: MetadataDriver, namespace: str) -> tup
 
 
 async def _export(driver: MetadataDriver, ids: Sequence[int]) -> list[Ledger]:
-    """Read those of the ledgers that exist."""
+    """Read the metadata of these ledgers, skipping deleted ones."""
     found = []
     for start in range(0, len(ids), AT_ONCE):
         found += await concurrently(map(driver.restores.export_ledger, ids[start : start + AT_ONCE]))
@@ -223,7 +223,7 @@ async def _export(driver: MetadataDriver, ids: Sequence[int]) -> list[Ledger]:
 
 
 async def _bookie_mapping(driver: MetadataDriver) -> dict[str, dict[str, Any]]:
-    """Empty if another application uses the record's path, or protects it."""
+    """Read the bookies' groups and racks. Return none if another application uses or protects the record."""
     try:
         path, node = await read_record(driver.tree)
         return json.loads(node.data) if node and parse_mapping(node.data, path).groups else {}

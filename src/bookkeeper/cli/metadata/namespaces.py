@@ -1,4 +1,4 @@
-"""Stream namespaces in a backup.
+"""Backs up and restores stream namespaces.
 
 No store offers a snapshot through its driver, and a torn copy could lose a segment that is being completed, or show a
 published ledger as still staged. So each stream is read until two reads agree, and the rest of the namespace must be
@@ -39,7 +39,7 @@ def is_bound(node: Node | None) -> bool:
 
 
 async def _children(tree: RecordTree, parents: Sequence[str]) -> list[str]:
-    """The paths below `parents`, without ZooKeeper's own nodes and those of a ledgers root."""
+    """Return the paths below `parents`, without ZooKeeper's own nodes and those of a ledgers root."""
     paths = []
     for start in range(0, len(parents), AT_ONCE):
         batch = parents[start : start + AT_ONCE]
@@ -52,7 +52,7 @@ async def _children(tree: RecordTree, parents: Sequence[str]) -> list[str]:
 
 
 async def find_namespaces(tree: RecordTree) -> list[str]:
-    """The paths of all bindings in the store."""
+    """Search the metadata store for stream namespaces, and return their paths."""
     found, level = [], ["/"]
     while level := [path for path in await _children(tree, level) if not _is_stream(path)]:
         found += [path for path, node in zip(level, await tree.get_many(level), strict=True) if is_bound(node)]
@@ -60,7 +60,7 @@ async def find_namespaces(tree: RecordTree) -> list[str]:
 
 
 async def belongs_to(tree: RecordTree, path: str, uri: str, instance_id: str) -> bool:
-    """Whether the namespace keeps its ledgers in this cluster."""
+    """Return whether the namespace keeps its ledgers in this cluster."""
     node, cluster = await tree.get_many([path, f"{path}/.cluster"])
     if cluster is not None and cluster.data:
         return cluster.data == instance_id.encode()
@@ -76,7 +76,7 @@ def _is_stream(path: str) -> bool:
 
 
 async def _read_below(tree: RecordTree, top: str, known: Nodes) -> Nodes:
-    """The persistent records below `top`, without other namespaces and the contents of streams further down.
+    """Return the persistent records below `top`, without other namespaces and the contents of streams further down.
 
     Writers' intents are left out too, because they change with every segment roll.
     Records in `known` are not read again.
@@ -109,7 +109,7 @@ async def _read_stream(tree: RecordTree, root: str) -> Nodes:
 
 
 async def read_namespace(tree: RecordTree, path: str) -> list[TreeNode]:
-    """A consistent copy, parents first. Raises `BackupError`."""
+    """Read a consistent copy of a namespace's records, parents first. Raises `BackupError`."""
     binding = await tree.get(path, fresh=True)
     if binding is None or not is_bound(binding):
         raise BackupError(f"no stream namespace is bound at {path}")
@@ -163,7 +163,7 @@ async def _create_all(tree: RecordTree, records: dict[str, bytes]) -> None:
 
 
 def rebound(binding: bytes, uri: str) -> bytes:
-    """The binding with all its addresses set to `uri`; other fields are kept."""
+    """Point a namespace's binding at the cluster at `uri`, keeping its other fields."""
     target = Binding.to(uri)
     fields = json.loads(binding.removeprefix(HEAD))
     fields |= {number: {"str": target.servers} for number in ("1", "5", "6", "7") if number in fields}

@@ -26,7 +26,7 @@ from .namespaces import belongs_to, is_bound, rebound, write_namespace
 
 
 async def check_target(driver: MetadataDriver, uri: str, contents: Contents) -> str | None:
-    """The instance id that a restore would replace. Raises `BackupError` if the store holds data."""
+    """Check that the store can take a restore, and return its instance id. Raises `BackupError` if it holds data."""
     found = await driver.admin.instance_id()
     if found == RESTORING + contents.sha256:
         return found
@@ -55,7 +55,7 @@ async def check_target(driver: MetadataDriver, uri: str, contents: Contents) -> 
 
 
 async def restore(runtime: Runtime, driver: MetadataDriver, uri: str, file: BinaryIO, contents: Contents) -> list[str]:
-    """Returns the namespaces that were kept because the store still had them. Raises `MetadataError`, `OSError`."""
+    """Load a backup, and return the namespaces that the store still had and kept. Raises `MetadataError`, `OSError`."""
     header, placeholder = contents.header, RESTORING + contents.sha256
     await driver.restores.set_instance_id(await check_target(driver, uri, contents), placeholder)
     await driver.restores.prepare(header.layout)
@@ -99,7 +99,7 @@ async def _apply(driver: MetadataDriver, line: Line, contents: Contents) -> None
 
 
 def _add_missing(saved: dict[str, dict[str, Any]], record: dict[str, Any]) -> None:
-    """Bookies that the store still lists keep their assignment: it may be newer, and Pulsar shares the record."""
+    """Restore the groups of unlisted bookies only: a stored assignment may be newer, and Pulsar shares the record."""
     listed = {bookie for members in record.values() for bookie in members}
     for group, members in saved.items():
         record.setdefault(group, {}).update({bookie: info for bookie, info in members.items() if bookie not in listed})

@@ -1,4 +1,4 @@
-"""Under-replicated ledgers, the auditor, and the switches of autorecovery (spec autorecovery-admin §8.3)."""
+"""Shell commands that inspect and control autorecovery (spec autorecovery-admin §8.3)."""
 
 from __future__ import annotations
 

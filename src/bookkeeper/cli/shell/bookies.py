@@ -1,4 +1,4 @@
-"""Which bookies there are, what they say of themselves, and how the cluster stands."""
+"""Shell commands that list bookies, their disk space and endpoints, and the cluster's status."""
 
 from __future__ import annotations
 
@@ -56,11 +56,11 @@ def listbookies(
 
 @dataclass(frozen=True)
 class Place:
-    """Where a bookie serves; nothing is known of the address of one that does not run."""
+    """A bookie's network address, which is unknown unless it is running."""
 
     bookie: BookieId
     host: str | None = None
-    """As it is published."""
+    """The host in the bookie's registration, before name resolution."""
     port: int | None = None
     ip: str = "UNKNOWN"
     name: str = "UNKNOWN"

@@ -1,4 +1,4 @@
-"""A cluster as a whole: make, format, remove, name."""
+"""Shell commands that create, format, remove and identify a cluster."""
 
 from __future__ import annotations
 
@@ -130,7 +130,7 @@ def nukeexistingcluster(
 
 
 def _print_nuked(where: str, instance_id: str | None, text: str, as_json: bool) -> None:
-    """`instance_id`: of the cluster that was removed, None if there was none."""
+    """Report the removal of a cluster. `instance_id` is None if there was none."""
     if as_json:
         print_json({"uri": where, "removed": instance_id})
     else:

@@ -1,7 +1,6 @@
-"""Cookies in the metadata store: look at, save, put back, take away.
+"""Shell commands that read, write and delete cookies in the metadata store.
 
-A bookie starts only if the cookie in the store and those in its directories agree. To let a bookie begin anew after its
-disks were replaced: stop it, empty all its directories, delete its cookie, start it. What it held is then missing.
+A bookie starts only if its cookie in the store matches those in its directories.
 """
 
 from __future__ import annotations
@@ -142,7 +141,7 @@ def _listed(directories: str) -> list[str]:
 
 
 def _print_done(bookie: str, done: str, as_json: bool) -> None:
-    """Java's shell says nothing of it."""
+    """Report a changed cookie only with --json, because Java's shell prints nothing."""
     if as_json:
         print_json({"bookie": bookie, "cookie": done})
 
@@ -152,7 +151,7 @@ def _not_found(bookie: str) -> MetadataError:
 
 
 def _read(file: Path) -> bytes:
-    """A cookie from a file; what is none would keep the bookie from starting."""
+    """Read and validate a cookie file, since an invalid cookie would prevent the bookie from starting."""
     try:
         data = file.read_bytes()
         parse_cookie(data)

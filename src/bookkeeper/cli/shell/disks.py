@@ -1,4 +1,4 @@
-"""`shell restore-disk` and `shell remove-disk`."""
+"""Shell commands that take a stopped bookie's disk out of use or put it back."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A look into a bookie's entry logs."""
+"""Shell commands that print the contents of a bookie's entry logs."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from .records import JsonLinesOption, MessageOption, headline, of_data, print_re
 
 
 def _entry_log(log: str, conf: Path | None, base: int = 10) -> tuple[Path, int]:
-    """The file that is meant, and its id. `base`: of an id that is given in place of a file."""
+    """Resolve a path, or a log id in radix `base`, to the entry log's path and id."""
     path = as_file(log, LOG_SUFFIX, base)
     if path is None:
         name = log if log.endswith(LOG_SUFFIX) else log_name(int(log, base))
@@ -119,7 +119,7 @@ def readlogmetadata(
 
 
 def _counted(scan: LogScan) -> dict[int, int]:
-    """Bytes of each ledger's records, size words included."""
+    """Sum the bytes of each ledger's records, including their length prefixes."""
     sizes: Counter[int] = Counter()
     for record in scan.records():
         sizes[record.ledger_id] += log_format.SIZE_WORD + record.size

@@ -1,4 +1,4 @@
-"""`shell expand-storage`."""
+"""The `shell expand-storage` command, which adds ledger directories to a stopped bookie."""
 
 from __future__ import annotations
 

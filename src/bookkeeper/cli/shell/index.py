@@ -1,4 +1,4 @@
-"""A look into a bookie's index."""
+"""The `shell ledger` command, which prints a ledger's records in a bookie's index."""
 
 from __future__ import annotations
 

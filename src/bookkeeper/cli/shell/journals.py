@@ -1,4 +1,4 @@
-"""A look into a bookie's journals and its last marks."""
+"""Shell commands that print a bookie's journals and last log marks."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from .records import (
 )
 
 _META_HEAD = 16
-"""Bytes of a journal record's ids."""
+"""The size of the ledger id and entry id that start a journal record."""
 
 
 def readjournal(
@@ -79,7 +79,7 @@ def readjournal(
 
 
 def _next_journal(files: Files, path: Path, journal_id: int) -> tuple[int | None, bool]:
-    """What the later journals say of this one: where it ends, if the next one knows, and whether it is the last."""
+    """Return a journal's end offset if its successor records it, and whether it is the last journal."""
     later = [found for found in journal_ids(files.listdir(str(path.parent))) if found > journal_id]
     for found in later:
         with files.open(str(path.parent / journal_name(found))) as file:
@@ -88,7 +88,7 @@ def _next_journal(files: Files, path: Path, journal_id: int) -> tuple[int | None
             except CorruptStorageError:
                 return None, False
         if header is None:
-            continue  # its creation was cut short: it says nothing
+            continue  # a crash left it without a header
         if header.seal is not None and header.seal.previous_id == journal_id:
             return header.seal.previous_end, False
         return None, False

@@ -1,4 +1,4 @@
-"""Which ledgers there are, what is known of them, what is in them; saving, restoring and deleting."""
+"""Shell commands that list, read and delete ledgers, and save or restore their metadata."""
 
 from __future__ import annotations
 
@@ -122,7 +122,7 @@ def ledgermetadata(
 
 
 async def _restored(driver: MetadataDriver, record: LedgerMetadata, update: bool) -> LedgerMetadata:
-    """Raises `LedgerExists` unless a record that is there may be replaced."""
+    """Store a ledger's saved metadata. Raises `LedgerExists` if it has a record and `update` is false."""
     if update:
         try:
             stored = await driver.ledgers.read(record.ledger_id)
@@ -205,7 +205,7 @@ def readledger(
 async def _print_copies(
     replicas: Replicas, bookie: BookieId, first: int, last: int, message: bool, as_json: bool
 ) -> int:
-    """What one bookie has of these entries; EXIT_ERROR if a copy that it should have is not good."""
+    """Print one bookie's replicas of a range of entries. Return `EXIT_ERROR` if any is missing or damaged."""
     code = 0
     for entry_id in range(first, last + 1):
         if bookie not in replicas.bookies(entry_id):
@@ -254,7 +254,7 @@ def deleteledger(
 
 
 def metadata_line(record: LedgerMetadata) -> str:
-    """A ledger's metadata as BookKeeper writes it, without the password."""
+    """Format ledger metadata as Java's shell does, without the password."""
     fields = [
         f"formatVersion={record.format_version}",
         f"ensembleSize={record.ensemble_size}",

@@ -1,4 +1,4 @@
-"""Where the files of a bookie are: by its configuration, or said directly."""
+"""Locates a bookie's directories and files from its settings or from command arguments."""
 
 from __future__ import annotations
 
@@ -19,16 +19,13 @@ _HEX = re.compile("[0-9a-fA-F]{1,16}")
 
 
 def configured(conf: Path | None, **overrides: Any) -> ServerConfiguration:
-    """The bookie's settings, as `bookkeeper bookie --conf` reads them. Ends the command if there are none.
-
-    Above them come the `overrides` that are not None. Substitutes replace failed directories, as in the bookie.
-    """
+    """Load a bookie's settings with `overrides`, substituting failed directories as the bookie does."""
     config = required(Sources(conf)).load(**overrides)
     return substitutes.applied(config, substitutes.on_disk(RealFiles(), config))
 
 
 def configured_for_removal(conf: Path | None) -> ServerConfiguration:
-    """The same for a command that deletes files: variables may not lead away from the bookie of a typed `--conf`."""
+    """Load the settings for a command that deletes files. Fails if variables select another bookie than `--conf`."""
     sources = required(Sources(conf))
     if conf is not None and (keys := sources.relocated()):
         fail(
@@ -51,13 +48,13 @@ def directories(conf: Path | None) -> Directories:
 
 
 def current_of(root: str | Path) -> Path:
-    """The directory with the data: `root`'s `current`, or itself if it has none."""
+    """Return the `current` subdirectory of `root`, or `root` if it has none."""
     inside = Path(root) / CURRENT
     return inside if inside.is_dir() else Path(root)
 
 
 def as_file(named: str, suffix: str, base: int = 10) -> Path | None:
-    """The path that was said; None for an id, or for a bare name that is not here."""
+    """Interpret an argument as a path. Return None for an id or a bare name that must be searched for."""
     path = Path(named)
     if path.name.endswith(suffix):
         return path if "/" in named or path.exists() else None
@@ -68,7 +65,7 @@ def as_file(named: str, suffix: str, base: int = 10) -> Path | None:
 
 
 def only_one(name: str, roots: Sequence[str | Path], advice: str) -> Path:
-    """The file of this name below the configured directories. Ends the command if it is not there just once."""
+    """Find a file in the bookie's directories. Ends the command unless there is exactly one."""
     found = [path for root in roots if (path := current_of(root) / name).exists()]
     if not found:
         fail(f"there is no {name} in {', '.join(str(current_of(root)) for root in roots)}")

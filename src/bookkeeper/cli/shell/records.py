@@ -1,7 +1,6 @@
-"""How the commands that look into a bookie's files print: entries, records of other kinds, keys.
+"""Formats journal and entry log records for the commands that inspect a bookie's files.
 
-Nothing is created or written by those commands. The bookie may run: of a file that it writes at the moment the end may
-then be missing.
+Those commands only read. If the bookie is running, they may miss the end of a file that it is writing.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from typing import Annotated, Any
 import typer
 
 _ENTRY_HEAD = struct.Struct(">qqqq")
-"""Ledger, entry, last confirmed, length: what every entry of a client begins with."""
+"""The header of an entry: ledger id, entry id, last add confirmed and ledger length."""
 
 MessageOption = Annotated[
     bool, typer.Option("--msg", "-msg", "-m", help="Also print each entry's digest and payload, in hexadecimal.")
@@ -27,12 +26,12 @@ JsonLinesOption = Annotated[bool, typer.Option("--json", help="Print one JSON ob
 
 
 def key_text(key: bytes, show: bool) -> str:
-    """A master key; unless it is to be shown, only enough of a digest to tell keys apart."""
+    """Format a master key in hexadecimal if `show` is set, or else as a short hash."""
     return key.hex() if show else f"sha256:{hashlib.sha256(key).hexdigest()[:8]}"
 
 
 def of_data(body: bytes) -> dict[str, Any]:
-    """What an entry says of itself; of one too short, only that it is data."""
+    """Return the fields of an entry's header, or only its type if it is too short."""
     if len(body) < _ENTRY_HEAD.size:
         return {"type": "DATA"}
     _, _, confirmed, length = _ENTRY_HEAD.unpack_from(body)
@@ -61,7 +60,7 @@ def print_record(about: dict[str, Any], body: bytes, message: bool, as_json: boo
 
 
 def headline(as_json: bool, text: str) -> None:
-    """A headline for people."""
+    """Print a heading, unless the output is JSON."""
     if not as_json:
         print(text)
 

@@ -1,4 +1,4 @@
-"""Repair by hand: `recover` and `decommissionbookie` (spec autorecovery-admin §7.1, §7.2)."""
+"""Manual re-replication: `recover` and `decommissionbookie` (spec autorecovery-admin §7.1, §7.2)."""
 
 from __future__ import annotations
 
@@ -121,7 +121,7 @@ def recover(
 
 
 async def _concerned(sources: list[BookieId], ledger_id: int | None, session: Session) -> list[LedgerMetadata]:
-    """The ledgers that name one of these bookies."""
+    """Return the ledgers that name one of these bookies."""
     return [record async for record in ledgers_of(session.driver, sources) if ledger_id in (None, record.ledger_id)]
 
 

@@ -1,4 +1,4 @@
-"""Another id for a bookie, in the metadata of ledgers (spec autorecovery-admin §7.3)."""
+"""Shell commands that replace a bookie's id in ledger metadata (spec autorecovery-admin §7.3)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from .offline.place import check_cluster
 
 @dataclass(frozen=True)
 class PaceOptions:
-    """How fast, how far, and what is said meanwhile."""
+    """The rate, limit and output options of a bookie id change."""
 
     per_second: Annotated[
         int, typer.Option("--updatespersec", "-updatespersec", "-s", help="Maximum ledger updates per second.")
@@ -66,7 +66,7 @@ class PaceOptions:
     as_json: JsonOption = False
 
     def check(self) -> None:
-        """Ends the command if a number makes no sense."""
+        """End the command if an option is out of range."""
         numbers = {
             "updatespersec": self.per_second,
             "maxOutstandingReads": self.reads,
@@ -81,7 +81,7 @@ class PaceOptions:
 
 
 Ids = tuple[BookieId, BookieId]
-"""The old one and the new one."""
+"""A bookie's old and new id."""
 
 
 @grouped
@@ -141,7 +141,7 @@ def update_bookie_in_ledger(
 
 
 def _rename(cluster: ClusterOptions, find: Callable[[Session], Awaitable[Ids]], pace: PaceOptions) -> None:
-    """Find out which id takes the place of which, and see it done. Ends the command if some ledger was left alone."""
+    """Confirm and apply the id change that `find` returns. Exits with 1 if any ledger is skipped."""
     pace.check()
     cluster.target()
     old, new = run_on_cluster(cluster, find)
@@ -177,7 +177,7 @@ def _text(report: Renamed) -> str:
 
 
 class _Progress:
-    """Says how far it is, every so many seconds."""
+    """Prints the number of updated ledgers at a fixed interval."""
 
     def __init__(self, runtime: Runtime, every: float) -> None:
         self._runtime = runtime

@@ -1,4 +1,4 @@
-"""Does it work? A ledger is written, read, compared, and deleted again."""
+"""Shell commands that test a cluster or bookie by writing, verifying and deleting a ledger."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ENTRY = bytes(range(100))
 
 @dataclass(frozen=True)
 class ShapeOptions:
-    """What the ledger is like."""
+    """The ensemble size and quorums of the test ledger."""
 
     ensemble: Annotated[int, typer.Option("--ensemble", "-ensemble", "-e", min=1, help="Ensemble size.")] = 3
     write_quorum: Annotated[int, typer.Option("--writeQuorum", "-writeQuorum", "-w", min=1, help="Write quorum.")] = 2

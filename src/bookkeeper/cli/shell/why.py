@@ -1,4 +1,4 @@
-"""`why`: what each bookie says of an entry, and why it can or cannot be read. Java's shell has no such verb."""
+"""The `shell why` command, which diagnoses each replica of an entry. Java's shell has no equivalent."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""`bookkeeper spark ...`: jobs over many ledgers, on a machine's cores or on a Spark cluster.
-
-Nothing of Spark is imported before a command runs, so that the other commands work without it.
-"""
+"""The `spark` command group, with ingest, export, usage and the demos. PySpark is imported only when one runs."""
 
 from __future__ import annotations
 
@@ -135,7 +132,7 @@ def export_stream(
 
 @dataclass(frozen=True)
 class OnceOptions:
-    """By what it is known which rows are there already."""
+    """The options that let a repeated ingest skip the rows that are already stored."""
 
     checkpoint: Annotated[
         str | None,
@@ -153,7 +150,7 @@ class OnceOptions:
 
 @dataclass(frozen=True)
 class RecordOptions:
-    """What a record is made of."""
+    """The options that map input rows to stream records."""
 
     payload: Annotated[
         str | None,
@@ -331,7 +328,7 @@ def _show_usage(report: UsageReport) -> None:
     )
 
 
-# --- what would be done ---
+# --- dry runs ---
 
 
 def _show_plan(plan: Plan, output: str, as_json: bool) -> None:

@@ -1,4 +1,4 @@
-"""What the jobs of `bookkeeper spark ...` have in common: their options, starting Spark, a bar of their progress."""
+"""Options, session setup and progress display shared by the Spark commands."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ RowsOption = Annotated[
 
 @dataclass(frozen=True)
 class SparkOptions:
-    """Where Spark runs, and how to print."""
+    """The options for the Spark session and the output format."""
 
     master: MasterOption = None
     conf: ConfOption = None
@@ -83,7 +83,7 @@ class SparkOptions:
 
     @contextmanager
     def on_spark(self, name: str, doing: str) -> Iterator[tuple[SparkSession, OnProgress | None]]:
-        """A Spark session for the job `name`, and who shows its progress. Raises as `spark_session`."""
+        """Start a Spark session for the job `name`, and yield it with a progress callback."""
         settings = dict(pairs("--conf", self.conf))
         with (
             spark_session(f"bookkeeper {name}", self.master, settings, verbose=self.verbose) as spark,
@@ -94,7 +94,7 @@ class SparkOptions:
 
 @dataclass(frozen=True)
 class JobOptions:
-    """What every job is told: which ledgers, what to do, where Spark runs, how to print."""
+    """The options of jobs that read a selection of ledgers."""
 
     store: SparkClusterOptions
     ledgers: LedgersOption = "all"
@@ -108,7 +108,7 @@ class JobOptions:
     as_json: JsonOption = False
 
     def reading(self, password: str = "") -> ReadOptions:
-        """The ledgers to be read, and how. Raises `BookKeeperError` for options that are wrong or do not fit."""
+        """Build the job's read options. Raises `BookKeeperError` if they are invalid or conflict."""
         require_packages()
         from ...spark.options import ReadOptions
 
@@ -121,21 +121,21 @@ class JobOptions:
         return options
 
     def reading_as_admin(self) -> ReadOptions:
-        """The same, with the passwords that are in the metadata."""
+        """Build read options that take each ledger's password from its metadata."""
         return replace(self.reading(), as_admin=True)
 
     def on_spark(self, name: str, doing: str) -> AbstractContextManager[tuple[SparkSession, OnProgress | None]]:
-        """As `SparkOptions.on_spark`."""
+        """Start the job's Spark session, and yield it with a progress callback."""
         return SparkOptions(self.master, self.conf, self.verbose, self.as_json).on_spark(name, doing)
 
 
 def parsed_as_admin(store: SparkClusterOptions, ledgers: str, option: list[str] | None) -> ReadOptions:
-    """Options of a job that looks after a cluster: which ledgers, with the passwords that are in the metadata."""
+    """Build the read options of a repair job, which takes each ledger's password from its metadata."""
     return JobOptions(store, ledgers, option=option).reading_as_admin()
 
 
 def with_settings(store: SparkClusterOptions, flag: str, typed: list[str] | None) -> dict[str, str]:
-    """The typed options of a job, on top of the client settings from the settings file and the environment."""
+    """Merge a job's KEY=VALUE options over the client settings from the settings file and the environment."""
     given = dict(pairs(flag, typed))
     taken = {key.lower() for key in given}
     if "readtimeout" in taken:
@@ -193,7 +193,7 @@ def storage(conf: list[str] | None) -> AbstractContextManager[None]:
 
 
 def write_rows(rows: DataFrame, output: str | None) -> None:
-    """All rows of a report as Parquet, if that is wanted.
+    """Write a report's rows as Parquet if `output` is given.
 
     Spark takes a path without a scheme for one of its default file system, which here is this machine's.
     """
@@ -207,7 +207,7 @@ def write_rows(rows: DataFrame, output: str | None) -> None:
 
 
 def show_amounts(ledgers: int, entries: int, size: int, tasks: int, what: str, as_json: bool) -> None:
-    """What a dry run says would be done."""
+    """Print the amount of work that a dry run found."""
     if as_json:
         print_json({"ledgers": ledgers, "entries": entries, "bytes": size, "tasks": tasks})
         return
@@ -219,7 +219,7 @@ def show_amounts(ledgers: int, entries: int, size: int, tasks: int, what: str, a
 
 @contextmanager
 def _bar(doing: str) -> Iterator[Callable[[JobProgress], None] | None]:
-    """A progress bar with rows, bytes and the time left; none where stderr is no terminal."""
+    """Show a job's rows, bytes and remaining time on a terminal. Yields the update callback, or None."""
     if not notes.is_terminal:
         yield None
         return

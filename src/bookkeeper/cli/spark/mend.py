@@ -1,4 +1,4 @@
-"""`bookkeeper spark mend`: what a scrub found, written again; so does `scrub --repair` (spec streams §18)."""
+"""The `spark mend` command, which repairs the bad replicas that a scrub found (spec streams §18)."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from ...spark.jobs.mending import MendPlan, MendReport
 
 EXIT_FOUND = 3
-"""A job ran to its end, and not everything is as it should be."""
+"""The exit code of a job that finished but left problems unrepaired."""
 
 
 @grouped
@@ -70,7 +70,7 @@ def _show_plan(plan: MendPlan, as_json: bool) -> None:
 
 
 def show_mended(report: MendReport | None) -> None:
-    """What became of the findings; nothing if there were none, or nothing was to be mended."""
+    """Print the outcome of a repair, if one ran."""
     if report is None:
         return
     for each in report.problems:

@@ -1,4 +1,4 @@
-"""`bookkeeper spark offload`: segments of streams as Parquet files (spec streams §18)."""
+"""The `spark offload` command, which copies stream segments to Parquet files (spec streams §18)."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ if TYPE_CHECKING:
     from ...spark.jobs.offloading import OffloadReport
 
 SHOWN = 20
-"""Segments in the table."""
+"""Maximum segments listed in a dry run."""
 
 
 @dataclass(frozen=True)
 class Segments:
-    """Which segments, and what becomes of their ledgers."""
+    """The options that select segments to offload, and whether to delete their ledgers."""
 
     older_than: Annotated[
         float,

@@ -1,4 +1,4 @@
-"""`bookkeeper spark rebuild`: records that the metadata store has lost (spec streams §18)."""
+"""The `spark rebuild` command, which reconstructs lost ledger metadata (spec streams §18)."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def rebuild(
 
 
 def _passwords(path: Path | None) -> tuple[bytes, ...]:
-    """Those of a file, and none."""
+    """Return the passwords to try: the lines of the file, and the empty password."""
     try:
         lines = path.read_bytes().splitlines() if path is not None else []
     except OSError as error:

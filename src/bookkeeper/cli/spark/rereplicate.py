@@ -1,4 +1,4 @@
-"""`bookkeeper spark rereplicate`: what lost bookies held, to others (spec streams §18)."""
+"""The `spark rereplicate` command, which restores the replicas of lost bookies (spec streams §18)."""
 
 from __future__ import annotations
 

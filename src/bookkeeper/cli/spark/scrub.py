@@ -1,4 +1,4 @@
-"""`bookkeeper spark scrub`: is every copy of every entry there, and good (spec streams §18)?"""
+"""The `spark scrub` command, which verifies every replica of every entry (spec streams §18)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ TABLE_ROWS = 40
 
 @dataclass(frozen=True)
 class PartOptions:
-    """Which part of the ledgers is looked at, and where it is kept how far that is."""
+    """The options for sampled, incremental and resumable scrubs."""
 
     sample: Annotated[
         str | None,
@@ -51,7 +51,7 @@ class PartOptions:
     ] = None
 
     def planned(self, job: JobOptions) -> Work:
-        """What is to be done. Raises `OptionError`, and what planning raises."""
+        """Plan the scrub of the selected ledgers. Raises `OptionError` for invalid options."""
         options = job.reading_as_admin()
         from ...spark.jobs.scrub import plan_scrub
         from ...spark.jobs.scrubbing.choice import Choice

@@ -1,7 +1,6 @@
-"""`bookkeeper stream append`: lines become records as they come.
+"""The `stream append` command, which stores input lines as records.
 
-What was read at a time is appended in one piece, so a file goes in as fast as it can be read, and a line that comes
-alone goes at once. At the end of the input, or after Ctrl-C or SIGTERM, the command says how far the stream has got.
+The lines of each read form one batch, so files are appended in bulk and a single line is sent at once.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ Encoder = Callable[[bytes], bytes]
 
 @dataclass
 class _Appended:
-    """How far it has got."""
+    """The number of stored records, and the position of the last."""
 
     records: int = 0
     last: DLSN | None = None
@@ -44,7 +43,7 @@ class _Appended:
 
 @dataclass(frozen=True)
 class KeyOptions:
-    """Keys and headers. Any of them makes an empty stream keyed."""
+    """The options for record keys and headers. Any of them makes an empty stream keyed."""
 
     key: Annotated[str | None, typer.Option("--key", help="The key of every record.")] = None
     keys: Annotated[
@@ -55,7 +54,7 @@ class KeyOptions:
     ] = None
 
     def encoder(self, raw: bool) -> Encoder | None:
-        """Return None if no option is given. Ends the command if they conflict."""
+        """Return a function that adds key and headers to a line, or None without these options. Fails on a conflict."""
         if self.keys and (raw or self.key is not None):
             fail("--keys takes each key from its line, and cannot be combined with --key or --raw", EXIT_USAGE)
         headers: Headers = tuple((name, os.fsencode(value)) for name, value in pairs("--header", self.header))
@@ -133,7 +132,7 @@ async def _append_all(
     stop: Stop,
     done: _Appended,
 ) -> None:
-    """Append everything, until the end or until `stop`. Raises `BadInput`, `OSError`, what appending raises."""
+    """Append all inputs until they end or a stop is requested. Raises `BookKeeperError`, `OSError`."""
     lane = runtime.workers("input")
     typed_in = inputs[0][0].path is None and os.isatty(0)  # a spinner would overwrite what is being typed
     with nullcontext(lambda _: None) if typed_in else activity("appending") as show:
@@ -148,7 +147,7 @@ async def _append_all(
                     raise BadInput(f"{source}, line {done.records - before + 1}: {error}")
                 show(f"appending {source}: {counted(done.records, 'record')} stored")
             if stop.asked.is_set():
-                return  # the lane may sit in a read without an end, and does not keep the process
+                return  # leave the worker open: its read may block forever, and does not delay the exit
     await lane.close()
 
 
@@ -164,13 +163,13 @@ def _encoded(lines: list[bytes], encode: Encoder) -> tuple[list[bytes], BadInput
 
 
 async def _read(lane: Workers, lines: Input | TextInput, stop: Stop) -> list[bytes]:
-    """What is read next; nothing at the end, or if `stop` comes first."""
+    """Read the next lines. Return none at the end of the input or on a stop request."""
     reading = await stop.race(lane.submit(lines.read))
     return [] if reading.cancelled() else reading.result()
 
 
 def _report(name: str, done: _Appended, error: Exception | None, stop: Stop, as_json: bool) -> int:
-    """Say what is stored. Returns the exit code."""
+    """Report how many records were stored, and return the exit code."""
     if as_json:
         print_json({"stream": name, "records": done.records, "last": position_text(done.last) if done.last else None})
     where = f", the last at {position_text(done.last)}" if done.last else ""

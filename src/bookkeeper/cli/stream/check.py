@@ -1,4 +1,4 @@
-"""`bookkeeper stream verify` and `maintain`: whether streams are whole, and what they need now and then."""
+"""The `stream verify` and `stream maintain` commands: integrity checks, retention and cleanup."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which namespace the commands of `bookkeeper stream` are about, and how positions are said."""
+"""Opens the namespace and parses positions for the stream, topic and broker commands."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ForceOption = Annotated[bool, typer.Option("--force", "-f", help="Do not ask for
 
 @dataclass(frozen=True)
 class NamespaceOptions:
-    """A namespace in the metadata store of a cluster."""
+    """The options that select a stream namespace and its cluster."""
 
     cluster: ClusterOptions
     namespace: NamespaceOption = DEFAULT_NAMESPACE
@@ -70,7 +70,7 @@ class NamespaceOptions:
 
 
 async def announce_wait(namespace: Namespace, name: str, seconds: float = 30.0) -> None:
-    """Say so if the command is about to wait for another writer."""
+    """Print a notice if the command is about to wait for another writer's lock."""
     context = namespace.context  # no `Stream`: it may not exist yet, or be half renamed
     owner = await context.new_lock(context.logs.paths(name).lock).owner()
     if owner is not None and seconds:

@@ -1,4 +1,4 @@
-"""Streams as wholes: made, listed, looked at, cut, ended, renamed, deleted."""
+"""Commands that create, list, inspect, truncate, seal, rename and delete streams."""
 
 from __future__ import annotations
 

@@ -37,7 +37,7 @@ class CompressionName(StrEnum):
 
 @dataclass(frozen=True)
 class Changes:
-    """The options, named like the fields of the policies. None: unchanged."""
+    """The requested policy changes, named like the policy's fields. None leaves a field unchanged."""
 
     mode: Annotated[
         RetentionMode | None,
@@ -180,7 +180,7 @@ def _text(value: object) -> str:
 
 
 async def _check_groups(namespace: Namespace, names: Sequence[str]) -> None:
-    """A misspelt group would stop every writer at its next segment."""
+    """Refuse a group without bookies, which would stop every writer at its next segment."""
     if not (wanted := set(names) - {ALL}):
         return
     placement = namespace.client.context.placement
@@ -199,7 +199,7 @@ def _over(own: StreamPolicy, inherited: StreamPolicy) -> StreamPolicy:
 
 
 def _changed(own: StreamPolicy, inherited: StreamPolicy, values: Mapping[str, Any]) -> StreamPolicy:
-    """A stored group replaces the inherited one as a whole, so a change starts from the effective values."""
+    """Apply changes to a policy, starting from the effective values: a stored group replaces the inherited one."""
     groups: dict[str, Any] = {"codec": values.get("codec", own.codec)}
     for group in ("retention", "replication", "write"):
         current = getattr(own, group) or getattr(inherited, group)

@@ -1,4 +1,4 @@
-"""`bookkeeper stream read` and `tail`."""
+"""The `stream read` and `stream tail` commands, which print a stream's records."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from ..session import stoppable
 from .common import NamespaceOptions, StreamName
 
 AT_ONCE = 500
-"""Records printed at a time."""
+"""Maximum records per read and flush."""
 
 FromOption = Annotated[str, typer.Option("--from", help=f"Start at {FORMS}.")]
 CountOption = Annotated[int | None, typer.Option("--count", "-n", min=1, help="Stop after N records.")]
@@ -76,7 +76,7 @@ def tail(name: StreamName, at: NamespaceOptions, options: ReadOptions) -> None:
 
 
 def _start(text: str) -> StartAt | Last | None:
-    """None: where the subscriber stopped."""
+    """Parse `--from`. Return None, which means the subscriber's position, if it is empty."""
     try:
         return parse_start(text, time.time_ns() // 1_000_000) if text else None
     except IncorrectParameterError as error:
@@ -112,7 +112,7 @@ def _print(name: str, at: NamespaceOptions, options: ReadOptions, *, tail: bool)
                 showing.result()
             except EndOfStreamError:
                 pass
-            except BrokenPipeError:  # who reads our output has seen enough
+            except BrokenPipeError:  # the pipe was closed, as by `head`
                 sys.stdout = None
             return 0
 
@@ -123,7 +123,7 @@ def _print(name: str, at: NamespaceOptions, options: ReadOptions, *, tail: bool)
 async def _show(
     opening: Opening[StreamReader], count: int | None, spell: Callable[[Record], bytes], *, acknowledged: bool
 ) -> None:
-    """Print records, `count` at most. `acknowledged`: what was printed is not given to the subscriber again."""
+    """Print up to `count` records. With `acknowledged`, advance the subscriber past each printed batch."""
     out = sys.stdout.buffer
     wanted = sys.maxsize if count is None else count
     to_file = stat.S_ISREG(_output_mode())  # on a terminal or a pipe, the records themselves show the progress

@@ -1,4 +1,4 @@
-"""Before a bookie's first start, and before it begins anew."""
+"""Shell commands that prepare a bookie's directories: `initbookie` and `bookieformat`."""
 
 from __future__ import annotations
 

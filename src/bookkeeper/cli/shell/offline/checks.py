@@ -1,4 +1,4 @@
-"""Is the index of a stopped bookie right?"""
+"""Shell commands that verify a stopped bookie's indexes and entries."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def localconsistencycheck(
 
 
 async def _known(runtime: Runtime, config: ServerConfiguration) -> dict[int, LedgerMetadata]:
-    """The metadata of the ledgers that name this bookie; a running one is refused."""
+    """Check that the bookie is stopped, and return the metadata of its ledgers."""
     async with place_of(runtime, config) as place:
         await place.check_stopped()
         return await place.ledgers()
@@ -74,7 +74,7 @@ async def _known(runtime: Runtime, config: ServerConfiguration) -> dict[int, Led
 def _check_all(
     runtime: Runtime, config: ServerConfiguration, known: dict[int, LedgerMetadata], tell: Callable[[str], None]
 ) -> dict[str, Any]:
-    """For a worker."""
+    """Verify all indexed entries, and return the counts and damage found. Blocks."""
 
     def verify(ledger_id: int) -> Verifier:
         tell(f"ledger {ledger_id}")

@@ -162,7 +162,10 @@ def _parse_password(password: str | None, b64password: str | None) -> bytes | No
 
 
 async def _master_key(place: Place, ledger_id: int, given: bytes | None) -> bytes:
-    """A wrong key would make recovery of the ledger fail. Without one, the bookie adopts the next key it gets."""
+    """Derive a ledger's master key, refusing a password that contradicts its metadata and would break recovery.
+
+    Without any password the key is empty, and the bookie adopts the next key that it receives.
+    """
     stored = None
     with suppress(NoSuchLedger):
         stored = (await place.driver.ledgers.read(ledger_id)).value.password

@@ -1,4 +1,4 @@
-"""Which files a bookie has, and which ledgers are in an entry log."""
+"""Shell commands that list a bookie's files, and the live ledgers in an entry log."""
 
 from __future__ import annotations
 
@@ -65,7 +65,7 @@ def _is_journal(path: Path) -> bool:
 
 
 def _is_entry_log(path: Path) -> bool:
-    """Databases have logs of their own."""
+    """Return whether a file is an entry log. RocksDB's write-ahead logs have the same suffix."""
     return path.suffix == LOG_SUFFIX and not _in_database(path)
 
 

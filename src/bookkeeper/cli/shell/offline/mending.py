@@ -1,4 +1,4 @@
-"""An index of a stopped bookie built anew."""
+"""Shell commands that rebuild the DbLedgerStorage indexes of a stopped bookie."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ def rebuild_db_ledgers_index(
 def _rebuild(
     runtime: Runtime, config: ServerConfiguration, named: Found, tell: Callable[[str], None]
 ) -> dict[str, list[int]]:
-    """For a worker."""
+    """Rebuild the ledgers index from metadata, journals and logs. Return the ledger ids by directory. Blocks."""
     roots = index_roots(config)
     journaled = ledger_index.scan_journals(runtime, Directories.of(config).journal, tell)
     made = {}

@@ -1,4 +1,4 @@
-"""What the verbs for a stopped bookie share: its settings, its id, its metadata store."""
+"""Safety checks for offline commands: the bookie is stopped, and its directories and cluster match its cookies."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ from ...output import execute, progress_bar, remark
 from ...session import driver_of, require_cluster
 
 SHOWN_LETTERS = 60
-"""Of what is being read, at the end of a progress line."""
+"""The number of trailing characters of a file name shown in a progress line."""
 
 
 @dataclass(frozen=True)
 class Place:
-    """A bookie that is not running, and the store of its cluster."""
+    """The settings, identity and metadata store of the bookie that an offline command works on."""
 
     config: ServerConfiguration
     driver: MetadataDriver
@@ -45,7 +45,7 @@ class Place:
         return Directories.of(self.config)
 
     async def check_stopped(self) -> None:
-        """Raises `BookieError` if it is registered or holds its index open: a running bookie may be unregistered."""
+        """Raise `BookieError` if the bookie is registered, or runs unregistered and holds its index open."""
         for mode in (Mode.WRITABLE, Mode.READ_ONLY):
             here = (await self.driver.discovery.list(mode)).value
             for name in self.identity.candidates:
@@ -77,7 +77,7 @@ class Place:
         check_mounts(runtime, config)
 
     async def check_removal(self, runtime: Runtime, *, of_cookie: bool) -> None:
-        """Check before files, and with `of_cookie` the store's cookie, are removed.
+        """Check that the bookie's files, and with `of_cookie` its stored cookie, can be removed safely.
 
         Files of another cluster may be removed: that is the step after `metaformat`. A cookie under the same id in
         this store then belongs to another bookie, and stays.
@@ -87,7 +87,7 @@ class Place:
             await check_cluster(runtime, self.config, self.driver)
 
     async def cookies(self) -> dict[BookieId, bytes]:
-        """Those that the store has under the ids that this bookie may have had."""
+        """Return the stored cookies under every id that this bookie may have used."""
         found = {}
         for name in self.identity.candidates:
             with suppress(CookieNotFound):
@@ -95,7 +95,7 @@ class Place:
         return found
 
     async def ledgers(self, *, with_fenced: bool = False) -> dict[int, LedgerMetadata]:
-        """The metadata of all ledgers that name the bookie.
+        """Return the metadata of all ledgers that name the bookie.
 
         `with_fenced` adds all that are not open: their old writer may still send to this bookie. Raises
         `MetadataError`, and `CorruptMetadata` for an unreadable record, which might name the bookie.
@@ -110,7 +110,7 @@ class Place:
 
 
 def execute_exclusively(config: ServerConfiguration, work: Callable[[Runtime], Awaitable[Any]]) -> Any:
-    """`execute` for a command that changes the bookie's files."""
+    """Run a command's coroutine while holding the exclusive lock on the bookie's files."""
 
     async def locked(runtime: Runtime) -> Any:
         with exclusive(config):
@@ -120,7 +120,7 @@ def execute_exclusively(config: ServerConfiguration, work: Callable[[Runtime], A
 
 
 def _check_unlocked(database: Path) -> None:
-    """RocksDB holds a POSIX write lock on this file while the database is open, in Java bookies too."""
+    """Raise `BookieError` if another process, such as a Java bookie, holds this RocksDB database's lock."""
     with suppress(FileNotFoundError, NotADirectoryError), (database / "LOCK").open("rb") as lock:
         try:
             fcntl.lockf(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
@@ -152,7 +152,7 @@ def announce_files(config: ServerConfiguration, what: str) -> None:
 
 @asynccontextmanager
 async def place_of(runtime: Runtime, config: ServerConfiguration, *, any_cluster: bool = False) -> AsyncIterator[Place]:
-    """The bookie with these settings. Raises `ConfigurationError`, `MetadataError`, `InvalidCookieError`.
+    """Identify a bookie and open its store. Raises `ConfigurationError`, `MetadataError`, `InvalidCookieError`.
 
     `any_cluster`: skip `check_cluster`, for a command that concludes nothing about the files from the store.
     """
@@ -165,7 +165,7 @@ async def place_of(runtime: Runtime, config: ServerConfiguration, *, any_cluster
 
 @asynccontextmanager
 async def telling(what: str) -> AsyncIterator[Callable[[str], None]]:
-    """Shows on a terminal what is being read; to be called from a worker, too."""
+    """Show a progress line on a terminal. Yields a thread-safe function that sets the current item."""
     with progress_bar() as bar:
         task = bar.add_task(what, total=None)
         yield lambda name: bar.update(task, description=f"{what} {name[-SHOWN_LETTERS:]}")

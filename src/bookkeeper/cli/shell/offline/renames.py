@@ -1,4 +1,4 @@
-"""The cookies of a stopped bookie: another id, a look, away with them."""
+"""The `shell updatecookie` command, which changes, lists or deletes a stopped bookie's cookies."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`shell repair-cookie`."""
+"""The `shell repair-cookie` command, which rewrites missing, damaged or outdated cookies."""
 
 from __future__ import annotations
 
