@@ -25,7 +25,7 @@ OPTIONS: dict[str, Any] = {"help_option_names": ["-h", "--help"]}
 
 
 @dataclass(frozen=True)
-class CommandPlace:
+class CommandInfo:
     """The module and attribute that define a command or a group of subcommands."""
 
     module: str
@@ -46,54 +46,52 @@ class CommandPlace:
 
 
 COMMANDS = {
-    "bookie": CommandPlace("server", "bookie", "Run a bookie in the foreground, or several with --instances."),
-    "autorecovery": CommandPlace(
+    "bookie": CommandInfo("server", "bookie", "Run a bookie in the foreground, or several with --instances."),
+    "autorecovery": CommandInfo(
         "server", "autorecovery", "Run the autorecovery service, which re-replicates the data of lost bookies."
     ),
-    "broker": CommandPlace("broker", "broker", "Serve a namespace's streams as topics to Kafka clients."),
-    "localbookie": CommandPlace(
+    "broker": CommandInfo("broker", "broker", "Serve a namespace's streams as topics to Kafka clients."),
+    "localbookie": CommandInfo(
         "local.localbookie", "localbookie", "Run a cluster of bookies on this machine until it is stopped."
     ),
-    "shell": CommandPlace(
+    "shell": CommandInfo(
         "shell", "app", "Administer clusters and inspect a bookie's files, as with BookKeeper's admin shell."
     ),
-    "config": CommandPlace("configuration.command", "app", "Check a bookie's settings, or change them while it runs."),
-    "doctor": CommandPlace("doctor.command", "doctor", "Diagnose a cluster and suggest remedies. Read-only."),
-    "losses": CommandPlace("losses", "losses", "List the ledgers that cannot be recovered, and accept their losses."),
-    "rebalance": CommandPlace(
-        "rebalance", "rebalance", "Move data from full bookies to empty ones, or drain a bookie."
-    ),
-    "console": CommandPlace("console", "console", "Serve a read-only web console for a cluster."),
-    "ledger": CommandPlace("ledger", "app", "Create, append to, read, follow, inspect, list and delete ledgers."),
-    "stream": CommandPlace(
+    "config": CommandInfo("configuration.command", "app", "Check a bookie's settings, or change them while it runs."),
+    "doctor": CommandInfo("doctor.command", "doctor", "Diagnose a cluster and suggest remedies. Read-only."),
+    "losses": CommandInfo("losses", "losses", "List the ledgers that cannot be recovered, and accept their losses."),
+    "rebalance": CommandInfo("rebalance", "rebalance", "Move data from full bookies to empty ones, or drain a bookie."),
+    "console": CommandInfo("console", "console", "Serve a read-only web console for a cluster."),
+    "ledger": CommandInfo("ledger", "app", "Create, append to, read, follow, inspect, list and delete ledgers."),
+    "stream": CommandInfo(
         "stream", "app", "Create, append to, read, follow, inspect, truncate and delete streams (unbounded logs)."
     ),
-    "topic": CommandPlace("topics", "topic_app", "Create, list, inspect, alter and delete Kafka topics."),
-    "group": CommandPlace("topics", "group_app", "List Kafka consumer groups, and show their members and lag."),
-    "metadata": CommandPlace("metadata", "app", "Back up and restore the metadata store."),
-    "bookies": CommandPlace("bookies", "app", "List the bookies of a cluster, and assign them to groups and racks."),
-    "bench": CommandPlace("bench", "app", "Measure appends, reads and tailing."),
-    "demo": CommandPlace(
+    "topic": CommandInfo("topics", "topic_app", "Create, list, inspect, alter and delete Kafka topics."),
+    "group": CommandInfo("topics", "group_app", "List Kafka consumer groups, and show their members and lag."),
+    "metadata": CommandInfo("metadata", "app", "Back up and restore the metadata store."),
+    "bookies": CommandInfo("bookies", "app", "List the bookies of a cluster, and assign them to groups and racks."),
+    "bench": CommandInfo("bench", "app", "Measure appends, reads and tailing."),
+    "demo": CommandInfo(
         "demos.ledger",
         "demo",
         "Ingest real data, kill a bookie and the writer on the way, and prove that nothing was lost.",
     ),
-    "demo-heal": CommandPlace(
+    "demo-heal": CommandInfo(
         "demos.heal",
         "demo_heal",
         "Kill one bookie permanently, wipe another, and watch the cluster re-replicate their data.",
     ),
-    "spark": CommandPlace(
+    "spark": CommandInfo(
         "spark.commands", "app", "Run Apache Spark jobs: ingest, export, offload, verify and repair data."
     ),
-    "version": CommandPlace("app", "version", "Print the versions of this program and its main dependencies."),
+    "version": CommandInfo("app", "version", "Print the versions of this program and its main dependencies."),
 }
 
 
-class _Unloaded(TyperCommand):
+class _LazyCommand(TyperCommand):
     """A placeholder that imports the real command when its arguments are parsed."""
 
-    def __init__(self, name: str, home: CommandPlace) -> None:
+    def __init__(self, name: str, home: CommandInfo) -> None:
         super().__init__(name, callback=None, help=home.help)
         self.home = home
 
@@ -107,7 +105,7 @@ class _Commands(TyperGroup):
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
-        self.commands = {name: _Unloaded(name, home) for name, home in COMMANDS.items()}  # Typer suggests from these
+        self.commands = {name: _LazyCommand(name, home) for name, home in COMMANDS.items()}  # Typer suggests from these
 
     def list_commands(self, _ctx: Any) -> list[str]:
         return list(COMMANDS)

@@ -22,7 +22,7 @@ from typing import Any, Protocol
 from ..errors import BookKeeperError, IncorrectParameterError
 from ..runtime import Runtime
 from ..spark.jobs.ingestion import text
-from .output import fail, progress_bar, remark
+from .output import fail, print_notice, progress_bar
 from .session import Stop
 
 APPEND_WINDOW = 10_000
@@ -36,7 +36,7 @@ class BadInput(BookKeeperError):
     """A line or file cannot be stored as an entry. The input before it is stored."""
 
 
-class Appends(Protocol):
+class EntryWriter(Protocol):
     """The members of `LedgerWriter` that `append_all` needs."""
 
     @property
@@ -112,7 +112,9 @@ class Input:
 
     def _warn_if_encoded(self, head: bytes) -> None:
         if kind := text.compression_of(head) or (text.wide_encoding_of(head) or "")[:6].upper():
-            remark(f"warning: {self._source} looks like {kind} data, and is split at every newline byte; {self._hint}")
+            print_notice(
+                f"warning: {self._source} looks like {kind} data, and is split at every newline byte; {self._hint}"
+            )
 
     def _keep(self, data: bytes) -> list[bytes]:
         self._pieces.append(data)
@@ -164,14 +166,14 @@ class TextInput:
 
 
 async def append_all(
-    runtime: Runtime, writer: Appends, sources: Sequence[LineSource], *, raw: bool, limit: int, stop: Stop
+    runtime: Runtime, writer: EntryWriter, sources: Sequence[LineSource], *, raw: bool, limit: int, stop: Stop
 ) -> None:
     """Append all sources until they end or a stop is requested, and wait for the acknowledgements.
 
     Raises the error of the first failed append, or else the input's `BadInput` or `OSError`.
     """
     window = _Window(writer)
-    lane = runtime.workers("input")
+    worker = runtime.workers("input")
     sizes = [source.size() for source in sources]
     total = None if None in sizes else sum(size or 0 for size in sizes)
     with progress_bar() as progress:
@@ -180,17 +182,17 @@ async def append_all(
             for source in sources:
                 number = 0
                 lines = Input(source, raw=raw, limit=limit)
-                while entries := await window.meanwhile(lane.submit(lines.read), stop):
+                while entries := await window.wait_for_input(worker.submit(lines.read), stop):
                     for entry in entries:
-                        if stop.asked.is_set():
+                        if stop.requested.is_set():
                             return
                         number += 1
                         where = str(source) if raw else f"{source}, line {number}"
                         await window.append(entry, where)
                     progress.update(task, completed=writer.length)
-                if stop.asked.is_set():
+                if stop.requested.is_set():
                     return
-            await lane.close()  # not after `stop`: a read may block forever, and does not delay the exit
+            await worker.close()  # not after `stop`: a read may block forever, and does not delay the exit
         finally:
             await window.drain()
 
@@ -198,7 +200,7 @@ async def append_all(
 class _Window:
     """A bounded window of appends in flight."""
 
-    def __init__(self, writer: Appends) -> None:
+    def __init__(self, writer: EntryWriter) -> None:
         self._writer = writer
         self._futures: deque[asyncio.Future[int]] = deque()
 
@@ -215,13 +217,13 @@ class _Window:
         except IncorrectParameterError as error:
             raise BadInput(f"{where}: {error}") from None
 
-    async def meanwhile(self, reading: asyncio.Future[list[bytes]], stop: Stop) -> list[bytes]:
+    async def wait_for_input(self, reading: asyncio.Future[list[bytes]], stop: Stop) -> list[bytes]:
         """Wait for the next entries, or return none on a stop request. Raises if an append fails meanwhile."""
-        asked = asyncio.ensure_future(stop.asked.wait())
+        requested = asyncio.ensure_future(stop.requested.wait())
         try:
-            while not reading.done() and not asked.done():
+            while not reading.done() and not requested.done():
                 waited: set[asyncio.Future[Any]]
-                waited = {reading, asked}
+                waited = {reading, requested}
                 if self._futures and not self._futures[-1].done():
                     waited.add(self._futures[-1])
                 await asyncio.wait(waited, return_when=asyncio.FIRST_COMPLETED)
@@ -229,7 +231,7 @@ class _Window:
                     self._futures[-1].result()  # acknowledgements come in order: the last one stands for all
             return reading.result() if reading.done() else []
         finally:
-            asked.cancel()
+            requested.cancel()
             reading.cancel()
 
     async def drain(self) -> None:
@@ -241,16 +243,16 @@ class _Window:
             await asyncio.wait(futures)
         except asyncio.CancelledError:
             for future in futures:
-                future.add_done_callback(_looked_at)
+                future.add_done_callback(_retrieve_error)
             raise
         for future in futures:
-            _looked_at(future)
+            _retrieve_error(future)
         for future in futures:
             future.result()
         futures.clear()
 
 
-def _looked_at(future: asyncio.Future[int]) -> None:
+def _retrieve_error(future: asyncio.Future[int]) -> None:
     """Retrieve a future's exception, so that asyncio does not log it."""
     with contextlib.suppress(asyncio.CancelledError):
         future.exception()

@@ -17,7 +17,7 @@ from ..runtime import Runtime
 from ..types import BookieId, parse_bookie_id
 from . import remote
 from .options import JsonOption, duration_option, grouped
-from .output import EXIT_USAGE, execute, fail, human_bytes, print_json, print_table, remark
+from .output import EXIT_USAGE, execute, fail, human_bytes, print_json, print_notice, print_table
 from .session import Access, Session, open_session, run_on_cluster
 from .settings import ClusterOptions
 
@@ -73,7 +73,7 @@ async def _assignments(bk: BookKeeper) -> Callable[[BookieId], dict[str, Any]]:
     try:
         found = await mapping.read_assignments(bk.context.driver.tree)
     except MetadataError as error:
-        remark(f"warning: cannot read the groups and racks: {error}")
+        print_notice(f"warning: cannot read the groups and racks: {error}")
         found = mapping.Assignments()
     if not found.groups:
         return lambda _: {}
@@ -118,7 +118,9 @@ def assign(
 
     now = run_on_cluster(cluster, work)
     where = f", in rack {now.racks[bookie]}" if bookie in now.racks else ""
-    remark(f"{bookie} at {address} has the groups: {', '.join(sorted(now.groups.get(bookie, ()))) or 'none'}{where}")
+    print_notice(
+        f"{bookie} at {address} has the groups: {', '.join(sorted(now.groups.get(bookie, ()))) or 'none'}{where}"
+    )
 
 
 app.command()(remote.readonly)

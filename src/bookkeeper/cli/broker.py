@@ -72,7 +72,7 @@ def broker(
                 await stack.enter_async_context(server)
                 runtime.settle_memory()
                 print_line(f"bootstrap.servers={server.bootstrap_servers}")
-                await stop.asked.wait()
+                await stop.requested.wait()
 
     where.run(serve, create=True)
 

@@ -58,6 +58,6 @@ def console(
         with stoppable(signal.SIGHUP) as stop:
             async with serve_console(runtime, config, options) as url:
                 output.print_line(f"console={url}")
-                await stop.asked.wait()
+                await stop.requested.wait()
 
     output.execute(main)

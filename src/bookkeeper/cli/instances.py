@@ -135,7 +135,7 @@ async def run_instances(
     instances = instances_of(config, count, memory_budget(runtime, config) // MIB)
     check_directories(config, runtime.files)
     for path in left_out(config, runtime.files, count):
-        _say(sys.stderr, f"warning: {path} is not served: it belongs to an instance beyond --instances {count}")
+        _write_line(sys.stderr, f"warning: {path} is not served: it belongs to an instance beyond --instances {count}")
     return await Supervisor(runtime, instances, command, as_environment(shared)).run()
 
 
@@ -150,7 +150,7 @@ class Supervisor:
         self._command = command
         self._environment = environment
         self._stop = asyncio.Event()
-        self._culprit: int | None = None
+        self._startup_failure: int | None = None
         """The exit code of the instance whose failed startup stopped all others."""
         self._codes: list[int] = []
         """The exit codes of the instances that stopped on request."""
@@ -160,20 +160,20 @@ class Supervisor:
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             loop.add_signal_handler(number, self._stop.set)
-        loop.add_signal_handler(signal.SIGQUIT, self._pass_on, signal.SIGQUIT)
+        loop.add_signal_handler(signal.SIGQUIT, self._signal_all, signal.SIGQUIT)
         async with asyncio.TaskGroup() as group:
             for instance in self._instances:
-                group.create_task(self._keep(instance))
+                group.create_task(self._supervise(instance))
             await self._stop.wait()
-            self._pass_on(signal.SIGTERM)
-        return max(self._codes, default=0) if self._culprit is None else self._culprit
+            self._signal_all(signal.SIGTERM)
+        return max(self._codes, default=0) if self._startup_failure is None else self._startup_failure
 
-    def _pass_on(self, number: signal.Signals) -> None:
+    def _signal_all(self, number: signal.Signals) -> None:
         for instance in self._instances:
             if instance.process is not None and instance.process.returncode is None:
                 instance.process.send_signal(number)
 
-    async def _keep(self, instance: Instance) -> None:
+    async def _supervise(self, instance: Instance) -> None:
         """Run an instance, and restart it after each failure until shutdown."""
         while not self._stop.is_set():
             code = await self._run_once(instance)
@@ -183,12 +183,14 @@ class Supervisor:
                 self._codes.append(0 if in_start else _exit_code(code))
                 return
             if not instance.has_served:
-                _say(sys.stderr, f"error: bookie on port {instance.port} {how} during startup: stopping all instances")
-                self._culprit = _exit_code(code)
+                _write_line(
+                    sys.stderr, f"error: bookie on port {instance.port} {how} during startup: stopping all instances"
+                )
+                self._startup_failure = _exit_code(code)
                 self._stop.set()
                 return
             pause = instance.pauses.next()
-            _say(sys.stderr, f"error: bookie on port {instance.port} {how}: restarting it in {pause:g} s")
+            _write_line(sys.stderr, f"error: bookie on port {instance.port} {how}: restarting it in {pause:g} s")
             try:
                 async with asyncio.timeout(pause):
                     await self._stop.wait()
@@ -207,11 +209,12 @@ class Supervisor:
         assert process.stdout is not None
         assert process.stderr is not None
         await asyncio.gather(
-            self._tell(instance, process.stdout, sys.stdout), self._tell(instance, process.stderr, sys.stderr)
+            self._forward_output(instance, process.stdout, sys.stdout),
+            self._forward_output(instance, process.stderr, sys.stderr),
         )
         return await process.wait()
 
-    async def _tell(self, instance: Instance, lines: asyncio.StreamReader, out: TextIO) -> None:
+    async def _forward_output(self, instance: Instance, lines: asyncio.StreamReader, out: TextIO) -> None:
         """Forward an instance's output, labelled with its port, and detect when it is ready."""
         while True:
             try:
@@ -222,15 +225,15 @@ class Supervisor:
                 return
             text = line.decode(errors="replace").rstrip()
             is_json = text.startswith('{"time": ')
-            _say(out, f'{{"port": {instance.port}, {text[1:]}' if is_json else f"[{instance.port}] {text}")
+            _write_line(out, f'{{"port": {instance.port}, {text[1:]}' if is_json else f"[{instance.port}] {text}")
             if out is sys.stdout and SERVES.fullmatch(line.strip()):
                 instance.has_served = True
                 instance.pauses.reset()
-                self._say_if_all_serve()
+                self._report_if_ready()
 
-    def _say_if_all_serve(self) -> None:
+    def _report_if_ready(self) -> None:
         if all(one.has_served and one.process and one.process.returncode is None for one in self._instances):
-            _say(sys.stdout, f"all {len(self._instances)} instances serve")
+            _write_line(sys.stdout, f"all {len(self._instances)} instances serve")
 
 
 def _exit_code(code: int) -> int:
@@ -238,6 +241,6 @@ def _exit_code(code: int) -> int:
     return 128 - code if code < 0 else code
 
 
-def _say(out: TextIO, line: str) -> None:
+def _write_line(out: TextIO, line: str) -> None:
     out.write(line + "\n")
     out.flush()

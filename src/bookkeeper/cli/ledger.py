@@ -30,24 +30,18 @@ from .append import BadInput, LineSource, append_all, line_sources
 from .options import JsonOption, PasswordOptions, grouped, pairs
 from .output import (
     EXIT_USAGE,
-    complain,
     console,
     date_text,
     entries_text,
     fail,
     human_bytes,
+    print_error,
     print_json,
+    print_notice,
     print_table,
-    remark,
     text_of,
 )
-from .session import (
-    Access,
-    Session,
-    Stop,
-    run_on_cluster,
-    stoppable,
-)
+from .session import Access, Session, Stop, run_on_cluster, stoppable
 from .settings import ClusterOptions
 from .target import LedgerTargets, announce
 
@@ -192,12 +186,12 @@ def _report(writer: LedgerWriter, error: Exception | None, stop: Stop, as_json: 
     ids = f" (ids 0 to {count - 1})" if count > 1 else " (id 0)" if count else ""
     stored = f"{entries_text(count)}{ids} in ledger {writer.id}, which is {'closed' if sealed else 'not closed'}"
     if error is not None:
-        complain(f"{text_of(error)}; stored{' before it' if isinstance(error, BadInput) else ''}: {stored}")
+        print_error(f"{text_of(error)}; stored{' before it' if isinstance(error, BadInput) else ''}: {stored}")
         return 1
     if stop.signal is not None:
-        remark(f"interrupted; stored: {stored}")
+        print_notice(f"interrupted; stored: {stored}")
     elif not as_json:
-        remark(f"{entries_text(count)}, {writer.length:,} bytes in ledger {writer.id}")
+        print_notice(f"{entries_text(count)}, {writer.length:,} bytes in ledger {writer.id}")
     return stop.exit_code
 
 
@@ -233,7 +227,7 @@ def read(
     if recovery is not None:
         if recover and not recovery:
             fail("--recover and --no-recovery are mutually exclusive", EXIT_USAGE)
-        remark("warning: --recovery and --no-recovery are deprecated: use --recover, or omit it")
+        print_notice("warning: --recovery and --no-recovery are deprecated: use --recover, or omit it")
         recover = recovery
     key = password.secret()
     printer = _Printer(raw, as_json)
@@ -247,7 +241,7 @@ def read(
         async with await session.client.open_ledger(ledger_id, password=key, recover=recover) as reader:
             await _print_range(reader, first, last, count, printer)
             if last is None and count is None:
-                _say_if_open(reader, is_reserved(record))
+                _note_if_open(reader, is_reserved(record))
 
     run_on_cluster(cluster, work, Access.CLIENT)
 
@@ -268,11 +262,11 @@ async def _print_range(
         fail(f"there is no entry {missing} in ledger {reader.id}{'' if reader.closed else ' yet'}: {has}")
 
 
-def _say_if_open(reader: LedgerReader, reserved: bool) -> None:
+def _note_if_open(reader: LedgerReader, reserved: bool) -> None:
     if reserved:
-        remark(f"ledger {reader.id} is empty: it is reserved for `bookkeeper ledger append`")
+        print_notice(f"ledger {reader.id} is empty: it is reserved for `bookkeeper ledger append`")
     elif not reader.closed:
-        remark(
+        print_notice(
             f"ledger {reader.id} is not closed: {entries_text(reader.last_add_confirmed + 1)} confirmed so "
             "far; use `tail` to follow it, or `read --recover` if its writer has died"
         )

@@ -23,7 +23,7 @@ from .output import (
     fail,
     print_json,
     print_line,
-    remark,
+    print_notice,
     text_of,
 )
 from .session import Access, Session, require_cluster, run_on_cluster
@@ -86,9 +86,9 @@ def losses(
     elif not results:
         console.print("no ledger needs a decision")
     elif options.apply:
-        remark(f"accepted the losses of {counted(len(results) - skipped, 'ledger')}, and skipped {skipped:,}")
+        print_notice(f"accepted the losses of {counted(len(results) - skipped, 'ledger')}, and skipped {skipped:,}")
     else:
-        remark(
+        print_notice(
             f"nothing was changed; add {'' if ledger_ids or options.every else '--all '}--apply to accept the losses"
         )
     if skipped or (results and not options.apply):

@@ -54,16 +54,16 @@ notes = _LiteralConsole(stderr=True, highlight=False, emoji=False, markup=False)
 
 def fail(message: str, code: int = EXIT_ERROR) -> NoReturn:
     """End the command with one line on stderr."""
-    complain(message)
+    print_error(message)
     raise typer.Exit(code)
 
 
-def complain(message: str) -> None:
+def print_error(message: str) -> None:
     """Print an error to stderr without ending the command."""
     notes.print(Text.assemble(("error:", "bold red"), " ", printable(message)), soft_wrap=True)
 
 
-def remark(message: str) -> None:
+def print_notice(message: str) -> None:
     """Print a notice to stderr."""
     notes.print(message, soft_wrap=True)
 
@@ -82,7 +82,7 @@ def sure(question: str) -> bool:
         print(f"Invalid input: {answer}")
 
 
-def agreed(question: str) -> bool:
+def confirm_on_terminal(question: str) -> bool:
     """Ask for confirmation only on a terminal, because scripts written for Java's shell expect no prompt."""
     return not sys.stdin.isatty() or sure(question)
 

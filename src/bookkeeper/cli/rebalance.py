@@ -27,15 +27,15 @@ from .output import (
     EXIT_ERROR,
     EXIT_USAGE,
     activity,
-    complain,
     counted,
     fail,
     human_bytes,
     notes,
+    print_error,
     print_json,
     print_line,
+    print_notice,
     print_table,
-    remark,
 )
 from .session import Access, Session, run_on_cluster
 from .settings import ClusterOptions
@@ -100,9 +100,9 @@ def rebalance(
                 plan = await rebalancer.plan()
             report.plan(plan, as_json)
             if plan.moves and not as_json:
-                remark("nothing was changed; add --apply to move the data")
+                print_notice("nothing was changed; add --apply to move the data")
             return True
-        remark(f"target: the cluster at {address} (instance id {await driver.admin.instance_id()})")
+        print_notice(f"target: the cluster at {address} (instance id {await driver.admin.instance_id()})")
         with activity("planning") as show:
             plan = await rebalancer.run(lambda first: report.start(first, as_json), _progress(runtime, show))
         return report.result(plan, rebalancer.status, rebalancer.failed, as_json)
@@ -119,8 +119,8 @@ async def _rack_resolver(settings: ClientConfiguration, session: Session) -> str
         if (await read_assignments(session.driver.tree)).racks:
             return RESOLVERS[-1]
     except MetadataError as error:
-        remark(f"warning: cannot read the stored racks: {error}")
-    remark("note: no racks are known; if the clients use a topology script, pass their settings with --conf")
+        print_notice(f"warning: cannot read the stored racks: {error}")
+    print_notice("note: no racks are known; if the clients use a topology script, pass their settings with --conf")
     return None
 
 
@@ -139,7 +139,7 @@ def _progress(runtime: Runtime, show: Callable[[str], None]) -> Callable[[Rebala
         show(text)
         if not notes.is_terminal and runtime.now() >= due:
             due = runtime.now() + LOG_SECONDS
-            remark(text)
+            print_notice(text)
 
     return report
 
@@ -177,15 +177,15 @@ class _Report:
         if status.moved_ledgers:
             print_line("the old copies are freed by garbage collection and compaction; back up the metadata again now")
         for ledger_id, error in [*failed.items()][:EXAMPLES]:
-            remark(f"warning: ledger {ledger_id} was not moved: {error}")
+            print_notice(f"warning: ledger {ledger_id} was not moved: {error}")
         if plan.moves:
-            complain(f"{counted(len(plan.moves), 'ledger')} should still move; run the command again")
+            print_error(f"{counted(len(plan.moves), 'ledger')} should still move; run the command again")
         elif self._goal.drain:
             names = ", ".join(self._goal.drain)
             if done:
                 print_line(f"no ledger uses {names}")
             else:
-                complain(f"some ledgers still use {names}")
+                print_error(f"some ledgers still use {names}")
         return done
 
     def _state(self, plan: Plan, bookie: BookieId) -> str:
@@ -228,7 +228,7 @@ class _Report:
             )
         for bookie in self._goal.drain:
             if plan.bookies[bookie].writable:
-                remark(
+                print_notice(
                     f"warning: {bookie} is writable, so it keeps getting new ledgers; make it read-only with "
                     f"`bookkeeper bookies readonly {bookie}`, or restart it with --readOnly"
                 )

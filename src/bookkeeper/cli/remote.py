@@ -17,7 +17,7 @@ from ..metadata.walking import gather_bounded
 from ..runtime import Runtime
 from ..types import BookieId, is_loopback, parse_bookie_id
 from .options import JsonOption, grouped
-from .output import EXIT_ERROR, EXIT_USAGE, complain, execute, fail, print_json, print_table, remark, text_of
+from .output import EXIT_ERROR, EXIT_USAGE, execute, fail, print_error, print_json, print_notice, print_table, text_of
 from .session import open_session
 from .settings import ClusterOptions
 
@@ -83,7 +83,7 @@ def readonly(
     read_only = execute(main).get("readOnly")
     if read_only and off:
         fail(f"{bookie} stays read-only; `bookkeeper doctor` says why")
-    remark(f"{bookie} is {'read-only' if read_only else 'writable'}")
+    print_notice(f"{bookie} is {'read-only' if read_only else 'writable'}")
 
 
 def _parse_ids(texts: list[str]) -> list[BookieId]:
@@ -117,13 +117,13 @@ def _change(cluster: ClusterOptions, options: ChangeOptions, values: Mapping[str
         ]
         print_table(None, ["bookie", "setting", "before", "after", "at start"], rows)
     for bookie, error in errors.items():
-        complain(f"{bookie}: {error}")
+        print_error(f"{bookie}: {error}")
     if errors:
         raise typer.Exit(EXIT_ERROR)
     if options.dry_run:
-        remark("the change is valid; nothing was changed")
+        print_notice("the change is valid; nothing was changed")
     elif any(change["after"] != change["at_start"] for each in changes.values() for change in each.values()):
-        remark("a restart undoes this; to keep it, also change the bookies' settings files")
+        print_notice("a restart undoes this; to keep it, also change the bookies' settings files")
 
 
 async def _services(
@@ -136,7 +136,7 @@ async def _services(
         if not ids:
             ids = sorted({bookie for mode in Mode for bookie in (await discovery.list(mode)).value})
             for bookie in sorted((await discovery.list_all()).value - set(ids)):
-                remark(f"warning: {bookie} is down, and is not changed")
+                print_notice(f"warning: {bookie} is down, and is not changed")
         for bookie in ids:
             try:
                 found[bookie] = await discovery.info(bookie)

@@ -25,17 +25,17 @@ from ..runtime import Runtime
 from ..types import BookieId
 from ..version import missing_for_bookies
 from . import directory_lock
-from .configuration.readings import check_data_is_not_elsewhere, differences_from_java, likely_mistakes
+from .configuration.compatibility import check_data_is_not_elsewhere, differences_from_java, likely_mistakes
 from .configuration.startup import check_clients
 from .logs import LogFormat, LogFormatOption, LogLevel, LogLevelOption, VerboseOption, log_to_stderr
 from .options import grouped
-from .output import execute, fail, print_line, remark, text_of
+from .output import execute, fail, print_line, print_notice, text_of
 from .settings import ConfOption, Sources
 
 log = logging.getLogger(__name__)
 
 
-Told = Callable[[Any], None]
+OnAutoRecovery = Callable[[Any], None]
 """A callback that receives the autorecovery service each time it starts in this process."""
 
 
@@ -191,12 +191,12 @@ async def _recover(runtime: Runtime, config: ServerConfiguration) -> None:
     stop = asyncio.Event()
     _listen_to_signals(stop)
     own = (await identify(runtime, config)).bookie_id
-    async with _published(runtime, config, None) as told:
-        working = runtime.spawn(run_autorecovery(runtime, config, own, told), name="autorecovery")
+    async with _http_server(runtime, config, None) as on_autorecovery:
+        working = runtime.spawn(run_autorecovery(runtime, config, own, on_autorecovery), name="autorecovery")
         print_line(f"autorecovery runs as {own}")
-        asked = runtime.spawn(stop.wait(), name="asked to stop")
-        await asyncio.wait([working, asked], return_when=asyncio.FIRST_COMPLETED)
-        for task in (working, asked):
+        requested = runtime.spawn(stop.wait(), name="asked to stop")
+        await asyncio.wait([working, requested], return_when=asyncio.FIRST_COMPLETED)
+        for task in (working, requested):
             task.cancel()
         with contextlib.suppress(asyncio.CancelledError), _invalid_settings():
             await working
@@ -212,19 +212,19 @@ async def _serve(runtime: Runtime, config: ServerConfiguration) -> ExitCode:
     _listen_to_signals(stop)
     try:
         while True:
-            async with _published(runtime, config, server) as told:
-                code = await _run(runtime, server, config, told, stop)
+            async with _http_server(runtime, config, server) as on_autorecovery:
+                code = await _run(runtime, server, config, on_autorecovery, stop)
             if stop.is_set() or not server.restartable:
                 break
             log.warning("restarting in this process after a disk error")
             server = Bookie(runtime, config, open_peers=_open_peers, predecessor=server)
     except (BookKeeperError, OSError) as error:
         code = server.exit_code_of(error)
-        remark(f"error: {text_of(error)}")
+        print_notice(f"error: {text_of(error)}")
     else:
         log.info("ended with exit code %d", code)
         if server.failure is not None:
-            remark(f"error: {text_of(server.failure)}")
+            print_notice(f"error: {text_of(server.failure)}")
     if server.hangs:
         runtime.end_process(code)
     return code
@@ -238,25 +238,27 @@ def _open_peers(runtime: Runtime, config: ServerConfiguration, own: BookieId) ->
 
 
 @contextlib.asynccontextmanager
-async def _published(runtime: Runtime, config: ServerConfiguration, server: Bookie | None) -> AsyncIterator[Told]:
+async def _http_server(
+    runtime: Runtime, config: ServerConfiguration, server: Bookie | None
+) -> AsyncIterator[OnAutoRecovery]:
     """Serve the HTTP API or metrics if enabled. Yields the callback that registers autorecovery with them."""
     if not config.httpServerEnabled and not (config.statsProviderClass and config.prometheusStatsHttpEnable):
         yield lambda _: None
         return
     from ..admin.service import serving
 
-    async with serving(runtime, config, server) as told:
-        yield told
+    async with serving(runtime, config, server) as on_autorecovery:
+        yield on_autorecovery
 
 
 async def _run(
-    runtime: Runtime, server: Bookie, config: ServerConfiguration, told: Told, stop: asyncio.Event
+    runtime: Runtime, server: Bookie, config: ServerConfiguration, on_autorecovery: OnAutoRecovery, stop: asyncio.Event
 ) -> ExitCode:
     """Run a bookie until it fails or is stopped, even during startup. Raises the errors of `Bookie.start`."""
     asyncio.get_running_loop().set_exception_handler(server.on_loop_error)
-    asked = runtime.spawn(stop.wait(), name="asked to stop")
+    requested = runtime.spawn(stop.wait(), name="asked to stop")
     starting = runtime.spawn(_start(server, config), name="start")
-    await asyncio.wait([asked, starting], return_when=asyncio.FIRST_COMPLETED)
+    await asyncio.wait([requested, starting], return_when=asyncio.FIRST_COMPLETED)
     if not starting.done():
         log.info("stop requested during startup")
         starting.cancel()
@@ -265,22 +267,22 @@ async def _run(
     except asyncio.CancelledError:
         return ExitCode.OK
     finally:
-        asked.cancel()
+        requested.cancel()
     print_line(f"bookie {server.bookie_id} serves")
-    healing = _heal(runtime, server, config, told)
+    recovery = _start_autorecovery(runtime, server, config, on_autorecovery)
     ended = runtime.spawn(server.wait_stopped(), name="end")
-    asked = runtime.spawn(stop.wait(), name="asked to stop")
-    await asyncio.wait([ended, asked, *filter(None, [healing])], return_when=asyncio.FIRST_COMPLETED)
-    asked.cancel()
-    if healing is not None:
-        healing.cancel()
-        await asyncio.wait([healing])
+    requested = runtime.spawn(stop.wait(), name="asked to stop")
+    await asyncio.wait([ended, requested, *filter(None, [recovery])], return_when=asyncio.FIRST_COMPLETED)
+    requested.cancel()
+    if recovery is not None:
+        recovery.cancel()
+        await asyncio.wait([recovery])
     if not ended.done():
         await server.stop()
-    if healing is not None and not healing.cancelled():
+    if recovery is not None and not recovery.cancelled():
         await ended
         with _invalid_settings():
-            healing.result()  # autorecovery ends by itself only if its settings are invalid
+            recovery.result()  # autorecovery ends by itself only if its settings are invalid
     return await ended
 
 
@@ -289,13 +291,15 @@ async def _start(server: Bookie, config: ServerConfiguration) -> None:
         await server.start()
 
 
-def _heal(runtime: Runtime, server: Bookie, config: ServerConfiguration, told: Told) -> asyncio.Task[None] | None:
+def _start_autorecovery(
+    runtime: Runtime, server: Bookie, config: ServerConfiguration, on_autorecovery: OnAutoRecovery
+) -> asyncio.Task[None] | None:
     """Start autorecovery in the bookie's process if it is enabled."""
     if not config.autoRecoveryDaemonEnabled:
         return None
     from ..autorecovery.daemon import run_autorecovery
 
-    work = run_autorecovery(runtime, config, server.bookie_id, told)
+    work = run_autorecovery(runtime, config, server.bookie_id, on_autorecovery)
     return runtime.spawn(work, name="autorecovery")
 
 

@@ -160,20 +160,20 @@ class Stop:
 
     def __init__(self) -> None:
         self.signal: signal.Signals | None = None
-        self.asked = asyncio.Event()
+        self.requested = asyncio.Event()
 
     @property
     def exit_code(self) -> int:
         """The conventional exit code after a signal (128 + its number), or 0 if there was none."""
         return 0 if self.signal is None else 128 + self.signal
 
-    def by(self, number: signal.Signals) -> None:
+    def request(self, number: signal.Signals) -> None:
         self.signal = number
-        self.asked.set()
+        self.requested.set()
 
     async def race(self, work: Awaitable[T]) -> asyncio.Future[T]:
         """Wait for `work`, and cancel it if a stop is requested first. Return its finished or cancelled future."""
-        running, requested = asyncio.ensure_future(work), asyncio.ensure_future(self.asked.wait())
+        running, requested = asyncio.ensure_future(work), asyncio.ensure_future(self.requested.wait())
         try:
             await asyncio.wait([running, requested], return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -195,15 +195,15 @@ def stoppable(*more: signal.Signals) -> Iterator[Stop]:
     assert task is not None
     stop = Stop()
 
-    def asked(number: signal.Signals) -> None:
+    def on_signal(number: signal.Signals) -> None:
         if stop.signal is not None:
             task.cancel()
-        stop.by(number)
+        stop.request(number)
 
     wanted = (signal.SIGINT, signal.SIGTERM, *more)
     numbers = [number for number in wanted if signal.getsignal(number) is not signal.SIG_IGN]
     for number in numbers:
-        loop.add_signal_handler(number, asked, number)
+        loop.add_signal_handler(number, on_signal, number)
     try:
         yield stop
     finally:

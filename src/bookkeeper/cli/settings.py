@@ -22,7 +22,7 @@ from ..errors import ConfigurationError
 from ..metadata.uri import configured_service_uri, parse_service_uri
 from ..properties import Properties, read_text
 from ..security import jaas
-from .output import EXIT_USAGE, fail, remark
+from .output import EXIT_USAGE, fail, print_notice
 
 ADDRESS_KEYS = ("metadataServiceUri", "zkServers", "zkLedgersRootPath")
 BOOKIE_KEYS = (
@@ -139,7 +139,7 @@ class ClusterOptions:
         except ConfigurationError as error:
             fail(f"{error}; pass --uri or --conf, or set BOOKKEEPER_URI", EXIT_USAGE)
         if self._redirected():
-            remark(f"warning: BK_* variables replace the metadata service of {self.conf} with {address}")
+            print_notice(f"warning: BK_* variables replace the metadata service of {self.conf} with {address}")
         return address
 
     def target(self) -> str:

@@ -8,7 +8,7 @@ from contextlib import suppress
 from ..errors import CorruptMetadata, MetadataError, NoSuchLedger
 from ..metadata.ledger_metadata import LedgerMetadata, same_ledger
 from ..metadata.update import remove_ledger
-from .output import remark
+from .output import print_notice
 from .session import Access, Session, Target, run_on_cluster
 from .settings import ClusterOptions
 
@@ -41,5 +41,5 @@ def announce(cluster: ClusterOptions, what: str, access: Access = Access.METADAT
     cluster.target()
     target = run_on_cluster(cluster, lambda session: Target.read(cluster, session.driver), access)
     if target.exists:
-        remark(f"target: {what} in {target}")
+        print_notice(f"target: {what} in {target}")
     return target

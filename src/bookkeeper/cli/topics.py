@@ -31,7 +31,7 @@ from ..streams.topics.catalog import MAX_REPLICAS
 from ..streams.topics.configs import checked_configs, size_warning
 from ..streams.topics.topic import check_topic_name
 from .options import JsonOption, grouped
-from .output import EXIT_USAGE, counted, fail, one_line, print_json, print_line, print_table, remark, sure
+from .output import EXIT_USAGE, counted, fail, one_line, print_json, print_line, print_notice, print_table, sure
 from .stream.common import ForceOption, NamespaceOptions
 
 topic_app = typer.Typer(no_args_is_help=True, help="Create, list, inspect, alter and delete Kafka topics.")
@@ -75,11 +75,11 @@ def _configs_text(topic: Topic) -> str:
 
 def _report(topic: Topic, at: NamespaceOptions) -> None:
     size = f"topic {topic.name} in {at.namespace} has {counted(topic.partitions, 'partition')}"
-    remark("; ".join(filter(None, [size, _configs_text(topic)])))
+    print_notice("; ".join(filter(None, [size, _configs_text(topic)])))
     if topic.compacted:
-        remark(NEVER_SHRINKS)
+        print_notice(NEVER_SHRINKS)
     if warning := size_warning(topic):
-        remark(warning)
+        print_notice(warning)
 
 
 async def _existing(namespace: Namespace, name: str) -> Topic:
@@ -129,7 +129,7 @@ def list_topics(at: NamespaceOptions, as_json: JsonOption = False) -> None:
         return
     rows = [(each.name, each.partitions, len(_offline(each, brokers)), _configs_text(each)) for each in topics]
     print_table(None, ("topic", "partitions", "offline", "configurations"), rows)
-    remark(f"brokers: {', '.join(node.address for node in brokers.values()) or 'none is running'}")
+    print_notice(f"brokers: {', '.join(node.address for node in brokers.values()) or 'none is running'}")
 
 
 def _offline(topic: Topic, brokers: Mapping[int, Node]) -> list[int]:
@@ -170,7 +170,7 @@ def topic_info(name: TopicName, at: NamespaceOptions, as_json: JsonOption = Fals
     print_line("; ".join(filter(None, [title, _configs_text(topic)])))
     print_table(None, list(rows[0]), [[_or_dash(value) for value in row.values()] for row in rows])
     if topic.compacted:
-        remark(NEVER_SHRINKS)
+        print_notice(NEVER_SHRINKS)
 
 
 def _or_dash(value: object) -> object:
@@ -231,7 +231,7 @@ def delete(name: TopicName, at: NamespaceOptions, force: ForceOption = False) ->
             fail(f"clients no longer see {name}, but a stream is still in use: {error}; stop its user and try again")
 
     at.run(work, doing=f"deleting {name}")
-    remark(f"topic {name} is deleted from {target}")
+    print_notice(f"topic {name} is deleted from {target}")
 
 
 @group_app.command("list")

@@ -1,4 +1,4 @@
-"""The list of commands: what it costs, and that everything that names a command names one that exists."""
+"""Lazy loading of commands, and the command names in messages and docs."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_help_and_version_import_neither_client_nor_bookie(arguments: list[str])
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_what_the_list_says_of_a_command_is_what_the_command_says(name: str) -> None:
+def test_command_table_matches_each_commands_help(name: str) -> None:
     loaded = COMMANDS[name].load(name)
     assert loaded.help.split("\n\n")[0].replace("\n", " ") == COMMANDS[name].help
 
@@ -137,7 +137,7 @@ def test_every_hint_to_install_something_names_this_distribution() -> None:
     ],
 )
 @pytest.mark.parametrize("file", ["", "/tmp/my file.log", '/tmp/it\'s $(this) "file".log'])
-def test_make_hands_on_a_file_of_any_name(tmp_path: Path, target: str, command: str, file: str) -> None:
+def test_make_passes_any_file_name(tmp_path: Path, target: str, command: str, file: str) -> None:
     (tmp_path / "bin").mkdir()
     program = tmp_path / "bin" / "bookkeeper"
     program.write_text(f"#!{sys.executable}\nimport sys\nprint(sys.argv[1:])\n")

@@ -126,17 +126,17 @@ async def test_a_line_is_sent_while_the_next_one_is_waited_for(tmp_path: Path) -
         pipe.say(b"line\n")
         await writer.has(count)
     assert not running.done()
-    stop.by(signal.SIGINT)
+    stop.request(signal.SIGINT)
     await running
     pipe.close()
 
 
-async def test_one_who_stops_waits_for_what_was_taken(tmp_path: Path) -> None:
+async def test_a_stop_waits_for_pending_appends(tmp_path: Path) -> None:
     pipe, writer, stop = Pipe(tmp_path), Writer(at_once=False), Stop()
     running = start(writer, stop, pipe.path)
     pipe.say(b"one\ntwo\nhalf a li")
     await writer.has(2)
-    stop.by(signal.SIGINT)
+    stop.request(signal.SIGINT)
     _, pending = await asyncio.wait([running], timeout=0.01)
     assert pending, "it ended before the appends were acknowledged"
     writer.acknowledge()

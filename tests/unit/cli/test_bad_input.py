@@ -1,4 +1,4 @@
-"""Whatever a command is given, what it says is one line, without a traceback."""
+"""Bad input gives a one-line error without a traceback."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ CASES = [
 
 
 @pytest.mark.parametrize(("code", "text", "words"), CASES, ids=[words for _, _, words in CASES])
-def test_one_line_says_what_is_wrong(code: int, text: str, words: str, tmp_path: Path) -> None:
+def test_bad_input_gives_a_one_line_error(code: int, text: str, words: str, tmp_path: Path) -> None:
     binary, conf = tmp_path / "binary", tmp_path / "bk_server.conf"
     binary.write_bytes(bytes(range(255, 0, -1)) * 20)
     conf.write_text(f"journalDirectories={tmp_path}/no\nledgerDirectories={tmp_path}/no\n")
@@ -58,20 +58,20 @@ def test_one_line_says_what_is_wrong(code: int, text: str, words: str, tmp_path:
     assert "Traceback" not in done.stderr
 
 
-def test_failed_calls_of_the_system_name_their_file() -> None:
+def test_os_errors_name_their_file() -> None:
     assert text_of(FileNotFoundError(2, "No such file or directory", "/x")) == "/x: No such file or directory"
     assert text_of(OSError(28, "No space left on device")) == "No space left on device"
     assert text_of(TimeoutError()) == "TimeoutError"
 
 
-def test_what_is_printed_is_never_taken_for_a_picture(tmp_path: Path) -> None:
+def test_output_is_not_converted_to_emoji(tmp_path: Path) -> None:
     cookie = tmp_path / "c"
     cookie.write_text("root:x:0\n")
     done = CliRunner().invoke(app, ["shell", "cookie_create", "b:1", "-cf", str(cookie), "-u", "memory://x"])
     assert "root:x:0" in done.stderr
 
 
-def test_what_scripts_want_to_know_of_a_cluster_is_json(tmp_path: Path) -> None:
+def test_cluster_commands_print_json(tmp_path: Path) -> None:
     where = ["-u", f"sqlite://{tmp_path}/meta.db", "--json"]
 
     def answer(*words: str) -> dict[str, str]:

@@ -8,8 +8,8 @@ from typing import cast
 import pytest
 
 from bookkeeper import LedgerWriter
-from bookkeeper.cli.bench.common import Result, all_done
-from bookkeeper.cli.bench.ledgers import _feed, _feed_slowly, _spans
+from bookkeeper.cli.bench.common import Result, run_timed
+from bookkeeper.cli.bench.ledgers import _feed, _feed_at_rate, _spans
 from bookkeeper.cli.session import stoppable
 from bookkeeper.errors import BKError, BookKeeperError
 from bookkeeper.runtime import Runtime
@@ -119,7 +119,7 @@ class QuickAppends(ManualAppends):
 async def paced(writer: QuickAppends, rate: float, deadline: float) -> Result:
     result, clock = Result("write", 1), TickingClock(0.01)
     with stoppable() as stop:
-        await _feed_slowly(cast(Runtime, clock), cast(LedgerWriter, writer), b"x", 50, deadline, result, stop, rate)
+        await _feed_at_rate(cast(Runtime, clock), cast(LedgerWriter, writer), b"x", 50, deadline, result, stop, rate)
     return result
 
 
@@ -138,7 +138,7 @@ async def test_an_append_that_fails_at_a_rate_is_not_lost() -> None:
 
 
 @pytest.mark.parametrize("count", [1, 7, 100, 7919, 20_000])
-def test_scattered_reads_come_by_other_entries_each_time_and_stay_in_the_ledger(count: int) -> None:
+def test_scattered_reads_vary_and_stay_in_the_ledger(count: int) -> None:
     spans = list(_spans(count - 1, 1, once=True, scatter=True))
     assert len(spans) == count
     assert all(first == last < count for first, last in spans)
@@ -146,7 +146,7 @@ def test_scattered_reads_come_by_other_entries_each_time_and_stay_in_the_ledger(
         assert {first for first, _ in spans} == set(range(count))
 
 
-async def test_where_one_of_many_fails_the_others_end_too() -> None:
+async def test_a_failed_task_cancels_the_others() -> None:
     ended: list[str] = []
 
     async def goes_on() -> None:
@@ -160,6 +160,6 @@ async def test_where_one_of_many_fails_the_others_end_too() -> None:
         raise BookKeeperError("no")
 
     with pytest.raises(BookKeeperError, match="no"):
-        await all_done(RealRuntime(), [goes_on(), fails(), goes_on()], 1.0, Result("write", 10))
+        await run_timed(RealRuntime(), [goes_on(), fails(), goes_on()], 1.0, Result("write", 10))
     await asyncio.sleep(0)
     assert ended == ["cancelled"] * 2

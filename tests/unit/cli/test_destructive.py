@@ -80,7 +80,7 @@ def test_a_ledger_that_takes_the_id_during_the_prompt_is_kept(conf, line, monkey
         return "y"
 
     add_ledger(conf)
-    monkeypatch.setattr("bookkeeper.cli.shell.ledgers.agreed", confirm)
+    monkeypatch.setattr("bookkeeper.cli.shell.ledgers.confirm_on_terminal", confirm)
     monkeypatch.setattr("typer.confirm", confirm)
     assert run(conf, line).exit_code == 1
     assert has_ledger(conf)

@@ -1,4 +1,4 @@
-"""What the bookies of one configuration are given (cli.instances). With processes: tests/integration."""
+"""The ports, directories and memory of bookies started with --instances."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def config(**settings: Any) -> ServerConfiguration:
     return ServerConfiguration.from_mapping(settings)
 
 
-def test_each_has_ports_folders_and_memory_of_its_own() -> None:
+def test_each_instance_has_its_own_ports_directories_and_memory() -> None:
     found = instances_of(
         config(
             bookiePort=3181,
@@ -43,7 +43,7 @@ def test_each_has_ports_folders_and_memory_of_its_own() -> None:
     assert again.journalDirectories == ["/j1/instance-2", "/j2/instance-2"]
 
 
-def test_memory_that_was_set_is_each_ones() -> None:
+def test_an_explicit_memory_budget_applies_per_instance() -> None:
     for settings in ({"directMemoryBudgetMb": 300}, {"dbStorage_writeCacheMaxSizeMb": 64}):
         (only,) = instances_of(config(**settings), 1, 1000)
         assert "directMemoryBudgetMb" not in only.settings
@@ -66,13 +66,13 @@ def test_metrics_without_the_api_have_ports_too() -> None:
         ),
     ],
 )
-def test_what_cannot_be_is_refused(settings: dict[str, Any], said: str) -> None:
+def test_settings_that_conflict_with_instances_are_refused(settings: dict[str, Any], said: str) -> None:
     with pytest.raises(ConfigurationError) as refused:
         instances_of(config(**settings), 2, 1000)
     assert said in str(refused.value)
 
 
-def test_the_data_of_a_single_bookie_is_not_passed_over(tmp_path: Path) -> None:
+def test_directories_of_a_single_bookie_are_refused(tmp_path: Path) -> None:
     files = RealRuntime().files
     mine = config(journalDirectories=str(tmp_path / "j"), ledgerDirectories=str(tmp_path / "l"))
     check_directories(mine, files)
@@ -81,7 +81,7 @@ def test_the_data_of_a_single_bookie_is_not_passed_over(tmp_path: Path) -> None:
         check_directories(mine, files)
 
 
-def test_folders_beyond_the_number_are_told(tmp_path: Path) -> None:
+def test_unserved_instance_directories_are_reported(tmp_path: Path) -> None:
     for number in (1, 2, 3):
         (tmp_path / f"instance-{number}").mkdir()
     mine = config(ledgerDirectories=str(tmp_path))

@@ -1,4 +1,4 @@
-"""The folder of a local cluster: what is decided once, and what a later start may change."""
+"""The settings and ports of a local cluster across restarts."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ async def test_a_bookie_keeps_its_port_when_the_cluster_grows_and_shrinks(tmp_pa
     assert await ports(tmp_path, 3) == three
 
 
-async def test_what_a_user_changed_in_a_configuration_is_kept(tmp_path: Path) -> None:
+async def test_user_edits_to_settings_are_kept(tmp_path: Path) -> None:
     (bookie,) = (await start(tmp_path, 1, flushInterval=1000)).bookies
     with bookie.configuration.open("a") as file:
         file.write("# mine\njournalMaxSizeMB=100\n")
@@ -55,7 +55,7 @@ async def test_what_a_user_changed_in_a_configuration_is_kept(tmp_path: Path) ->
     assert bookie.configuration.read_text() == before.replace("flushInterval=1000", "flushInterval=2000")
 
 
-def test_a_setting_is_changed_where_it_stands_and_added_where_it_does_not() -> None:
+def test_a_setting_is_replaced_in_place_or_appended() -> None:
     text = "# a=0\na = 1\nab=2\n"
     assert _with_setting(text, "a", r"\1") == "# a=0\na=\\\\1\nab=2\n"
     assert parse_properties(_with_setting(text, "c", "3"))["c"] == "3"
@@ -77,7 +77,7 @@ async def test_a_second_cluster_in_a_folder_is_refused(tmp_path: Path) -> None:
     await start(tmp_path, 1)
 
 
-async def test_somebody_else_on_a_bookies_port_is_noticed_before_anything_starts(tmp_path: Path) -> None:
+async def test_a_port_in_use_is_refused_before_startup(tmp_path: Path) -> None:
     (port,) = await ports(tmp_path, 1)
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", port))
@@ -94,7 +94,7 @@ async def test_a_cluster_does_not_change_its_kind_of_metadata_store(tmp_path: Pa
     await cluster.stop()
 
 
-def test_the_reason_of_an_end_is_of_this_run(tmp_path: Path) -> None:
+def test_the_exit_reason_ignores_earlier_log_lines(tmp_path: Path) -> None:
     bookie = BookieProcess("b1", "127.0.0.1:1", 1, tmp_path)  # type: ignore[arg-type]
     bookie.log.write_text("error: of yesterday\n")
     bookie.log_start = bookie.log.stat().st_size
@@ -103,13 +103,13 @@ def test_the_reason_of_an_end_is_of_this_run(tmp_path: Path) -> None:
         returncode = -9
 
     bookie.process = Ended()  # type: ignore[assignment]
-    assert bookie.how_it_ended() == f"was killed by SIGKILL (log: {bookie.log})"
+    assert bookie.describe_exit() == f"was killed by SIGKILL (log: {bookie.log})"
     with bookie.log.open("a") as log:
         log.write("error: of today\n")
-    assert bookie.how_it_ended() == "was killed by SIGKILL: error: of today"
+    assert bookie.describe_exit() == "was killed by SIGKILL: error: of today"
 
 
-def test_a_run_serves_when_it_has_said_so_itself(tmp_path: Path) -> None:
+def test_readiness_ignores_earlier_log_lines(tmp_path: Path) -> None:
     bookie = BookieProcess("b1", "127.0.0.1:1", 1, tmp_path)  # type: ignore[arg-type]
     assert not bookie.serves
     bookie.log.write_text("bookie 127.0.0.1:1 serves\n")

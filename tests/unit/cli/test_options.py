@@ -1,4 +1,4 @@
-"""Options that are said once."""
+"""Shared and grouped options."""
 
 from __future__ import annotations
 
@@ -48,12 +48,12 @@ def test_a_command_gets_its_groups_of_options() -> None:
     assert run("a", "--fast", "--port", "7", "-p", "s", "--host", "h")[1] == "a h 7 s True\n"
 
 
-def test_what_a_group_requires_is_required_and_its_bounds_hold() -> None:
+def test_grouped_options_keep_requirements_and_bounds() -> None:
     assert "Missing option '--host'" in run("a")[2]
     assert run("a", "--host", "h", "--port", "0")[0] == 2
 
 
-def test_help_lists_them_in_the_place_of_the_group() -> None:
+def test_help_lists_grouped_options_in_order() -> None:
     text = run("--help")[1]
     assert text.index("Goes.") < text.index("--host") < text.index("--port") < text.index("--password ")
     assert text.index("--password-file") < text.index("--fast")

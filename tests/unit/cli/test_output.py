@@ -42,7 +42,7 @@ def test_a_time_of_creation_is_a_date() -> None:
         ((2, 3, None), (2, 3, 2)),  # a contradiction is the user's, and refused by the client
     ],
 )
-def test_one_number_is_enough_for_a_ledger_of_any_size(
+def test_quorums_default_from_the_ensemble_size(
     given: tuple[int, int | None, int | None], expected: tuple[int, int, int]
 ) -> None:
     assert quorums(*given) == expected
@@ -62,8 +62,8 @@ def test_user_text_is_printed_literally_on_a_terminal(value, shown, monkeypatch,
     monkeypatch.setattr(Console, "is_terminal", True)
     print_table(value, ["a wide column"], [(value,)])
     output.console.print(value)
-    output.complain(value)
-    output.remark(value)
+    output.print_error(value)
+    output.print_notice(value)
     bar = output.progress_bar()
     bar.add_task(value)
     output.notes.print(bar.get_renderable())

@@ -58,7 +58,7 @@ def test_only_files_that_the_sink_has_committed_are_read(tmp_path: Path) -> None
     assert archived(tmp_path) == Counter({("def", 10, 2, 7): 1})
 
 
-def test_what_is_there_twice_and_what_is_missing_is_counted() -> None:
+def test_duplicates_and_losses_are_counted() -> None:
     run = PipelineRun(0.0)
     run.compare("records", Counter("aab"), Counter("abc"))
     run.compare("rows", Counter("a"), Counter("a"))

@@ -1,4 +1,4 @@
-"""The reference pages are what the program says."""
+"""The generated reference pages are complete and up to date."""
 
 from __future__ import annotations
 

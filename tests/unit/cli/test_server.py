@@ -1,4 +1,4 @@
-"""The bookie command: signals, and what it says."""
+"""Signals and error messages of the bookie command."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ async def test_quit_prints_tasks_and_stops_nothing(capsys: pytest.CaptureFixture
     assert "Stack for <Task" in capsys.readouterr().err
 
 
-async def test_a_full_disk_at_the_start_is_told_with_its_file(
+async def test_a_full_disk_at_startup_is_reported_with_its_file(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     error = OSError(errno.ENOSPC, "No space left on device", "/data/l1/current/0.log")

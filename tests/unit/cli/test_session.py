@@ -1,4 +1,4 @@
-"""How commands are stopped, and what they do not show."""
+"""Stop signals and library logging in commands."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from bookkeeper.runtime.real import RealRuntime
 
 async def asked(stop: Stop) -> None:
     async with asyncio.timeout(60):
-        await stop.asked.wait()
+        await stop.requested.wait()
 
 
 @pytest.mark.usefixtures("default_sighup")
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGHUP, 129)])
-async def test_the_first_signal_asks_and_the_second_does_not_wait(number: signal.Signals, code: int) -> None:
+async def test_the_first_signal_requests_a_stop_and_the_second_cancels(number: signal.Signals, code: int) -> None:
     async def command() -> None:
         with stoppable(signal.SIGHUP) as stop:
             assert (stop.signal, stop.exit_code) == (None, 0)

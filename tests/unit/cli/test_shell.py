@@ -96,12 +96,12 @@ def test_a_format_asks_and_the_end_of_input_is_a_no(uri: str) -> None:
     assert instance_id(uri) != before
 
 
-def test_a_format_of_nothing_makes_a_cluster(uri: str) -> None:
+def test_metaformat_creates_a_missing_cluster(uri: str) -> None:
     assert shell("metaformat", "-u", uri)[0] == 0
     assert instance_id(uri)
 
 
-def test_a_cluster_is_removed_when_it_is_surely_meant(uri: str) -> None:
+def test_removing_a_cluster_needs_confirmation(uri: str) -> None:
     """SEC-48."""
     assert shell("initnewcluster", "-u", uri)[0] == 0
     name = instance_id(uri)
@@ -115,7 +115,7 @@ def test_a_cluster_is_removed_when_it_is_surely_meant(uri: str) -> None:
     assert (code, "there is no cluster" in out) == (0, True)
 
 
-def test_what_changes_a_cluster_says_so_in_json(uri: str, tmp_path: Path) -> None:
+def test_cluster_changes_are_reported_as_json(uri: str, tmp_path: Path) -> None:
     assert shell("initnewcluster", "-u", uri)[0] == 0
     name = instance_id(uri)
     cookie = Cookie.build(BOOKIE, journal_dirs=["/j"], ledger_dirs=["/l"], index_dirs=None, instance_id=name)
@@ -155,7 +155,7 @@ async def register(driver: MetadataDriver) -> None:
     await driver.cookies.create(BOOKIE, b"cookie")
 
 
-def test_bookies_are_listed_by_what_they_are_good_for(uri: str) -> None:
+def test_bookies_are_listed_by_mode(uri: str) -> None:
     assert shell("initnewcluster", "-u", uri)[0] == 0
 
     async def meanwhile(driver: MetadataDriver) -> list[str]:
@@ -198,7 +198,7 @@ def test_ledgers_and_their_metadata_without_the_password(uri: str) -> None:
     assert (code, "there is no ledger 5" in err) == (1, True)
 
 
-def test_a_cookie_is_saved_taken_away_and_put_back(uri: str, tmp_path: Path) -> None:
+def test_a_cookie_is_saved_deleted_and_restored(uri: str, tmp_path: Path) -> None:
     assert shell("initnewcluster", "-u", uri)[0] == 0
     file = tmp_path / "cookie"
     for directory in ("/j", "/other"):

@@ -58,7 +58,7 @@ def test_marked_ledgers_are_listed_as_java_does(cluster: str) -> None:
     ]
 
 
-def test_what_is_being_repaired_is_what_is_marked_and_locked(cluster: str) -> None:
+def test_recovery_status_lists_marked_and_locked_ledgers(cluster: str) -> None:
     empty = "CurrentRecoverLedgerInfo:\n\t No Ledger is being recovered.\n"
     assert shell("queryautorecoverystatus", "-u", cluster)[1] == empty
 
@@ -138,7 +138,7 @@ def test_checks_are_made_due(cluster: str) -> None:
     assert every == replicas < placement
 
 
-def test_recover_asks_first_and_knows_what_a_bookie_is(cluster: str) -> None:
+def test_recover_prompts_and_validates_bookie_ids(cluster: str) -> None:
     code, _, err = shell("recover", BOOKIE, "-u", cluster, answer="n\n")
     assert (code, "nothing was changed" in err) == (1, True)
     code, _, err = shell("recover", "no bookie at all/", "-f", "-u", cluster)

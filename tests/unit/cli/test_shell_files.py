@@ -147,7 +147,7 @@ def test_a_damaged_journal_is_told_from_a_torn_one(tmp_path: Path) -> None:
     assert f"synced up to {end}" in err
 
 
-def test_what_is_no_journal_gets_one_line(tmp_path: Path, bookie: Path) -> None:
+def test_an_invalid_journal_gives_a_one_line_error(tmp_path: Path, bookie: Path) -> None:
     empty = tmp_path / "1.txn"
     empty.write_bytes(bytes(1024))
     assert (shell("readjournal", empty)[0], "has no header" in shell("readjournal", empty)[2]) == (1, True)
@@ -257,7 +257,7 @@ def test_sizes_of_ledgers_in_a_log(bookie: Path, tmp_path: Path) -> None:
     assert (code, out.count("Lid="), err.count("\n")) == (1, 1, 1)
 
 
-def test_the_id_of_a_log_whose_sizes_are_wanted_is_hexadecimal(bookie: Path) -> None:
+def test_readlogmetadata_takes_a_hexadecimal_id(bookie: Path) -> None:
     assert "there is no 1f.log in" in shell("readlogmetadata", "1f", "--conf", bookie)[2]
     assert "neither a hexadecimal id nor a file" in shell("readlogmetadata", "xyz", "--conf", bookie)[2]
 

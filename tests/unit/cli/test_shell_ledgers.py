@@ -1,4 +1,4 @@
-"""`bookkeeper shell`: what it says of a cluster and its bookies, and ledgers by bookie, saved, restored and deleted."""
+"""Shell commands that describe bookies, and list, save, restore and delete ledgers."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ def test_a_size_is_rounded_down_to_three_decimals(size: int) -> None:
     assert int(whole) < 1000 or unit.endswith("TB")
 
 
-def test_how_the_cluster_stands(cluster: str) -> None:
+def test_clusterinfo(cluster: str) -> None:
     stands = json.loads(shell("clusterinfo", "-u", cluster, "--json")[1])
     assert stands == {
         "auditorElected": False,
@@ -107,7 +107,7 @@ def test_how_the_cluster_stands(cluster: str) -> None:
     store(cluster, change)
 
 
-def test_what_a_bookie_says_of_itself(cluster: str) -> None:
+def test_endpointinfo(cluster: str) -> None:
     info = BookieServiceInfo((Endpoint("bookie", "10.0.0.1", 3181, auth=("a", "b")),), {"zone": "z1"})
 
     async def look(driver: MetadataDriver) -> None:
@@ -181,7 +181,7 @@ def test_a_record_is_saved_restored_and_deleted(cluster: str, tmp_path: Path) ->
         (["-dumptofile", "/none/there"], "cannot write /none/there"),
     ],
 )
-def test_files_that_cannot_be(cluster: str, words: list[str], said: str) -> None:
+def test_unusable_metadata_files_are_refused(cluster: str, words: list[str], said: str) -> None:
     async def make(driver: MetadataDriver) -> None:
         await driver.ledgers.create(7, ledger(7, BOOKIE))
 

@@ -59,13 +59,13 @@ def test_a_bookie_gets_another_id_in_all_ledgers(cluster: str) -> None:
     assert shell(*RENAME, "-u", cluster)[1] == "Number of ledgers issued=3, updated=0\n"
 
 
-def test_the_limit_counts_ledgers_that_are_looked_at(cluster: str) -> None:
+def test_the_limit_counts_examined_ledgers(cluster: str) -> None:
     ids = put(cluster, [THIRD], [OLD], [OLD])
     assert shell(*RENAME, "-l", "2", "-r", "1", "-u", cluster)[1] == "Number of ledgers issued=2, updated=1\n"
     assert ensembles(cluster, ids) == [[THIRD], [NEW], [OLD]]
 
 
-def test_a_ledger_that_has_both_is_left_alone_and_named(cluster: str) -> None:
+def test_a_ledger_with_both_ids_is_skipped_and_reported(cluster: str) -> None:
     ids = put(cluster, [OLD, NEW], [OLD, THIRD])
     code, out, err = shell(*RENAME, "-u", cluster)
     assert (code, out) == (1, "Number of ledgers issued=2, updated=1\n")
@@ -85,7 +85,7 @@ def test_a_bookie_that_runs_is_not_renamed(cluster: str) -> None:
     assert "Source bookie 127.0.0.1:3181 can't be active" in err
 
 
-def test_what_makes_no_sense_is_refused(cluster: str) -> None:
+def test_invalid_options_are_refused(cluster: str) -> None:
     for words, text in (
         (("-s", "0"), "Invalid updatespersec 0, should be > 0"),
         (("-r", "-1"), "Invalid maxOutstandingReads -1, should be > 0"),
@@ -98,9 +98,9 @@ def test_what_makes_no_sense_is_refused(cluster: str) -> None:
     assert (code, "before and after" in err) == (1, True)
 
 
-def test_who_sits_at_a_terminal_is_asked(cluster: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_terminal_user_must_confirm(cluster: str, monkeypatch: pytest.MonkeyPatch) -> None:
     ids = put(cluster, [OLD])
-    monkeypatch.setattr("bookkeeper.cli.shell.renames.agreed", output.sure)
+    monkeypatch.setattr("bookkeeper.cli.shell.bookie_ids.confirm_on_terminal", output.sure)
     code, out, err = shell(*RENAME, "-u", cluster, answer="n\n")
     assert (code, "in all ledgers?" in out, "nothing was changed" in err) == (1, True, True)
     assert ensembles(cluster, ids) == [[OLD]]

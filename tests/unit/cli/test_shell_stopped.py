@@ -1,4 +1,4 @@
-"""Verbs of the shell for a stopped bookie, as far as they need no bookie. With one: `tests/integration`."""
+"""Shell commands for a stopped bookie, on prepared directories."""
 
 from __future__ import annotations
 
@@ -123,7 +123,7 @@ def test_a_cookie_of_another_bookie_is_left_alone(conf: Path) -> None:
     assert (stored(conf, IP), stored(conf, NAME)) == (IP, None)
 
 
-def test_a_bookie_s_cookies_are_removed_when_that_is_meant(conf: Path) -> None:
+def test_deleting_cookies_needs_confirmation(conf: Path) -> None:
     stamp(conf, IP)
     assert shell(conf, "updatecookie", "-delete", answer="n\n")[0] == 1
     assert stored(conf, IP) == IP
@@ -134,7 +134,7 @@ def test_a_bookie_s_cookies_are_removed_when_that_is_meant(conf: Path) -> None:
     assert (code, err.splitlines()[-1]) == (1, f"error: there is no cookie of {IP}")
 
 
-def test_new_directories_are_not_for_a_storage_that_finds_ledgers_by_place(conf: Path) -> None:
+def test_updatecookie_refuses_to_expand_db_storage(conf: Path) -> None:
     code, _, err = shell(conf, "updatecookie", "-expandstorage")
     assert (code, "no storage to expand" in err) == (1, True)
     stamp(conf, IP)
@@ -144,11 +144,11 @@ def test_new_directories_are_not_for_a_storage_that_finds_ledgers_by_place(conf:
 
 
 @pytest.mark.parametrize("words", [[], ["-list", "-delete"], ["-list", "force"], ["-b", "nickname"]])
-def test_updatecookie_wants_one_thing(conf: Path, words: list[str]) -> None:
+def test_updatecookie_needs_exactly_one_action(conf: Path, words: list[str]) -> None:
     assert shell(conf, "updatecookie", *words)[0] == 2
 
 
-def test_there_must_be_a_database_to_check_or_to_go_by(conf: Path) -> None:
+def test_index_commands_need_an_existing_database(conf: Path) -> None:
     stamp(conf, IP)
     for verb in ("localconsistencycheck", "check-db-ledgers-index", "rebuild-db-ledger-locations-index"):
         code, _, err = shell(conf, verb)
@@ -166,7 +166,7 @@ def test_nothing_is_done_to_a_database_that_is_open_elsewhere(conf: Path) -> Non
         held.close()
 
 
-def test_ledgers_are_known_by_journals_and_logs(tmp_path: Path) -> None:
+def test_the_ledgers_index_is_rebuilt_from_journals_and_logs(tmp_path: Path) -> None:
     runtime, place = RealRuntime(), tmp_path / "j" / "current"
     place.mkdir(parents=True)
     write_journal(place, 26, ledger_key_record(7, KEY) + explicit_lac_record(7, b"lac"), count=2)
@@ -208,7 +208,7 @@ def test_a_sealed_log_that_cannot_be_read_may_hide_a_ledger(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("left", ["ready", "ready, and the old one is away"])
-def test_a_database_that_was_complete_takes_its_place_at_the_next_start(tmp_path: Path, left: str) -> None:
+def test_a_completed_rebuild_is_installed_at_the_next_start(tmp_path: Path, left: str) -> None:
     """Without that the bookie would begin with an empty one, and know of no fence."""
     runtime, path = RealRuntime(), str(tmp_path)
     options = options_of(runtime, ServerConfiguration.from_mapping({"dbStorage_reservedSpaceMb": 0}))

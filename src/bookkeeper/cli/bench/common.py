@@ -12,7 +12,7 @@ import rich.progress  # noqa: F401  (loaded now, so that the import is not part 
 from ...runtime import Runtime
 from ..latency import Latencies
 from ..options import duration_option
-from ..output import console, human_bytes, print_json, print_table, progress_bar, remark
+from ..output import console, human_bytes, print_json, print_notice, print_table, progress_bar
 from ..session import Stop
 
 SecondsOption = Annotated[
@@ -69,7 +69,7 @@ class Result:
 def report(result: Result, as_json: bool, stop: Stop, **more: object) -> int:
     """Print the result, even of an interrupted run, and return the exit code."""
     if stop.signal is not None:
-        remark(f"interrupted: measured for {result.seconds:.1f} s")
+        print_notice(f"interrupted: measured for {result.seconds:.1f} s")
     if as_json:
         print_json({**result.as_dict(), **more})
     else:
@@ -77,7 +77,9 @@ def report(result: Result, as_json: bool, stop: Stop, **more: object) -> int:
     return stop.exit_code
 
 
-async def all_done(runtime: Runtime, work: Iterable[Coroutine[Any, Any, None]], seconds: float, result: Result) -> None:
+async def run_timed(
+    runtime: Runtime, work: Iterable[Coroutine[Any, Any, None]], seconds: float, result: Result
+) -> None:
     """Run the coroutines concurrently with a progress bar, and record the elapsed time in `result`."""
     started = runtime.now()
     with progress_bar() as progress:

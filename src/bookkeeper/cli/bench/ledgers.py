@@ -31,7 +31,7 @@ from ..session import (
     stoppable,
 )
 from ..settings import ClusterOptions
-from .common import Result, SecondsOption, all_done, report
+from .common import Result, SecondsOption, report, run_timed
 
 BATCH = 64
 """Maximum appends between two readings of the clock."""
@@ -44,7 +44,7 @@ PACE_SECONDS = 0.001
 SCATTER = 7919
 """The stride of scattered reads. A prime, so that they cover the whole ledger."""
 
-BATCHES_UNDER_WAY = 8
+BATCHES_IN_FLIGHT = 8
 """Minimum batches per window. With fewer, each completed batch would leave much of the window empty."""
 
 CALLS_AT_ONCE = 100
@@ -126,8 +126,8 @@ async def _measure_writes(
         feeders = [_feed(runtime, writer, payload, window, deadline, result, stop) for writer in writers]
     else:
         share = rate / len(writers)
-        feeders = [_feed_slowly(runtime, writer, payload, window, deadline, result, stop, share) for writer in writers]
-    await all_done(runtime, feeders, seconds, result)
+        feeders = [_feed_at_rate(runtime, writer, payload, window, deadline, result, stop, share) for writer in writers]
+    await run_timed(runtime, feeders, seconds, result)
 
 
 async def _feed(
@@ -140,25 +140,25 @@ async def _feed(
     stop: Stop | None = None,
 ) -> None:
     """Keep `window` appends in flight on one ledger until the deadline or `stop`, then wait for them."""
-    under_way: deque[tuple[asyncio.Future[int], float, int]] = deque()  # per batch: last append, start time, count
+    in_flight: deque[tuple[asyncio.Future[int], float, int]] = deque()  # per batch: last append, start time, count
     pending = 0
-    batch = max(1, min(BATCH, window // BATCHES_UNDER_WAY))
+    batch = max(1, min(BATCH, window // BATCHES_IN_FLIGHT))
     append = writer.append_nowait
     now = runtime.now()
     while now < deadline and (stop is None or stop.signal is None):
         while pending + batch > window:
-            if not under_way[0][0].done():
-                await under_way[0][0]
+            if not in_flight[0][0].done():
+                await in_flight[0][0]
                 now = runtime.now()
-            pending -= _settled(*under_way.popleft(), now, result)
+            pending -= _settled(*in_flight.popleft(), now, result)
         for _ in range(batch):
             try:
                 future = append(payload)
             except BackpressureError:
                 future = await writer.append_soon(payload)
-        under_way.append((future, now, batch))
+        in_flight.append((future, now, batch))
         pending += batch
-    for future, started, count in under_way:
+    for future, started, count in in_flight:
         await future
         _settled(future, started, count, runtime.now(), result)
 
@@ -171,7 +171,7 @@ def _settled(future: asyncio.Future[int], started: float, count: int, now: float
     return count
 
 
-async def _feed_slowly(
+async def _feed_at_rate(
     runtime: Runtime,
     writer: LedgerWriter,
     payload: bytes,
@@ -182,11 +182,11 @@ async def _feed_slowly(
     rate: float,
 ) -> None:
     """Append at a fixed rate until the deadline or `stop`, with at most `window` in flight, and time each append."""
-    under_way: set[asyncio.Future[int]] = set()
+    in_flight: set[asyncio.Future[int]] = set()
     failed: list[asyncio.Future[int]] = []
 
     def done(future: asyncio.Future[int], began: float) -> None:
-        under_way.discard(future)
+        in_flight.discard(future)
         if future.cancelled() or future.exception() is not None:
             failed.append(future)
         else:
@@ -197,14 +197,14 @@ async def _feed_slowly(
     count = 0
     while runtime.now() < deadline and stop.signal is None and not failed:
         due = int((runtime.now() - started) * rate)
-        while count < due and len(under_way) < window:
+        while count < due and len(in_flight) < window:
             began = runtime.now()
             future = await writer.append_soon(payload)
-            under_way.add(future)
+            in_flight.add(future)
             future.add_done_callback(partial(done, began=began))
             count += 1
         await asyncio.sleep(PACE_SECONDS)
-    await asyncio.gather(*under_way, *failed)
+    await asyncio.gather(*in_flight, *failed)
 
 
 @grouped
@@ -284,7 +284,7 @@ async def _measure_reads(
             result.entries += len(got)
             result.latency.record(runtime.now() - now)
 
-    await all_done(runtime, (worker() for _ in range(window)), seconds, result)
+    await run_timed(runtime, (worker() for _ in range(window)), seconds, result)
 
 
 @grouped

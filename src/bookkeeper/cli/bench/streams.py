@@ -24,11 +24,11 @@ from ...streams.writer import StreamWriter
 from ..options import JsonOption, grouped, size_option
 from ..session import Stop, stoppable
 from ..stream.common import NamespaceOptions, StreamName
-from .common import Result, SecondsOption, all_done, report
+from .common import Result, SecondsOption, report, run_timed
 
 app = typer.Typer(no_args_is_help=True, help="Measure a stream: appends, reads and tailing.")
 
-BATCHES_UNDER_WAY = 4
+BATCHES_IN_FLIGHT = 4
 """The number of concurrent batch appends."""
 
 SizeOption = Annotated[int, size_option("--size", help="Record size in bytes.")]
@@ -57,14 +57,14 @@ def write(
         result = Result(f"write {size} B", size)
         with stoppable() as stop:
             payloads = [_text(n, size) if text else bytes(size) for n in range(batch)]
-            async with await _fresh(
+            async with await _create_writer(
                 namespace, name, WritePolicy(compression=Compression.LZ4) if lz4 else None
             ) as writer:
                 if batch == 1:
                     feeding = _feed(runtime, writer, payloads[0], window, seconds, result, stop)
                 else:
                     feeding = _feed_batches(runtime, writer, payloads, sets, seconds, result, stop)
-                await all_done(runtime, [feeding], seconds, result)
+                await run_timed(runtime, [feeding], seconds, result)
         return report(result, as_json, stop, stream=name)
 
     if code := at.run(work, create=True):
@@ -77,7 +77,7 @@ def _text(number: int, size: int) -> bytes:
     return b"".join(b"GET /orders/%d user=%x took %d ms; " % (each % 99991, each, each % 997) for each in ids)[:size]
 
 
-async def _fresh(namespace: Namespace, name: str, policy: WritePolicy | None = None) -> StreamWriter:
+async def _create_writer(namespace: Namespace, name: str, policy: WritePolicy | None = None) -> StreamWriter:
     """Create a stream and open its writer. An existing stream is refused, to keep test data out of it."""
     try:
         await namespace.create(name)
@@ -96,22 +96,22 @@ async def _feed(
     stop: Stop,
 ) -> None:
     """Keep `window` single-record appends in flight for `seconds`."""
-    under_way: deque[tuple[asyncio.Future[DLSN], float]] = deque()
+    in_flight: deque[tuple[asyncio.Future[DLSN], float]] = deque()
     deadline = runtime.now() + seconds
     while runtime.now() < deadline and stop.signal is None:
-        while len(under_way) < window:
-            under_way.append((writer.append_nowait(payload), runtime.now()))
-        await _settle(runtime, under_way, result)
-    while under_way:
-        await _settle(runtime, under_way, result)
+        while len(in_flight) < window:
+            in_flight.append((writer.append_nowait(payload), runtime.now()))
+        await _settle(runtime, in_flight, result)
+    while in_flight:
+        await _settle(runtime, in_flight, result)
 
 
-async def _settle(runtime: Runtime, under_way: deque[tuple[asyncio.Future[DLSN], float]], result: Result) -> None:
+async def _settle(runtime: Runtime, in_flight: deque[tuple[asyncio.Future[DLSN], float]], result: Result) -> None:
     """Wait for the oldest append, and record the latency of all completed ones."""
-    await under_way[0][0]
+    await in_flight[0][0]
     now = runtime.now()
-    while under_way and under_way[0][0].done():
-        future, began = under_way.popleft()
+    while in_flight and in_flight[0][0].done():
+        future, began = in_flight.popleft()
         future.result()
         result.latency.record(now - began)
         result.entries += 1
@@ -134,7 +134,7 @@ async def _feed_batches(
             result.entries += len(payloads)
 
     async with asyncio.TaskGroup() as group:
-        for _ in range(BATCHES_UNDER_WAY):
+        for _ in range(BATCHES_IN_FLIGHT):
             group.create_task(worker())
 
 
@@ -156,7 +156,7 @@ def read(
         with stoppable() as stop:
             async with namespace.open_reader(name, tail=False) as reader:
                 reading = _read(runtime, reader, records, runtime.now() + seconds, result, stop)
-                await all_done(runtime, [reading], seconds, result)
+                await run_timed(runtime, [reading], seconds, result)
         if not result.entries:
             raise BookKeeperError(f"stream {name} has no records to read")
         return report(result, as_json, stop, stream=name)
@@ -197,7 +197,7 @@ def tail(
         result = Result(f"tail at {rate}/s", size)
         with stoppable() as stop:
             async with (
-                await _fresh(namespace, name) as writer,
+                await _create_writer(namespace, name) as writer,
                 namespace.open_reader(name) as reader,
             ):
                 await _follow(runtime, writer, reader, rate, seconds, result, stop)

@@ -12,10 +12,10 @@ from ..options import JsonOption
 from ..output import (
     EXIT_ERROR,
     EXIT_USAGE,
-    complain,
     console,
     execute,
     fail,
+    print_error,
     print_json,
     print_line,
     print_table,
@@ -74,7 +74,7 @@ def _print(report: Report) -> None:
     for line in (*lines, *(f"warning: {text}" for text in report.warnings)):
         print_line(line)
     for text in report.errors:
-        complain(text)
+        print_error(text)
     lines = ["The bookie would not start." if report.errors else "The settings are valid."]
     if report.java_obstacles:
         lines += ["Going back to Java is NOT safe:", *(f"  - {text}" for text in report.java_obstacles)]

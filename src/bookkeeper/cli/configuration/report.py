@@ -30,7 +30,7 @@ from ...types import BookieId
 from ..output import text_of
 from ..reference import descriptions
 from ..settings import Sources
-from .readings import check_data_is_not_elsewhere, differences_from_java, has_cookie, likely_mistakes
+from .compatibility import check_data_is_not_elsewhere, differences_from_java, has_cookie, likely_mistakes
 from .startup import check_clients
 
 ALWAYS_SHOWN = ("bookiePort", "journalDirectories", "ledgerDirectories")

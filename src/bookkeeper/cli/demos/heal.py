@@ -41,8 +41,8 @@ from .ledger import DemoFailure, default_input, lines
 
 LEDGERS = 24
 BATCH_ENTRIES = 4096
-LOOK_SECONDS = 0.2
-PATIENCE_SECONDS = 180.0
+POLL_SECONDS = 0.2
+STALL_SECONDS = 180.0
 """The demo fails if repair makes no progress for this long."""
 
 SETTINGS = {
@@ -90,7 +90,7 @@ class _Writer:
 
 
 @dataclass
-class _Stage:
+class _Demo:
     """The demo's cluster and the entries written to it."""
 
     runtime: Runtime
@@ -110,7 +110,7 @@ class _Stage:
                 await asyncio.gather(*[await writer.append_soon(line) for line in part])
             self.contents[writer.id] = part
 
-    async def naming(self, bookie: BookieId) -> int:
+    async def count_ledgers_on(self, bookie: BookieId) -> int:
         """Count the ledgers whose ensembles include a bookie."""
         return len([record async for record in ledgers_of(self.driver, (bookie,))])
 
@@ -151,11 +151,11 @@ async def _compare(replicas: Replicas, bookie: BookieId, entries: Sequence[int],
 
 
 @contextlib.asynccontextmanager
-async def _stage(runtime: Runtime, directory: Path) -> AsyncIterator[_Stage]:
+async def _stage(runtime: Runtime, directory: Path) -> AsyncIterator[_Demo]:
     async with LocalCluster(runtime, directory / "cluster", 5, settings=SETTINGS) as cluster:
         driver = open_driver(cluster.uri, runtime)
         async with bookkeeper.connect(runtime=runtime, driver=driver) as client:
-            yield _Stage(runtime, cluster, client, driver)
+            yield _Demo(runtime, cluster, client, driver)
 
 
 async def _demo(runtime: Runtime, directory: Path, file: Path | None) -> None:
@@ -196,15 +196,15 @@ async def _demo(runtime: Runtime, directory: Path, file: Path | None) -> None:
     console.print("lost = 0")
 
 
-async def _lose_one(stage: _Stage, live: _Writer) -> tuple[BookieProcess, float]:
+async def _lose_one(stage: _Demo, live: _Writer) -> tuple[BookieProcess, float]:
     """Kill a bookie, and wait until no ledger names it; returns it and how long that took."""
     victim = stage.cluster.bookies[0]
     await stage.cluster.kill(victim)
     began = stage.runtime.now()
-    console.print(f"killed    {victim.id}, used by {await stage.naming(victim.id)} ledgers")
+    console.print(f"killed    {victim.id}, used by {await stage.count_ledgers_on(victim.id)} ledgers")
 
     async def left() -> str:
-        names, marks = await stage.naming(victim.id), await stage.marked()
+        names, marks = await stage.count_ledgers_on(victim.id), await stage.marked()
         if not names and not marks:
             return ""
         return f"{names} ledgers still use it, {marks} are marked"
@@ -213,7 +213,7 @@ async def _lose_one(stage: _Stage, live: _Writer) -> tuple[BookieProcess, float]
     return victim, stage.runtime.now() - began
 
 
-async def _wipe_one(stage: _Stage, lost: BookieProcess) -> tuple[BookieProcess, float, int]:
+async def _wipe_one(stage: _Demo, lost: BookieProcess) -> tuple[BookieProcess, float, int]:
     """Wipe a bookie and wait for its refill. Return the bookie, the elapsed seconds and its entry count."""
     victim = next(bookie for bookie in stage.cluster.bookies if bookie is not lost)
     await stage.driver.underreplication.disable()  # the bookie will return, so do not re-replicate
@@ -249,18 +249,18 @@ async def _wipe_one(stage: _Stage, lost: BookieProcess) -> tuple[BookieProcess, 
     return victim, took, sum(expected.values())
 
 
-async def _watch(runtime: Runtime, left: Callable[[], Awaitable[str]], beside: Callable[[], str] = str) -> None:
+async def _watch(runtime: Runtime, left: Callable[[], Awaitable[str]], suffix: Callable[[], str] = str) -> None:
     """Poll and print the remaining repair work until there is none. Raises `DemoFailure` if it stalls."""
     began = progressed = runtime.now()
-    said = ""
+    printed = ""
     while True:
         text = await left()
-        if text != said and text:
-            console.print(f"{runtime.now() - began:6.1f} s  {text}{beside()}")
-            said, progressed = text, runtime.now()
+        if text != printed and text:
+            console.print(f"{runtime.now() - began:6.1f} s  {text}{suffix()}")
+            printed, progressed = text, runtime.now()
         if not text:
             console.print(f"{runtime.now() - began:6.1f} s  fully replicated")
             return
-        if runtime.now() - progressed > PATIENCE_SECONDS:
-            raise DemoFailure(f"repair made no progress for {PATIENCE_SECONDS:.0f} s: {text}")
-        await asyncio.sleep(LOOK_SECONDS)
+        if runtime.now() - progressed > STALL_SECONDS:
+            raise DemoFailure(f"repair made no progress for {STALL_SECONDS:.0f} s: {text}")
+        await asyncio.sleep(POLL_SECONDS)

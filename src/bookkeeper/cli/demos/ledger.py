@@ -122,14 +122,14 @@ async def _write(runtime: Runtime, uri: str, source: Path) -> None:
         writer = await bk.create_ledger(ensemble_size=3, write_quorum=3, ack_quorum=2, password=PASSWORD)
         print(f"ledger {writer.id}", flush=True)
         reported = runtime.now()
-        under_way: list[tuple[asyncio.Future[int], float]] = []
+        in_flight: list[tuple[asyncio.Future[int], float]] = []
         for number, line in enumerate(lines(source)):
             future = await writer.append_soon(line)
             if number % 100:
                 continue
-            under_way.append((future, runtime.now()))
-            if len(under_way) * 100 > WINDOW:
-                oldest, started = under_way.pop(0)
+            in_flight.append((future, runtime.now()))
+            if len(in_flight) * 100 > WINDOW:
+                oldest, started = in_flight.pop(0)
                 await oldest
                 now = runtime.now()
                 latency.record(now - started)

@@ -30,10 +30,10 @@ from ..output import console, human_bytes, print_line, print_table
 from .ledger import DemoFailure, default_input, lines
 from .pipeline_job import COUNTS, LINES, OTHER, PipelineInput, WindowCount, archived, window_count
 
-LOOK_SECONDS = 0.25
-PATIENCE_SECONDS = 300.0
+POLL_SECONDS = 0.25
+STALL_SECONDS = 300.0
 """The demo fails if the pipeline makes no progress for this long."""
-MOST_STARTS = 10
+MAX_STARTS = 10
 """Maximum starts of the driver, which may also exit when a bookie or worker is killed."""
 KILL_WORKER_AT, KILL_BOOKIE_AT, KILL_DRIVER_AT = 2, 4, 7
 """The number of published batches after which each process is killed."""
@@ -72,9 +72,9 @@ async def demo(runtime: Runtime, directory: Path, file: Path | None, chart: Path
     ):
         await namespace.create(LINES)
         await namespace.create(COUNTS)
-        stage = _Stage(runtime, directory, cluster, namespace, PipelineRun(runtime.now()))
+        stage = _Demo(runtime, directory, cluster, namespace, PipelineRun(runtime.now()))
         try:
-            await stage.play(made)
+            await stage.run_with_kills(made)
         finally:
             await stage.end_driver()
         rows = await stage.compare(made)
@@ -88,7 +88,7 @@ async def demo(runtime: Runtime, directory: Path, file: Path | None, chart: Path
 
 
 @dataclass
-class _Stage:
+class _Demo:
     """Runs the Spark driver, kills processes and tracks the pipeline's progress."""
 
     runtime: Runtime
@@ -99,7 +99,7 @@ class _Stage:
     driver: Process | None = None
     starts: int = 0
 
-    async def play(self, made: PipelineInput) -> None:
+    async def run_with_kills(self, made: PipelineInput) -> None:
         """Run the pipeline to its end, with the kills on the way."""
         await self.start_driver()
         for batches, kill in (
@@ -116,18 +116,18 @@ class _Stage:
         moved, commits = self.runtime.now(), 0
         while not await condition():
             before, commits = commits, len(list(self.directory.glob("checkpoints/*/commits/[0-9]*")))
-            if await self.look() or commits > before:  # the queries' first batches add no records
+            if await self.poll_progress() or commits > before:  # the queries' first batches add no records
                 moved = self.runtime.now()
             if self.driver is not None and self.driver.returncode is not None:
-                self.say("the driver exited unexpectedly; restarting it")
+                self.record_event("the driver exited unexpectedly; restarting it")
                 await self.start_driver()
-            if self.runtime.now() - moved > PATIENCE_SECONDS:
-                raise DemoFailure(f"no progress for {PATIENCE_SECONDS:.0f} s; driver output: {self.said()}")
-            await asyncio.sleep(LOOK_SECONDS)
+            if self.runtime.now() - moved > STALL_SECONDS:
+                raise DemoFailure(f"no progress for {STALL_SECONDS:.0f} s; driver output: {self.last_log_line()}")
+            await asyncio.sleep(POLL_SECONDS)
 
     # --- progress ---
 
-    async def look(self) -> bool:
+    async def poll_progress(self) -> bool:
         """Sample the streams' record counts, and return whether they changed."""
         counts = [await _records(self.namespace, name) for name in (LINES, COUNTS)]
         if self.run.progress and [*self.run.progress[-1][1:]] == counts:
@@ -148,7 +148,7 @@ class _Stage:
         rows = await asyncio.to_thread(archived, self.directory)
         return rows.total() >= len(made.windows)
 
-    def say(self, what: str) -> None:
+    def record_event(self, what: str) -> None:
         at = self.runtime.now() - self.run.began
         self.run.events.append((at, what))
         console.print(f"{at:6.1f} s  {what}")
@@ -159,16 +159,16 @@ class _Stage:
     def log(self) -> Path:
         return self.directory / "driver.txt"
 
-    def said(self) -> str:
+    def last_log_line(self) -> str:
         """Return the last line of the driver's log."""
-        spoken = self.log.read_text(errors="replace").strip().splitlines()
-        return spoken[-1] if spoken else "nothing"
+        logged = self.log.read_text(errors="replace").strip().splitlines()
+        return logged[-1] if logged else "nothing"
 
     async def start_driver(self) -> None:
         """Start the driver as a child that exits with this process. Raises `DemoFailure` after too many starts."""
         self.starts += 1
-        if self.starts > MOST_STARTS:
-            raise DemoFailure(f"giving up after {MOST_STARTS} driver starts; driver output: {self.said()}")
+        if self.starts > MAX_STARTS:
+            raise DemoFailure(f"giving up after {MAX_STARTS} driver starts; driver output: {self.last_log_line()}")
         uri = f"distributedlog-{self.cluster.uri}?namespace=/pipeline"
         words = ("spark", "demo-pipeline", str(self.directory), "--drive", uri)
         with self.log.open("ab") as log:
@@ -193,20 +193,20 @@ class _Stage:
         """Wait until Spark has a Python worker, and kill it."""
         assert self.driver is not None
         leader = self.driver.pid
-        await self.until(lambda: _there(leader))
+        await self.until(lambda: _has_workers(leader))
         with contextlib.suppress(ProcessLookupError):
             os.kill(max(_workers(leader)), signal.SIGKILL)
-        self.say("a Python worker killed (SIGKILL)")
+        self.record_event("a Python worker killed (SIGKILL)")
 
     async def kill_bookie(self) -> None:
         victim = self.cluster.bookies[0]
         await self.cluster.kill(victim)
-        self.say(f"bookie {victim.id} killed (SIGKILL)")
+        self.record_event(f"bookie {victim.id} killed (SIGKILL)")
 
     async def kill_driver(self) -> None:
         """Kill the driver, then restart it and the killed bookie."""
         await self.end_driver()
-        self.say("the driver and its JVM killed (SIGKILL)")
+        self.record_event("the driver and its JVM killed (SIGKILL)")
         await self.cluster.restart(self.cluster.bookies[0])
         await self.start_driver()
 
@@ -242,7 +242,7 @@ async def _contents(namespace: Namespace, stream: str) -> list[dict[str, Any]]:
         return [record.row or {} async for record in reader]
 
 
-async def _there(leader: int) -> bool:
+async def _has_workers(leader: int) -> bool:
     return bool(_workers(leader))
 
 

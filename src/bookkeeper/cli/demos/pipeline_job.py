@@ -35,13 +35,13 @@ LATE_PARTS = 2 * PARTS_AT_ONCE
 """The watermark delay, in windows."""
 BATCHES = 12
 """Minimum micro-batches of the aggregation, to leave time for the kills."""
-MOST_LINES = 400_000
+MAX_LINES = 400_000
 """Input lines beyond this number are ignored."""
 KINDS = ("def", "class", "import", "from", "return", "if", "for")
 """The leading keywords by which lines are grouped."""
 OTHER = "other"
 
-LOOK_SECONDS = 1
+POLL_SECONDS = 1
 """The interval at which the driver checks whether a query has terminated."""
 
 LINES, COUNTS = "lines", "counts"
@@ -69,8 +69,7 @@ class PipelineInput:
     def of(cls, lines: Iterable[bytes], directory: Path) -> PipelineInput:
         """Write the numbered lines and the driver's plan below `directory`, and return the expected output."""
         numbered = [
-            (n, line.rstrip(b"\n").decode(errors="backslashreplace"))
-            for n, line in enumerate(islice(lines, MOST_LINES))
+            (n, line.rstrip(b"\n").decode(errors="backslashreplace")) for n, line in enumerate(islice(lines, MAX_LINES))
         ]
         made = cls(count=len(numbered), part=-(-len(numbered) // PARTS) or 1)
         last = made.count + (LATE_PARTS + 2) * made.part, "the end"
@@ -143,7 +142,7 @@ def drive(uri: str, directory: Path) -> None:
                 reading={"maxFilesPerTrigger": str(PARTS_AT_ONCE)},
                 commitTimeout="60",
             )
-        while not any(query.awaitTermination(LOOK_SECONDS) for query in (counting, keeping)):
+        while not any(query.awaitTermination(POLL_SECONDS) for query in (counting, keeping)):
             pass  # the first that fails ends this process
 
 

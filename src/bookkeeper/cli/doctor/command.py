@@ -31,7 +31,7 @@ from ..settings import ClusterOptions
 from .streams import stream_findings
 from .topics import MAX_LAG
 
-EXIT_UNSEEN = EXIT_USAGE
+EXIT_UNREACHABLE = EXIT_USAGE
 """The exit code if the cluster cannot be inspected."""
 
 MARKS = {Severity.DANGER: "danger", Severity.WARNING: "warning", Severity.NOTE: "note"}
@@ -94,7 +94,7 @@ def doctor(
         except (BookKeeperError, OSError) as error:
             if _lacks_cluster(error) and await _is_empty(cluster, runtime):
                 return Picture(initialised=False)
-            fail(f"cannot inspect the cluster: {text_of(error)}", EXIT_UNSEEN)
+            fail(f"cannot inspect the cluster: {text_of(error)}", EXIT_UNREACHABLE)
 
     picture = execute(main)
     picture.worth = Worth(disk_full, slow)
@@ -104,7 +104,7 @@ def doctor(
     else:
         _show(picture, findings)
     if any(finding.severity > Severity.NOTE for finding in findings):
-        raise typer.Exit(EXIT_ERROR if picture.initialised else EXIT_UNSEEN)
+        raise typer.Exit(EXIT_ERROR if picture.initialised else EXIT_UNREACHABLE)
 
 
 def _lacks_cluster(error: BaseException | None) -> bool:

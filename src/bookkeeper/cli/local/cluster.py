@@ -38,7 +38,7 @@ from ..settings import BOOKIE_KEYS
 
 START_TIMEOUT_SECONDS = 60.0
 STOP_TIMEOUT_SECONDS = 60.0
-LOOK_SECONDS = 0.05
+POLL_SECONDS = 0.05
 
 LOOPBACK = {"listeningInterface": "lo", "httpServerHost": HOST, "prometheusStatsHttpAddress": HOST}
 """A local cluster has no authentication, so other machines must not reach any of its ports."""
@@ -75,17 +75,17 @@ class BookieProcess:
     @property
     def serves(self) -> bool:
         """Whether the current process has logged that it is ready. A registration could be its predecessor's."""
-        return any(re.fullmatch(r"bookie \S+ serves", line) for line in self._said())
+        return any(re.fullmatch(r"bookie \S+ serves", line) for line in self._log_lines())
 
-    def how_it_ended(self) -> str:
+    def describe_exit(self) -> str:
         """Describe the process's exit code or signal, with its last log line."""
         assert self.process is not None
         code = self.process.returncode
         how = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"
-        said = self._said()
-        return f"{how}: {said[-1]}" if said else f"{how} (log: {self.log})"
+        lines = self._log_lines()
+        return f"{how}: {lines[-1]}" if lines else f"{how} (log: {self.log})"
 
-    def _said(self) -> list[str]:
+    def _log_lines(self) -> list[str]:
         """Return the log lines of the current process."""
         with contextlib.suppress(OSError), self.log.open("rb") as log:
             log.seek(self.log_start)
@@ -281,10 +281,10 @@ class LocalCluster:
             while not (seen.done() and all(bookie.serves for bookie in bookies)):
                 for bookie in bookies:
                     if not bookie.running:
-                        raise ClusterError(f"bookie {bookie.id} {bookie.how_it_ended()}")
+                        raise ClusterError(f"bookie {bookie.id} {bookie.describe_exit()}")
                 if seen.done():
                     seen.result()
-                await asyncio.sleep(LOOK_SECONDS)
+                await asyncio.sleep(POLL_SECONDS)
         finally:
             seen.cancel()
 

@@ -18,7 +18,7 @@ from ...errors import ConfigurationError
 from ...metadata.etcd.local_server import LocalEtcd
 from ...spark.launch import require_java, require_packages
 from ...version import install_hint
-from ..output import EXIT_USAGE, cli_errors, counted, execute, fail, print_line, remark, set_up_logging
+from ..output import EXIT_USAGE, cli_errors, counted, execute, fail, print_line, print_notice, set_up_logging
 from ..session import Stop, stoppable
 from . import tls as local_tls
 from .cluster import LocalCluster
@@ -112,7 +112,7 @@ async def _local(
             if spark is not None and not await _started(spark.start(), stop, stack, spark.stop):
                 return
             lines = [await stack.enter_async_context(service(cluster)) for service in services]
-            _introduce(cluster, spark)
+            _print_addresses(cluster, spark)
             for line in lines:
                 print_line(line)
             if cluster.http:
@@ -161,7 +161,7 @@ async def _store(directory: Path, zookeeper: bool, etcd: bool) -> AsyncIterator[
         await store.stop()
 
 
-def _introduce(cluster: LocalCluster, spark: LocalSpark | None) -> None:
+def _print_addresses(cluster: LocalCluster, spark: LocalSpark | None) -> None:
     tls = (
         local_tls.write_client_settings(cluster.directory, cluster.uri) if local_tls.enabled(cluster.directory) else ""
     )
@@ -171,8 +171,8 @@ def _introduce(cluster: LocalCluster, spark: LocalSpark | None) -> None:
     if tls:
         print_line(tls)
     for name in cluster.left_out:
-        remark(f"bookie {name} in this directory is not started: entries stored only there are unavailable")
-    remark(
+        print_notice(f"bookie {name} in this directory is not started: entries stored only there are unavailable")
+    print_notice(
         f"{counted(len(cluster.bookies), 'bookie is running', 'bookies are running')}: "
         f"{', '.join(bookie.id for bookie in cluster.bookies)}\n"
         f"connect with:  export BOOKKEEPER_URI='{cluster.uri}'{f' MASTER={spark.url}' if spark else ''}\n"
@@ -185,16 +185,16 @@ def _introduce(cluster: LocalCluster, spark: LocalSpark | None) -> None:
 async def _watch(cluster: LocalCluster, spark: LocalSpark | None, stop: Stop) -> None:
     """Report bookies and Spark processes that exit, until a stop is requested."""
     reported: set[str] = set()
-    while not stop.asked.is_set():
+    while not stop.requested.is_set():
         for member in cluster.bookies:
             if not member.running and member.name not in reported:
                 reported.add(member.name)
-                remark(f"bookie {member.id} {member.how_it_ended()}")
+                print_notice(f"bookie {member.id} {member.describe_exit()}")
         for name in spark.ended() if spark is not None else ():
             if name not in reported:
                 reported.add(name)
-                remark(f"Spark's {name} has exited: see its log in {cluster.directory / 'spark'}")
+                print_notice(f"Spark's {name} has exited: see its log in {cluster.directory / 'spark'}")
         if all(bookie.name in reported for bookie in cluster.bookies):
             fail("all bookies have exited", EXIT_USAGE)
         with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(stop.asked.wait(), 0.5)
+            await asyncio.wait_for(stop.requested.wait(), 0.5)

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from ...runtime.ports import HOST, free_port
-from .cluster import LOOK_SECONDS, ClusterError
+from .cluster import POLL_SECONDS, ClusterError
 
 START_TIMEOUT_SECONDS = 120.0
 STOP_TIMEOUT_SECONDS = 30.0
@@ -107,7 +107,7 @@ class LocalSpark:
         while await loop.run_in_executor(None, self._alive) < workers:
             if ended := self.ended():
                 raise ClusterError(f"Spark {ended[0]} exited: see {self.log(ended[0])}")
-            await asyncio.sleep(LOOK_SECONDS)
+            await asyncio.sleep(POLL_SECONDS)
 
     def _alive(self) -> int:
         """Return the master's count of live workers, or -1 if it does not respond yet."""

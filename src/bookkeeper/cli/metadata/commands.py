@@ -14,7 +14,7 @@ from ...errors import NotInitialized
 from ...metadata.formats.backup import BackupError
 from ...metadata.restores import RestoreRecords
 from ..options import grouped
-from ..output import EXIT_USAGE, activity, counted, fail, print_line, remark
+from ..output import EXIT_USAGE, activity, counted, fail, print_line, print_notice
 from ..session import Access, Session, run_on_cluster
 from ..settings import ClusterOptions
 from .backup import Contents, back_up, verify
@@ -48,7 +48,9 @@ def backup_command(
                 session.runtime, session.driver, uri, file, [] if no_streams else namespaces or None
             )
         for path in foreign:
-            remark(f"skipped namespace {path}: it is bound to another cluster or address; --namespace includes it")
+            print_notice(
+                f"skipped namespace {path}: it is bound to another cluster or address; --namespace includes it"
+            )
         print_line(f"wrote {file}: {_describe(contents)}")
 
     run_on_cluster(cluster, work, Access.STORE)
@@ -72,11 +74,11 @@ def restore_command(file: FileArgument, cluster: ClusterOptions) -> None:
             with activity(f"restoring {file}"):
                 kept = await restore(session.runtime, session.driver, uri, opened, contents)
             if session.driver.restores.id_warning:
-                remark(f"warning: {session.driver.restores.id_warning}")
+                print_notice(f"warning: {session.driver.restores.id_warning}")
             return kept
 
         for path in run_on_cluster(cluster, work, Access.NEW_STORE):
-            remark(
+            print_notice(
                 f"kept namespace {path} as the store has it, instead of loading it from the backup. Unless an "
                 "interrupted run of this restore wrote it, it may lack streams and segments of the backup, or refer "
                 "to ledgers that the backup lacks. To replace it, stop the bookies, run `bookkeeper shell "
@@ -110,9 +112,9 @@ def resume_gc_command(
             print_line(f"garbage collection is not suspended at {uri}")
             return
         if status.id_warning:
-            remark(f"warning: {status.id_warning}")
+            print_notice(f"warning: {status.id_warning}")
         for risk in (risks := status.risks()):
-            remark(risk)
+            print_notice(risk)
         if risks and not force:
             raise BackupError(f"resuming at {uri} may delete this data for good; save it, then pass --force")
         await records.resume_gc(status.hold.version)

@@ -11,6 +11,7 @@ import typer
 
 from . import (
     autorecovery,
+    bookie_ids,
     bookies,
     cluster,
     cookies,
@@ -21,12 +22,10 @@ from . import (
     journals,
     ledgers,
     recovery,
-    renames,
-    trials,
+    sanity,
     why,
 )
-from .offline import begin, checks, engines, looks, mending, repair_cookie
-from .offline import renames as cookie_renames
+from .offline import checks, engines, formatting, listing, rebuild_index, repair_cookie, update_cookie
 
 app = typer.Typer(
     no_args_is_help=True,
@@ -40,13 +39,13 @@ SUBJECTS: dict[str, dict[str, Any]] = {
         "nukeexistingcluster": cluster.nukeexistingcluster,
         "whatisinstanceid": cluster.whatisinstanceid,
         "clusterinfo": bookies.clusterinfo,
-        "simpletest": trials.simpletest,
+        "simpletest": sanity.simpletest,
     },
     "Running bookies": {
         "listbookies": bookies.listbookies,
         "bookieinfo": bookies.bookieinfo,
         "endpointinfo": bookies.endpointinfo,
-        "bookiesanity": trials.bookiesanity,
+        "bookiesanity": sanity.bookiesanity,
     },
     "Ledgers": {
         "listledgers": ledgers.listledgers,
@@ -73,22 +72,22 @@ SUBJECTS: dict[str, dict[str, Any]] = {
         "cookie_update": cookies.cookie_update,
         "cookie_delete": cookies.cookie_delete,
         "cookie_generate": cookies.cookie_generate,
-        "updatecookie": cookie_renames.updatecookie,
-        "updateledgers": renames.updateledgers,
-        "updateBookieInLedger": renames.update_bookie_in_ledger,
+        "updatecookie": update_cookie.updatecookie,
+        "updateledgers": bookie_ids.updateledgers,
+        "updateBookieInLedger": bookie_ids.update_bookie_in_ledger,
     },
     "Inspecting a bookie's files": {
-        "listfilesondisc": looks.listfilesondisc,
+        "listfilesondisc": listing.listfilesondisc,
         "readjournal": journals.readjournal,
         "lastmark": journals.lastmark,
         "readlog": entry_logs.readlog,
         "readlogmetadata": entry_logs.readlogmetadata,
-        "activeledgers": looks.activeledgers,
+        "activeledgers": listing.activeledgers,
         "ledger": index.ledger,
     },
     "Preparing and changing a stopped bookie": {
-        "initbookie": begin.initbookie,
-        "bookieformat": begin.bookieformat,
+        "initbookie": formatting.initbookie,
+        "bookieformat": formatting.bookieformat,
         "expand-storage": expansion.expand_storage,
         "restore-disk": disks.restore_disk,
         "remove-disk": disks.remove_disk,
@@ -98,8 +97,8 @@ SUBJECTS: dict[str, dict[str, Any]] = {
     "Checking and rebuilding a stopped bookie's indexes": {
         "localconsistencycheck": checks.localconsistencycheck,
         "check-db-ledgers-index": checks.check_db_ledgers_index,
-        "rebuild-db-ledger-locations-index": mending.rebuild_db_ledger_locations_index,
-        "rebuild-db-ledgers-index": mending.rebuild_db_ledgers_index,
+        "rebuild-db-ledger-locations-index": rebuild_index.rebuild_db_ledger_locations_index,
+        "rebuild-db-ledgers-index": rebuild_index.rebuild_db_ledgers_index,
         "regenerate-interleaved-storage-index-file": engines.regenerate_interleaved_storage_index_file,
     },
 }

@@ -15,7 +15,7 @@ from ...metadata.api import BookieServiceInfo, Endpoint, MetadataDriver, Mode
 from ...runtime import Runtime
 from ...types import BookieId
 from ..options import JsonOption, grouped
-from ..output import EXIT_USAGE, console, fail, print_json, print_line, remark
+from ..output import EXIT_USAGE, console, fail, print_json, print_line, print_notice
 from ..session import Access, Session, run_on_cluster
 from ..settings import ClusterOptions
 
@@ -34,13 +34,13 @@ def listbookies(
     if readwrite + readonly + every != 1:
         fail("pass exactly one of -rw, -ro and -a", EXIT_USAGE)
 
-    async def work(session: Session) -> list[Place]:
+    async def work(session: Session) -> list[BookieAddress]:
         discovery = session.driver.discovery
         if every:
             found = await discovery.list_all()
         else:
             found = await discovery.list(Mode.WRITABLE if readwrite else Mode.READ_ONLY)
-        return [await _place(session.runtime, session.driver, bookie) for bookie in sorted(found.value)]
+        return [await _resolve(session.runtime, session.driver, bookie) for bookie in sorted(found.value)]
 
     rows = run_on_cluster(cluster, work)
     if as_json:
@@ -55,7 +55,7 @@ def listbookies(
 
 
 @dataclass(frozen=True)
-class Place:
+class BookieAddress:
     """A bookie's network address, which is unknown unless it is running."""
 
     bookie: BookieId
@@ -69,43 +69,43 @@ class Place:
         return f"BookieID:{self.bookie}, IP:{self.ip}, Port:{self.port or 0}, Hostname:{self.name}"
 
 
-async def _place(runtime: Runtime, driver: MetadataDriver, bookie: BookieId) -> Place:
+async def _resolve(runtime: Runtime, driver: MetadataDriver, bookie: BookieId) -> BookieAddress:
     try:
         at = (await driver.discovery.info(bookie)).bookie_rpc()
     except MetadataError:
         at = None
     if at is None:
-        return Place(bookie)
+        return BookieAddress(bookie)
     try:
         address = await runtime.network.resolve(at.host)
         named = await runtime.network.host_name(address) if address == at.host else at.host
     except OSError:
-        return Place(bookie, at.host, at.port)
-    return Place(bookie, at.host, at.port, address, named)
+        return BookieAddress(bookie, at.host, at.port)
+    return BookieAddress(bookie, at.host, at.port, address, named)
 
 
 @grouped
 def bookieinfo(cluster: ClusterOptions, as_json: JsonOption = False) -> None:
     """Show the free and total disk space of all running bookies."""
 
-    async def work(session: Session) -> tuple[list[Place], dict[BookieId, BookieInfo]]:
+    async def work(session: Session) -> tuple[list[BookieAddress], dict[BookieId, BookieInfo]]:
         running = sorted(await session.client.writable_bookies() | await session.client.readonly_bookies())
         return [
-            await _place(session.runtime, session.driver, bookie) for bookie in running
+            await _resolve(session.runtime, session.driver, bookie) for bookie in running
         ], await session.client.bookie_info()
 
-    places, space = run_on_cluster(cluster, work, Access.ADMIN)
+    addresses, space = run_on_cluster(cluster, work, Access.ADMIN)
     free, total = sum(info.free for info in space.values()), sum(info.total for info in space.values())
     if as_json:
         bookies = [{"bookie": bookie, "free": info.free, "total": info.total} for bookie, info in space.items()]
         print_json({"bookies": bookies, "free": free, "total": total})
         return
     console.print("Free disk space info:")
-    for place in places:
-        if (info := space.get(place.bookie)) is None:
-            remark(f"{place.bookie} did not respond")
+    for address in addresses:
+        if (info := space.get(address.bookie)) is None:
+            print_notice(f"{address.bookie} did not respond")
         else:
-            typer.echo(f"{place}:\tFree: {size_text(info.free)}\tTotal: {size_text(info.total)}")
+            typer.echo(f"{address}:\tFree: {size_text(info.free)}\tTotal: {size_text(info.total)}")
     typer.echo(f"Total free disk space in the cluster:\t{size_text(free)}")
     typer.echo(f"Total disk capacity in the cluster:\t{size_text(total)}")
 

@@ -18,10 +18,10 @@ from ...config import ServerConfiguration
 from ...runtime import Runtime
 from ..directory_lock import exclusive
 from ..options import JsonOption
-from ..output import execute, print_json, remark
+from ..output import execute, print_json, print_notice
 from ..settings import ConfOption, Sources
-from .offline.place import Place, check_cluster, place_of, telling
-from .places import required
+from .bookie_files import required
+from .offline.bookie import OfflineBookie, check_cluster, open_bookie, progress_line
 
 DirectoryArgument = Annotated[
     str, typer.Argument(metavar="DIRECTORY", help="A ledger or index directory, as the settings name it.")
@@ -39,9 +39,11 @@ def restore_disk(directory: DirectoryArgument, conf: ConfOption = None, as_json:
 
     async def work(runtime: Runtime) -> tuple[int | None, list[str], Salvaged | None, list[str]]:
         files = runtime.files
-        async with _stopped(runtime, config, root) as place, telling("reading") as show:
-            copied = await relocation.restore_disk(runtime, config, place.driver, place.identity.bookie_id, root, show)
-            unused = await _unused(runtime, place)
+        async with _stopped(runtime, config, root) as bookie, progress_line("reading") as show:
+            copied = await relocation.restore_disk(
+                runtime, config, bookie.driver, bookie.identity.bookie_id, root, show
+            )
+            unused = await _unused(runtime, bookie)
             old = relocation.set_aside(files, root, unused)
             left = [path for path in unused if current(path) not in old]
             in_use = substitutes.applied(config, substitutes.on_disk(files, config))
@@ -49,7 +51,12 @@ def restore_disk(directory: DirectoryArgument, conf: ConfOption = None, as_json:
                 return copied, old, Salvaged(0, []), left
             if dirty.FILES in dirty.may_be_lost(files, in_use.ledgerDirectories):
                 return copied, old, None, left
-            return copied, old, await salvage(runtime, in_use, place.driver, place.identity.bookie_id, old, show), left
+            return (
+                copied,
+                old,
+                await salvage(runtime, in_use, bookie.driver, bookie.identity.bookie_id, old, show),
+                left,
+            )
 
     copied, old, salvaged, left = execute(work)
     if as_json:
@@ -88,12 +95,12 @@ def remove_disk(directory: DirectoryArgument, conf: ConfOption = None, as_json: 
     root = _as_configured(config, directory)
 
     async def work(runtime: Runtime) -> tuple[str, int | None, list[str], dict[str, str]]:
-        async with _stopped(runtime, config, root) as place, telling("copying") as show:
-            stored = await substitutes.stored_cookie(place.driver, place.identity.bookie_id)
+        async with _stopped(runtime, config, root) as bookie, progress_line("copying") as show:
+            stored = await substitutes.stored_cookie(bookie.driver, bookie.identity.bookie_id)
             before = substitutes.named_in(stored.value, config) if stored else {}
-            moved = await relocation.remove_disk(runtime, config, place.driver, place.identity.bookie_id, root, show)
+            moved = await relocation.remove_disk(runtime, config, bookie.driver, bookie.identity.bookie_id, root, show)
             lost = {owner: path for owner, path in before.items() if relocation.is_hosted(path, root)}
-            return *moved, await _unused(runtime, place), lost
+            return *moved, await _unused(runtime, bookie), lost
 
     path, copied, left, lost = execute(work)
     after = substitutes.applied(config, {root: path}).model_dump()
@@ -125,17 +132,17 @@ def _as_configured(config: ServerConfiguration, directory: str) -> str:
     return next((root for root in Directories.of(config).data if root.rstrip("/") == directory.rstrip("/")), directory)
 
 
-async def _unused(runtime: Runtime, place: Place) -> list[str]:
-    stored = await substitutes.stored_cookie(place.driver, place.identity.bookie_id)
+async def _unused(runtime: Runtime, bookie: OfflineBookie) -> list[str]:
+    stored = await substitutes.stored_cookie(bookie.driver, bookie.identity.bookie_id)
     return relocation.unused_substitutes(runtime.files, stored.value) if stored else []
 
 
 @asynccontextmanager
-async def _stopped(runtime: Runtime, config: ServerConfiguration, root: str) -> AsyncIterator[Place]:
+async def _stopped(runtime: Runtime, config: ServerConfiguration, root: str) -> AsyncIterator[OfflineBookie]:
     """Lock the bookie, and check it through the directories that it uses outside `root`, which may be unreadable."""
-    remark(f"target: {root}")
+    print_notice(f"target: {root}")
     with exclusive(config):
-        async with place_of(runtime, config, any_cluster=True) as opened:
+        async with open_bookie(runtime, config, any_cluster=True) as opened:
             # Ask the store: the cookies on disk cannot confirm a substitute whose own disk has failed.
             stored = await substitutes.stored_cookie(opened.driver, opened.identity.bookie_id)
             in_use = Directories.of(
@@ -145,7 +152,7 @@ async def _stopped(runtime: Runtime, config: ServerConfiguration, root: str) -> 
                 tuple(each for each in roots if each != root and not relocation.is_hosted(each, root))
                 for roots in (in_use.ledger, in_use.index)
             )
-            place = replace(opened, config=replace(in_use, ledger=ledger, index=index).applied_to(config))
-            await check_cluster(runtime, place.config, place.driver)
-            await place.check_stopped()
-            yield place
+            bookie = replace(opened, config=replace(in_use, ledger=ledger, index=index).applied_to(config))
+            await check_cluster(runtime, bookie.config, bookie.driver)
+            await bookie.check_stopped()
+            yield bookie

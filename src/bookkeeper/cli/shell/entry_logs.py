@@ -15,8 +15,8 @@ from ...runtime import Runtime
 from ..options import JsonOption
 from ..output import EXIT_USAGE, execute, fail, print_json
 from ..settings import ConfOption
-from .places import as_file, directories, only_one
-from .records import JsonLinesOption, MessageOption, headline, of_data, print_record
+from .bookie_files import as_file, directories, find_file
+from .records import JsonLinesOption, MessageOption, entry_fields, headline, print_record
 
 
 def _entry_log(log: str, conf: Path | None, base: int = 10) -> tuple[Path, int]:
@@ -24,7 +24,7 @@ def _entry_log(log: str, conf: Path | None, base: int = 10) -> tuple[Path, int]:
     path = as_file(log, LOG_SUFFIX, base)
     if path is None:
         name = log if log.endswith(LOG_SUFFIX) else log_name(int(log, base))
-        path = only_one(name, directories(conf).ledger, "pass the path of the file")
+        path = find_file(name, directories(conf).ledger, "pass the path of the file")
     log_id = parse_log_name(path.name)
     if log_id is None:
         fail(f"{path} is not the name of an entry log: <hex id>{LOG_SUFFIX}", EXIT_USAGE)
@@ -62,7 +62,7 @@ def readlog(
         fail("an entry id requires a ledger id: pass -l too", EXIT_USAGE)
     path, log_id = _entry_log(log, conf)
 
-    async def look(runtime: Runtime) -> None:
+    async def work(runtime: Runtime) -> None:
         with runtime.files.open(str(path)) as file:
             headline(as_json, f"Scan entry log {log_id} ({path.name})")
             scan = LogScan(file, log_id)
@@ -79,7 +79,7 @@ def readlog(
                 if wanted:
                     body = scan.entry(record)
                     about = {"ledger": record.ledger_id, "entry": record.entry_id, "offset": begin, "size": record.size}
-                    print_record(about | of_data(body), body, message, as_json)
+                    print_record(about | entry_fields(body), body, message, as_json)
         if scan.torn and scan.sealed:
             fail(f"{path} is damaged: it was sealed, but the data after {after} cannot be read as records")
         if scan.damaged:
@@ -87,7 +87,7 @@ def readlog(
         if scan.torn:
             fail(f"{path} was not sealed and has an incomplete record after {after}: a crash may have truncated it")
 
-    execute(look)
+    execute(work)
 
 
 def readlogmetadata(
@@ -102,7 +102,7 @@ def readlogmetadata(
     """
     path, log_id = _entry_log(log, conf, 16)
 
-    async def look(runtime: Runtime) -> None:
+    async def work(runtime: Runtime) -> None:
         with runtime.files.open(str(path)) as file:
             scan = LogScan(file, log_id)
             sizes = scan.ledgers_map() if scan.sealed and not scan.torn else _counted(scan)
@@ -115,7 +115,7 @@ def readlogmetadata(
         if scan.torn:
             fail(f"{path} is truncated or damaged: only the readable records were counted")
 
-    execute(look)
+    execute(work)
 
 
 def _counted(scan: LogScan) -> dict[int, int]:

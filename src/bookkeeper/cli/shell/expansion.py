@@ -11,8 +11,8 @@ from ...runtime import Runtime
 from ..options import JsonOption
 from ..output import print_json
 from ..settings import ConfOption
-from .offline.place import announce_files, execute_exclusively, place_of, telling
-from .places import configured
+from .bookie_files import bookie_settings
+from .offline.bookie import announce_files, execute_exclusively, open_bookie, progress_line
 
 SkipOption = Annotated[
     bool, typer.Option("--skip-damaged", help="Drop unreadable entries; the bookie fetches them from other replicas.")
@@ -25,14 +25,14 @@ def expand_storage(conf: ConfOption = None, skip_damaged: SkipOption = False, as
     First append the empty directories to `ledgerDirectories`. If the command is interrupted, run it again: the bookie
     does not start until it has finished.
     """
-    config = configured(conf)
+    config = bookie_settings(conf)
     announce_files(config, "the ledger storage")
 
     async def work(runtime: Runtime) -> int | None:
-        async with place_of(runtime, config) as place, telling("moving") as progress:
-            await place.check_stopped()
+        async with open_bookie(runtime, config) as bookie, progress_line("moving") as progress:
+            await bookie.check_stopped()
             return await procedure.expand_storage(
-                runtime, config, place.driver, place.identity.bookie_id, progress, skip_damaged=skip_damaged
+                runtime, config, bookie.driver, bookie.identity.bookie_id, progress, skip_damaged=skip_damaged
             )
 
     moved = execute_exclusively(config, work)

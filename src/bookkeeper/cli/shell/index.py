@@ -19,7 +19,7 @@ from ...errors import CorruptStorageError
 from ...runtime import Runtime
 from ..output import EXIT_USAGE, execute, fail
 from ..settings import ConfOption
-from .places import current_of, directories
+from .bookie_files import current_of, directories
 from .records import JsonLinesOption, KeysOption, json_line, key_text
 
 LOOKED_UP_AT_ONCE = 1000
@@ -54,7 +54,7 @@ def ledger(
             fail(f"-l {number}: directories are 0 to {len(roots) - 1}", EXIT_USAGE)
         roots = [roots[number]]
 
-    async def look(runtime: Runtime) -> None:
+    async def work(runtime: Runtime) -> None:
         found = False
         in_files = _has_index_files(runtime, [str(current_of(root)) for root in roots])
         read_data, read_locations = (_header, _slots) if in_files else (_ledger_data, _locations)
@@ -70,7 +70,7 @@ def ledger(
         if not found:
             fail(f"ledger {ledger_id} is not in the index in {', '.join(str(current_of(root)) for root in roots)}")
 
-    execute(look)
+    execute(work)
 
 
 def _print_location(ledger_id: int, entry_id: int, location: int, path: Path, as_json: bool) -> None:

@@ -19,17 +19,17 @@ from ...bookie.journal.last_mark import MarkFiles
 from ...bookie.journal.scan import JournalScan, read_header
 from ...errors import CorruptStorageError
 from ...runtime import Files, Runtime
-from ..output import EXIT_USAGE, complain, execute, fail
+from ..output import EXIT_USAGE, execute, fail, print_error
 from ..settings import ConfOption
-from .places import as_file, directories, only_one
+from .bookie_files import as_file, directories, find_file
 from .records import (
     JsonLinesOption,
     KeysOption,
     MessageOption,
+    entry_fields,
     headline,
     json_line,
     key_text,
-    of_data,
     print_record,
 )
 
@@ -56,12 +56,12 @@ def readjournal(
     if path is None:
         name = journal if journal.endswith(JOURNAL_SUFFIX) else journal_name(int(journal))
         roots = [directory] if directory is not None else directories(conf).journal
-        path = only_one(name, roots, "choose one with -dir")
+        path = find_file(name, roots, "choose one with -dir")
     ids = journal_ids([path.name])
     if not ids:
         fail(f"{path} is not the name of a journal: <hex id>{JOURNAL_SUFFIX}", EXIT_USAGE)
 
-    async def look(runtime: Runtime) -> None:
+    async def work(runtime: Runtime) -> None:
         with runtime.files.open(str(path)) as file:
             headline(as_json, f"Scan journal {ids[0]} ({path.name})")
             end, last = _next_journal(runtime.files, path, ids[0])
@@ -69,13 +69,13 @@ def readjournal(
             headline(as_json, f"Journal Version : {scan.header.version}")
             while records := scan.next_records():
                 for record in records:
-                    print_record(_of_journal(record, show_keys), record.body, message, as_json)
+                    print_record(_record_fields(record, show_keys), record.body, message, as_json)
         if scan.skipped:
-            complain(f"{path}: skipped {scan.skipped} records of unknown kinds")
+            print_error(f"{path}: skipped {scan.skipped} records of unknown kinds")
         if scan.torn is not None:
             fail(f"{path} ends at {scan.position}, followed by an incomplete record: {scan.torn}")
 
-    execute(look)
+    execute(work)
 
 
 def _next_journal(files: Files, path: Path, journal_id: int) -> tuple[int | None, bool]:
@@ -95,10 +95,10 @@ def _next_journal(files: Files, path: Path, journal_id: int) -> tuple[int | None
     return None, True
 
 
-def _of_journal(record: JournalRecord, show_keys: bool) -> dict[str, Any]:
+def _record_fields(record: JournalRecord, show_keys: bool) -> dict[str, Any]:
     about: dict[str, Any] = {"ledger": record.ledger_id, "entry": record.entry_id, "offset": record.offset}
     if record.entry_id >= 0:
-        return about | {"size": len(record.body)} | of_data(record.body)
+        return about | {"size": len(record.body)} | entry_fields(record.body)
     kinds = {LEDGER_KEY: "master key", FENCE: "fence", EXPLICIT_LAC: "explicit LAC"}
     size = _META_HEAD + (0 if record.entry_id == FENCE else 4 + len(record.body))
     about |= {"size": size, "type": "META", "kind": kinds.get(record.entry_id, "unknown")}
@@ -112,14 +112,14 @@ def lastmark(conf: ConfOption = None, as_json: JsonLinesOption = False) -> None:
 
     This is the latest mark in any ledger directory, or 0 and 0 if there is none.
     """
-    places = directories(conf)
-    roots = [current(root) for root in places.ledger]
+    dirs = directories(conf)
+    roots = [current(root) for root in dirs.ledger]
 
-    async def look(runtime: Runtime) -> None:
+    async def work(runtime: Runtime) -> None:
         if not any(runtime.files.is_dir(root) for root in roots):
             fail(f"there is no directory {' and no '.join(roots)}")
-        for index, journal in enumerate(places.journal):
-            name = mark_name(index, len(places.journal))
+        for index, journal in enumerate(dirs.journal):
+            name = mark_name(index, len(dirs.journal))
             mark = MarkFiles(runtime.files, roots, name).read().mark
             if as_json:
                 json_line({"journal": mark.journal_id, "pos": mark.offset, "dir": current(journal)})
@@ -129,4 +129,4 @@ def lastmark(conf: ConfOption = None, as_json: JsonLinesOption = False) -> None:
                     f"Pos - {mark.offset}"
                 )
 
-    execute(look)
+    execute(work)

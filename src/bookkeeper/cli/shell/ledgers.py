@@ -26,7 +26,17 @@ from ...runtime.disk.files import RealFiles
 from ...types import BookieId
 from ..ledger import describe
 from ..options import JsonOption, grouped
-from ..output import EXIT_ERROR, EXIT_USAGE, agreed, complain, console, fail, print_json, print_line, remark
+from ..output import (
+    EXIT_ERROR,
+    EXIT_USAGE,
+    confirm_on_terminal,
+    console,
+    fail,
+    print_error,
+    print_json,
+    print_line,
+    print_notice,
+)
 from ..session import Access, Session, run_on_cluster
 from ..settings import ClusterOptions
 from ..target import LedgerTargets, announce
@@ -81,7 +91,7 @@ async def _listed(
                 if bookie is None or stores_entries(record, BookieId(bookie)):
                     yield ledger_id, record if meta else None
             elif bookie is None:
-                complain(str(record))
+                print_error(str(record))
                 yield ledger_id, None
 
 
@@ -126,10 +136,10 @@ async def _restored(driver: MetadataDriver, record: LedgerMetadata, update: bool
     if update:
         try:
             stored = await driver.ledgers.read(record.ledger_id)
-            remark(f"replacing {metadata_line(stored.value)}")
+            print_notice(f"replacing {metadata_line(stored.value)}")
             return (await driver.ledgers.write(record.ledger_id, record, stored.version)).value
         except CorruptMetadata as error:
-            remark(f"replacing a record that cannot be parsed: {error}")
+            print_notice(f"replacing a record that cannot be parsed: {error}")
             return (await driver.ledgers.write(record.ledger_id, record, ANY)).value
         except NoSuchLedger:
             pass
@@ -191,7 +201,7 @@ def readledger(
                 replicas = Replicas(session.client.context, reader.metadata, digest_of(reader.metadata))
                 return await _print_copies(replicas, BookieId(bookie), first, end, message, as_json)
             if end > reader.last_add_confirmed:
-                complain(f"there is no entry {end}: {reader.last_add_confirmed} is the last confirmed")
+                print_error(f"there is no entry {end}: {reader.last_add_confirmed} is the last confirmed")
             async with aclosing(reader.entries(first, min(end, reader.last_add_confirmed))) as entries:
                 async for entry in entries:
                     about = {"ledger": ledger_id, "entry": entry.entry_id, "size": entry.ledger_length}
@@ -218,7 +228,7 @@ async def _print_copies(
             )
         else:
             status = CopyStatus.UNREADABLE if reply.unreadable else copy.status
-            complain(f"Failed to read entry {entry_id} -- {status.value}: {copy.detail}")
+            print_error(f"Failed to read entry {entry_id} -- {status.value}: {copy.detail}")
             code = EXIT_ERROR
     return code
 
@@ -246,7 +256,7 @@ def deleteledger(
     """Delete a ledger. Garbage collection reclaims its disk space later."""
     target = announce(cluster, f"ledger {ledger_id}")
     ledgers = LedgerTargets(target, [ledger_id])
-    if not force and not agreed(f"Are your sure to delete Ledger : {ledger_id}?"):
+    if not force and not confirm_on_terminal(f"Are your sure to delete Ledger : {ledger_id}?"):
         fail("nothing was changed", EXIT_ERROR)
     run_on_cluster(target, ledgers.delete)
     if as_json:

@@ -30,7 +30,7 @@ def key_text(key: bytes, show: bool) -> str:
     return key.hex() if show else f"sha256:{hashlib.sha256(key).hexdigest()[:8]}"
 
 
-def of_data(body: bytes) -> dict[str, Any]:
+def entry_fields(body: bytes) -> dict[str, Any]:
     """Return the fields of an entry's header, or only its type if it is too short."""
     if len(body) < _ENTRY_HEAD.size:
         return {"type": "DATA"}

@@ -17,7 +17,7 @@ from ...errors import ConfigurationError
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...types import BookieId, parse_bookie_id
 from ..options import JsonOption, grouped, rate_option
-from ..output import EXIT_ERROR, EXIT_USAGE, complain, console, fail, print_json, print_line, remark, sure
+from ..output import EXIT_ERROR, EXIT_USAGE, console, fail, print_error, print_json, print_line, print_notice, sure
 from ..session import Access, Session, run_on_cluster
 from ..settings import ClusterOptions
 from ..target import announce
@@ -96,20 +96,22 @@ def recover(
     if options.close and (ledger_id is None or options.skip_open or options.query):
         fail("--closeUnrecoverable needs --ledger, and excludes --skipOpenLedgers and --query", EXIT_USAGE)
     if options.query:
-        _print_query(run_on_cluster(cluster, partial(_concerned, sources, ledger_id), Access.ADMIN), sources, as_json)
+        _print_query(
+            run_on_cluster(cluster, partial(_affected_ledgers, sources, ledger_id), Access.ADMIN), sources, as_json
+        )
         return
     target = None
     if not dry_run:
         target = announce(cluster, f"the ledgers of {', '.join(sources)}")
         if options.close:
-            remark(f"ledger {ledger_id} will lose the entries that only these bookies held")
+            print_notice(f"ledger {ledger_id} will lose the entries that only these bookies held")
         if not options.force and not sure(f"Are you sure to recover {', '.join(sources)}?"):
             fail("nothing was changed", EXIT_ERROR)
-    said = (lambda _: None) if as_json else partial(_print_outcome, sources=sources, dry_run=dry_run)
+    on_outcome = (lambda _: None) if as_json else partial(_print_outcome, sources=sources, dry_run=dry_run)
     config = cluster.settings(replicationRateByBytes=options.rate)
     outcomes = run_on_cluster(
         target or cluster,
-        partial(_recover, sources, options, config, said),
+        partial(_recover, sources, options, config, on_outcome),
         Access.ADMIN,
         replicationRateByBytes=options.rate,
     )
@@ -120,7 +122,7 @@ def recover(
         fail(f"{len(failed)} of {len(outcomes)} ledgers could not be recovered")
 
 
-async def _concerned(sources: list[BookieId], ledger_id: int | None, session: Session) -> list[LedgerMetadata]:
+async def _affected_ledgers(sources: list[BookieId], ledger_id: int | None, session: Session) -> list[LedgerMetadata]:
     """Return the ledgers that name one of these bookies."""
     return [record async for record in ledgers_of(session.driver, sources) if ledger_id in (None, record.ledger_id)]
 
@@ -129,7 +131,7 @@ async def _recover(
     sources: list[BookieId],
     options: RecoverOptions,
     config: ServerConfiguration,
-    said: Callable[[LedgerOutcome], None],
+    on_outcome: Callable[[LedgerOutcome], None],
     session: Session,
 ) -> list[LedgerOutcome]:
     """Re-replicate the ledgers of `sources`, and report each outcome as soon as it is known."""
@@ -139,7 +141,7 @@ async def _recover(
         closed = await close_unrecoverable(driver, client.context, options.ledger_id, sources, dry_run=options.dry_run)
         if closed is not None:
             verb = "Would close" if options.dry_run else "Closed"
-            remark(f"{verb} ledger {options.ledger_id} at entry {closed.last_entry_id}")
+            print_notice(f"{verb} ledger {options.ledger_id} at entry {closed.last_entry_id}")
             if options.dry_run:
                 return [LedgerOutcome(options.ledger_id, fenced=True)]
     recovery = Recovery(client, repair, sources, skip_open=options.skip_open, dry_run=options.dry_run)
@@ -148,11 +150,11 @@ async def _recover(
     ids = (record.ledger_id async for record in ledgers_of(driver, sources, unreadable))
     async for outcome in recovery.recover_all(each async for each in ids if options.ledger_id in (None, each)):
         outcomes.append(outcome)
-        said(outcome)
+        on_outcome(outcome)
     for each in unreadable:
         if options.ledger_id in (None, each):
             outcomes.append(LedgerOutcome(each, error="its metadata cannot be parsed; see `bookkeeper doctor`"))
-            said(outcomes[-1])
+            on_outcome(outcomes[-1])
     if options.delete_cookie and not options.dry_run and not any(outcome.error for outcome in outcomes):
         for bookie in sources:
             await remove_cookie(driver, bookie)
@@ -175,7 +177,7 @@ def _print_outcome(outcome: LedgerOutcome, sources: list[BookieId], dry_run: boo
         print_line(f"    old ensemble : {_marked(move.old, sources)}")
         print_line(f"    new ensemble : {_marked(move.new, sources)}")
     if outcome.error:
-        complain(f"ledger {outcome.ledger_id}: {outcome.error}")
+        print_error(f"ledger {outcome.ledger_id}: {outcome.error}")
 
 
 def _as_json(outcome: LedgerOutcome) -> dict[str, object]:
@@ -219,12 +221,12 @@ def decommissionbookie(
     target = announce(cluster, f"bookie {source}")
 
     def waits(ledgers: int, seconds: float) -> None:
-        remark(
+        print_notice(
             f"Count of Ledgers which need to be rereplicated: {ledgers}, waiting {seconds:.0f} seconds for next check"
         )
 
     def blocked(ledger_id: int, reason: str) -> None:
-        remark(f"ledger {ledger_id} is blocked: {reason}")
+        print_notice(f"ledger {ledger_id} is blocked: {reason}")
 
     async def work(session: Session) -> bool:
         repair = repair_with(session.runtime, cluster.settings(), session.driver, session.client)
@@ -236,4 +238,4 @@ def decommissionbookie(
     if had_cookie:
         print_line(f"Cookie of the decommissioned bookie: {source} is deleted successfully")
     else:
-        remark(f"bookie {source} had no cookie")
+        print_notice(f"bookie {source} had no cookie")

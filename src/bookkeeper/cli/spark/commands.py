@@ -13,7 +13,7 @@ import typer
 
 from ...spark.launch import require_java, require_packages
 from ..options import DEFAULT_NAMESPACE, NamespaceOption, PasswordOptions, duration_option, grouped, pairs
-from ..output import cli_errors, console, counted, execute, fail, human_bytes, print_json, print_table, remark
+from ..output import cli_errors, console, counted, execute, fail, human_bytes, print_json, print_notice, print_table
 from ..settings import SparkClusterOptions
 from .common import (
     DryRunOption,
@@ -124,14 +124,14 @@ def export_stream(
         files = f"{counted(report.files, 'file')}, {human_bytes(report.file_bytes)}"
         typer.echo(f"{counted(report.rows, 'record')} exported to {report.output}: {files}")
         if report.lost_entries:
-            remark(f"skipped {counted(report.lost_entries, 'missing record')}")
+            print_notice(f"skipped {counted(report.lost_entries, 'missing record')}")
 
 
 # --- ingest ---
 
 
 @dataclass(frozen=True)
-class OnceOptions:
+class ExactlyOnceOptions:
     """The options that let a repeated ingest skip the rows that are already stored."""
 
     checkpoint: Annotated[
@@ -176,7 +176,7 @@ def ingest(
     stream: Annotated[str, typer.Argument(help="Target stream or Kafka topic. A new name creates a stream.")],
     spark_options: SparkOptions,
     store: SparkClusterOptions,
-    once: OnceOptions,
+    once: ExactlyOnceOptions,
     record: RecordOptions,
     namespace: NamespaceOption = DEFAULT_NAMESPACE,
     format: Annotated[
@@ -230,11 +230,11 @@ def _follow(spark: SparkSession, plan: IngestPlan, interval: float) -> IngestRep
     handlers = {each: signal.signal(each, lambda *_: stopping.set()) for each in (signal.SIGINT, signal.SIGTERM)}
     try:
         running = ContinuousIngest(spark, plan, interval)
-        remark(f"following {plan.source}; press Ctrl-C to stop")
+        print_notice(f"following {plan.source}; press Ctrl-C to stop")
         while not running.wait(0.2) and not stopping.is_set():
             if running.report.batches > batches:
                 batches = running.report.batches
-                remark(f"{counted(running.report.rows, 'row')} stored")
+                print_notice(f"{counted(running.report.rows, 'row')} stored")
     finally:
         for each, handler in handlers.items():
             signal.signal(each, handler)
@@ -259,7 +259,7 @@ def _show_preview(found: IngestPreview, stream: str, as_json: bool) -> None:
         print_json(found.as_dict())
         return
     for notice in (*found.report.notices, f"dry run: {_totals(found.report)}"):
-        remark(notice)
+        print_notice(notice)
     if found.columns:
         typer.echo(f"columns: {found.columns}")
     typer.echo(f"first records for {stream}:" if found.records else "there are no new rows")

@@ -15,7 +15,7 @@ from ...errors import ConfigurationError
 from ...metadata.uri import parse_service_uri
 from ...spark.launch import require_packages, spark_session
 from ..options import JsonOption, pairs
-from ..output import cli_errors, counted, entries_text, human_bytes, notes, print_json, print_line, remark
+from ..output import cli_errors, counted, entries_text, human_bytes, notes, print_json, print_line, print_notice
 from ..settings import SparkClusterOptions
 
 if TYPE_CHECKING:
@@ -147,7 +147,7 @@ def with_settings(store: SparkClusterOptions, flag: str, typed: list[str] | None
 def announce(store: SparkClusterOptions, options: ReadOptions, action: str) -> None:
     """Name the cluster that a job is about to change. Ends the command if the settings are ambiguous about it."""
     store.cluster.target()
-    remark(f"{action} in {options.uri}")
+    print_notice(f"{action} in {options.uri}")
 
 
 def namespace_uri(store: SparkClusterOptions, namespace: str, options: Mapping[str, str]) -> str:

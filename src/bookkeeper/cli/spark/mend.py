@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ..options import grouped
-from ..output import cli_errors, complain, counted, human_bytes, print_json, print_line, print_table
+from ..output import cli_errors, counted, human_bytes, print_error, print_json, print_line, print_table
 from ..settings import SparkClusterOptions
 from .common import OptionOption, SparkOptions, announce, parsed_as_admin, storage
 from .rereplicate import ApplyOption, AtOnceOption, RateOption
@@ -52,7 +52,7 @@ def mend(
     if spark_options.as_json:
         print_json(report.as_dict())
     else:
-        show_mended(report)
+        show_repair(report)
     if not report.done:
         raise typer.Exit(EXIT_FOUND)
 
@@ -69,12 +69,14 @@ def _show_plan(plan: MendPlan, as_json: bool) -> None:
     print_line(f"{what} would be repaired: add --apply to run it")
 
 
-def show_mended(report: MendReport | None) -> None:
+def show_repair(report: MendReport | None) -> None:
     """Print the outcome of a repair, if one ran."""
     if report is None:
         return
     for each in report.problems:
-        complain(f"ledger {each['ledger_id']}, {each['bookie']}: {each['status']}: {each['detail'] or each['found']}")
+        print_error(
+            f"ledger {each['ledger_id']}, {each['bookie']}: {each['status']}: {each['detail'] or each['found']}"
+        )
     became = ", ".join(f"{status}: {count:,}" for status, count in report.statuses.items()) or "nothing to do"
     written = f"{counted(report.copies, 'copy', 'copies')} written, {human_bytes(report.bytes)}"
     print_line(f"repair: {became}; {written}")

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from ..options import DEFAULT_NAMESPACE, NamespaceOption, duration_option, grouped
-from ..output import EXIT_USAGE, cli_errors, console, counted, fail, human_bytes, print_json, print_table, remark
+from ..output import EXIT_USAGE, cli_errors, console, counted, fail, human_bytes, print_json, print_notice, print_table
 from ..settings import SparkClusterOptions
 from .common import OptionOption, SparkOptions, namespace_uri, storage, with_settings
 from .rereplicate import ApplyOption
@@ -22,7 +22,7 @@ SHOWN = 20
 
 
 @dataclass(frozen=True)
-class Segments:
+class OffloadOptions:
     """The options that select segments to offload, and whether to delete their ledgers."""
 
     older_than: Annotated[
@@ -47,7 +47,7 @@ def offload(
     archive: Annotated[str, typer.Argument(help="A directory, or a URI such as s3://bucket/path.")],
     spark_options: SparkOptions,
     store: SparkClusterOptions,
-    segments: Segments,
+    segments: OffloadOptions,
     namespace: NamespaceOption = DEFAULT_NAMESPACE,
     stream: Annotated[str | None, typer.Argument(help="Stream to offload. Omit it when using --pattern.")] = None,
     pattern: Annotated[
@@ -70,7 +70,7 @@ def offload(
         reading: dict[str, Any] = with_settings(store, "--option", option)
         namespace = namespace_uri(store, namespace, reading)
         if apply and segments.delete:
-            remark(f"offloading {stream or pattern} in {namespace} and deleting the offloaded ledgers")
+            print_notice(f"offloading {stream or pattern} in {namespace} and deleting the offloaded ledgers")
         on_spark = spark_options.on_spark("offload", "offloading") if apply else nullcontext((None, None))
         with on_spark as (spark, on_progress):
             report = work(

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from ..options import grouped
-from ..output import EXIT_ERROR, EXIT_USAGE, cli_errors, complain, console, fail, print_json
+from ..output import EXIT_ERROR, EXIT_USAGE, cli_errors, console, fail, print_error, print_json
 from ..settings import SparkClusterOptions
 from .common import OptionOption, RowsOption, SparkOptions, announce, parsed_as_admin, write_rows
 from .rereplicate import ApplyOption
@@ -84,7 +84,7 @@ def _passwords(path: Path | None) -> tuple[bytes, ...]:
 
 def _show(report: RebuildReport) -> None:
     for each in report.undecided:
-        complain(f"ledger {each['ledger_id']} is undecided: {each['detail']}")
+        print_error(f"ledger {each['ledger_id']} is undecided: {each['detail']}")
     found = ", ".join(f"{status}: {count:,}" for status, count in report.statuses.items()) or "nothing"
     console.print(f"ledgers found: {found}")
     if report.inferred:

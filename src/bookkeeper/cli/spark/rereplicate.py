@@ -8,7 +8,7 @@ import typer
 
 from ...types import parse_bookie_id
 from ..options import grouped, rate_option
-from ..output import EXIT_ERROR, cli_errors, complain, console, counted, human_bytes, print_json, print_line
+from ..output import EXIT_ERROR, cli_errors, console, counted, human_bytes, print_error, print_json, print_line
 from ..settings import SparkClusterOptions
 from .common import (
     LedgersOption,
@@ -95,7 +95,7 @@ def _show_left(plan: RereplicatePlan) -> None:
 
 def _show(report: RereplicateReport) -> None:
     for each in report.problems:
-        complain(f"ledger {each['ledger_id']}: {each['status']}: {each['detail']}")
+        print_error(f"ledger {each['ledger_id']}: {each['status']}: {each['detail']}")
     done = ", ".join(f"{status}: {count:,}" for status, count in report.statuses.items()) or "nothing to do"
     print_line(f"{done}; {counted(report.copies, 'copy', 'copies')} written, {human_bytes(report.bytes)}")
     _show_left(report.plan)

@@ -10,7 +10,7 @@ import typer
 from ..options import grouped
 from ..output import cli_errors, console, human_bytes, print_json, print_line, print_table
 from .common import JobOptions, RowsOption, announce, show_amounts, storage, write_rows
-from .mend import EXIT_FOUND, show_mended
+from .mend import EXIT_FOUND, show_repair
 from .rereplicate import RateOption
 
 if TYPE_CHECKING:
@@ -20,7 +20,7 @@ TABLE_ROWS = 40
 
 
 @dataclass(frozen=True)
-class PartOptions:
+class ScopeOptions:
     """The options for sampled, incremental and resumable scrubs."""
 
     sample: Annotated[
@@ -63,7 +63,7 @@ class PartOptions:
 @grouped
 def scrub(
     job: JobOptions,
-    part: PartOptions,
+    part: ScopeOptions,
     output: RowsOption = None,
     repair: Annotated[bool, typer.Option("--repair", help="Rewrite bad replicas from good ones.")] = False,
     rate: RateOption = -1,
@@ -96,7 +96,7 @@ def scrub(
         print_json(report.as_dict() | ({"repair": mended.as_dict()} if mended else {}))
     else:
         _show(report)
-        show_mended(mended)
+        show_repair(mended)
     if not report.clean and not (mended and mended.done):
         raise typer.Exit(EXIT_FOUND)
 

@@ -25,7 +25,7 @@ from ...streams.namespace import Namespace
 from ...streams.writer import StreamWriter
 from ..append import BadInput, Input, LineSource, TextInput, line_sources
 from ..options import JsonOption, duration_option, grouped, pairs
-from ..output import EXIT_USAGE, activity, complain, counted, fail, print_json, remark, text_of
+from ..output import EXIT_USAGE, activity, counted, fail, print_error, print_json, print_notice, text_of
 from ..session import Stop, stoppable
 from .common import NamespaceOptions, StreamName, announce_wait
 from .topic_guards import refuse_topic
@@ -133,12 +133,12 @@ async def _append_all(
     done: _Appended,
 ) -> None:
     """Append all inputs until they end or a stop is requested. Raises `BookKeeperError`, `OSError`."""
-    lane = runtime.workers("input")
+    worker = runtime.workers("input")
     typed_in = inputs[0][0].path is None and os.isatty(0)  # a spinner would overwrite what is being typed
     with nullcontext(lambda _: None) if typed_in else activity("appending") as show:
         for source, lines in inputs:
             before = done.records
-            while records := await _read(lane, lines, stop):
+            while records := await _read(worker, lines, stop):
                 records, error = (records, None) if encode is None else _encoded(records, encode)
                 if records:
                     done.last = (await writer.append_batch(records)).last
@@ -146,9 +146,9 @@ async def _append_all(
                 if error is not None:
                     raise BadInput(f"{source}, line {done.records - before + 1}: {error}")
                 show(f"appending {source}: {counted(done.records, 'record')} stored")
-            if stop.asked.is_set():
+            if stop.requested.is_set():
                 return  # leave the worker open: its read may block forever, and does not delay the exit
-    await lane.close()
+    await worker.close()
 
 
 def _encoded(lines: list[bytes], encode: Encoder) -> tuple[list[bytes], BadInput | None]:
@@ -162,9 +162,9 @@ def _encoded(lines: list[bytes], encode: Encoder) -> tuple[list[bytes], BadInput
     return records, None
 
 
-async def _read(lane: Workers, lines: Input | TextInput, stop: Stop) -> list[bytes]:
+async def _read(worker: Workers, lines: Input | TextInput, stop: Stop) -> list[bytes]:
     """Read the next lines. Return none at the end of the input or on a stop request."""
-    reading = await stop.race(lane.submit(lines.read))
+    reading = await stop.race(worker.submit(lines.read))
     return [] if reading.cancelled() else reading.result()
 
 
@@ -175,10 +175,10 @@ def _report(name: str, done: _Appended, error: Exception | None, stop: Stop, as_
     where = f", the last at {position_text(done.last)}" if done.last else ""
     stored = f"{counted(done.records, 'record')} in {name}{where}"
     if error is not None:
-        complain(f"{text_of(error)}; stored{' before it' if isinstance(error, BadInput) else ''}: {stored}")
+        print_error(f"{text_of(error)}; stored{' before it' if isinstance(error, BadInput) else ''}: {stored}")
         return 1
     if stop.signal is not None:
-        remark(f"interrupted; stored: {stored}")
+        print_notice(f"interrupted; stored: {stored}")
     elif not as_json:
-        remark(stored)
+        print_notice(stored)
     return stop.exit_code

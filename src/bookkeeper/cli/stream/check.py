@@ -16,13 +16,13 @@ from ...streams.reading.verify import CheckedSegment
 from ..options import JsonOption, duration_option, grouped
 from ..output import (
     EXIT_ERROR,
-    complain,
     counted,
+    print_error,
     print_json,
     print_line,
+    print_notice,
     print_table,
     progress_bar,
-    remark,
     text_of,
 )
 from ..session import stoppable
@@ -63,7 +63,7 @@ def verify(
                     print_line(f"{name}, segment {each.segment.number}: {finding}")
     wrong = sum(len(each.findings) for segments in found.values() for each in segments)
     total = sum(each.records for segments in found.values() for each in segments)
-    remark(f"{counted(total, 'record')} read; {counted(wrong, 'finding') if wrong else 'nothing is wrong'}")
+    print_notice(f"{counted(total, 'record')} read; {counted(wrong, 'finding') if wrong else 'nothing is wrong'}")
     if wrong:
         raise typer.Exit(EXIT_ERROR)
 
@@ -121,7 +121,7 @@ def maintain(
         if every is None:
             return await namespace.maintain(orphan_grace=orphan_grace)
         with stoppable() as stop:
-            remark(f"maintaining the streams of {target} every {every:g} s, until Ctrl-C")
+            print_notice(f"maintaining the streams of {target} every {every:g} s, until Ctrl-C")
             running = await stop.race(namespace.run_maintenance(interval=every, orphan_grace=orphan_grace))
             if not running.cancelled() and (error := running.exception()) is not None:
                 raise error
@@ -129,10 +129,10 @@ def maintain(
 
     done = at.run(work, create=create, doing="maintaining streams" if every is None else "")
     if isinstance(done, Maintained):
-        _say(done, target, as_json)
+        _print_maintained(done, target, as_json)
 
 
-def _say(done: Maintained, target: str, as_json: bool) -> None:
+def _print_maintained(done: Maintained, target: str, as_json: bool) -> None:
     deleted = {name: [segment.number for segment in each.deleted] for name, each in done.retained.items()}
     ledgers = list(done.collected.ledgers) if done.collected is not None else []
     orphans = done.orphans or Orphans()
@@ -154,8 +154,8 @@ def _say(done: Maintained, target: str, as_json: bool) -> None:
             if ids:
                 print_line(f"unreferenced ledgers {fate}: {', '.join(map(str, ids))}")
         for name, error in done.failed.items():
-            complain(f"{name}: {text_of(error)}")
-        remark(
+            print_error(f"{name}: {text_of(error)}")
+        print_notice(
             f"{counted(done.streams, 'stream')} examined; {counted(sum(map(len, deleted.values())), 'segment')} and "
             f"{counted(len(ledgers), 'ledger')} of dead publishers deleted from {target}"
         )

@@ -16,7 +16,7 @@ from ...streams.errors import SegmentFormatError
 from ...streams.namespace import Namespace
 from ...streams.opening import open_namespace
 from ..options import DEFAULT_NAMESPACE, NamespaceOption
-from ..output import EXIT_USAGE, activity, execute, fail, remark
+from ..output import EXIT_USAGE, activity, execute, fail, print_notice
 from ..session import Access, open_session
 from ..settings import ClusterOptions
 
@@ -74,7 +74,7 @@ async def announce_wait(namespace: Namespace, name: str, seconds: float = 30.0) 
     context = namespace.context  # no `Stream`: it may not exist yet, or be half renamed
     owner = await context.new_lock(context.logs.paths(name).lock).owner()
     if owner is not None and seconds:
-        remark(f"waiting up to {seconds:g} s for {owner}, which is writing to {name}")
+        print_notice(f"waiting up to {seconds:g} s for {owner}, which is writing to {name}")
 
 
 def parse_position(text: str) -> DLSN:

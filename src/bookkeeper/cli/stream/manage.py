@@ -16,7 +16,7 @@ from ...streams.retention.truncation import Retained
 from ...streams.rows.schema import StreamSchema
 from ...streams.stream import Stream
 from ..options import JsonOption, grouped
-from ..output import counted, date_text, fail, print_json, print_line, print_table, remark, sure
+from ..output import counted, date_text, fail, print_json, print_line, print_notice, print_table, sure
 from .common import ForceOption, NamespaceOptions, StreamName, announce_wait, parse_position
 from .topic_guards import refuse_partition, refuse_topic
 
@@ -42,7 +42,7 @@ def create(
     if as_json:
         print_json({"stream": name, "namespace": path})
     else:
-        remark(f"stream {name} in {path}")
+        print_notice(f"stream {name} in {path}")
 
 
 @grouped
@@ -54,7 +54,7 @@ def add_columns(
     """Add columns to a typed or empty stream, or widen them. Earlier rows read as null in new columns."""
     target = at.describe(name)
     schema: StreamSchema = at.run(lambda namespace, _: namespace.add_columns(name, columns))
-    remark(f"{target} has the columns {', '.join(map(' '.join, schema.columns.items()))}")
+    print_notice(f"{target} has the columns {', '.join(map(' '.join, schema.columns.items()))}")
 
 
 @grouped
@@ -79,7 +79,7 @@ def list_(
         print_line(name)
     if parents:
         some = ", ".join(f"{name}/" for name in parents[:5]) + (", ..." if len(parents) > 5 else "")
-        remark(f"there are more names below {some}; add --recursive to list them")
+        print_notice(f"there are more names below {some}; add --recursive to list them")
 
 
 @grouped
@@ -164,7 +164,7 @@ def truncate(
 
     life, end = at.run(find)
     if before > end:
-        remark(
+        print_notice(
             f"warning: {position_text(before)} is beyond the end of the stream ({position_text(end)}): "
             "this truncates every completed segment"
         )
@@ -174,24 +174,24 @@ def truncate(
     async def work(namespace: Namespace, _: Runtime) -> Retained:
         return await (await Stream.load(namespace.context, name, life)).truncate(before, delete=delete_now)
 
-    _say_retained(name, at.target(), at.run(work, doing=f"truncating {name}"), as_json)
+    _print_retained(name, at.target(), at.run(work, doing=f"truncating {name}"), as_json)
 
 
 @grouped
 def purge(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) -> None:
     """Apply a stream's retention policy once. Without a policy, nothing is deleted."""
-    _say_retained(
+    _print_retained(
         name, at.target(), at.run(lambda namespace, _: namespace.purge(name), doing=f"purging {name}"), as_json
     )
 
 
-def _say_retained(name: str, target: str, done: Retained, as_json: bool) -> None:
+def _print_retained(name: str, target: str, done: Retained, as_json: bool) -> None:
     if as_json:
         first = position_text(done.truncated) if any(done.truncated) else None
         print_json({"stream": name, "begins": first, "deleted": [_describe(each) for each in done.deleted]})
         return
     begins = f"begins at {position_text(done.truncated)} or later" if any(done.truncated) else "was never truncated"
-    remark(f"{name} {begins}; {counted(len(done.deleted), 'segment')} deleted from {target}")
+    print_notice(f"{name} {begins}; {counted(len(done.deleted), 'segment')} deleted from {target}")
 
 
 @grouped
@@ -212,9 +212,11 @@ def recover(
         await namespace.recover(name, drop_missing=drop_missing)
 
     at.run(work, doing=f"recovering {name}")
-    remark(f"recovered {at.describe(name)}")
+    print_notice(f"recovered {at.describe(name)}")
     if drop_missing:
-        remark("new records reuse the offsets of dropped ones: reset any Kafka consumer groups that read this stream")
+        print_notice(
+            "new records reuse the offsets of dropped ones: reset any Kafka consumer groups that read this stream"
+        )
 
 
 @grouped
@@ -227,7 +229,7 @@ def seal(name: StreamName, at: NamespaceOptions, force: ForceOption = False) -> 
         await namespace.seal(name)
 
     at.run(work, doing=f"sealing {name}")
-    remark(f"{name} is sealed in {at.target()}")
+    print_notice(f"{name} is sealed in {at.target()}")
 
 
 @grouped
@@ -241,7 +243,7 @@ def rename(name: StreamName, new: Annotated[str, typer.Argument(help="New name."
         await namespace.rename(name, new)
 
     at.run(work, doing=f"renaming {name}")
-    remark(f"renamed {name} to {new}")
+    print_notice(f"renamed {name} to {new}")
 
 
 @grouped
@@ -259,7 +261,7 @@ def delete(name: StreamName, at: NamespaceOptions, force: ForceOption = False) -
         await found.delete(await found.lock(30.0))
 
     at.run(work, doing=f"deleting {name}")
-    remark(f"{name} is deleted from {at.target()}")
+    print_notice(f"{name} is deleted from {at.target()}")
 
 
 async def _identity(namespace: Namespace, name: str) -> int:
@@ -307,4 +309,4 @@ def subscribers(
         rows = [(who, where or "the beginning") for who, where in known.items()]
         print_table(None, ("subscriber", "position"), rows)
     else:
-        remark(f"stream {name} has no subscribers")
+        print_notice(f"stream {name} has no subscribers")

@@ -24,7 +24,7 @@ from ...streams.stream import Stream
 from ...streams.topics import Topics
 from ...units import parse_duration, parse_size
 from ..options import JsonOption, duration_option, grouped, size_option
-from ..output import EXIT_USAGE, fail, print_json, print_table, remark
+from ..output import EXIT_USAGE, fail, print_json, print_notice, print_table
 from .common import NamespaceOptions
 
 DEFAULTS = StreamPolicy(RetentionPolicy(), Replication(), WritePolicy(), Codec.RAW, BookieGroups(ALL))
@@ -149,7 +149,7 @@ def policy(
             own = _changed(StreamPolicy(codec=own.codec) if reset else own, inherited, values)
             namespace.context.check_writable()
             await settings.set_policy(own, sets_retention=sets_retention)
-            remark(f"changed the policy of {target}")
+            print_notice(f"changed the policy of {target}")
         return _over(await _with_topic_limits(namespace, name, own), inherited)
 
     effective = at.run(work)

@@ -92,7 +92,7 @@ def _format(raw: bool, as_json: bool, keys: bool) -> Callable[[Record], bytes]:
 def _print(name: str, at: NamespaceOptions, options: ReadOptions, *, tail: bool) -> None:
     subscriber = options.subscriber
     start = _start(options.start or ("" if subscriber else "latest" if tail else "earliest"))
-    spell = _format(options.raw, options.as_json, options.keys)
+    render = _format(options.raw, options.as_json, options.keys)
 
     async def work(namespace: Namespace, _: Runtime) -> int:
         with stoppable() as stop:
@@ -105,7 +105,7 @@ def _print(name: str, at: NamespaceOptions, options: ReadOptions, *, tail: bool)
                 skip_truncated=options.skip_truncated,
                 skip_lost=options.skip_lost,
             )
-            showing = await stop.race(_show(reader, options.count, spell, acknowledged=subscriber is not None))
+            showing = await stop.race(_show(reader, options.count, render, acknowledged=subscriber is not None))
             if showing.cancelled():
                 return 0 if tail else stop.exit_code
             try:
@@ -121,7 +121,7 @@ def _print(name: str, at: NamespaceOptions, options: ReadOptions, *, tail: bool)
 
 
 async def _show(
-    opening: Opening[StreamReader], count: int | None, spell: Callable[[Record], bytes], *, acknowledged: bool
+    opening: Opening[StreamReader], count: int | None, render: Callable[[Record], bytes], *, acknowledged: bool
 ) -> None:
     """Print up to `count` records. With `acknowledged`, advance the subscriber past each printed batch."""
     out = sys.stdout.buffer
@@ -131,7 +131,7 @@ async def _show(
     async with opening as reader:
         with activity("reading") if to_file else nullcontext(lambda _: None) as show:
             while printed < wanted and (records := await reader.read(min(wanted - printed, AT_ONCE))):
-                out.writelines(map(spell, records))
+                out.writelines(map(render, records))
                 out.flush()
                 printed += len(records)
                 show(f"reading: {counted(printed, 'record')}")

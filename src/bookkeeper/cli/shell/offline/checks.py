@@ -16,10 +16,10 @@ from ....config import ServerConfiguration
 from ....metadata.ledger_metadata import LedgerMetadata
 from ....runtime import Runtime
 from ...options import JsonOption
-from ...output import EXIT_ERROR, complain, counted, entries_text, execute, print_json, remark
+from ...output import EXIT_ERROR, counted, entries_text, execute, print_error, print_json, print_notice
 from ...settings import ConfOption
-from ..places import configured
-from .place import place_of, telling
+from ..bookie_files import bookie_settings
+from .bookie import open_bookie, progress_line
 
 
 def localconsistencycheck(
@@ -35,19 +35,19 @@ def localconsistencycheck(
     not checked. To replace damaged entries from other replicas, start the bookie with
     localConsistencyCheckOnStartup=true. If an index file points at the wrong place, regenerate it.
     """
-    config = configured(conf)
+    config = bookie_settings(conf)
 
     async def check(runtime: Runtime) -> dict[str, Any]:
         known = {} if ids_alone else await _known(runtime, config)
         files = runtime.files
         if engine_on_disk(files, config) == SORTED and (java_ran_last(files, config) or find_marker(files, config)):
-            remark(
+            print_notice(
                 "Java wrote the index files: this check cannot see entries that they lack, but a start restores them"
             )
-        async with telling("checking") as tell:
+        async with progress_line("checking") as on_progress:
             workers = runtime.workers("consistency check")
             try:
-                return await workers.submit(_check_all, runtime, config, known, tell)
+                return await workers.submit(_check_all, runtime, config, known, on_progress)
             finally:
                 await workers.close()
 
@@ -57,7 +57,7 @@ def localconsistencycheck(
     else:
         for each in found["damaged"]:
             entry = f", entry {each['entry']}" if each["entry"] >= 0 else ""
-            complain(f"ledger {each['ledger']}{entry}: {each['what']}")
+            print_error(f"ledger {each['ledger']}{entry}: {each['what']}")
         seen = f"{counted(found['ledgers'], 'ledger')}, {entries_text(found['entries'])}"
         print(f"=== Check {'returned errors' if found['damaged'] else 'passed'} === ({seen})")
     if found["damaged"]:
@@ -66,18 +66,18 @@ def localconsistencycheck(
 
 async def _known(runtime: Runtime, config: ServerConfiguration) -> dict[int, LedgerMetadata]:
     """Check that the bookie is stopped, and return the metadata of its ledgers."""
-    async with place_of(runtime, config) as place:
-        await place.check_stopped()
-        return await place.ledgers()
+    async with open_bookie(runtime, config) as bookie:
+        await bookie.check_stopped()
+        return await bookie.ledgers()
 
 
 def _check_all(
-    runtime: Runtime, config: ServerConfiguration, known: dict[int, LedgerMetadata], tell: Callable[[str], None]
+    runtime: Runtime, config: ServerConfiguration, known: dict[int, LedgerMetadata], on_progress: Callable[[str], None]
 ) -> dict[str, Any]:
     """Verify all indexed entries, and return the counts and damage found. Blocks."""
 
     def verify(ledger_id: int) -> Verifier:
-        tell(f"ledger {ledger_id}")
+        on_progress(f"ledger {ledger_id}")
         return verifier_for(known[ledger_id]) if ledger_id in known else ids_only
 
     ledgers: set[int] = set()
@@ -96,7 +96,7 @@ def check_db_ledgers_index(
     as_json: JsonOption = False,
 ) -> None:
     """Verify the ledgers index of a stopped bookie. Exits with 1 if a record is unreadable."""
-    config = configured(conf)
+    config = bookie_settings(conf)
 
     def on_record(ledger_id: int) -> None:
         if verbose and not as_json:
@@ -117,7 +117,7 @@ def check_db_ledgers_index(
     else:
         for each in found:
             for ledger_id in each["damaged"]:
-                complain(f"{each['dir']}: the record of ledger {ledger_id} cannot be read")
+                print_error(f"{each['dir']}: the record of ledger {ledger_id} cannot be read")
         print(f"Ledgers index check is done: {'damage found' if damaged else 'no damage found'}")
     if damaged:
         raise typer.Exit(EXIT_ERROR)

@@ -19,10 +19,10 @@ from ....errors import BookieError, NoSuchLedger
 from ....protocol.digest import master_key
 from ....runtime import Runtime
 from ...options import JsonOption
-from ...output import EXIT_USAGE, counted, entries_text, fail, print_json, remark
+from ...output import EXIT_USAGE, counted, entries_text, fail, print_json, print_notice
 from ...settings import ConfOption
-from ..places import configured, configured_for_removal
-from .place import Place, announce_files, execute_exclusively, place_of
+from ..bookie_files import bookie_settings, settings_for_removal
+from .bookie import OfflineBookie, announce_files, execute_exclusively, open_bookie
 
 T = TypeVar("T")
 
@@ -48,15 +48,15 @@ def convert_to_interleaved_storage(conf: ConfOption = None, as_json: JsonOption 
 
 
 def _convert(conf: Path | None, target: str, as_json: bool) -> None:
-    config = configured_for_removal(conf)
+    config = settings_for_removal(conf)
     announce_files(config, "the storage index")
 
     async def work(runtime: Runtime) -> tuple[int, int] | None:
-        async with place_of(runtime, config) as place:
-            await place.check_stopped()
-            place.check_directories(runtime)
+        async with open_bookie(runtime, config) as bookie:
+            await bookie.check_stopped()
+            bookie.check_directories(runtime)
             if target == DB:
-                await check_java_files(runtime, config, place.driver.ledgers, place.identity.bookie_id, remark)
+                await check_java_files(runtime, config, bookie.driver.ledgers, bookie.identity.bookie_id, print_notice)
             return await _with_progress(runtime, lambda progress: convert(runtime, config, target, progress))
 
     converted = execute_exclusively(config, work)
@@ -86,7 +86,7 @@ async def _with_progress(runtime: Runtime, work: Callable[[Progress], T]) -> T:
             raise InterruptedError("interrupted")
         if runtime.now() >= due:
             due = runtime.now() + PROGRESS_SECONDS
-            remark(step)
+            print_notice(step)
 
     workers = runtime.workers("index")
     try:
@@ -123,13 +123,13 @@ def regenerate_interleaved_storage_index_file(
     again.
     """
     ids, given = _parse_ids(ledger_ids), _parse_password(password, b64password)
-    config = configured(conf)
+    config = bookie_settings(conf)
 
     async def work(runtime: Runtime) -> dict[int, int]:
-        async with place_of(runtime, config) as place:
-            await place.check_stopped()
-            place.check_directories(runtime)
-            keys = {ledger_id: await _master_key(place, ledger_id, given) for ledger_id in ids}
+        async with open_bookie(runtime, config) as bookie:
+            await bookie.check_stopped()
+            bookie.check_directories(runtime)
+            keys = {ledger_id: await _master_key(bookie, ledger_id, given) for ledger_id in ids}
         tool = count_records if dry_run else regenerate
         return await _with_progress(
             runtime, lambda progress: tool(runtime, config, keys, lambda path: progress(f"reading {path}"))
@@ -161,14 +161,14 @@ def _parse_password(password: str | None, b64password: str | None) -> bytes | No
         fail("--b64password is not valid base64", EXIT_USAGE)
 
 
-async def _master_key(place: Place, ledger_id: int, given: bytes | None) -> bytes:
+async def _master_key(bookie: OfflineBookie, ledger_id: int, given: bytes | None) -> bytes:
     """Derive a ledger's master key, refusing a password that contradicts its metadata and would break recovery.
 
     Without any password the key is empty, and the bookie adopts the next key that it receives.
     """
     stored = None
     with suppress(NoSuchLedger):
-        stored = (await place.driver.ledgers.read(ledger_id)).value.password
+        stored = (await bookie.driver.ledgers.read(ledger_id)).value.password
     if None not in (given, stored) and given != stored:
         raise BookieError(f"the password is not that of ledger {ledger_id}: omit it to use the ledger's metadata")
     password = stored if given is None else given

@@ -9,8 +9,8 @@ from ...options import JsonOption
 from ...output import print_json, print_line
 from ...session import require_cluster
 from ...settings import ConfOption, Sources
-from ..places import required
-from .place import announce_files, execute_exclusively, place_of
+from ..bookie_files import required
+from .bookie import announce_files, execute_exclusively, open_bookie
 
 
 def repair_cookie(conf: ConfOption = None, as_json: JsonOption = False) -> None:
@@ -23,12 +23,12 @@ def repair_cookie(conf: ConfOption = None, as_json: JsonOption = False) -> None:
     announce_files(config, "the cookies")
 
     async def work(runtime: Runtime) -> list[str]:
-        async with place_of(runtime, config, any_cluster=True) as place:
-            await require_cluster(place.driver, configured_service_uri(config))
-            repair = await plan_repair(runtime, config, place.driver, place.identity.bookie_id)
+        async with open_bookie(runtime, config, any_cluster=True) as bookie:
+            await require_cluster(bookie.driver, configured_service_uri(config))
+            repair = await plan_repair(runtime, config, bookie.driver, bookie.identity.bookie_id)
             if repair.roots or (repair.stored and repair.in_store):
-                await place.check_stopped()
-            await repair.apply(runtime.files, place.driver)
+                await bookie.check_stopped()
+            await repair.apply(runtime.files, bookie.driver)
             return repair.roots + ["the metadata store"] * repair.in_store
 
     written = execute_exclusively(config, work)

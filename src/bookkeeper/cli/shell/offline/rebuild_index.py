@@ -20,10 +20,10 @@ from ....config import ServerConfiguration
 from ....protocol.digest import master_key
 from ....runtime import Runtime
 from ...options import JsonOption
-from ...output import agreed, counted, entries_text, fail, print_json
+from ...output import confirm_on_terminal, counted, entries_text, fail, print_json
 from ...settings import ConfOption
-from ..places import configured
-from .place import announce_files, execute_exclusively, place_of, telling
+from ..bookie_files import bookie_settings
+from .bookie import announce_files, execute_exclusively, open_bookie, progress_line
 
 T = TypeVar("T")
 
@@ -36,25 +36,27 @@ def rebuild_db_ledger_locations_index(conf: ConfOption = None, as_json: JsonOpti
     A bookie does this at startup if the index is damaged. The old index is kept as `locations.damaged`. Entries added
     since the last flush are replayed from the journal at the next start.
     """
-    config = configured(conf)
+    config = bookie_settings(conf)
     announce_files(config, "the location index")
 
-    def rebuild(runtime: Runtime, tell: Callable[[str], None]) -> dict[str, int]:
+    def rebuild(runtime: Runtime, on_progress: Callable[[str], None]) -> dict[str, int]:
         options = options_of(runtime, config)
         counts = {}
         for ledger_path, index_path in index_roots(config):
             store = opened(runtime, index_path, LEDGERS, options.ledgers)
             try:
                 known = ledgers_db.load(store)
-                counts[index_path] = rebuild_locations(runtime, index_path, ledger_path, options.locations, known, tell)
+                counts[index_path] = rebuild_locations(
+                    runtime, index_path, ledger_path, options.locations, known, on_progress
+                )
             finally:
                 store.close()
         return counts
 
     async def work(runtime: Runtime) -> dict[str, int]:
         require_databases(runtime, config)
-        async with place_of(runtime, config) as place:
-            await place.check_stopped()
+        async with open_bookie(runtime, config) as bookie:
+            await bookie.check_stopped()
         check_mounts(runtime, config)
         return await _on_a_worker(runtime, rebuild)
 
@@ -69,8 +71,8 @@ def rebuild_db_ledger_locations_index(conf: ConfOption = None, as_json: JsonOpti
 async def _on_a_worker(runtime: Runtime, work: Callable[[Runtime, Callable[[str], None]], T]) -> T:
     workers = runtime.workers("index")
     try:
-        async with telling("reading") as tell:
-            return await workers.submit(work, runtime, tell)
+        async with progress_line("reading") as on_progress:
+            return await workers.submit(work, runtime, on_progress)
     finally:
         await workers.close()
 
@@ -86,21 +88,23 @@ def rebuild_db_ledgers_index(
     Use this when a damaged index prevents startup. The fenced flags are lost, so every ledger is fenced and its writer
     fails. Explicit LACs survive only if a journal has them. The old index is kept as `ledgers.damaged`.
     """
-    config = configured(conf)
+    config = bookie_settings(conf)
     announce_files(config, "the ledgers index")
-    if not force and not agreed("All ledgers of the bookie will be fenced, and their writers will fail. Are you sure?"):
+    if not force and not confirm_on_terminal(
+        "All ledgers of the bookie will be fenced, and their writers will fail. Are you sure?"
+    ):
         fail("nothing was changed")
 
     async def work(runtime: Runtime) -> dict[str, list[int]]:
         require_databases(runtime, config)
-        async with place_of(runtime, config) as place:
-            await place.check_stopped()
+        async with open_bookie(runtime, config) as bookie:
+            await bookie.check_stopped()
             check_mounts(runtime, config)
-            records = await place.ledgers(with_fenced=True)
+            records = await bookie.ledgers(with_fenced=True)
         named = {
             ledger_id: LedgerData(True, master_key(record.password or b"")) for ledger_id, record in records.items()
         }
-        return await _on_a_worker(runtime, lambda runtime, tell: _rebuild(runtime, config, named, tell))
+        return await _on_a_worker(runtime, lambda runtime, on_progress: _rebuild(runtime, config, named, on_progress))
 
     found = execute_exclusively(config, work)
     if as_json:
@@ -113,11 +117,11 @@ def rebuild_db_ledgers_index(
 
 
 def _rebuild(
-    runtime: Runtime, config: ServerConfiguration, named: Found, tell: Callable[[str], None]
+    runtime: Runtime, config: ServerConfiguration, named: Found, on_progress: Callable[[str], None]
 ) -> dict[str, list[int]]:
     """Rebuild the ledgers index from metadata, journals and logs. Return the ledger ids by directory. Blocks."""
     roots = index_roots(config)
-    journaled = ledger_index.scan_journals(runtime, Directories.of(config).journal, tell)
+    journaled = ledger_index.scan_journals(runtime, Directories.of(config).journal, on_progress)
     made = {}
     for number, (ledger_path, index_path) in enumerate(roots):
         found: Found = {}
@@ -125,7 +129,7 @@ def _rebuild(
             for ledger_id, data in known.items():
                 if ledger_id % len(roots) == number and (data.master_key or ledger_id not in found):
                     found[ledger_id] = data
-        ledger_index.scan_logs(runtime, ledger_path, found, tell)
+        ledger_index.scan_logs(runtime, ledger_path, found, on_progress)
         ledger_index.write_index(
             runtime,
             index_path,

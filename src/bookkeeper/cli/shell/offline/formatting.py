@@ -13,9 +13,9 @@ from ....runtime import Runtime
 from ...options import JsonOption
 from ...output import execute, fail, print_json, sure
 from ...settings import ConfOption
+from ..bookie_files import bookie_settings, settings_for_removal
 from ..cluster import ForceFormatOption, NonInteractiveOption
-from ..places import configured, configured_for_removal
-from .place import announce_files, execute_exclusively, place_of
+from .bookie import announce_files, execute_exclusively, open_bookie
 
 
 def initbookie(conf: ConfOption = None, as_json: JsonOption = False) -> None:
@@ -23,19 +23,19 @@ def initbookie(conf: ConfOption = None, as_json: JsonOption = False) -> None:
 
     Its directories must be empty, and the metadata store must have neither a registration nor a cookie for it.
     """
-    config = configured(conf)
+    config = bookie_settings(conf)
 
     async def check(runtime: Runtime) -> str:
-        async with place_of(runtime, config, any_cluster=True) as place:
-            full = contents.with_data(runtime.files, place.directories.all)
+        async with open_bookie(runtime, config, any_cluster=True) as bookie:
+            full = contents.with_data(runtime.files, bookie.directories.all)
             if full:
                 raise BookieError(f"not empty: {', '.join(full)}; `bookkeeper shell bookieformat` empties them")
-            await place.check_stopped()
-            for name in await place.cookies():
+            await bookie.check_stopped()
+            for name in await bookie.cookies():
                 raise MetadataError(
                     f"the store has a cookie of {name}: `bookkeeper shell cookie_delete {name}` removes it"
                 )
-            return place.identity.bookie_id
+            return bookie.identity.bookie_id
 
     name = execute(check)
     if as_json:
@@ -65,30 +65,30 @@ def bookieformat(
     start and copies them back from other bookies. Entries with no other replica are lost: run `decommissionbookie`
     first.
     """
-    config = configured_for_removal(conf)
+    config = settings_for_removal(conf)
 
-    async def look(runtime: Runtime) -> list[str]:
-        async with place_of(runtime, config, any_cluster=True) as place:
-            await place.check_removal(runtime, of_cookie=delete_cookie)
-            announce_files(config, f"all data of bookie {place.identity.bookie_id}")
-            return contents.with_data(runtime.files, place.directories.all)
+    async def work(runtime: Runtime) -> list[str]:
+        async with open_bookie(runtime, config, any_cluster=True) as bookie:
+            await bookie.check_removal(runtime, of_cookie=delete_cookie)
+            announce_files(config, f"all data of bookie {bookie.identity.bookie_id}")
+            return contents.with_data(runtime.files, bookie.directories.all)
 
-    full = execute(look)
+    full = execute(work)
     if full and non_interactive and not force:
         fail(f"there is data in {', '.join(full)}: --nonInteractive formats it only with --force")
     if full and not non_interactive and not sure(f"Are you sure to format Bookie data in {', '.join(full)}?"):
         fail("nothing was changed")
 
     async def format_(runtime: Runtime) -> str:
-        async with place_of(runtime, config, any_cluster=True) as place:
-            await place.check_removal(runtime, of_cookie=delete_cookie)
-            if contents.with_data(runtime.files, place.directories.all) != full:
+        async with open_bookie(runtime, config, any_cluster=True) as bookie:
+            await bookie.check_removal(runtime, of_cookie=delete_cookie)
+            if contents.with_data(runtime.files, bookie.directories.all) != full:
                 raise BookieError("the directories changed while this command ran; nothing was removed")
-            contents.empty(runtime.files, place.directories.all)
-            name = place.identity.bookie_id
+            contents.empty(runtime.files, bookie.directories.all)
+            name = bookie.identity.bookie_id
             if delete_cookie:
                 try:
-                    await place.driver.cookies.remove(name, ANY)
+                    await bookie.driver.cookies.remove(name, ANY)
                 except CookieNotFound:
                     raise MetadataError(f"the directories are empty; the store had no cookie of {name}") from None
             return name

@@ -20,8 +20,8 @@ from ...options import JsonOption, duration_option
 from ...output import EXIT_USAGE, execute, fail, print_json
 from ...session import driver_of
 from ...settings import ConfOption
-from ..places import configured, directories, only_one
-from .place import check_cluster
+from ..bookie_files import bookie_settings, directories, find_file
+from .bookie import check_cluster
 
 
 def listfilesondisc(
@@ -34,10 +34,10 @@ def listfilesondisc(
     as_json: JsonOption = False,
 ) -> None:
     """List a bookie's files by modification time, oldest first. By default, list all kinds."""
-    places = directories(conf)
+    dirs = directories(conf)
     every = not (journal or entry_log or index)
 
-    async def look(runtime: Runtime) -> dict[str, list[str]]:
+    async def work(runtime: Runtime) -> dict[str, list[str]]:
         def found(roots: tuple[str, ...], is_one: Callable[[Path], bool]) -> list[str]:
             paths = [Path(path).resolve() for root in roots for path in files_below(runtime.files, current(root))]
             return [
@@ -45,13 +45,13 @@ def listfilesondisc(
             ]
 
         wanted = (
-            ("Journal", journal, places.journal, _is_journal),
-            ("EntryLog", entry_log, places.ledger, _is_entry_log),
-            ("Index", index, places.index, _is_index),
+            ("Journal", journal, dirs.journal, _is_journal),
+            ("EntryLog", entry_log, dirs.ledger, _is_entry_log),
+            ("Index", index, dirs.index, _is_index),
         )
-        return {kind: found(roots, is_one) for kind, asked, roots, is_one in wanted if asked or every}
+        return {kind: found(roots, is_one) for kind, requested, roots, is_one in wanted if requested or every}
 
-    files = execute(look)
+    files = execute(work)
     if as_json:
         print_json(files)
         return
@@ -89,14 +89,14 @@ def activeledgers(
     as_json: JsonOption = False,
 ) -> None:
     """List the ledgers in an entry log that still exist, with the bytes that each occupies."""
-    config = configured(conf)
-    path = only_one(log_name(log_id), directories(conf).ledger, "choose one directory with BK_ledgerDirectories")
+    config = bookie_settings(conf)
+    path = find_file(log_name(log_id), directories(conf).ledger, "choose one directory with BK_ledgerDirectories")
     try:
         uri = configured_service_uri(config)
     except ConfigurationError as error:
         fail(str(error), EXIT_USAGE)
 
-    async def look(runtime: Runtime) -> dict[int, int]:
+    async def work(runtime: Runtime) -> dict[int, int]:
         sizes = measure(runtime.files, str(path), log_id, runtime.give_way)
         active = {}
         async with asyncio.timeout(timeout / 1000), driver_of(uri, runtime, config) as driver:
@@ -109,7 +109,7 @@ def activeledgers(
                 active[ledger_id] = size
         return active
 
-    active = execute(look)
+    active = execute(work)
     if as_json:
         print_json({"log": log_id, "file": str(path), "ledgers": {str(each): size for each, size in active.items()}})
         return

@@ -18,13 +18,13 @@ from ..settings import Sources
 _HEX = re.compile("[0-9a-fA-F]{1,16}")
 
 
-def configured(conf: Path | None, **overrides: Any) -> ServerConfiguration:
+def bookie_settings(conf: Path | None, **overrides: Any) -> ServerConfiguration:
     """Load a bookie's settings with `overrides`, substituting failed directories as the bookie does."""
     config = required(Sources(conf)).load(**overrides)
     return substitutes.applied(config, substitutes.on_disk(RealFiles(), config))
 
 
-def configured_for_removal(conf: Path | None) -> ServerConfiguration:
+def settings_for_removal(conf: Path | None) -> ServerConfiguration:
     """Load the settings for a command that deletes files. Fails if variables select another bookie than `--conf`."""
     sources = required(Sources(conf))
     if conf is not None and (keys := sources.relocated()):
@@ -44,7 +44,7 @@ def required(sources: Sources) -> Sources:
 
 
 def directories(conf: Path | None) -> Directories:
-    return Directories.of(configured(conf))
+    return Directories.of(bookie_settings(conf))
 
 
 def current_of(root: str | Path) -> Path:
@@ -64,7 +64,7 @@ def as_file(named: str, suffix: str, base: int = 10) -> Path | None:
     return None
 
 
-def only_one(name: str, roots: Sequence[str | Path], advice: str) -> Path:
+def find_file(name: str, roots: Sequence[str | Path], advice: str) -> Path:
     """Find a file in the bookie's directories. Ends the command unless there is exactly one."""
     found = [path for root in roots if (path := current_of(root) / name).exists()]
     if not found:

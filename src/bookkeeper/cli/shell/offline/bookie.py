@@ -25,15 +25,15 @@ from ....metadata.walking import records
 from ....runtime import Runtime
 from ....types import BookieId, LedgerState
 from ...directory_lock import exclusive
-from ...output import execute, progress_bar, remark
+from ...output import execute, print_notice, progress_bar
 from ...session import driver_of, require_cluster
 
-SHOWN_LETTERS = 60
+SHOWN_CHARACTERS = 60
 """The number of trailing characters of a file name shown in a progress line."""
 
 
 @dataclass(frozen=True)
-class Place:
+class OfflineBookie:
     """The settings, identity and metadata store of the bookie that an offline command works on."""
 
     config: ServerConfiguration
@@ -147,11 +147,13 @@ async def check_cluster(runtime: Runtime, config: ServerConfiguration, driver: M
 
 def announce_files(config: ServerConfiguration, what: str) -> None:
     """Print `what` the command is about to change, also with --force."""
-    remark(f"target: {what} in {', '.join(Directories.of(config).all)}")
+    print_notice(f"target: {what} in {', '.join(Directories.of(config).all)}")
 
 
 @asynccontextmanager
-async def place_of(runtime: Runtime, config: ServerConfiguration, *, any_cluster: bool = False) -> AsyncIterator[Place]:
+async def open_bookie(
+    runtime: Runtime, config: ServerConfiguration, *, any_cluster: bool = False
+) -> AsyncIterator[OfflineBookie]:
     """Identify a bookie and open its store. Raises `ConfigurationError`, `MetadataError`, `InvalidCookieError`.
 
     `any_cluster`: skip `check_cluster`, for a command that concludes nothing about the files from the store.
@@ -160,12 +162,12 @@ async def place_of(runtime: Runtime, config: ServerConfiguration, *, any_cluster
     async with driver_of(configured_service_uri(config), runtime, config) as driver:
         if not any_cluster:
             await check_cluster(runtime, config, driver)
-        yield Place(config, driver, identity)
+        yield OfflineBookie(config, driver, identity)
 
 
 @asynccontextmanager
-async def telling(what: str) -> AsyncIterator[Callable[[str], None]]:
+async def progress_line(what: str) -> AsyncIterator[Callable[[str], None]]:
     """Show a progress line on a terminal. Yields a thread-safe function that sets the current item."""
     with progress_bar() as bar:
         task = bar.add_task(what, total=None)
-        yield lambda name: bar.update(task, description=f"{what} {name[-SHOWN_LETTERS:]}")
+        yield lambda name: bar.update(task, description=f"{what} {name[-SHOWN_CHARACTERS:]}")

@@ -14,13 +14,13 @@ from ..options import JsonOption, duration_option, grouped
 from ..output import console, print_json
 from ..session import Access, Session, run_on_cluster
 from ..settings import ClusterOptions
-from .places import required
+from .bookie_files import required
 
 ENTRY = bytes(range(100))
 
 
 @dataclass(frozen=True)
-class ShapeOptions:
+class QuorumOptions:
     """The ensemble size and quorums of the test ledger."""
 
     ensemble: Annotated[int, typer.Option("--ensemble", "-ensemble", "-e", min=1, help="Ensemble size.")] = 3
@@ -31,7 +31,7 @@ class ShapeOptions:
 @grouped
 def simpletest(
     cluster: ClusterOptions,
-    shape: ShapeOptions,
+    shape: QuorumOptions,
     count: Annotated[int, typer.Option("--numEntries", "-numEntries", "-n", min=1, help="Number of entries.")] = 1000,
     as_json: JsonOption = False,
 ) -> None:

@@ -17,8 +17,8 @@ from ....runtime import Runtime
 from ...options import JsonOption
 from ...output import EXIT_USAGE, execute, fail, print_json, sure
 from ...settings import ConfOption
-from ..places import configured, configured_for_removal
-from .place import Place, announce_files, execute_exclusively, place_of
+from ..bookie_files import bookie_settings, settings_for_removal
+from .bookie import OfflineBookie, announce_files, execute_exclusively, open_bookie
 
 HOSTNAME = "hostname"
 IP = "ip"
@@ -65,7 +65,7 @@ def updatecookie(
         fail("pass exactly one of -bookieId, -expandstorage, -list and -delete", EXIT_USAGE)
     if word is not None and not (delete and word == "force"):
         fail(f"unexpected argument {word}: only `force` is allowed, after -delete", EXIT_USAGE)
-    config = configured_for_removal(conf) if delete else configured(conf, allowStorageExpansion=expand or None)
+    config = settings_for_removal(conf) if delete else bookie_settings(conf, allowStorageExpansion=expand or None)
     if bookie_id is not None:
         _check_naming(bookie_id, config)
     if delete:
@@ -74,14 +74,14 @@ def updatecookie(
         fail("nothing was changed")
 
     async def change(runtime: Runtime) -> dict[str, Any]:
-        async with place_of(runtime, config, any_cluster=list_ or delete) as place:
+        async with open_bookie(runtime, config, any_cluster=list_ or delete) as bookie:
             if list_:
-                return await _list(runtime, place)
-            await place.check_removal(runtime, of_cookie=delete)
+                return await _list(runtime, bookie)
+            await bookie.check_removal(runtime, of_cookie=delete)
             if bookie_id is not None:
-                old = await rename(runtime.files, place.driver, place.directories, place.identity)
-                return {"bookie": place.identity.bookie_id, "was": old}
-            return await (_delete(runtime, place) if delete else _expand(runtime, place))
+                old = await rename(runtime.files, bookie.driver, bookie.directories, bookie.identity)
+                return {"bookie": bookie.identity.bookie_id, "was": old}
+            return await (_delete(runtime, bookie) if delete else _expand(runtime, bookie))
 
     _print(execute(change) if list_ else execute_exclusively(config, change), as_json)
 
@@ -94,13 +94,13 @@ def _check_naming(named: str, config: ServerConfiguration) -> None:
         fail(f"-bookieId {named} needs useHostNameAsBookieID={wanted} in the settings", EXIT_USAGE)
 
 
-async def _list(runtime: Runtime, place: Place) -> dict[str, Any]:
-    found = {f"store:{name}": _about(parse_cookie(data)) for name, data in (await place.cookies()).items()}
-    for root in place.directories.all:
+async def _list(runtime: Runtime, bookie: OfflineBookie) -> dict[str, Any]:
+    found = {f"store:{name}": _about(parse_cookie(data)) for name, data in (await bookie.cookies()).items()}
+    for root in bookie.directories.all:
         path = f"{current(root)}/{VERSION_FILE}"
         if runtime.files.exists(path):
             found[path] = _about(parse_cookie(runtime.files.read_bytes(path)))
-    return {"bookie": place.identity.bookie_id, "cookies": found}
+    return {"bookie": bookie.identity.bookie_id, "cookies": found}
 
 
 def _about(cookie: Cookie) -> dict[str, Any]:
@@ -113,31 +113,31 @@ def _about(cookie: Cookie) -> dict[str, Any]:
     }
 
 
-async def _expand(runtime: Runtime, place: Place) -> dict[str, Any]:
-    name = place.identity.bookie_id
-    if name not in await place.cookies():
+async def _expand(runtime: Runtime, bookie: OfflineBookie) -> dict[str, Any]:
+    name = bookie.identity.bookie_id
+    if name not in await bookie.cookies():
         raise InvalidCookieError(f"the metadata store has no cookie of {name}: there is no storage to expand")
-    place.directories.prepare(
-        runtime.files, allow_shared_partition=place.config.allowMultipleDirsUnderSameDiskPartition
+    bookie.directories.prepare(
+        runtime.files, allow_shared_partition=bookie.config.allowMultipleDirsUnderSameDiskPartition
     )
-    await check_cookies(runtime.files, place.driver, place.config, place.directories, place.identity)
-    return {"bookie": name, "directories": list(place.directories.all)}
+    await check_cookies(runtime.files, bookie.driver, bookie.config, bookie.directories, bookie.identity)
+    return {"bookie": name, "directories": list(bookie.directories.all)}
 
 
-async def _delete(runtime: Runtime, place: Place) -> dict[str, Any]:
+async def _delete(runtime: Runtime, bookie: OfflineBookie) -> dict[str, Any]:
     removed = []
-    for root in place.directories.all:
+    for root in bookie.directories.all:
         path = f"{current(root)}/{VERSION_FILE}"
         if runtime.files.exists(path):
             runtime.files.unlink(path)
             runtime.files.fsync_dir(current(root))
             removed.append(path)
-    for name in await place.cookies():
-        await place.driver.cookies.remove(name, ANY)
+    for name in await bookie.cookies():
+        await bookie.driver.cookies.remove(name, ANY)
         removed.append(f"store:{name}")
     if not removed:
-        raise InvalidCookieError(f"there is no cookie of {place.identity.bookie_id}")
-    return {"bookie": place.identity.bookie_id, "deleted": removed}
+        raise InvalidCookieError(f"there is no cookie of {bookie.identity.bookie_id}")
+    return {"bookie": bookie.identity.bookie_id, "deleted": removed}
 
 
 def _print(found: dict[str, Any], as_json: bool) -> None:
@@ -147,7 +147,7 @@ def _print(found: dict[str, Any], as_json: bool) -> None:
     if "was" in found:
         print(f"The cookies name {found['bookie']}" + (f" instead of {found['was']}" if found["was"] else " already"))
     elif "deleted" in found:
-        print("\n".join(f"deleted {place}" for place in found["deleted"]))
+        print("\n".join(f"deleted {path}" for path in found["deleted"]))
     elif "directories" in found:
         print(f"The cookies of {found['bookie']} name {', '.join(found['directories'])}")
     elif not found["cookies"]:

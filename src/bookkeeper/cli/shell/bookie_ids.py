@@ -17,15 +17,15 @@ from ...runtime import Runtime
 from ...runtime.waiting.rate_limit import RateLimit
 from ...types import BookieId, parse_bookie_id
 from ..options import JsonOption, duration_option, grouped
-from ..output import EXIT_ERROR, EXIT_USAGE, agreed, complain, console, fail, print_json, remark
+from ..output import EXIT_ERROR, EXIT_USAGE, confirm_on_terminal, console, fail, print_error, print_json, print_notice
 from ..session import Session, run_on_cluster
 from ..settings import ClusterOptions
 from ..target import announce
-from .offline.place import check_cluster
+from .offline.bookie import check_cluster
 
 
 @dataclass(frozen=True)
-class PaceOptions:
+class RenameOptions:
     """The rate, limit and output options of a bookie id change."""
 
     per_second: Annotated[
@@ -90,7 +90,7 @@ def updateledgers(
     kind: Annotated[
         str, typer.Option("--bookieId", "-bookieId", "-b", metavar="hostname|ip", help="Form of the new id.")
     ],
-    pace: PaceOptions,
+    pace: RenameOptions,
 ) -> None:
     """Switch this bookie's id between its IP address and its host name in all ledger metadata.
 
@@ -120,7 +120,7 @@ def update_bookie_in_ledger(
         str, typer.Option("--srcBookie", "-srcBookie", "-sb", help="Old bookie id. It must not be registered.")
     ],
     destination: Annotated[str, typer.Option("--destBookie", "-destBookie", "-db", help="New bookie id.")],
-    pace: PaceOptions,
+    pace: RenameOptions,
 ) -> None:
     """Replace one bookie id with another in all ledger metadata.
 
@@ -140,7 +140,7 @@ def update_bookie_in_ledger(
     _rename(cluster, ids, pace)
 
 
-def _rename(cluster: ClusterOptions, find: Callable[[Session], Awaitable[Ids]], pace: PaceOptions) -> None:
+def _rename(cluster: ClusterOptions, find: Callable[[Session], Awaitable[Ids]], pace: RenameOptions) -> None:
     """Confirm and apply the id change that `find` returns. Exits with 1 if any ledger is skipped."""
     pace.check()
     cluster.target()
@@ -148,7 +148,7 @@ def _rename(cluster: ClusterOptions, find: Callable[[Session], Awaitable[Ids]], 
     if old == new:
         fail(f"the bookie id is {old} before and after: there is nothing to update")
     target = announce(cluster, f"the ledgers of {old}")
-    if not (pace.force or pace.dry_run) and not agreed(f"Replace {old} with {new} in all ledgers?"):
+    if not (pace.force or pace.dry_run) and not confirm_on_terminal(f"Replace {old} with {new} in all ledgers?"):
         fail("nothing was changed", EXIT_ERROR)
 
     async def work(session: Session) -> Renamed:
@@ -168,7 +168,7 @@ def _rename(cluster: ClusterOptions, find: Callable[[Session], Awaitable[Ids]], 
         console.print(_text(report))
     if report.refused:
         names = ", ".join(map(str, sorted(report.refused)))
-        complain(f"skipped because an ensemble already contains both bookies: ledgers {names}")
+        print_error(f"skipped because an ensemble already contains both bookies: ledgers {names}")
         raise typer.Exit(EXIT_ERROR)
 
 
@@ -187,4 +187,4 @@ class _Progress:
     def __call__(self, report: Renamed) -> None:
         if self._runtime.now() >= self._next:
             self._next = self._runtime.now() + self._every
-            remark(_text(report))
+            print_notice(_text(report))
