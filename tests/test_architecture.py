@@ -67,11 +67,34 @@ SIDE_EFFECTS_ALLOWED = (
 )
 """The runtime, the commands, and drivers that own a thread."""
 
+PRIVATE_USES_ALLOWED = {
+    # The blocking reader takes buffered records on the caller's thread, without a round trip to the event loop.
+    "sync/streams.py": "_closes _continues _cursor _iteration_ended _ready _right _stop_prefetching _wait_for",
+    # Streams need operations that the ledger client does not offer to applications.
+    "streams/clock.py": "_ask",
+    "streams/ledgers.py": "_check_open _create_writer _metadata",
+    "streams/reading/lost.py": "_context _digest",
+    # This one is PySpark's; `metadata` happens to use the name too.
+    "spark/jobs/running.py": "_jvm",
+}
+"""The private members of other packages that a file may use. The simulator may use any, as tests do."""
+
+NAMED_TUPLE_API = {"_asdict", "_fields", "_make", "_replace"}
+
+
+def is_private(name):
+    return name.startswith("_") and not name.endswith("__") and name not in NAMED_TUPLE_API
+
+
+def last_name(node):
+    """Return `writer` for `writer`, `self._writer` or `self.appender.writer`."""
+    return getattr(node, "id", getattr(node, "attr", "")).lstrip("_")
+
 
 class Module:
     """What the rules need to know about one source file, collected in a single pass."""
 
-    def __init__(self, path):
+    def __init__(self, path, source=None):
         self.path = path.relative_to(ROOT).as_posix()
         *package, stem = path.relative_to(ROOT.parent).with_suffix("").parts
         self.name = tuple(package) if stem == "__init__" else (*package, stem)
@@ -80,9 +103,14 @@ class Module:
         self.absolute_from_imports = []  # (line, top-level name)
         self.calls = []  # (line, name of a plain function)
         self.function_lengths = []  # (name, lines without the docstring)
-        tree = ast.parse(path.read_text())
+        self.defined = set()  # names of functions, classes, variables and attributes of `self`
+        self.private_uses = []  # (line, last name of the object, attribute), except on `self`
+        self.annotations = []  # (variable, a name in its type)
+        self.origins = {}  # imported name -> our package that it comes from
+        tree = ast.parse(source or path.read_text())
         self.documented = not tree.body or bool(ast.get_docstring(tree))
         for node in ast.walk(tree):
+            self._collect_members(node)
             if isinstance(node, ast.Import):
                 self.imports += [(node.lineno, tuple(alias.name.split("."))) for alias in node.names]
             elif isinstance(node, ast.ImportFrom):
@@ -91,11 +119,25 @@ class Module:
                 self.imports += [(node.lineno, (*origin, alias.name)) for alias in node.names]
                 if not node.level:
                     self.absolute_from_imports.append((node.lineno, origin[0]))
+                else:
+                    self.origins |= {alias.asname or alias.name: (*origin, alias.name)[1] for alias in node.names}
             elif isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
                 self.calls.append((node.lineno, node.func.id))
             elif isinstance(node, (ast.FunctionDef, ast.AsyncFunctionDef)):
                 docstring = (ast.get_docstring(node, clean=False) or "").splitlines()
                 self.function_lengths.append((node.name, node.end_lineno - node.lineno + 1 - len(docstring)))
+
+    def _collect_members(self, node):
+        match node:
+            case ast.FunctionDef() | ast.AsyncFunctionDef() | ast.ClassDef():
+                self.defined.add(node.name)
+            case ast.Name(id=name, ctx=ast.Store()) | ast.Attribute(value=ast.Name(id="self" | "cls"), attr=name):
+                self.defined.add(name)
+            case ast.Attribute(attr=name) if is_private(name):
+                self.private_uses.append((node.lineno, last_name(node.value), name))
+            case ast.arg() | ast.AnnAssign() if node.annotation:
+                variable = node.arg if isinstance(node, ast.arg) else last_name(node.target)
+                self.annotations += [(variable, last_name(part)) for part in ast.walk(node.annotation)]
 
     def uses(self, modules, functions):
         """Where the file imports one of the modules or calls one of the functions."""
@@ -128,6 +170,51 @@ def test_imports_go_down_the_layers(modules):
         if name[0] == "bookkeeper" and len(name) > 1 and not may_import(module.top, name[1])
     ]
     assert not upward, "\n".join(upward)
+
+
+def foreign_private_uses(modules):
+    """Yield (path, line, name) for each use of a private name of another package.
+
+    If both packages define the name, the object counts as foreign when its package annotates a variable of that name
+    with a class of the other one, as in `namespace: Namespace`.
+    """
+    definers, types = defaultdict(set), defaultdict(set)
+    for module in modules:
+        for name in module.defined:
+            definers[name].add(module.top)
+        for variable, name in module.annotations:
+            types[module.top, variable].add(module.origins.get(name))
+    for module in (each for each in modules if each.top != "simulation"):
+        for line, name in module.imports:
+            if name[0] == "bookkeeper" and len(name) > 2 and name[1] != module.top and is_private(name[-1]):
+                yield module.path, line, name[-1]
+        for line, variable, name in module.private_uses:
+            others = {top for top in definers[name] - {module.top} if may_import(module.top, top)}
+            if module.top in definers[name]:
+                others &= types[module.top, variable] | {module.origins.get(variable)}
+            if others:
+                yield module.path, line, name
+
+
+def test_packages_use_no_private_members_of_others(modules):
+    allowed = {(path, name) for path, names in PRIVATE_USES_ALLOWED.items() for name in names.split()}
+    uses = list(foreign_private_uses(modules))
+    found = [f"{path}:{line} uses {name}" for path, line, name in uses if (path, name) not in allowed]
+    assert not found, "extend the other package's interface instead:\n" + "\n".join(found)
+    assert not allowed - {(path, name) for path, _, name in uses}, "remove these from PRIVATE_USES_ALLOWED"
+
+
+def test_the_private_member_rule_tells_own_objects_from_foreign_ones():
+    lower = "class Log:\n def _lock(self): self._tree = 1"
+    upper = """from ..streams.log import Log, _LIMIT
+class Partition:
+    def copy(self, other: Partition, log: Log):
+        self._tree = other._tree
+        self._log._tree
+        unknown()._lock()
+"""
+    found = foreign_private_uses([Module(ROOT / "streams/log.py", lower), Module(ROOT / "broker/a.py", upper)])
+    assert sorted(use[1:] for use in found) == [(1, "_LIMIT"), (5, "_tree"), (6, "_lock")]
 
 
 def test_side_effects_go_through_the_runtime(modules):

@@ -38,7 +38,7 @@ class NamespaceContext:
 
     def settings(self, name: str) -> StreamSettings:
         """Return access to the policy and schema of a stream, which need not exist."""
-        return StreamSettings(self.tree, self.logs, name)
+        return StreamSettings(self.tree, self.logs, name, self.check_writable)
 
     def check_writable(self) -> None:
         """Raise `Unsupported` if the namespace is federated, and therefore read-only."""

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Self, TypeVar
 from urllib.parse import unquote
 
 from ..client.client import BookKeeper
@@ -40,7 +40,6 @@ from ..errors import (
 )
 from ..metadata.tree import RecordTree
 from ..runtime.waiting.backoff import Backoff, Pauses
-from .abandoned import Abandoned
 from .context import NamespaceContext
 from .dlsn import DLSN
 from .formats.keyed import Codec
@@ -48,10 +47,7 @@ from .formats.records import END_TXID
 from .formats.segment import SegmentMetadata
 from .ledgers import Replication
 from .maintenance import Maintained, lead, maintain, recover_abandoned
-from .named_segments import NamedSegments
-from .names.lock import LogLock
-from .names.logs import LogRecords
-from .names.namespaces import NamespaceSettings, unbind, watch_names
+from .names.namespaces import unbind, watch_names
 from .orphans import GRACE_SECONDS
 from .policy import WritePolicy
 from .publishing.collecting import LOST_AFTER, Collected, Collector
@@ -60,7 +56,6 @@ from .publishing.marker import Marker, PublishKey
 from .publishing.publisher import Published, Publisher
 from .publishing.staged import Staging
 from .publishing.staging import SINKS, begin_run, join_run, open_run, sink_path
-from .reading.history import Catalog, History
 from .reading.queries import count_records, first_record, last_record
 from .reading.reader import EARLIEST, Record, StreamReader, TxId
 from .reading.right import ReadRight
@@ -70,10 +65,9 @@ from .reading.verify import CheckedSegment, verify_stream
 from .retention.choice import RetentionPolicy
 from .retention.offloaded import Offloaded, OffloadIndex
 from .retention.policies import StreamPolicy
-from .retention.truncation import Retained, Truncation
+from .retention.truncation import Retained
 from .rows.ddl import parse_columns
 from .rows.schema import StreamSchema
-from .rows.types import DataType
 from .segments import SegmentStore
 from .settings import require_columns
 from .stream import Stream, rename_stream
@@ -135,10 +129,6 @@ class Namespace:
         self.path = path
         """The namespace's path in its metadata store."""
         self.context = NamespaceContext(client, tree, path, replication, client_id, federated)
-        self._runtime, self._tree, self._logs = self.context.runtime, tree, self.context.logs
-        self._ledgers, self._federation = self.context.ledgers, self.context.federation
-        self._settings, self._lock_in = NamespaceSettings(tree, path), self.context.new_lock
-        self._last_segment = self.context.logs.max_segment
         self._opened = opened
         self._closed = False
 
@@ -471,9 +461,7 @@ class Namespace:
         Earlier rows read as null in new columns. Open writers keep the schema that they opened with. Idempotent.
         Raises `StreamNotFoundError`; `SchemaError` for an invalid type, a conflict or a stream with untyped records.
         """
-        row = parse_columns(columns)
-        self.context.check_writable()
-        return await self.context.settings(name).change_schema(row, StreamSchema.with_columns)
+        return await self.context.settings(name).change_schema(parse_columns(columns), StreamSchema.with_columns)
 
     # --- helpers ---
 
@@ -688,76 +676,6 @@ class Namespace:
         """
         self.context.check_writable()
         await unbind(self.context.tree, self.path, force=force)
-
-    # --- for callers that do not use `Stream` yet ---
-
-    async def _locked(self, name: str, timeout: float | None) -> LogLock:
-        return await (await self._stream(name)).lock(timeout)
-
-    async def _delete_locked(self, name: str, lock: LogLock, life: int | None = None) -> None:
-        return await (await self._under(name, lock, life)).delete(lock)
-
-    async def _writer(
-        self, name: str, lock: LogLock, policy: Callable[[StreamPolicy], WritePolicy], status: int = 0
-    ) -> StreamWriter:
-        return await (await self._under(name, lock)).open_writer(lock, policy, status=status)
-
-    async def _catalog(self, name: str) -> Catalog:
-        return (await self._stream(name)).catalog
-
-    async def _history(self, name: str) -> History:
-        return (await self._stream(name)).history
-
-    async def _life(self, name: str) -> int:
-        return (await self._stream(name)).records.life
-
-    async def _listed(self, name: str) -> Sequence[SegmentMetadata]:
-        return await (await self._stream(name)).history.segments()
-
-    async def _truncate(self, name: str, before: DLSN, delete: bool = False, life: int | None = None) -> Retained:
-        return await (await Stream.load(self.context, name, life)).truncate(before, delete=delete)
-
-    async def _effective(self, name: str) -> StreamPolicy:
-        return await self.context.settings(name).policy()
-
-    async def _evolved_schema(self, name: str, row: DataType) -> StreamSchema:
-        return await self.context.settings(name).schema_for(row)
-
-    async def _add_schema(self, name: str, row: DataType, convert: bool = False) -> StreamSchema:
-        return await self.context.settings(name).evolve_schema(row, convert=convert)
-
-    async def _under(self, name: str, lock: LogLock, life: int | None = None) -> Stream:
-        try:
-            return await Stream.load(self.context, name, life)
-        except BaseException:
-            await lock.release()
-            raise
-
-    async def _retain(self, name: str, truncation: Truncation, policy: RetentionPolicy, in_force: Any) -> Retained:
-        stream = await self._stream(name)
-        await truncation.pin()
-        return await stream.retain(policy, in_force)
-
-    async def _set_policy(self, policy: StreamPolicy, name: str | None, *, sets_retention: bool) -> None:
-        self.context.check_writable()
-        settings = self.context.defaults if name is None else (await self._stream(name)).settings
-        await settings.set_policy(policy, sets_retention=sets_retention)
-
-    def _truncation(self, name: str) -> Truncation:
-        return Truncation(self._tree, self._logs.paths(name), self._ledgers)
-
-    def _publisher(self) -> Publisher:
-        return Publisher(self.context)
-
-    def _segments(self, name: str) -> NamedSegments:
-        unread: Any = None
-        return NamedSegments(
-            self._tree, self._logs, LogRecords(self._logs.paths(name), unread, unread, unread), self._ledgers
-        )
-
-    def _abandoned(self, name: str) -> Abandoned:
-        paths, recover = self._logs.paths(name), partial(self.recover, name, lock_timeout=0)
-        return Abandoned(self.client.context.tasks, self._tree, paths, self._segments(name), recover)
 
 
 def _check_grace(seconds: float) -> None:

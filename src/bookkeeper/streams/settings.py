@@ -77,7 +77,8 @@ class SettingsRecord:
 class StreamSettings(SettingsRecord):
     """The policy and schema that are stored under a stream's name."""
 
-    def __init__(self, tree: RecordTree, logs: Logs, name: str) -> None:
+    def __init__(self, tree: RecordTree, logs: Logs, name: str, check_writable: Callable[[], None]) -> None:
+        self._check_writable = check_writable
         self._tree = tree
         self._logs = logs
         self._paths = logs.paths(name)
@@ -129,6 +130,7 @@ class StreamSettings(SettingsRecord):
 
         Raises `SchemaError`, `StreamNotFoundError`, `StreamConflictError`.
         """
+        self._check_writable()
         await self._logs.load(self._name)
         for _ in range(MAX_ATTEMPTS):
             found = await self._records.for_update(self._name)

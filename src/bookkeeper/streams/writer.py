@@ -118,8 +118,6 @@ class StreamWriter:
         self._ownership = Ownership(lock)
         self._sender = Sender(runtime, store, policy, self._queue, reopen_timeout, self._ownership)
         self.core = WriterCore(self._queue, self._sender, policy, keyed, schema)
-        self._policy, self._keyed, self._schema = policy, keyed, schema
-        self._append_encoded = self.core.append_encoded
         if lock is not None:
             lock.on_change = partial(self._lock_changed, lock)
             if lock.lost.is_set():

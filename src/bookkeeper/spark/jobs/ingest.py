@@ -457,7 +457,9 @@ class Run:
             behind = [name for name in streams if (schema := self._schema(name)) and schema.row != converted]
             change.check_conversion(self._spark, self._writing, rows, behind)
             for name in reversed(streams):  # the first partition tells the next run whether this has finished
-                self._call(partial(Namespace._add_schema, name=name, row=converted, convert=True))
+                self._call(
+                    partial(lambda name, ns: ns.context.settings(name).evolve_schema(converted, convert=True), name)
+                )
             self._stored = self._schema(streams[0])
         if direct is not None:
             return direct.write(self._spark, self._writing | identity)

@@ -87,10 +87,6 @@ class Truncation:
         self._mark_path = mark.path
         return mark
 
-    async def pin(self) -> None:
-        """Make all later calls fail if the stream is deleted and created again."""
-        await self._mark()
-
     async def _update_mark(self, change: Callable[[Mark], Awaitable[Mark]]) -> Mark:
         """Change the mark by compare-and-set. Returns its new content, with the version from before the change."""
         for _ in range(MAX_ATTEMPTS):
@@ -224,8 +220,6 @@ class Truncation:
             if segment.ledger_id == newest.ledger_id and segment.truncation is TRUNCATED:
                 await self._mark()
                 await self._ledgers.delete(segment.ledger_id, stores(segment))
-
-    _delete_ledger_of = delete_ledger_of
 
     async def _delete_oldest(
         self, mark: Mark, named: Mapping[str, list[SegmentMetadata]], count: int, gone: list[SegmentMetadata]

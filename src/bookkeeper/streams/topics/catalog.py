@@ -30,7 +30,6 @@ from ..rows.schema import SCHEMA
 from ..stream import Stream
 from .configs import (
     NEWER_THAN_LEVEL_0,
-    Settings,
     checked_configs,
     configured_settings,
     effective_policy,
@@ -427,10 +426,6 @@ class Topics:
             policy = replace(policy, codec=Codec.KV1)
         await self._check_intent(topic)
         await records.put(encode_policy(policy, settings), stream=stream, expected=found.version, guard=guard)
-
-    async def _change_settings(self, stream: str, change: Callable[[Settings], Settings]) -> None:
-        """Change a stream's own settings by compare-and-set. Raises `StreamNotFoundError`, `StreamConflictError`."""
-        await self._context.settings(stream).update(change)
 
     async def _delete_stream(self, topic: Topic, partition: int) -> None:
         with suppress(StreamNotFoundError, NoSuchRecord):

@@ -47,7 +47,7 @@ def namespace_of(sim: Simulation, client: BookKeeper, tree: RecordTree | None = 
     """Build a stream namespace for a simulated client. If `tree` is given, it replaces the client's metadata store."""
     machine = client.context.runtime.hostname()
     namespace = Namespace(client, tree or client.context.driver.tree, path, None, machine, AsyncExitStack())
-    namespace._ledgers = namespace.context.ledgers = CrashableLedgers(sim, client)
+    namespace.context.ledgers = CrashableLedgers(sim, client)
     return namespace
 
 
