@@ -23,7 +23,7 @@ from .names.head import LogHead
 from .names.lock import LogLock
 from .names.logs import LogRecords, Logs
 from .names.pages import count_segments
-from .names.paths import COMPLETED, completed_name
+from .names.paths import COMPLETED, check_layout, completed_name
 from .names.segments import CODEC, SegmentList, paging_threshold, segment_limit
 from .names.windows import NEWEST, Focus, Window
 from .reading.history import History
@@ -61,6 +61,8 @@ class NamedSegments:
         """Status flags for the segments that `start` creates."""
         self.windowed = False
         """Whether `load` may omit the older segments of a long stream, as a writer does not need them."""
+        self.rereads_counters = False
+        """Whether the first `load` reads the counters instead of taking them from `records`. An owner always does."""
         self._newest = 0
         self._own: dict[tuple[int, int], int] = {}
         """The numbers of segments that this owner found on opening or wrote, by ledger id and completion time."""
@@ -128,6 +130,23 @@ class NamedSegments:
         self._head = self._allocator = None
         await self.load()
         await self._guard()
+
+    async def check_identity(self) -> None:
+        """Raise `StreamNotFoundError` if the stream is gone, or `StreamMetadataError` while it is being renamed."""
+        node = await self._tree.get(self._paths.version, fresh=True)
+        if node is None:
+            raise StreamNotFoundError(f"there is no stream {self._name} in {self._paths.namespace}")
+        check_layout(node.data, self._paths)
+        if node.stamp != self._records.layout_stamp:
+            raise StreamNotFoundError(
+                f"stream {self._name} was deleted and created again; discard its saved positions and open a new reader"
+            )
+
+    async def check_not_emptied(self) -> None:
+        """Raise `StreamNotFoundError` if a deletion in progress has removed all completed segments."""
+        used, segments = (await self._logs.load(self._name)).max_segment.value, await self._list.refresh()
+        if used and not any(each.completed or each.number <= 1 for each in segments):
+            raise StreamNotFoundError(f"stream {self._name} is being deleted; if that was interrupted, delete it again")
 
     async def check_unchanged(self) -> None:
         """Raise `NotOwnerError` if another owner has changed the stream. Safe during this owner's own changes."""
@@ -204,7 +223,7 @@ class NamedSegments:
 
     async def _loaded(self) -> tuple[LogHead, LedgerAllocator[LedgerWriter]]:
         if self._head is None or self._allocator is None:
-            outdated = self._lock is not None or self._reloaded  # an owner needs versions read under the lock
+            outdated = self.rereads_counters or self._lock is not None or self._reloaded
             records = await self._logs.load(self._name) if outdated else self._records
             if self._life not in (None, records.life):
                 raise NotOwnerError(f"stream {self._name} was deleted and created again")

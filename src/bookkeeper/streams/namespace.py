@@ -182,12 +182,10 @@ class Namespace:
         """
         try:
             stream = await self._writable(name)
-            lock = await stream.lock(lock_timeout)
+            await stream.delete(await stream.lock(lock_timeout))
         except StreamNotFoundError:
-            if missing_ok:
-                return
-            raise
-        await stream.delete(lock)
+            if not missing_ok:
+                raise
 
     async def rename(self, old: str, new: str, *, lock_timeout: float | None = 30.0) -> None:
         """Rename a stream, waiting up to `lock_timeout` seconds for its writer to leave.
@@ -279,7 +277,9 @@ class Namespace:
 
     async def segment_store(self, name: str) -> SegmentStore:
         """Return a caching view of a stream's segments, for repeated polling. Raises `StreamNotFoundError`."""
-        return (await self._stream(name)).segments
+        store = (await self._stream(name)).segments
+        store.rereads_counters = True
+        return store
 
     # --- truncation and maintenance ---
 

@@ -24,12 +24,11 @@ from .named_segments import NamedSegments
 from .names.lock import LogLock
 from .names.logs import LogRecords, Logs
 from .names.namespaces import NamespaceSettings
-from .names.paths import check_layout
 from .policy import WritePolicy
 from .reading.history import Catalog, History
 from .recovery import recover_stream
 from .retention.choice import RetentionMode, RetentionPolicy
-from .retention.mark import Mark, read_mark
+from .retention.mark import read_mark
 from .retention.offloaded import OffloadIndex
 from .retention.policies import StreamPolicy
 from .retention.truncation import Retained, Truncation
@@ -55,13 +54,14 @@ class Stream:
         self.offloads = OffloadIndex(context.tree, self.paths)
         self.segments = NamedSegments(context.tree, logs, records, context.ledgers)
         """The segment list. Each call lists it again, but reads only the records that are not cached."""
+        # No method of `self` here: a reference cycle would keep the segment cache until a full garbage collection.
         self.catalog = Catalog(
             context.runtime,
             self.offloads,
-            self.mark,
+            partial(read_mark, context.tree, self.paths),
             self.settings.keyed,
-            self.check_identity,
-            self._check_not_emptied,
+            self.segments.check_identity,
+            self.segments.check_not_emptied,
             self.settings.schema,
         )
         self.history = History(self.segments, self.catalog)
@@ -80,26 +80,6 @@ class Stream:
 
     # --- reading ---
 
-    async def check_identity(self) -> None:
-        """Raise `StreamNotFoundError` if the stream is gone, or `StreamMetadataError` while it is being renamed."""
-        node = await self.context.tree.get(self.paths.version, fresh=True)
-        if node is None:
-            raise StreamNotFoundError(f"there is no stream {self.name} in {self.context.path}")
-        check_layout(node.data, self.paths)
-        if node.stamp != self.records.layout_stamp:
-            raise StreamNotFoundError(
-                f"stream {self.name} was deleted and created again; discard its saved positions and open a new reader"
-            )
-
-    async def _check_not_emptied(self) -> None:
-        used, segments = (await self._logs.load(self.name)).max_segment.value, (await self.segments.load()).segments
-        if used and not any(each.completed or each.number <= 1 for each in segments):
-            raise StreamNotFoundError(f"stream {self.name} is being deleted; if that was interrupted, delete it again")
-
-    async def mark(self) -> Mark | None:
-        """Return the truncation mark, or None if the stream has none yet."""
-        return await read_mark(self.context.tree, self.paths)
-
     def segment_changes(self) -> AsyncGenerator[Listing | None, None]:
         """Yield now and whenever the segment list changes, without reading any segment."""
         return self.context.tree.watch_children(self.paths.segments)
@@ -117,7 +97,7 @@ class Stream:
     async def lock(self, timeout: float | None) -> LogLock:
         """Acquire the write lock, waiting up to `timeout` seconds. Raises `NotOwnerError`, `LockError`."""
         self.context.check_writable()
-        await self.check_identity()  # queueing for a successor's lock would disturb its writer
+        await self.segments.check_identity()  # queueing for a successor's lock would disturb its writer
         lock = self.context.new_lock(self.paths.lock)
         await lock.acquire(timeout)
         return lock

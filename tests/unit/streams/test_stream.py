@@ -1,11 +1,13 @@
 """A loaded `Stream` shares its segment cache, and never acts on a later stream of its name (spec streams §10.6)."""
 
+import weakref
+from contextlib import AsyncExitStack
 from functools import partial
 
 import pytest
 
-from bookkeeper import Position, RetentionMode, RetentionPolicy, WritePolicy
-from bookkeeper.errors import StreamNotFoundError
+from bookkeeper import Namespace, Position, RetentionMode, RetentionPolicy, WritePolicy
+from bookkeeper.errors import StreamNotFoundError, Unsupported
 from bookkeeper.streams.names.paths import completed_name
 from bookkeeper.streams.names.segments import SegmentList
 from bookkeeper.streams.stream import Stream
@@ -63,3 +65,44 @@ async def test_a_recreated_stream_is_left_alone(ns):
             await locked(await new.lock(0))
         assert await new.owner() is None
     assert (await ns.first("a")).payload == b"new"
+
+
+async def test_a_stream_that_is_recreated_during_its_deletion_counts_as_missing(ns, monkeypatch):
+    async def recreate_then_lock(self, seconds):
+        monkeypatch.undo()
+        await ns.delete("a")
+        await append(ns, b"new")
+        return await (await Stream.load(ns.context, "a")).lock(seconds)
+
+    await ns.create("a")
+    monkeypatch.setattr(Stream, "lock", recreate_then_lock)
+    await ns.delete("a", missing_ok=True)
+    assert (await ns.first("a")).payload == b"new"
+
+
+async def test_the_segment_cache_is_freed_with_its_handle(ns):
+    await append(ns, b"first")
+    stream = await Stream.load(ns.context, "a")
+    await stream.history.segments()
+    cache = weakref.ref(stream.segments)
+    del stream
+    assert cache() is None
+
+
+async def test_a_segment_store_reads_its_counters_at_the_first_load(ns):
+    await ns.create("a")
+    store = await ns.segment_store("a")
+    await append(ns, b"first")
+    assert (await store.load()).max_segment == 1
+
+
+async def test_a_federated_namespace_refuses_changes_before_it_looks_for_the_stream(ns):
+    staging = await ns.stage("sink", 0)
+    async with await staging.open_segment("a") as segment:
+        await segment.append_batch([b"first"])
+        draft = await segment.finish()
+    federated = Namespace(ns.client, ns.context.tree, ns.path, None, None, AsyncExitStack(), federated=True)
+    with pytest.raises(Unsupported):
+        await federated.publish_segments({"a": [draft]}, staging=staging)
+    with pytest.raises(Unsupported):
+        await federated.add_columns("a", "id int")

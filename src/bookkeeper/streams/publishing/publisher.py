@@ -176,6 +176,7 @@ class Publisher:
         async with AsyncExitStack() as held:
             locks = {}
             for name in sorted(names):
+                self._context.check_writable()
                 stream = await Stream.load(self._context, name)
                 lock = await stream.lock(timeout)
                 held.push_async_callback(lock.release)
