@@ -1,4 +1,4 @@
-"""Which record goes into which entry (spec streams §5.4, §8.3)."""
+"""Packing records into entries (spec streams §5.4, §8.3)."""
 
 from __future__ import annotations
 

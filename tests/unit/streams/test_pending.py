@@ -1,4 +1,4 @@
-"""Appends that nobody waits for one by one (spec streams §15.6)."""
+"""Pipelined appends (spec streams §15.6)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the records of a namespace say of its streams (spec streams §15.4)."""
+"""The encoding of stored policies (spec streams §15.4)."""
 
 from __future__ import annotations
 

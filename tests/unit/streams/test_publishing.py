@@ -1,4 +1,4 @@
-"""What a sink may publish, and which place its segments get (spec streams §15.7)."""
+"""Sink epochs and the numbering of published segments (spec streams §15.7)."""
 
 from __future__ import annotations
 

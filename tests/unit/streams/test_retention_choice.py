@@ -1,4 +1,4 @@
-"""What a position or an age means for the segments of a stream (spec streams §10.1, §15.4)."""
+"""The choice of segments to truncate and delete (spec streams §10.1, §15.4)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The client without a loop."""
+"""The blocking client."""
 
 from __future__ import annotations
 

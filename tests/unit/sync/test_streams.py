@@ -1,4 +1,4 @@
-"""Streams without a loop."""
+"""The blocking stream API."""
 
 from __future__ import annotations
 
