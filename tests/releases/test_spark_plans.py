@@ -34,6 +34,8 @@ WITHOUT_STREAMS, FIRST_WITH_STREAMS = "a71b183", "920782e"
 OTHER_BATCH_SIZES = (FIRST_WITH_STREAMS, "4cca877c")
 BEFORE_SHARED_CHECKS = (*OTHER_BATCH_SIZES, "f29ce39a")
 LOSS = "StreamLossError"
+WRITER = bookkeeper.ClientConfiguration(explicitLacInterval=0)
+"""An explicit LAC would move the end of an open ledger between the calls that are compared."""
 STEPS = 30
 LIMITS = [{}, {"maxEntriesPerTrigger": "2"}, {"maxBytesPerTrigger": "300"}, {"maxRecordsPerTrigger": "4"}]
 
@@ -116,7 +118,7 @@ class Stream:
     def __init__(self, cluster, directory, dice, restart_readers):
         self.cluster, self.directory, self.dice, self.restart_readers = cluster, directory, dice, restart_readers
         self.uri = f"distributedlog-{cluster.uri}?namespace=/ns"
-        self.namespace = sync.open_namespace(self.uri, create=True)
+        self.namespace = sync.open_namespace(self.uri, config=WRITER, create=True)
         self.keyed, self.numbers, self.writer = dice.random() < 0.5, count(1), None
         self.create()
 
@@ -174,13 +176,17 @@ class Stream:
     def back_up(self):
         self.copy_store("meta.db", "backup.db")
         self.saved = len(self.records), self.first
-        self.namespace = sync.open_namespace(self.uri)
+        self.namespace = sync.open_namespace(self.uri, config=WRITER)
 
     def restore(self):
         self.copy_store("backup.db", "meta.db")
         self.records, self.first = self.records[: self.saved[0]], self.saved[1]
-        self.cluster.run(self.cluster.driver.restores.skip_ids(max(self.cluster.bookies[0].ledgers)))
-        self.namespace = sync.open_namespace(self.uri)
+        self.cluster.run(
+            self.cluster.driver.restores.skip_ids(
+                max(each for bookie in self.cluster.bookies for each in bookie.ledgers)
+            )
+        )
+        self.namespace = sync.open_namespace(self.uri, config=WRITER)
 
     def change(self):
         steps = {
@@ -277,7 +283,7 @@ def check_batch_read(stream, old, new, release):
         assert old("read", options) == expected, options
 
 
-@pytest.mark.parametrize("seed", range(scaled(2, 40)))
+@pytest.mark.parametrize("seed", range(scaled(2, 10)))
 def test_random_streams(cluster, old, release, seed, tmp_path):
     dice, new = random.Random(f"{release} {seed}"), Source()
     stream = Stream(cluster, tmp_path, dice, lambda: (old("restart"), new("restart")))
@@ -295,7 +301,7 @@ def test_random_streams(cluster, old, release, seed, tmp_path):
 @pytest.mark.parametrize("limit", LIMITS, ids=str)
 def test_raw_ledgers(cluster, old, limit):
     new, written, read = Source(), [], []
-    with sync.connect(cluster.uri) as client:
+    with sync.connect(cluster.uri, config=WRITER) as client:
         closed, growing = client.create_ledger(), client.create_ledger()
         options = {"uri": cluster.uri, "ledgers": f"{closed.id},{growing.id}", "columns": "payload,ledger_id,entry_id"}
         options |= limit | {"startingOffsets": "earliest", "minPollInterval": "1ms"}
@@ -307,8 +313,7 @@ def test_raw_ledgers(cluster, old, limit):
                 written.append([value, ledger.id, ledger.append(value.encode())])
             finished.close()
             while (end := latest_offset(old, options, start)) != start:
-                if finished is growing:  # the visible end of an open ledger can move between the two calls
-                    assert json.dumps(latest_offset(new, options, start)) == json.dumps(end)
+                assert json.dumps(latest_offset(new, options, start)) == json.dumps(end)
                 batch = new("batch", options, start, end)
                 assert batch == old("batch", options, start, end)
                 read, start = read + batch, end

@@ -325,3 +325,27 @@ async def test_a_checkpoint_from_before_a_restore_skips_no_new_record(namespace,
     assert await lenient.run() == [new]
     with pytest.raises(StreamLossError, match="not from this stream's history"):
         await Query(namespace, stream="a", startingOffsets=json.dumps(end.to_json())).run()
+
+
+@pytest.mark.parametrize("kept", [DLSN(2, 0, 1), DLSN(3, 0, 0)])
+async def test_truncation_after_a_restore_is_reported_and_respected(namespace, cluster, kept):
+    await write(namespace, {"value": ["a"]})
+    saved, strict = backup(cluster), Query(namespace, stream="a")
+    await write(namespace, {"value": ["b"]})
+    await strict.run()
+    await restore(cluster, saved)
+    for values in "xy", "z":
+        await write(namespace, {"value": list(values)})
+    await namespace.truncate("a", kept, delete=True)
+    with pytest.raises(StreamLossError, match="restored"):
+        await strict.run()
+    lenient = Query(namespace, stream="a", failOnDataLoss="false", maxRecordsPerTrigger="1")
+    lenient.offset = strict.offset
+    assert await lenient.run() == list(await letters(namespace))
+
+
+async def test_a_reported_offset_within_the_first_entry_of_a_segment_is_a_valid_start(namespace):
+    await send(namespace, "a", "bcd", mergeTargetBytes=0)
+    planner = StreamPlanner(namespace, Query(namespace, stream="a", maxRecordsPerTrigger="2").options)
+    end = await planner.latest_offset(await planner.initial_offset(), limited=True)
+    assert await Query(namespace, stream="a", startingOffsets=json.dumps(end.to_json())).run() == ["cd"]
