@@ -1,5 +1,6 @@
 """Ingest against the truth of the programs that write its files, without Spark."""
 
+import gzip
 import json
 import random
 import shutil
@@ -74,10 +75,90 @@ def test_equal_exports_are_stored_on_request_or_reported(folder, identity, store
     for day, sold in enumerate(["tea\n", "tea\n", "tea\ncake\n"]):
         notices = folder.run({f"{day}.txt": sold}, fileIdentity=identity, skipCopies="false")
         doubt = f"recognised {day}.txt as the stored file {day - 1}.txt; "
-        doubt += "if no file is ever renamed or rotated, set fileIdentity=path"
+        doubt += "if every new name is a new file, rerun with fileIdentity=path"
         assert notices == (doubt if day and identity == "auto" else "")
         (folder.source / f"{day}.txt").unlink()
     assert folder.rows == stored.split()
+
+
+@pytest.mark.parametrize("tuesday", ["tea\n", "tea\ncake\n"])
+@pytest.mark.parametrize(("format", "header"), [("text", ""), ("csv", "item\n")])
+def test_file_identity_path_stores_the_rows_that_passed_for_renamed(folder, tuesday, format, header):
+    run = partial(folder.run, format=format, header="true")
+    run({"monday": header + "tea\n"})
+    (folder.source / "monday").unlink()
+    assert "fileIdentity=path" in run({"tuesday": header + tuesday})
+    run()
+    with pytest.raises(JobError, match="batch failed"):
+        run(fileIdentity="path", fail=True)
+    for identity in "path", "path", "auto":
+        assert (run(fileIdentity=identity), sorted(folder.rows)) == ("", sorted(["tea", *tuesday.split()]))
+
+
+@pytest.mark.parametrize("remedy", [{"skipCopies": "false"}, {"fileIdentity": "path"}])
+def test_a_skipped_copy_is_stored_on_request_after_its_original_is_removed(folder, remedy):
+    folder.run({"monday": "tea\n"})
+    assert "skipCopies=false" in folder.run({"tuesday": "tea\n"})
+    (folder.source / "monday").unlink()
+    for options in remedy, remedy, {}:
+        assert (folder.run(**options), folder.rows) == ("", ["tea", "tea"])
+
+
+@pytest.mark.parametrize("banner", ["", BANNER], ids=["plain", "banner"])
+@pytest.mark.parametrize("pattern", ["*", "*.log"])
+@pytest.mark.parametrize("copytruncate", [False, True])
+def test_log_rotation_causes_no_warning(folder, banner, pattern, copytruncate):
+    disk = file_writers.Disk(folder.source, random.Random(0))
+    for day, events in enumerate([5, 30, 0, 5, 5]):
+        disk.write("app.log", banner + disk.fresh([events]))
+        assert all(each.startswith("skipped") for each in folder.run(pathGlobFilter=pattern).splitlines())
+        if day:
+            disk.copy("app.log.1", "app.log.2.gz", gzip.compress)
+        if copytruncate:
+            disk.write("app.log.1", disk.read("app.log"))
+        else:
+            disk.rename("app.log", "app.log.1")
+    file_writers.check(disk, [row for row in folder.rows if row[0] != "#"])
+
+
+def test_numbered_exports_do_not_pass_for_a_rotation(folder):
+    folder.write({"all": text(0, 2), "day.1": "tea\n"}, age=100)
+    folder.run()
+    (folder.source / "day.1").unlink()
+    notices = folder.run({"all.1": text(0, 4), "day.2": "tea\n"})
+    assert "all.1 begins like all" in notices
+    assert "recognised day.2" in notices
+
+
+@pytest.mark.parametrize(("format", "size"), [("text", 50), ("csv", 3)])
+@pytest.mark.parametrize("backup", ["f.2024-06-01", "f.bak"])
+@pytest.mark.parametrize("pattern", ["*", "f"])
+def test_a_file_that_is_edited_after_a_backup_is_not_read_again(folder, format, size, backup, pattern):
+    run = partial(folder.run, format=format, pathGlobFilter=pattern)
+    run({"f": text(0, size)})
+    folder.write({backup: text(0, size)})
+    for at in 0, size // 2, size - 1:
+        folder.write({"f": text(0, at) + "corrected\n" + text(at + 1, size)}, age=-1 - at)
+        assert "f has changed" in run()
+    assert folder.rows == rows(0, size)
+
+
+@pytest.mark.parametrize("pattern", ["*", "f"])
+@pytest.mark.parametrize(
+    ("choice", "notice", "stored"), [("auto", "changedFiles=skip", 20), ("skip", "f has changed", 10)]
+)
+def test_a_short_text_after_a_backup_may_be_the_next_log(folder, pattern, choice, notice, stored):
+    folder.run({"f": text(0, 10)})
+    files = {"f-20240601": text(0, 10), "f": text(0, 5) + "corrected\n" + text(6, 10)}
+    assert notice in folder.run(files, pathGlobFilter=pattern, changedFiles=choice)
+    assert len(folder.rows) == stored
+
+
+def test_the_advice_for_mixed_encodings_stores_all_files(folder):
+    with pytest.raises(JobError, match=r"b: .*with encoding=utf-8 and a pathGlobFilter"):
+        folder.run({"a": "Zürich\n".encode("cp1252"), "b": "Köln\n"}, encoding="cp1252")
+    folder.run(encoding="utf-8", pathGlobFilter="b")
+    assert (folder.run(encoding="cp1252"), folder.rows) == ("", ["Köln", "Zürich"])
 
 
 def test_by_content_a_stored_file_that_catches_up_is_a_copy(folder):

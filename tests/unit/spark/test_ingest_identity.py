@@ -10,7 +10,7 @@ pytest.importorskip("pyspark")
 from bookkeeper.spark.errors import JobError
 from bookkeeper.spark.jobs.ingestion import checkpoint as checkpoints
 from bookkeeper.spark.jobs.ingestion import scanning, survey
-from bookkeeper.spark.jobs.ingestion.identity import Evidence, Inventory
+from bookkeeper.spark.jobs.ingestion.identity import Inventory
 from bookkeeper.spark.jobs.ingestion.listing import Listing
 from bookkeeper.spark.jobs.ingestion.reader_options import ReaderOptions
 from bookkeeper.spark.jobs.ingestion.scanning import LINE, PROBLEM, TEXT, Scanner
@@ -41,10 +41,7 @@ class Job:
             checkpoint.load("s", "job", bool)
             checkpoint.save()
             listing = Listing(str(self.root / "in"), options, "/state")
-            evidence = Evidence(lambda *_: unsettled, scanner.missing_lines, scanner.starts_with, listing.last_rotation)
-            inventory = Inventory(
-                checkpoint.state.files, [file for file in listing.files if file.size], options, evidence
-            )
+            inventory = Inventory(checkpoint.state.files, listing, scanner, lambda *_: unsettled)
             self.surveyed = inventory.unrecognised
             surveys = [scanner.survey(file, inventory.probes(), inventory.lengths(file)) for file in self.surveyed]
             scanner = scanner.deciding(surveys)
@@ -95,7 +92,7 @@ def test_the_rest_of_a_rotated_log_precedes_its_successor(job):
     job.run({"app.log": "one\n"})
     assert job.run({"app.log.1": "one\ntwo\n", "app.log": "three\n"}) == ["two", "three"]
     assert [row[LINE] for row in job.rows] == [1, 2, 1]
-    assert "recognised" in job.found.warnings[0]
+    assert not job.found.warnings
 
 
 @pytest.mark.parametrize(

@@ -42,6 +42,7 @@ class ListRun(Run):
         self._frames = SimpleNamespace(schema=schema, warnings=[], direct=lambda _: None)
         if files := self._found.deliveries:
             parts = [part for each in files for part in each.survey.parts(each.start, each.end)]
+            schema = scanner.inspect(parts).schema({}, {}, json=False, typed=False)
             lines = [line for batch in scanner.scan(parts, schema, print) for line in batch[TEXT].to_pylist()]
             yield files, [line.decode() for line in lines], Decisions()
 
@@ -76,10 +77,10 @@ class Folder:
             (self.source / name).write_bytes(content if isinstance(content, bytes) else content.encode())
             os.utime(self.source / name, (time.time() - age,) * 2)
 
-    def run(self, files=(), *, settle=0, fail=False, **reading):
+    def run(self, files=(), *, format="text", settle=0, fail=False, **reading):
         """Return the notices, with file names relative to the source."""
         self.write(dict(files))
-        plan = IngestPlan("distributedlog://localhost/x", "s", str(self.source), checkpoint=self.state, reading=reading)
+        plan = IngestPlan("distributedlog://localhost/x", "s", str(self.source), format, self.state, reading=reading)
         run, checkpoint = ListRun(self, plan, settle, fail), Checkpoint(self.state, lambda _: self.marker)
         with checkpoint.locked():
             checkpoint.load("s", None, bool)

@@ -43,7 +43,7 @@ from .ingestion.columns import Types
 from .ingestion.direct import DirectWrite
 from .ingestion.evolving import SchemaChange
 from .ingestion.frames import FileFrames, native_reasons, survey_files
-from .ingestion.identity import Delivery, Evidence, FileState, Inventory, Known, Sorted
+from .ingestion.identity import Delivery, FileState, Inventory, Known, Sorted
 from .ingestion.listing import UPLOADING, Listing, SourceFile, natural_key
 from .ingestion.matching import FileColumns, Matcher
 from .ingestion.reader_options import ReaderOptions
@@ -417,8 +417,7 @@ class Run:
         """Find the new rows. Empty files are not recorded, so they are read once they have content."""
         listing, options, known = self._listing, self._options, checkpoint.state.files
         files, scanner = [file for file in listing.files if file.size], self._scanner(checkpoint.state.decisions)
-        evidence = Evidence(self._is_unsettled, scanner.missing_lines, scanner.starts_with, listing.last_rotation)
-        inventory = Inventory(known, files, options, evidence)
+        inventory = Inventory(known, listing, scanner, self._is_unsettled)
         surveys = survey_files(self._spark, scanner, inventory)
         scanner = scanner.deciding(surveys)
         found = self._found = inventory.sort_out(

@@ -16,26 +16,29 @@ from __future__ import annotations
 import re
 import uuid
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum, auto
 from heapq import nlargest
+from math import inf
 from posixpath import basename, dirname
 from typing import NamedTuple
 
-from .listing import ROTATED, SourceFile
-from .reader_options import ReaderOptions
+from .listing import ROTATED, Listing, SourceFile
+from .scanning import Scanner
 from .survey import BANNER_LINES, ENDING_LINES, HEAD_DIGITS, Mark, Prefix, Probes, Resume, Survey
 
 PROBES_PER_LINE, EARLIER_VERSIONS, COMPARED_ORIGINALS, SHORT_LINES = 100, 8, 10, 8
+MAX_FIXED_LINES = 2 * BANNER_LINES  # the banner and footer that two logs may share
 _REUSED = re.compile(r"\.\d{1,3}(\.(gz|bz2|xz|zst))?$")  # every rotation gives such a name to another log
 
-_RENAMED = "recognised {} as the stored file {}; if no file is ever renamed or rotated, set fileIdentity=path"
+_RENAMED = "recognised {} as the stored file {}; if every new name is a new file, rerun with fileIdentity=path"
 _AGAIN = "{} was written again with the stored content; if it is new, vary its name and set fileIdentity=path"
-_COPY_GREW = "{} was a copy of {}, so only its further rows are stored; if such files are new, set skipCopies=false"
+_COPY_GREW = "{} was a copy of {}, so only its further rows are stored; if such files are new, set fileIdentity=path"
 _TWINS = "{} arrived with the equal file {}; both are stored, unless you set fileIdentity=content"
 _OVERLAP = "{} begins like {} and is stored in full; if such files continue others, set fileIdentity=content"
 _REPLACED = "{} has other content than before, and is stored as a new file; changedFiles=skip leaves such files out"
+_NEXT_LOG = "{} repeats lines stored from {}, and is read in full as the next log; changedFiles=skip leaves edits out"
 _TORN = "{}: line {} was stored before it was complete, and is now stored in full; settleTime holds such a line back"
 
 
@@ -52,7 +55,7 @@ _STORED, _COPIES = (FileState.STORED, FileState.PARTIAL), (FileState.COPY, FileS
 
 
 class Known(NamedTuple):
-    """A file as the checkpoint records it. Format 1 has three of the fields, and format 2 lacks the last two."""
+    """A file as the checkpoint records it. Format 1 has three of the fields, and format 2 lacks the last three."""
 
     name: str
     size: int | None
@@ -66,6 +69,7 @@ class Known(NamedTuple):
     original: str = ""  # for a copy, the file that its content was stored from
     head: str | None = None
     inode: int = 0
+    inherited: int = 0  # the length that counts as stored only because a file with another path had it
 
     @property
     def may_be_banner(self) -> bool:
@@ -93,15 +97,6 @@ class Delivery:
         return self.file.size * (self.end.offset - self.start.offset) // max(1, self.survey.whole.end.offset)
 
 
-class Evidence(NamedTuple):
-    """The methods of `Run`, `Scanner` and `Listing` that inspect files on demand."""
-
-    is_unsettled: Callable[[SourceFile, bool], bool]
-    missing_lines: Callable[[SourceFile, Collection[int]], set[int]]
-    starts_with: Callable[[SourceFile, SourceFile], bool]
-    last_rotation: Callable[[SourceFile], int]
-
-
 @dataclass
 class Sorted:
     deliveries: list[Delivery] = field(default_factory=list)
@@ -116,12 +111,16 @@ class Inventory:
     """Compares one listing with the checkpoint: survey the `unrecognised` files, then call `sort_out`."""
 
     def __init__(
-        self, known: Mapping[str, Known], files: Sequence[SourceFile], options: ReaderOptions, evidence: Evidence
+        self, known: Mapping[str, Known], listing: Listing, scanner: Scanner, is_unsettled: Callable[..., bool]
     ) -> None:
-        self._evidence, self._found, self._moved, self._tails = evidence, Sorted(), False, True
+        self._listing, self._scanner, self._is_unsettled = listing, scanner, is_unsettled
+        self._found, self._moved, self._tails = Sorted(), False, True
+        options, files = scanner.options, [file for file in listing.files if file.size]
         self._identity, self._on_change = options.file_identity, options.changed_files
         self._skip_copies, self._name_only = options.flag("skipCopies", True), options.flag("fileNameOnly")
         self._known = {key: each for key, each in known.items() if self._still_applies(each)}
+        self._wanted_copies = {each[:3] for each in known.values() if each.state in _COPIES and not self._skip_copies}
+        self._times = {each.name: inf for each in known.values()} | {file.name: file.modified for file in files}
         self._claimed, self._left, self._deliveries = set[str](), dict[str, Survey](), dict[str, Delivery]()
         self._ids: dict[str, str] = defaultdict(lambda: uuid.uuid4().hex[:16])  # of new records, by name
         self._doubts: dict[str, list[str]] = defaultdict(list)
@@ -154,7 +153,7 @@ class Inventory:
 
     def lengths(self, file: SourceFile) -> list[int]:
         """Return the lengths of the stored files with this path."""
-        return [self._known[key].length for key in self._by_path.get(self._path(file.path), [])[-PROBES_PER_LINE:]]
+        return [length for each in self._history(file)[-PROBES_PER_LINE:] for length in (each.length, each.inherited)]
 
     def sort_out(self, surveys: Sequence[Survey], *, tails: bool = True) -> Sorted:
         """The rests of grown files precede new files. `tails`: whether the reader can start within a file."""
@@ -190,6 +189,10 @@ class Inventory:
     def _path(self, path: str) -> str:
         return basename(path) if self._name_only else path
 
+    def _history(self, file: SourceFile) -> list[Known]:
+        """Return the records with the path of a file, oldest first."""
+        return [self._known[key] for key in self._by_path.get(self._path(file.path), ())]
+
     def _scope(self, path: str) -> str:
         """Only files of one scope can be the same file, or copies."""
         return self._path(path) if self._identity == "path" else ""
@@ -199,6 +202,8 @@ class Inventory:
 
     def _recognise(self, file: SourceFile, key: str | None) -> bool:
         if key is None or (known := self._known[key]).state in (FileState.PARTIAL, FileState.REMOVED):
+            return False
+        if known.inherited and self._identity == "path":
             return False
         self._claim(key, file, known)
         return True
@@ -255,31 +260,46 @@ class Inventory:
         old, file = self._known[key], survey.file
         if file.name not in self._left or (self._identity == "path" and self._was_replaced(key, old)):
             return False
-        if old.may_be_banner and basename(old.name) != basename(file.name) and self._evidence.last_rotation(file):
+        if old.may_be_banner and basename(old.name) != basename(file.name) and self._listing.last_rotation(file):
             return False
         if old.digest == survey.whole.digest:
-            return True
+            wanted = _record(survey)[:3] in self._wanted_copies
+            return old.name == file.name or not (wanted or self._is_backup(file, old))
         only_whole = not old.lines or (not self._tails and self._on_change == "store")
         if only_whole or (old.state == FileState.FRAGMENT and self._identity != "content"):
             return False
         in_place = old.state in _STORED and old.path == file.path and not ROTATED.search(file.name)
         return (in_place and self._identity != "content") or self._original(survey) is None
 
+    def _is_backup(self, file: SourceFile, old: Known) -> bool:
+        """Return whether a file with the content of a record was copied from it before an edit, rather than renamed."""
+        edited = self._left.get(old.name) if self._skip_copies and old.lines and old.state in _STORED else None
+        return edited is not None and not 0 < old.inode == file.inode and self._is_edit(old, edited, file)
+
     def _was_replaced(self, key: str, old: Known) -> bool:
         return self._by_path.get(self._path(old.path), [key])[-1] != key
 
     def _continue(self, key: str, old: Known, survey: Survey) -> None:
         file, now = self._left.pop(survey.file.name).file, _record(survey)
-        if old.name != file.name or self._was_replaced(key, old):
+        rotated = ROTATED.search(file.name) and ROTATED.sub("", old.name) == ROTATED.sub("", file.name)
+        if rotated and (self._is_rotated_log(file) or old.modified == file.modified):
+            pass  # rotation explains the new name and time
+        elif old.name != file.name or self._was_replaced(key, old):
             self._doubt(_RENAMED, file.name, old.name)
             self._moved |= old.name != file.name and old.path == file.path
+            if old.path and self._path(old.path) != self._path(file.path):
+                old = old._replace(inherited=old.length)
         elif old.digest == now.digest and old.modified != now.modified and old.state in _STORED:
             self._doubt(_AGAIN, file.name)
         if old.digest == now.digest:
             copy = FileState.FRAGMENT if old.lines == [] else old.state  # as format 2 marks one
             state = copy if old.state in _COPIES else now.state
             now = now._replace(state=state, earlier=old.earlier, original=old.original)
-            self._found.notes |= {} if survey.active else {key: now}
+            if old.inherited and self._identity == "path":
+                ends = (each.start for each in survey.resumes.values() if each.length == old.inherited)
+                self._deliveries[key] = Delivery(key, now, survey, survey.start, next(ends, survey.whole.end))
+            elif not survey.active:
+                self._found.notes[key] = now._replace(inherited=old.inherited)
         elif self._tails:
             self._deliver_rest(key, old, survey, survey.resumes[old.digest])
         else:
@@ -287,12 +307,14 @@ class Inventory:
         self._claim(key, file, now)
 
     def _deliver_rest(self, key: str, old: Known, survey: Survey, resume: Resume) -> None:
-        prefix = self._settled(survey, grown=resume.terminated or resume.split)
+        torn = resume.start.offset < old.length
+        prefix = self._settled(survey, grown=resume.terminated or torn)
         if prefix is None or prefix.end.offset <= old.length:
             return
         earlier = [*old.earlier[:1], *[*old.earlier[1:], old.digest][1 - EARLIER_VERSIONS :]]
-        known = _record(survey, prefix)._replace(earlier=earlier)
-        if resume.split:
+        inherited = old.length if old.state in _COPIES and old.original != old.name else old.inherited
+        known = _record(survey, prefix)._replace(earlier=earlier, inherited=inherited)
+        if torn:
             self._doubt(_TORN, known.name, resume.start.line)
         if old.state in _COPIES:
             self._doubt(_COPY_GREW, known.name, old.original)
@@ -312,7 +334,7 @@ class Inventory:
         """Return the part of a file that its writer has finished."""
         complete = survey.complete if self._tails and survey.error is None else None
         terminated = complete is not None and complete.end == survey.whole.end
-        if terminated or not (survey.active or self._evidence.is_unsettled(survey.file, grown)):
+        if terminated or not (survey.active or self._is_unsettled(survey.file, grown)):
             return survey.whole
         part = f" from line {complete.end.line}" if complete and complete.lines else ""
         self._found.skipped[survey.file.name + part] = "it may still be written to"
@@ -321,7 +343,7 @@ class Inventory:
     def _original(self, survey: Survey) -> tuple[FileState, str, str] | None:
         """Return the kind of copy that a file is, with the id and name of its original."""
         file, whole = survey.file, survey.whole
-        if not self._skip_copies or (_record(survey).may_be_banner and self._is_next_log(file)):
+        if not self._skip_copies or (_record(survey).may_be_banner and self._rotation(file)):
             return None
         if equal := self._contents.get((self._scope(file.path), whole.digest)):
             return FileState.COPY, *equal
@@ -331,20 +353,25 @@ class Inventory:
             if head.startswith(whole.head[: len(head)]) and other.partition == file.partition
         )
         for key, other in nlargest(COMPARED_ORIGINALS, alike, key=lambda each: each[1].modified):
-            if self._evidence.starts_with(other, file):
+            if self._scanner.starts_with(other, file):
                 return FileState.FRAGMENT, key, other.name
         rotated = ROTATED.search(file.name) if whole.lines and self._identity != "path" else None
         for name in (file.name[: rotated.start()], file.name.removesuffix(rotated[1] or "")) if rotated else ():
             log = self._left.get(name, survey)  # new itself, and being copied or compressed by its rotation
             quiet = _record(survey).may_be_banner and file.modified < log.file.modified
-            if log is not survey and log.whole.lines and not quiet and self._evidence.starts_with(log.file, file):
+            if log is not survey and log.whole.lines and not quiet and self._scanner.starts_with(log.file, file):
                 return FileState.FRAGMENT, self._ids[name], name
         return None
 
-    def _is_next_log(self, file: SourceFile) -> bool:
-        """Whether a file has been rotated since one with its path was stored."""
-        latest = self._by_path.get(self._path(file.path), [])[-1:]
-        return self._evidence.last_rotation(file) >= max([1, *(self._known[key].modified for key in latest)])
+    def _rotation(self, file: SourceFile) -> SourceFile | None:
+        """Return the rotated file, or dated backup, that has appeared since a file with this path was stored."""
+        found = self._listing.last_rotation(file)
+        return found if found and all(found.modified >= each.modified for each in self._history(file)[-1:]) else None
+
+    def _is_rotated_log(self, file: SourceFile) -> bool:
+        """Return whether a file is the log after a rotation, or a rotated one that is no newer than the current log."""
+        log = ROTATED.sub("", file.name)
+        return bool(self._rotation(file)) if log == file.name else file.modified <= self._times.get(log, 0)
 
     def _skip_if_copy(self, survey: Survey) -> bool:
         if (found := self._original(survey)) is None:
@@ -353,7 +380,7 @@ class Inventory:
         self._claim(own, survey.file, copy := _record(survey)._replace(state=state, original=name))
         delivery = self._deliveries.get(key)
         stored = delivery.known if delivery else self._found.notes.get(key) or self._known.get(key)
-        growing = survey.active or (state == FileState.FRAGMENT and self._evidence.is_unsettled(survey.file, False))
+        growing = survey.active or (state == FileState.FRAGMENT and self._is_unsettled(survey.file, False))
         if stored and copy.length <= stored.length and not growing:
             (delivery.copies if delivery else self._found.notes)[own] = copy
         return True
@@ -366,8 +393,9 @@ class Inventory:
             return False
         if (old := self._known[key]).lines == [] or old.state == FileState.FRAGMENT:
             return False
-        if self._on_change == "store" or not (self._on_change == "skip" or self._is_edit(old, survey)):
-            self._doubt(_REPLACED, file.name)
+        if self._on_change != "skip" and not self._is_edit(old, survey, self._rotation(file)):
+            if not (old.lines and self._is_rotated_log(file)):
+                self._doubt(_REPLACED, file.name)
             self._found.notes[f"changed {file.name}"] = None
             return False
         self._found.changed.append(file.name)
@@ -376,18 +404,27 @@ class Inventory:
             self._found.notes[f"changed {file.name}"] = _record(survey)._replace(state=FileState.CHANGED)
         return True
 
-    def _is_edit(self, old: Known, survey: Survey) -> bool:
-        new, head = survey.whole, old.head or ""
-        if old.digest and not self._name_only and (_REUSED.search(old.name) or self._is_next_log(survey.file)):
+    def _is_edit(self, old: Known, survey: Survey, backup: SourceFile | None) -> bool:
+        """Return whether a file is an edit of a record. `backup` may hold the old content, or be a rotated log."""
+        if self._on_change == "store" or self._name_only or not old.digest:
+            return self._on_change != "store"
+        if _REUSED.search(old.name) or not self._keeps_lines(old, survey):
             return False
-        if not old.lines or not new.lines or self._name_only:
+        if backup is None or not old.lines or self._on_change == "skip":
+            return True
+        may_be_log = self._scanner.options.format == "text" or 0 < old.inode == backup.inode
+        return self._scanner.has_most_lines(survey.file, backup, MAX_FIXED_LINES if may_be_log else 2)
+
+    def _keeps_lines(self, old: Known, survey: Survey) -> bool:
+        new, head = survey.whole, old.head or ""
+        if not old.lines or not new.lines:
             return True
         if old.head is None:  # format 2 has other lines, and keeps its rule
-            return 2 * len(self._evidence.missing_lines(survey.file, old.lines)) <= len(old.lines)
+            return 2 * len(self._scanner.missing_lines(survey.file, old.lines)) <= len(old.lines)
         common = new.head[:-HEAD_DIGITS] if len(head) == len(new.head) and old.may_be_banner else new.head
         if old.lines[0] == new.lines[0] and head.startswith(common):
             return True
-        missing = self._evidence.missing_lines(survey.file, old.lines[-ENDING_LINES:])
+        missing = self._scanner.missing_lines(survey.file, old.lines[-ENDING_LINES:])
         return len(missing) <= 1 and (old.lines[-1] not in missing or len(head) >= SHORT_LINES * HEAD_DIGITS)
 
     def _report_overlaps(self) -> None:
@@ -397,12 +434,24 @@ class Inventory:
             partition = (part for part in dirname(known.path).split("/") if "=" in part)
             return *partition, known.lines[0] if known.lines else known.digest
 
-        new = [each.known for each in self._found.deliveries if not each.known.earlier and each.known.lines != []]
+        new = [each for each in self._found.deliveries if not each.known.earlier and each.known.lines != []]
         stored: Iterable[Known] = self._known.values() if new else ()
         seen = {start(each): each for each in stored if each.state in (*_STORED, FileState.REMOVED)}
-        for each in new if self._skip_copies and self._identity != "path" else ():
-            if (other := seen.setdefault(start(each), each)) is not each:
-                self._doubt(_TWINS if other.digest == each.digest else _OVERLAP, each.name, other.name)
+        for each in new:
+            other = seen.setdefault(start(each.known), each.known)
+            before = [other, *self._history(each.file)][-1]
+            if before is not each.known and each.known.lines and self._is_rotated_log(each.file):
+                if _repeats(each.known, before):
+                    self._doubt(_NEXT_LOG, each.file.name, before.name)
+            elif other is not each.known and self._skip_copies and self._identity != "path":
+                self._doubt(_TWINS if other.digest == each.known.digest else _OVERLAP, each.file.name, other.name)
+
+
+def _repeats(new: Known, old: Known) -> bool:
+    """Return whether a log has most of the first lines of another, and neither is just the other's banner."""
+    ours, theirs = (re.findall("." * HEAD_DIGITS, each.head or "") for each in (new, old))
+    quiet = (new.may_be_banner or old.may_be_banner) and ours[: len(theirs)] == theirs[: len(ours)]
+    return not quiet and 2 * len(set(ours) & set(theirs)) > len(theirs)
 
 
 def _record(survey: Survey, prefix: Prefix | None = None) -> Known:

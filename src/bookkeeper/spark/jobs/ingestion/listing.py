@@ -95,7 +95,7 @@ class Listing:
         self.files: list[SourceFile] = []
         self.skipped: dict[str, str] = {}
         """Reasons by name."""
-        self._rotations: dict[str, dict[str, int]] = {}
+        self._rotations: dict[str, dict[str, fs.FileInfo]] = {}
         self._options, self._location = options, locate(source)
         self._own = {locate(each).name.rstrip("/") for each in (checkpoint, options.get("sourceArchiveDir")) if each}
         self._cleaning = (options.get("cleanSource") or "off").strip().lower()
@@ -120,17 +120,15 @@ class Listing:
     def cleans(self) -> bool:
         return self._cleaning != "off"
 
-    def last_rotation(self, file: SourceFile) -> int:
-        """Return the time of the newest rotated file of this name, also outside the source's pattern; 0 for none."""
+    def last_rotation(self, file: SourceFile) -> SourceFile | None:
+        """Return the newest rotated file of this name, also outside the source's pattern."""
         path = open_files(file.address)[1]
         if (directory := dirname(path)) not in self._rotations:
-            self._rotations[directory] = {}
+            found = self._rotations[directory] = {}
             with suppress(OSError):  # access to a named file does not imply that to its directory
-                rotated = (
-                    at for at in self._system.get_file_info(fs.FileSelector(directory)) if ROTATED.search(at.path)
-                )
-                self._rotations[directory] = dict(sorted((ROTATED.sub("", at.path), modified_ms(at)) for at in rotated))
-        return self._rotations[directory].get(path, 0)
+                entries = sorted(self._system.get_file_info(fs.FileSelector(directory)), key=modified_ms)
+                found |= {ROTATED.sub("", at.path): at for at in entries if at.is_file and ROTATED.search(at.path)}
+        return self._file(info, info.path) if (info := self._rotations[directory].get(path)) else None
 
     def clean(self, stored: Sequence[SourceFile]) -> list[SourceFile]:
         """Apply `cleanSource` to stored files that have not changed since they were listed, and return those."""
@@ -203,21 +201,22 @@ class Listing:
         return True
 
     def _add(self, info: fs.FileInfo, root: str) -> None:
-        if not _matches(info.base_name, pattern := self._options.get("pathGlobFilter") or "*"):
+        pattern, suffix = self._options.get("pathGlobFilter") or "*", _UPLOAD.search(info.path)
+        if not _matches(info.base_name, pattern):
             self._skip(info, "does not match pathGlobFilter")
-            return
-        if (suffix := _UPLOAD.search(info.path)) and not any(
-            at.endswith(suffix[0]) for at in (pattern, self._location.name)
-        ):
+        elif suffix and not any(each.endswith(suffix[0]) for each in (pattern, self._location.name)):
             self._skip(info, UPLOADING)
-            return
+        else:
+            self.files.append(self._file(info, root))
+
+    def _file(self, info: fs.FileInfo, root: str) -> SourceFile:
         below = "" if self._options.flag("recursiveFileLookup") else info.path.removeprefix(self._base or root)
         pairs = (part.split("=", 1) for part in below.split("/")[:-1] if "=" in part)
         partition = tuple((unquote(name), _partition_value(unquote(value))) for name, value in pairs)
         at, path, inode = self._location.at(info.path), info.path.removeprefix(self._root).lstrip("/"), 0
         with suppress(OSError):
             inode = os.stat(info.path).st_ino if isinstance(self._system, fs.LocalFileSystem) else 0
-        self.files.append(SourceFile(at.name, str(at), info.size, modified_ms(info), partition, path, inode))
+        return SourceFile(at.name, str(at), info.size, modified_ms(info), partition, path, inode)
 
     def _skip(self, info: fs.FileInfo, reason: str) -> None:
         self.skipped[self._location.at(info.path).name] = reason

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Generator, Iterable, Iterator,
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, tzinfo
-from itertools import groupby, tee
+from itertools import groupby, islice, tee
 from typing import Any
 
 import google_crc32c
@@ -40,7 +40,7 @@ ORIGIN = pa.schema({FILE: pa.string(), LINE: pa.int64(), TEXT: pa.binary(), PROB
 CHUNK_BYTES = 1 << 20
 BATCH_ROWS, BATCH_BYTES, BATCH_CELLS = 4096, 1 << 20, 1 << 20
 HADOOP_CODECS = (".deflate", ".lz4", ".snappy", ".zst", ".zstd")
-DELIMITER_FILES = 20
+DELIMITER_FILES, COMPARED_LINES = 20, 100_000
 CHANGED = "changed during the ingest"
 
 Warn = Callable[[str], None]
@@ -149,11 +149,20 @@ class Scanner:
 
     def missing_lines(self, file: SourceFile, checksums: Collection[int]) -> set[int]:
         """Return those of the line checksums that a file lacks."""
-        missing = set(checksums)
+        return set(checksums).difference(self._checksums(file))
+
+    def has_most_lines(self, file: SourceFile, other: SourceFile, least: int) -> bool:
+        """Return whether a file has over half of another's distinct lines, and at least `least` besides a header."""
+        with suppress(JobError):  # the other file may be outside the source, and unreadable
+            wanted = set(islice(self._checksums(other), COMPARED_LINES))
+            kept = len(wanted.intersection(self._checksums(file)))
+            return kept >= least + self.options.flag("header") and 2 * kept > len(wanted)
+        return False
+
+    def _checksums(self, file: SourceFile) -> Iterator[int]:
         with opened(file) as stream:
             for block in blocks(decoded(chunks_of(stream, 0, file.size), self.options.encoding), self._separator):
-                missing.difference_update(line_checksums(block, self._separator))
-        return missing
+                yield from line_checksums(block, self._separator)
 
     def starts_with(self, file: SourceFile, other: SourceFile) -> bool:
         """Whether the text of a file starts with all that of another. Reads no further than their first difference."""

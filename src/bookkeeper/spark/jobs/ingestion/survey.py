@@ -51,9 +51,9 @@ class Prefix(NamedTuple):
 class Resume(NamedTuple):
     """Where the rows after a stored prefix start."""
 
+    length: int
     start: Mark
-    split: bool
-    """The prefix ended within a line, which is read again."""
+    """Before `length` if the prefix ended within a line, which is read again."""
     terminated: bool
     """The prefix ended with a line end."""
 
@@ -198,7 +198,7 @@ class LineSurvey:
             start = following.end()
         else:
             start = max((each.end() for each in re.finditer(pattern, block[:length])), default=0)
-        return Resume(self._content.after(block[:start]), start < length, terminated)
+        return Resume(self._content.mark.offset + length, self._content.after(block[:start]), terminated)
 
     def _ends_row(self, block: bytes) -> bool:
         """Once the quotes of a CSV file are irregular, every line end is taken for one, but not used as a cut."""

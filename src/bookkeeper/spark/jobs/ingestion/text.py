@@ -19,7 +19,7 @@ CHUNK_BYTES = 256 << 10
 MAX_ROW_BYTES = 64 << 20
 """Bounds memory. It exceeds the record limit because an expression may select a part of a row."""
 
-NOT_UTF8 = "the text is not UTF-8; name its encoding, for example encoding=windows-1252"
+NOT_UTF8 = "the text is not UTF-8; convert the file, or name the encoding of all new files, as encoding=windows-1252"
 
 _COMPRESSIONS: dict[str, tuple[bytes, Callable[..., Any]]] = {
     "gzip": (rb"\x1f\x8b\x08", gzip.open),
@@ -200,7 +200,10 @@ def _verified(chunks: Iterable[bytes], head: bytes, encoding: str) -> Iterator[b
             valid = False
         yield chunk
     if actual := "utf-8" if valid and differs else not wide and wide_encoding_of(head):
-        raise InputError(f"the text looks like {actual}, not {encoding}; correct the option, or save it with a BOM")
+        raise InputError(
+            f"the text looks like {actual}, not {encoding}; save it with a BOM, or first ingest only the {actual} "
+            f"files, with encoding={actual} and a pathGlobFilter that selects them, and then repeat this run"
+        )
 
 
 def _transcoded(chunks: Iterable[bytes], encoding: str) -> Iterator[bytes]:
