@@ -17,5 +17,5 @@ class Scanner(scanning.Scanner):
     def _parts(self, files):
         for survey in map(self.survey, files):
             if survey.error or survey.active:
-                raise JobError(survey.error) if survey.error else scanning.changed(survey.file)
+                raise JobError(survey.error or scanning.CHANGED)
             yield from survey.parts(survey.start, survey.whole.end)

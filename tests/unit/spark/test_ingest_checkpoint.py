@@ -24,7 +24,7 @@ def write(root, files):
 
 
 def listed(root, source="", **options):
-    found = Listing(f"{root}/{source}", ReaderOptions.parse("text", options), f"{root}/state")
+    found = Listing(f"{root}/{source}", ReaderOptions("text", options), f"{root}/state")
     names = [file.name for file in found.files], sorted(found.skipped)
     return [" ".join(os.path.relpath(name, root) for name in some) for some in names]
 
@@ -49,10 +49,10 @@ def test_uncommitted_output_of_a_file_sink_is_skipped(tmp_path):
 @pytest.mark.parametrize("mode", ["delete", "archive"])
 def test_clean_source_keeps_changed_files(tmp_path, mode):
     write(tmp_path, {"in/a": "x", "in/b": "x"})
-    options = ReaderOptions.parse("text", {"cleanSource": mode, "sourceArchiveDir": tmp_path / "done"})
+    options = ReaderOptions("text", {"cleanSource": mode, "sourceArchiveDir": tmp_path / "done"})
     listing = Listing(str(tmp_path / "in"), options, "/state")
     write(tmp_path, {"in/b": "longer"})
-    listing.clean(listing.files)
+    assert list(map(listing.clean, listing.files)) == [True, False]
     assert listed(tmp_path / "in") == ["b", ""]
     assert len(list(tmp_path.rglob("a"))) == (mode == "archive")
 

@@ -45,7 +45,7 @@ KINDS = [
 def test_columns_convert_like_single_values(kind, declared):
     def single(text):
         try:
-            return converter(kind, NEW_YORK, declared=declared)(text), None
+            return None if text is None else converter(kind, NEW_YORK, declared=declared)(text), None
         except ValueError as error:
             return None, str(error)
 
@@ -163,7 +163,7 @@ def test_blocks_and_parts_give_the_rows_of_the_csv_module(tmp_path, monkeypatch)
         )
         (tmp_path / "f").write_bytes(text.encode(errors="surrogateescape"))
         given = rng.choice([{}, {"comment": "#"}, {"escape": "\\"}, {"nullValue": "NA"}, {"quote": ""}])
-        options = ReaderOptions.parse("csv", {"header": True, "sep": ",", "skipRows": 0, **given})
+        options = ReaderOptions("csv", {"header": True, "sep": ",", "skipRows": 0, **given})
         (file,) = Listing(str(tmp_path), options, "/state").files
         assert rows(rng.choice([9, 30, 1000]), counted) == rows(1000, lambda *_: None), (text, given)
     assert sum(map(bool, results)) > len(results) / 2

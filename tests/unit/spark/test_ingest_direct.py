@@ -34,14 +34,12 @@ def write(tmp_path, monkeypatch):
 
         monkeypatch.setattr(direct, "RecordWriter", writer)
         (tmp_path / "f").write_bytes(content)
-        scanner, shape, streams = Scanner(ReaderOptions.parse(format, {})), RecordShape(**roles), {}
-        assert direct.DirectWrite.supports(format, schema, shape)
+        scanner, shape, streams = Scanner(ReaderOptions(format, {})), RecordShape(**roles), {}
+        assert direct.supports(format, schema, shape)
         tasks = [Listing(str(tmp_path), scanner.options, "/state").files]
-        job = direct.DirectWrite(
-            tasks, lambda parts, warn: scanner.scan(parts, schema, warn), schema, shape, "line", set()
-        )
         monkeypatch.setattr(direct, "map_tasks", lambda _, units, work: list(map(work, units)))
-        return job.write(None, {"uri": "distributedlog://localhost/x", "stream": "s"}), streams
+        options = {"uri": "distributedlog://localhost/x", "stream": "s"}
+        return direct.write(None, tasks, scanner, schema, shape, options)[:2], streams
 
     return run
 

@@ -42,7 +42,7 @@ def read(tmp_path):
                 pq.write_table(pa.table(content), tmp_path / f"f{number}")
             else:
                 (tmp_path / f"f{number}").write_bytes(content.encode() if isinstance(content, str) else content)
-        options, run.warnings = ReaderOptions.parse(format, given), []
+        options, run.warnings = ReaderOptions(format, given), []
         assert not options.spark_only()
         files = Listing(str(tmp_path), options, "/state").files
         scanner = Scanner(options, declared or {}, parse_json=typed, require_utf8=typed, delimiter=usual)
@@ -196,8 +196,8 @@ def test_doubtful_rows_are_kept_with_a_warning(read):
 
 def test_a_stray_option_does_not_switch_the_checks_off():
     with pytest.raises(OptionError, match="did you mean header"):
-        ReaderOptions.parse("csv", {"headers": "true"})
-    options = ReaderOptions.parse("json", {"header": "true", "allowComments": "true"})
+        ReaderOptions("csv", {"headers": "true"})
+    options = ReaderOptions("json", {"header": "true", "allowComments": "true"})
     assert (options.ignored(), options.spark_only()) == (["header"], ["allowcomments"])
 
 
@@ -269,7 +269,7 @@ def test_parquet_types_are_merged_without_loss(read):
 def test_partition_values_join_json_objects(read, tmp_path):
     (tmp_path / "month=03/city=a%2Fb").mkdir(parents=True)
     (tmp_path / "month=03/city=a%2Fb/part").write_text('{"n": 1.10}\n')
-    options = ReaderOptions.parse("json", {})
+    options = ReaderOptions("json", {})
     (file,) = Listing(str(tmp_path), options, "/state").files
     (batch,) = Scanner(options).batches(file, pa.schema([]), pytest.fail)
     assert batch[TEXT].to_pylist() == [b'{"n": 1.10,"month":3,"city":"a/b"}']
@@ -277,7 +277,7 @@ def test_partition_values_join_json_objects(read, tmp_path):
 
 def test_a_file_that_grows_during_the_run_is_refused(tmp_path):
     (tmp_path / "a").write_text("half")
-    options = ReaderOptions.parse("text", {})
+    options = ReaderOptions("text", {})
     (file,) = Listing(str(tmp_path), options, "/state").files
     (tmp_path / "a").write_text("half a line")
     with pytest.raises(JobError, match="changed during the ingest"):
@@ -289,7 +289,7 @@ def test_partition_values_of_text_columns_keep_leading_zeros(tmp_path):
         directory = tmp_path / f"month=03/ZIP=01234/code={code}"
         directory.mkdir(parents=True)
         (directory / "a.json").write_text("{}")
-    options = ReaderOptions.parse("json", {})
+    options = ReaderOptions("json", {})
     first, _ = Listing(str(tmp_path), options, "", {"zip"}).files
     (batch,) = Scanner(options).batches(first, pa.schema([]), print)
     assert batch[TEXT].to_pylist() == [b'{"month":3,"ZIP":"01234","code":"007"}']
@@ -348,7 +348,7 @@ def test_the_delimiter_of_the_source_decides(read):
 
 @pytest.mark.parametrize("header", [True, False])
 def test_generated_csv_with_lists_in_its_values(header):
-    rng, options = random.Random(2), ReaderOptions.parse("csv", {"header": header})
+    rng, options = random.Random(2), ReaderOptions("csv", {"header": header})
     for _ in range(260):
         names, delimiter = ["Item name", "Size", "Tags", "Shop"][: rng.randint(2, 4)], rng.choice(",;\t|")
         marks = rng.choices([*",;\t|", ", "], k=len(names))
@@ -383,7 +383,7 @@ def test_a_file_in_another_encoding_is_refused(read, small_chunks, format, actua
 def test_empty_arrays_and_objects_fix_no_type(tmp_path):
     def run(line, earlier):
         (tmp_path / "f").write_text(json.dumps(line))
-        scanner = Scanner(ReaderOptions.parse("json", {}), parse_json=True)
+        scanner = Scanner(ReaderOptions("json", {}), parse_json=True)
         files = Listing(str(tmp_path), scanner.options, "/state").files
         columns = scanner.inspect(files)
         schema = columns.schema({}, {each.name: each.type for each in earlier}, json=True, typed=True)

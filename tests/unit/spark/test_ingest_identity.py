@@ -35,7 +35,7 @@ class Job:
         """Return the text of the rows that this run stores."""
         for name, text in dict(files).items():
             self.write(name, text)
-        options, before = ReaderOptions.parse(format, given), len(self.rows)
+        options, before = ReaderOptions(format, given), len(self.rows)
         checkpoint, scanner = checkpoints.Checkpoint(str(self.root / "state"), self.markers.get), Scanner(options)
         with checkpoint.locked():
             checkpoint.load("s", "job", bool)
@@ -152,7 +152,7 @@ def test_an_earlier_version_is_not_stored_again(job):
 
 
 def test_a_file_that_is_replaced_after_its_survey_is_refused(job):
-    path, options = job.write("f", "a\n"), ReaderOptions.parse("text", {})
+    path, options = job.write("f", "a\n"), ReaderOptions("text", {})
     found = Scanner(options).survey(*Listing(str(path), options, "/state").files)
     schema, parts = scanning.pa.schema([]), found.parts(found.start, found.whole.end)
     path.write_text("a\nb\n")

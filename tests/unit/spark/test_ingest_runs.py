@@ -3,6 +3,7 @@
 import gzip
 import os
 import time
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -38,8 +39,8 @@ class ListRun(Run):
         super().__init__(SPARK, plan, settle)
 
     def batches(self, checkpoint):
-        scanner, schema = self._sort_out(checkpoint), pa.schema([])
-        self._frames = SimpleNamespace(schema=schema, warnings=[], direct=lambda _: None)
+        scanner, schema = replace(self._sort_out(checkpoint), keep_text=True), pa.schema([])
+        self._frames = SimpleNamespace(schema=schema, warnings=[])
         if files := self._found.deliveries:
             parts = [part for each in files for part in each.survey.parts(each.start, each.end)]
             schema = scanner.inspect(parts).schema({}, {}, json=False, typed=False)
@@ -49,7 +50,7 @@ class ListRun(Run):
     def schema_change(self, rows):
         return SimpleNamespace(descriptions=[])
 
-    def _write(self, rows, change, identity, direct=None):
+    def _write(self, rows, change, identity, files=()):
         if self._fail:
             raise JobError("the batch failed")
         self._folder.rows += rows
@@ -124,10 +125,10 @@ def test_a_file_is_cleaned_once_it_has_settled(folder):
 def test_the_next_run_cleans_what_a_failure_left(folder, monkeypatch):
     options, clean = {"cleanSource": "delete", "wholetext": "true"}, Listing.clean
 
-    def refuse_b(listing, files):
-        if any(file.path == "b" for file in files):
+    def refuse_b(listing, file):
+        if file.path == "b":
             raise PermissionError("b")
-        return clean(listing, files)
+        return clean(listing, file)
 
     with monkeypatch.context() as patch:
         patch.setattr(Listing, "clean", refuse_b)

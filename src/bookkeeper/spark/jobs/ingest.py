@@ -40,7 +40,6 @@ from ..writing.sink_options import SinkOptions
 from .ingestion import native
 from .ingestion.checkpoint import Checkpoint, Decisions
 from .ingestion.columns import Types
-from .ingestion.direct import DirectWrite
 from .ingestion.evolving import SchemaChange
 from .ingestion.frames import FileFrames, native_reasons, survey_files
 from .ingestion.identity import Delivery, FileState, Inventory, Known, Sorted
@@ -97,7 +96,7 @@ class IngestPlan:
             raise OptionError("ingesting files needs a checkpoint and takes no epoch")
         if locate(self.source).name == locate(self.checkpoint).name:
             raise OptionError("the checkpoint needs a directory of its own")
-        ReaderOptions.parse(self.format, self.reading)
+        ReaderOptions(self.format, self.reading)
 
 
 @dataclass(frozen=True)
@@ -234,7 +233,11 @@ class Run:
         self._found = Sorted()
         self._stored = next(map(self._schema, self._streams(plan.stream)), None)
         self._stored_columns = pa.schema([]) if self._stored is None else arrow_schema(self._stored)
-        self._options = ReaderOptions(plan.format, {key.lower(): str(value) for key, value in plan.reading.items()})
+        # A JDBC driver's options are not ours to validate.
+        own = {
+            key: value for key, value in plan.reading.items() if plan.format != "jdbc" or key.lower() == "checkcolumns"
+        }
+        self._options = ReaderOptions(plan.format, own)
         if plan.format != "jdbc":
             types = {each.name: each.type for each in self._stored_columns} | dict(self._declared)
             texts = {name.lower() for name, kind in types.items() if kind == pa.string()}
@@ -256,17 +259,15 @@ class Run:
     def table(self) -> DataFrame:
         """The checked rows of the JDBC table."""
         plan, stored = self._plan, self._stored_columns if self.shape.typed else pa.schema([])
-        given = {key: value for key, value in plan.reading.items() if key.lower() != "checkcolumns"}
+        given = {key: value for key, value in plan.reading.items() if key.lower() not in self._options.given}
         rows = self._spark.read.format("jdbc").options(dbtable=plan.source, **given).load()
         if self.shape.typed and self._stored and self._options.flag("checkColumns", True):
             first = [name.lower() for name, _ in self._stored.versions[0].fields]
             matcher = Matcher(set(map(str.lower, stored.names)), first, [name.lower() for name in self._declared])
             for reason in matcher.compare({plan.source: FileColumns(dict.fromkeys(rows.columns))}):
                 raise JobError(reason)
-        rows = native.with_origin(rows, plan.source)
-        rows = native.converted(
-            rows, plan.source, self._scanner(Decisions()), stored, [n.lower() for n in stored.names]
-        )
+        scanner = self._scanner(Decisions(inferred=[name.lower() for name in stored.names]))
+        rows = native.converted(rows, plan.source, scanner, stored)
         return self.shape.checked(self.shape.evaluate(native.padded(rows, stored), verbatim=False), "row")
 
     def batches(self, checkpoint: Checkpoint) -> Iterator[tuple[list[Delivery], DataFrame, Decisions]]:
@@ -280,12 +281,13 @@ class Run:
             earlier = pa.ipc.read_schema(pa.py_buffer(base64.b64decode(state.columns)))
         stored = self._stored if shape.typed else None
         self._frames = FileFrames(self._spark, self._found.deliveries, scanner, shape, stored, earlier, state.decisions)
-        for files, rows, decisions in self._frames.batches():
+        for files, decisions in self._frames.batches:
+            rows = self._frames.rows(files)
             if shape.typed and not data_columns(rows):
                 raise JobError(
                     f"{files[0].file.name}: found no columns for typed rows; check the format, or give a schema"
                 )
-            yield files, shape.checked(rows, self._frames.unit), decisions
+            yield files, shape.checked(rows, self._options.row_unit), decisions
 
     def schema_change(self, rows: DataFrame) -> SchemaChange:
         """Raises `JobError` if the stream's columns cannot take the types of the rows."""
@@ -332,15 +334,13 @@ class Run:
             batch = checkpoint.begin({each.id: each.known for each in files} | copies, columns, decisions)
             identity = {"sinkid": batch.sink, "epoch": str(batch.epoch), "fingerprint": str(batch.token)}
             takeover = marker is not None and marker.query is not None
-            counts = self._write(rows, change, identity | {"sinkidreset": str(takeover)}, self._frames.direct(files))
+            counts = self._write(rows, change, identity | {"sinkidreset": str(takeover)}, files)
             if counts[0] == counts[1] and self._sink.create_streams and not self._exists(self._plan.stream):
                 # The next run would miss the stream.
                 self._call(lambda namespace: namespace.create(self._plan.stream, exist_ok=True))
             checkpoint.commit(batch)
             self.count(len(files), *counts, change)
-            self._clean(
-                checkpoint, {each.id: each.file for each in files}, lambda file, _: bool(self._listing.clean([file]))
-            )
+            self._clean(checkpoint, {each.id: each.file for each in files}, lambda file, _: self._listing.clean(file))
             done += sum(each.size for each in files)
             if on_progress is not None:
                 total = sum(each.size for each in self._found.deliveries)
@@ -348,7 +348,7 @@ class Run:
             if stop is not None and stop.is_set():
                 return
         self._note(checkpoint)
-        if self._listing.cleans:
+        if self._options.clean_source != "off":
             self._clean_leftovers(checkpoint)
 
     def _clean_leftovers(self, checkpoint: Checkpoint) -> None:
@@ -363,7 +363,7 @@ class Run:
         def clean(file: SourceFile, known: Known) -> bool:
             try:
                 if scanner.survey(file).whole.digest == known.digest:
-                    return bool(self._listing.clean([file]))
+                    return self._listing.clean(file)
                 warnings.append(f"{file.name} is kept: its content is not what was stored; touch it to have it read")
             except (OSError, JobError) as error:
                 warnings.append(f"{file.name} is stored, but cleanSource cannot remove it: {error}")
@@ -394,7 +394,7 @@ class Run:
     def _scanner(self, before: Decisions) -> Scanner:
         options, shape = self._options, self.shape
         if options.format == "csv" and options.get("header") is None and before.header is not None:
-            options = replace(options, given={**options.given, "header": before.header})
+            options = ReaderOptions("csv", {**options.given, "header": before.header})
         names = before.names
         if not names and shape.typed and options.format == "csv":
             partitions = {name.lower() for file in self._listing.files for name, _ in file.partition}
@@ -405,7 +405,9 @@ class Run:
             zones.zone_named(self._spark.conf.get(zones.SETTING) or "UTC"),
             parse_json=bool(shape.typed or shape.expressions or self._declared),
             require_utf8=shape.typed,
+            keep_text=bool(shape.dead_letters),
             declared_before=set(before.declared),
+            inferred=set(before.inferred).difference(before.declared, map(str.lower, self._declared)),
             names=names,
             escape=before.escape,
             array_lines=before.array_lines,
@@ -448,7 +450,7 @@ class Run:
         return abs(time.time() - file.modified / 1000) < settle
 
     def _write(
-        self, rows: DataFrame, change: SchemaChange, identity: dict[str, str], direct: DirectWrite | None = None
+        self, rows: DataFrame, change: SchemaChange, identity: dict[str, str], files: Sequence[Delivery] = ()
     ) -> tuple[int, int]:
         """Return the number of rows, and of bad ones among them."""
         if (converted := change.converted) is not None:
@@ -460,8 +462,8 @@ class Run:
                     partial(lambda name, ns: ns.context.settings(name).evolve_schema(converted, convert=True), name)
                 )
             self._stored = self._schema(streams[0])
-        if direct is not None:
-            return direct.write(self._spark, self._writing | identity)
+        if self._frames and (written := self._frames.write_directly(files, self._writing | identity)):
+            return written
         counts = Observation()
         records, options = self.shape.for_sink(rows, self._plan.stream, counts)
         records.write.format("bookkeeper").options(**self._writing | options | identity).mode("append").save()

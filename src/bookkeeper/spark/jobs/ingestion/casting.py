@@ -15,7 +15,7 @@ import pyarrow.compute as pc
 
 from ....streams.formats import buffers
 from ...zones import INSTANT, instants
-from .conversion import converter, skipped_time
+from .conversion import converter, is_numeric, skipped_time
 
 Problems = dict[int, str]
 """By the index of a refused value."""
@@ -47,7 +47,7 @@ def convert(values: pa.Array, kind: pa.DataType, zone: tzinfo, *, declared: bool
         return _from_text(values, kind, zone, declared)
     if kind == pa.string():
         return values.cast(kind), {}
-    if _is_number(source) and _is_number(kind):
+    if is_numeric(source) and is_numeric(kind):
         if _is_checked(source, kind):
             with suppress(pa.ArrowInvalid):
                 return values.cast(kind), {}
@@ -128,10 +128,6 @@ def _plain(texts: pa.Array, kind: pa.DataType, declared: bool) -> Iterator[tuple
         yield matches(texts, LOCAL_TIME), _LOCAL
         if kind.tz:
             yield matches(texts, OFFSET_TIME), kind
-
-
-def _is_number(kind: pa.DataType) -> bool:
-    return bool(pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind))
 
 
 def _is_checked(source: pa.DataType, kind: pa.DataType) -> bool:

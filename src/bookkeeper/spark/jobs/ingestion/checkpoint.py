@@ -35,9 +35,6 @@ COMPACT_EVERY = 100
 MAX_REMOVED = 100_000
 """How many of the files that `cleanSource` removed are remembered, to recognise one that is delivered again."""
 
-Markers = Callable[[str], Marker | None]
-"""Reads a sink's marker."""
-
 
 @dataclass(frozen=True)
 class Decisions:
@@ -77,7 +74,7 @@ class Checkpoint:
 
     state: State
 
-    def __init__(self, address: str, markers: Markers) -> None:
+    def __init__(self, address: str, markers: Callable[[str], Marker | None]) -> None:
         self._files, self._root = reach(address)
         self._directory, self._markers = f"{self._root}/ingest", markers
         self._unsaved = False
@@ -131,7 +128,7 @@ class Checkpoint:
             return
         removed = [key for key, each in self.state.files.items() if each.state == FileState.REMOVED]
         self._update(dict.fromkeys(removed[:-MAX_REMOVED]))
-        self._write("state.json", self.state)
+        self._store("state.json", vars(self.state))
         self._unsaved, self._notes = False, {}
         for name in self._names():
             if (epoch := re.match(r"-?\d+", name)) and int(epoch[0]) <= self.state.epoch:
@@ -139,11 +136,9 @@ class Checkpoint:
 
     def begin(self, files: Mapping[str, Known], columns: str = "", decisions: Decisions | None = None) -> State:
         """Record an attempt at the next batch."""
-        state, token = self.state, uuid.uuid4().hex
-        batch = State(
-            state.sink, state.stream, state.epoch + 1, token, dict(files), columns, decisions or state.decisions
-        )
-        self._write(f"{batch.epoch}-{batch.token}.json", batch)
+        state, token, decisions = self.state, uuid.uuid4().hex, decisions or self.state.decisions
+        batch = State(state.sink, state.stream, state.epoch + 1, token, dict(files), columns, decisions)
+        self._store(f"{batch.epoch}-{batch.token}.json", vars(batch))
         return batch
 
     def commit(self, batch: State) -> None:
@@ -226,13 +221,10 @@ class Checkpoint:
             raise JobError(f"the checkpoint {self._root} has format {version}; this version supports format {FORMAT}")
         return found
 
-    def _write(self, name: str, state: State) -> None:
-        self._store(name, vars(state) | {"decisions": asdict(state.decisions)})
-
     def _store(self, name: str, content: Mapping[str, object]) -> None:
         temporary = f"{self._directory}/.{uuid.uuid4()}.tmp"
         with self._files.open_output_stream(temporary) as stream:
-            stream.write(json.dumps({"format": FORMAT, **content}).encode())
+            stream.write(json.dumps({"format": FORMAT, **content}, default=asdict).encode())
         sync_file(self._files, temporary)
         publish(self._files, temporary, f"{self._directory}/{name}")
 

@@ -26,6 +26,7 @@ NON_FINITE = re.compile(r"[-+]?(nan|inf|infinity)", re.IGNORECASE)
 CODE = re.compile(r"\+|-?0\d")
 """Postal codes and phone numbers would lose their prefix as numbers."""
 _TIME = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d([.,]\d{1,6}0*)?)? ?(Z|[-+]\d\d(:?\d\d)?)?)?", re.ASCII)
+_WIDEN = "; to widen the column, name its new type in the schema"
 _FLOAT_OVERFLOW = 2.0**128 - 2.0**103
 
 
@@ -38,7 +39,7 @@ def skipped_time(text: str, zone: tzinfo) -> str:
 
 
 def converter(kind: pa.DataType, zone: tzinfo, *, declared: bool = False) -> Converter:
-    """Return a function that converts a value or raises `ValueError`. Raises `OptionError` for an unsupported type.
+    """Return a function that converts a non-null value or raises `ValueError`. Raises `OptionError`.
 
     `zone` applies to times without an offset. `declared`: the user chose the type, so a floating-point type takes the
     nearest value, and a number may be padded with zeros or have a plus sign.
@@ -53,21 +54,17 @@ def converter(kind: pa.DataType, zone: tzinfo, *, declared: bool = False) -> Con
     if pa.types.is_list(kind):
         return partial(_list, nested(kind.value_type))
     parse, expected = _parser(kind, zone, declared)
-    numeric = pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind)
+    numeric = is_numeric(kind)
 
     def convert(value: Any) -> Any:
-        if value is None:
-            return None
         text = value if isinstance(value, str) else json_text(value)
         try:
             parsed = parse(text.strip())
         except _ExplainedError:
             raise
         except (ValueError, ArithmeticError, KeyError):
-            wider = (
-                "; to widen the column, name its new type in the schema" if numeric and NUMBER.fullmatch(text) else ""
-            )
-            raise ValueError(f"{text[:60]!r} is not {expected}{wider}") from None
+            remedy = _WIDEN if numeric and NUMBER.fullmatch(text) else ""
+            raise ValueError(f"{text[:60]!r} is not {expected}{remedy}") from None
         if numeric and not declared and CODE.match(text.strip()):
             raise ValueError(
                 f"{text[:60]!r} would lose its prefix as a number; name the column's type in the schema: string keeps "
@@ -76,6 +73,10 @@ def converter(kind: pa.DataType, zone: tzinfo, *, declared: bool = False) -> Con
         return parsed
 
     return convert
+
+
+def is_numeric(kind: pa.DataType) -> bool:
+    return bool(pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind))
 
 
 def convert_object(fields: dict[str, Converter], value: Any) -> dict[str, Any] | None:
@@ -141,9 +142,7 @@ def _require(condition: object) -> None:
         raise ValueError
 
 
-def _string(value: Any) -> str | None:
-    if value is None:
-        return None
+def _string(value: Any) -> str:
     text = value if isinstance(value, str) else json_text(value)
     if not text.isascii():
         text.encode()  # JSON can escape an unpaired surrogate
@@ -193,11 +192,11 @@ def _members(value: Any) -> dict[str, Any]:
     return value
 
 
-def _map(key: Converter, item: Converter, value: Any) -> list[tuple[Any, Any]] | None:
-    return None if value is None else [(key(name), item(each)) for name, each in _members(value).items()]
+def _map(key: Converter, item: Converter, value: Any) -> list[tuple[Any, Any]]:
+    return [(key(name), None if each is None else item(each)) for name, each in _members(value).items()]
 
 
-def _list(element: Converter, value: Any) -> list[Any] | None:
-    if value is not None and not isinstance(value, list):
+def _list(element: Converter, value: Any) -> list[Any]:
+    if not isinstance(value, list):
         raise ValueError(f"{json_text(value)[:60]} is not an array")
-    return None if value is None else list(map(element, value))
+    return [None if each is None else element(each) for each in value]

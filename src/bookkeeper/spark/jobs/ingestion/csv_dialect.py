@@ -57,7 +57,7 @@ class Dialect:
         csv.field_size_limit(max(csv.field_size_limit(), MAX_ROW_BYTES))
         feed = _Feed(self, lines, first_line, more)
         reader = csv.reader(
-            feed,
+            iter(feed.next_line, None),
             delimiter=self.delimiter,
             quotechar=self.quote or None,
             quoting=csv.QUOTE_MINIMAL if self.quote else csv.QUOTE_NONE,
@@ -70,14 +70,22 @@ class Dialect:
             except StopIteration:
                 return
             except csv.Error as failure:
-                fields, error = [], _MALFORMED.format(failure)
-            except _TooWideError:
-                fields, error = [], _TOO_WIDE
+                fields, error = [], _TOO_WIDE if _TOO_WIDE in failure.args else _MALFORMED.format(failure)
             if len(fields) > MAX_COLUMNS:
                 fields, error = [], _TOO_WIDE
             line, text = feed.take()
             if error or "".join(fields).strip():
                 yield Row(line, text, fields, error)
+
+    def warn_of_backslashes(self, blocks: Iterable[bytes], warn: Callable[[str], None]) -> Iterator[bytes]:
+        """Pass the blocks through, and warn once if their values depend on the escape character."""
+        warned, count = False, "one, as Spark writes it" if self.backslash else "two"
+        for block in blocks:
+            fields = re.findall(_quoted(self.quote).encode(), block) if not warned and b"\\" in block else ()
+            if any(b"\\\\" in field for field in fields):
+                warn(f"two backslashes within quotes are read as {count}; set the option escape to \\ or to the quote")
+                warned = True
+            yield block
 
     def unescaped(self, line: str) -> str:
         """Rewrite escapes in standard form. The `csv` module's `escapechar` would drop every other backslash too."""
@@ -90,10 +98,6 @@ class Dialect:
         return re.sub(quoted, standard, line)
 
 
-class _TooWideError(Exception):
-    """Raised before the `csv` module allocates the fields."""
-
-
 class _Feed:
     """Gives lines to the `csv` module, and keeps those of the current row."""
 
@@ -102,10 +106,7 @@ class _Feed:
         self._taken: list[str] = []
         self._size = self._fields = 0
 
-    def __iter__(self) -> _Feed:
-        return self
-
-    def __next__(self) -> str:
+    def next_line(self) -> str:
         dialect, in_quotes = self._dialect, bool(self._taken)
         line = next(self._lines, None)
         if line is None:
@@ -138,7 +139,7 @@ class _Feed:
         while found := field.match(line, at):
             at, self._fields = found.end(), self._fields + 1
             if self._fields > MAX_COLUMNS:
-                raise _TooWideError
+                raise csv.Error(_TOO_WIDE)  # before the `csv` module allocates the fields
 
 
 @dataclass(frozen=True)
@@ -206,13 +207,6 @@ def detect(
         names = " or ".join(repr(table.dialect.delimiter) for table in tied)
         raise InputError(f"the delimiter could be {names}; set the option sep", tied[0].rows[0].line)
     return tied[0]
-
-
-def has_quoted_backslashes(block: bytes, quote: str) -> bool:
-    """Whether a quoted field has two backslashes in a row."""
-    if not quote or b"\\" not in block:
-        return False
-    return any(b"\\\\" in field for field in re.findall(_quoted(quote).encode(), block))
 
 
 def _quoted(quote: str) -> str:

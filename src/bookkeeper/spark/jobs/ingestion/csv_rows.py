@@ -6,7 +6,8 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
+from functools import partial
+from itertools import accumulate, islice
 from typing import NamedTuple
 
 import numpy as np
@@ -17,7 +18,7 @@ from ....streams.formats import buffers
 from . import csv_blocks
 from .csv_dialect import Dialect, Row, Table, detect, has_only_names, looks_like_data, looks_like_header
 from .reader_options import ReaderOptions
-from .text import NOT_UTF8, InputError, count_lines, lines, take
+from .text import NOT_UTF8, InputError, blocks, count_lines, take
 
 SAMPLE_LINES, SAMPLE_CHARACTERS = 200, 4 << 20
 BATCH_CELLS = 1 << 19
@@ -46,7 +47,7 @@ class CsvLayout:
     @classmethod
     def read(cls, text: Iterable[bytes], options: ReaderOptions, delimiter: str | None = None) -> CsvLayout:
         """`delimiter` is that of the source. Raises `InputError`."""
-        rest = (line for some in lines(text, keep_ends=True) for line in some)
+        rest = (line for block in blocks(text) for line in block.splitlines(keepends=True))
         offset, first = sum(map(len, islice(rest, options.skip_rows or 0))), 1 + (options.skip_rows or 0)
         head = _sample(rest)
         sample = [line.decode(errors="surrogateescape") for line in head]
@@ -97,30 +98,18 @@ class CsvReader:
                 continue
             rest = block[found.size :]
             if len(found.lines):
-                yield self._trimmed(self._of_block(block, found))
+                self.last_row = self._line + int(found.lines[-1]), block[found.starts[-1] : found.ends[-1]].decode()
+                texts = partial(buffers.slices, np.frombuffer(block, np.uint8), found.starts, found.ends)
+                yield self._trimmed(CsvBatch(self._line + found.lines, texts, {}, found.columns))
             self._line += found.line_count
 
     def _has_only_data(self, columns: list[pa.Array]) -> bool:
         """Whether no row is blank or repeats the header."""
-        blank = repeated = None
-        for column in columns:
-            empty = pc.utf8_is_space(column).fill_null(True) if column.null_count else pc.utf8_is_space(column)
-            blank = empty if blank is None else pc.and_(blank, empty)
-            if not blank.true_count:
-                break
-        for column, name in zip(columns, self._header or (), strict=False):
-            same = pc.equal(column, buffers.scalar(name.encode())) if name else column.is_null()
-            repeated = same if repeated is None else pc.and_(repeated, same)
-            if not repeated.true_count:
-                break
-        return not any(each is not None and each.true_count for each in (blank, repeated))
-
-    def _of_block(self, block: bytes, found: csv_blocks.Split) -> CsvBatch:
-        self.last_row = self._line + int(found.lines[-1]), block[found.starts[-1] : found.ends[-1]].decode()
-        data = np.frombuffer(block, np.uint8)
-        return CsvBatch(
-            self._line + found.lines, lambda: buffers.slices(data, found.starts, found.ends), {}, found.columns
-        )
+        spaces = map(pc.utf8_is_space, columns)
+        blank = (each.fill_null(True) if each.null_count else each for each in spaces)
+        named = zip(columns, self._header or (), strict=False)
+        repeated = (pc.equal(each, buffers.scalar(name.encode())) if name else each.is_null() for each, name in named)
+        return not (_in_one_row(blank) or (self._header and _in_one_row(repeated)))
 
     def _by_rows(self, block: bytes) -> Iterator[CsvBatch]:
         def decoded(data: bytes) -> Iterator[str]:
@@ -165,6 +154,11 @@ class CsvReader:
             nulls, none = pa.array(["", null or ""]), pa.scalar(None, pa.string())
             columns = [pc.if_else(pc.is_in(column, nulls), none, column) for column in columns]
         return batch._replace(columns=columns)
+
+
+def _in_one_row(conditions: Iterable[pa.Array]) -> bool:
+    """Return whether some row meets all conditions. Stops evaluating them once no row is left."""
+    return all(rows.true_count for rows in accumulate(conditions, pc.and_))
 
 
 def _raw(text: str) -> bytes:

@@ -9,8 +9,7 @@ from __future__ import annotations
 import base64
 import json
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -28,65 +27,60 @@ from ...writing.writers import RecordWriter, plan
 from ...zones import INSTANT
 from ..running import map_tasks
 from .records import DEAD_LETTER_BYTES, MISSING_TIME, PAYLOAD, STREAM, TIME_RANGE, TOO_LARGE, RecordShape
-from .scanning import FILE, LINE, ORIGIN, PROBLEM, TEXT, Warn
+from .scanning import FILE, LINE, ORIGIN, PROBLEM, TEXT, Scanner
 from .survey import Part
 from .text import is_utf8
-
-Scan = Callable[[Sequence[Part], Warn], Iterable[pa.RecordBatch]]
 
 _KEY_TYPES = (pa.string(), pa.int8(), pa.int16(), pa.int32(), pa.int64())
 """Those that the sink and Spark turn into the same text."""
 
 
-@dataclass(frozen=True)
-class DirectWrite:
-    tasks: Sequence[Sequence[Part]]
-    scan: Scan
-    schema: pa.Schema
-    shape: RecordShape
-    unit: str
-    """What `LINE` counts."""
-    warnings: set[str]
+def supports(format: str, schema: pa.Schema, shape: RecordShape) -> bool:
+    """Whether records are the scanned lines, or typed rows whose key and time are plain columns."""
+    if shape.payload or (shape.dead_letters and format == "parquet"):  # SQL renders the rows that have no text
+        return False
+    if not shape.typed:
+        return format in ("text", "json") and not shape.expressions
+    types = dict(zip(schema.names, schema.types, strict=True))
+    roles = (shape.key, _KEY_TYPES), (shape.event_time, (INSTANT,))
+    return format != "text" and all(not name or (name in types and types[name] in kinds) for name, kinds in roles)
 
-    @staticmethod
-    def supports(format: str, schema: pa.Schema, shape: RecordShape) -> bool:
-        """Whether records are the scanned lines, or typed rows whose key and time are plain columns."""
-        if shape.payload or (shape.dead_letters and format == "parquet"):  # SQL renders the rows that have no text
-            return False
-        if not shape.typed:
-            return format in ("text", "json") and not shape.expressions
-        types = dict(zip(schema.names, schema.types, strict=True))
-        roles = (shape.key, _KEY_TYPES), (shape.event_time, (INSTANT,))
-        return format != "text" and all(not name or (name in types and types[name] in kinds) for name, kinds in roles)
 
-    def write(self, spark: SparkSession, given: Mapping[str, str]) -> tuple[int, int]:
-        """Store the rows in one commit. Return their number, and that of the bad ones among them."""
-        shape, scan, unit = self.shape, self.scan, self.unit
-        roles = {"rowMode": "typed", "keyColumn": shape.key, "timestampColumn": shape.event_time} if shape.typed else {}
-        schema = self.schema if shape.typed else pa.schema({"payload": pa.binary()})
-        if shape.dead_letters:
-            roles |= {"rawColumn": PAYLOAD, "streamColumn": STREAM} if shape.typed else {}
-            added = {PAYLOAD: pa.binary(), STREAM: pa.string()} if shape.typed else {"stream": pa.string()}
-            schema = pa.schema([*schema, *pa.schema(added)])
-        options = SinkOptions.parse({**given, **{key: name for key, name in roles.items() if name}}, streaming=False)
-        writer = RecordWriter(options, plan(options, from_arrow_schema(schema, prefer_timestamp_ntz=True)))
+def write(
+    spark: SparkSession,
+    tasks: list[list[Part]],
+    scanner: Scanner,
+    columns: pa.Schema,
+    shape: RecordShape,
+    given: Mapping[str, str],
+) -> tuple[int, int, set[str]]:
+    """Store the rows in one commit. Return the counts of all and of bad rows, and the warnings."""
+    roles = {"rowMode": "typed", "keyColumn": shape.key, "timestampColumn": shape.event_time} if shape.typed else {}
+    schema = columns if shape.typed else pa.schema({"payload": pa.binary()})
+    if shape.dead_letters:
+        roles |= {"rawColumn": PAYLOAD, "streamColumn": STREAM} if shape.typed else {}
+        added = {PAYLOAD: pa.binary(), STREAM: pa.string()} if shape.typed else {"stream": pa.string()}
+        schema = pa.schema([*schema, *pa.schema(added)])
+    options = SinkOptions.parse({**given, **{key: name for key, name in roles.items() if name}}, streaming=False)
+    writer = RecordWriter(options, plan(options, from_arrow_schema(schema, prefer_timestamp_ntz=True)))
 
-        def task(parts: Sequence[Part]) -> tuple[Any, Counter[str], set[str]]:
-            counts, warned = Counter[str](), set[str]()
-            return writer.write(_records(scan(parts, warned.add), schema, shape, unit, counts)), counts, warned
+    def task(parts: Sequence[Part]) -> tuple[Any, Counter[str], set[str]]:
+        counts, warned = Counter[str](), set[str]()
+        batches = scanner.scan(parts, columns, warned.add)
+        return writer.write(_records(batches, schema, shape, scanner.options.row_unit, counts)), counts, warned
 
-        messages: list[Any] = []
-        try:
-            results = map_tasks(spark, self.tasks, task)
-            messages = [message for message, *_ in results]
-            writer.commit(messages)
-        except BaseException as error:
-            writer.abort(messages)
-            if isinstance(error, BookKeeperError):
-                raise JobError(str(error)) from error  # as when Spark reports it
-            raise
-        self.warnings.update(*(warned for *_, warned in results))
-        return sum(counts["rows"] for _, counts, _ in results), sum(counts["bad"] for _, counts, _ in results)
+    messages: list[Any] = []
+    try:
+        results = map_tasks(spark, tasks, task)
+        messages = [message for message, *_ in results]
+        writer.commit(messages)
+    except BaseException as error:
+        writer.abort(messages)
+        if isinstance(error, BookKeeperError):
+            raise JobError(str(error)) from error  # as when Spark reports it
+        raise
+    total = sum((counts for _, counts, _ in results), Counter[str]())
+    return total["rows"], total["bad"], {each for *_, warned in results for each in warned}
 
 
 def _records(
@@ -119,9 +113,8 @@ def _bad_rows(batch: pa.RecordBatch, stored: list[pa.Array], shape: RecordShape)
     if shape.event_time:
         millis = buffers.unwrap(batch[shape.event_time], np.int64) // 1000
         missing, outside = ~buffers.validity(batch[shape.event_time]), (millis < 0) | (millis > LATEST_MS)
-    for row in np.flatnonzero(
-        buffers.validity(batch[PROBLEM]) | missing | outside | (sizes > LARGEST_PAYLOAD)
-    ).tolist():
+    bad = buffers.validity(batch[PROBLEM]) | missing | outside | (sizes > LARGEST_PAYLOAD)
+    for row in np.flatnonzero(bad).tolist():
         cause = MISSING_TIME if missing[row] else TIME_RANGE if outside[row] else f"{TOO_LARGE}: {sizes[row]}"
         yield row, batch[PROBLEM][row].as_py() or cause
 

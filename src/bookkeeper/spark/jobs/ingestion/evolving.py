@@ -23,6 +23,8 @@ from ...errors import JobError, plain_errors
 from ...typed import spark_type, stored_type
 from .records import data_columns
 
+_READING = ("uri", "metadatatimeout")
+
 
 @dataclass(frozen=True)
 class SchemaChange:
@@ -66,9 +68,6 @@ class SchemaChange:
             old.mapInArrow(partial(_check, self.stream, wanted), "unused int").collect()
 
 
-_READING = ("uri", "metadatatimeout")
-
-
 def _may_round(old: DataType, new: DataType) -> bool:
     after = dict(leaves(new))
     return any((kind.name, after.get(path, kind).name) == ("bigint", "double") for path, kind in leaves(old))
@@ -77,11 +76,8 @@ def _may_round(old: DataType, new: DataType) -> bool:
 def _like(old: DataType, new: DataType) -> DataType:
     """The new type without the fields that it adds."""
     children = dict(new.fields)
-    return (
-        DataType(old.name, tuple((name, _like(kind, children[name])) for name, kind in old.fields))
-        if old.fields
-        else new
-    )
+    fields = tuple((name, _like(kind, children[name])) for name, kind in old.fields)
+    return DataType(old.name, fields) if fields else new
 
 
 def _check(stream: str, row: DataType, batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:

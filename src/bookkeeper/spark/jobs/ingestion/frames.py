@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import replace
 from functools import reduce
 from itertools import chain
 from typing import TypeVar
@@ -18,14 +17,13 @@ from ....streams.rows.arrow import arrow_schema
 from ....streams.rows.schema import StreamSchema
 from ...errors import JobError
 from ..running import map_tasks, parallelism, task_rows
-from . import native
+from . import direct, native
 from .checkpoint import Decisions
 from .columns import Columns
 from .csv_rows import CsvLayout
-from .direct import DirectWrite, Scan
 from .identity import Delivery, Inventory
-from .listing import S, SourceFile, grouped, natural_key
-from .matching import FileColumns, Matcher, refuse_header_as_data
+from .listing import SourceFile, natural_key
+from .matching import FileColumns, Matcher
 from .reader_options import TIME_FORMATS, ReaderOptions
 from .records import RecordShape, with_parsed_time
 from .scanning import HADOOP_CODECS, ORIGIN, PROBLEM, TEXT, Scanner
@@ -36,6 +34,7 @@ WARNING = "__ingest_warning"
 _FILE_FUNCTIONS = re.compile(r"\b(_metadata|input_file_(?:name|block_start|block_length))\b", re.IGNORECASE)
 
 T = TypeVar("T")
+S = TypeVar("S", bound=SourceFile | Delivery | Part)
 
 
 def native_reasons(options: ReaderOptions, shape: RecordShape, files: Iterable[SourceFile]) -> list[str]:
@@ -71,10 +70,10 @@ class FileFrames:
         earlier: pa.Schema,
         decisions: Decisions,
     ) -> None:
-        self._spark, self._deliveries, self._scanner, self._shape = spark, deliveries, scanner, shape
+        self._spark, self._scanner, self._shape = spark, scanner, shape
         options, files = scanner.options, [each.file for each in deliveries]
         reasons = native_reasons(options, shape, files)
-        found = Columns() if reasons or options.format == "orc" else self._inspect()
+        found = Columns() if reasons or options.format == "orc" else self._inspect(_parts(deliveries))
         reasons += [found.needs_spark] if found.needs_spark else []
         self._native, self._stored, self._before = bool(reasons) or options.format == "orc", stored, decisions
         self.schema = earlier if stored is None else arrow_schema(stored)
@@ -83,8 +82,11 @@ class FileFrames:
             self._files = native.file_columns(spark, files, scanner) if shape.typed else {}
         else:
             types, json = {each.name: each.type for each in self.schema}, options.format == "json"
-            self.schema = found.schema(scanner.declared, types, json=json, typed=shape.typed, inferred=self._inferred)
-        self._decisions = [self._compare(batch, found.warnings) for batch in self._batches()]
+            self.schema = found.schema(scanner.declared, types, json=json, typed=shape.typed, inferred=scanner.inferred)
+        limit = min(options.batch_files, native.MAX_FILES) if self._native else options.batch_files
+        batches = _grouped(deliveries, limit, options.batch_bytes)
+        self.batches = [(batch, self._compare(batch, found.warnings)) for batch in batches]
+        """The files of each batch, and the decisions to record with it."""
         found.warnings += [
             f"the option {key} does not apply to the format {options.format}" for key in options.ignored()
         ]
@@ -99,38 +101,15 @@ class FileFrames:
         self._warnings.update(self._observed.get[WARNING] if self._observed else ())
         return sorted(self._warnings, key=natural_key)
 
-    def batches(self) -> Iterator[tuple[list[Delivery], DataFrame, Decisions]]:
-        """Yield the files of each batch, their evaluated rows, and what is decided once they are stored."""
-        for batch, decisions in zip(self._batches(), self._decisions, strict=True):
-            yield batch, self._rows(batch), decisions
-
-    def direct(self, batch: Sequence[Delivery]) -> DirectWrite | None:
-        """Return a faster way to write the rows of a batch, if they need no SQL."""
-        format = self._scanner.options.format
-        if self._native or self._time_patterns() or not DirectWrite.supports(format, self.schema, self._shape):
+    def write_directly(self, batch: Sequence[Delivery], options: Mapping[str, str]) -> tuple[int, int] | None:
+        """Store a batch without a DataFrame, and return the counts of all and of bad rows. None if it needs SQL."""
+        scanner, schema, shape = self._scanner, self.schema, self._shape
+        if self._native or self._time_patterns() or not direct.supports(scanner.options.format, schema, shape):
             return None
-        self._observed = None
-        return DirectWrite(
-            _tasks(self._spark, _parts(batch)),
-            self._scan_of(self.schema),
-            self.schema,
-            self._shape,
-            self.unit,
-            self._warnings,
-        )
-
-    @property
-    def unit(self) -> str:
-        """What the line numbers of rows count."""
-        return "row" if self._scanner.options.format == "parquet" else "line"
-
-    @property
-    def _inferred(self) -> set[str]:
-        return {name for name in self._before.inferred if not self._scanner.is_declared(name)}
-
-    def _batches(self) -> list[list[Delivery]]:
-        files, size = self._scanner.options.batch_limits
-        return grouped(self._deliveries, min(files, native.MAX_FILES) if self._native else files, size)
+        self._observed, tasks = None, _tasks(self._spark, _parts(batch))
+        rows, bad, warnings = direct.write(self._spark, tasks, scanner, schema, shape, options)
+        self._warnings |= warnings
+        return rows, bad
 
     def _compare(self, batch: Sequence[Delivery], warnings: list[str]) -> Decisions:
         """Refuse a renamed column or an unrelated file. Untyped records name their own columns, so this only warns."""
@@ -144,8 +123,9 @@ class FileFrames:
             expected = [name.lower() for name, _ in stored.versions[0].fields if name.lower() not in partitions]
         matcher = Matcher((columns | set(before.seen)) - partitions, expected, declared, positional)
         for each in batch if positional and stored is not None and options.get("header") is None else ():
-            if isinstance(each.survey.layout, CsvLayout):
-                refuse_header_as_data(each.file.name, each.survey.layout.first.fields, columns)
+            first = each.survey.layout.first.fields if isinstance(each.survey.layout, CsvLayout) else ()
+            if first and all(field.strip().lower() in columns for field in first):
+                raise JobError(f"{each.file.name}: the first row has the stream's column names; set header=true")
         files = {each.file.name: self._files[each.file.name] for each in batch if each.file.name in self._files}
         for reason in matcher.compare(files):
             if self._shape.typed and options.flag("checkColumns", True):
@@ -165,16 +145,12 @@ class FileFrames:
         )
         return self._before
 
-    def _rows(self, batch: Sequence[Delivery]) -> DataFrame:
+    def rows(self, batch: Sequence[Delivery]) -> DataFrame:
+        """Return the rows of a batch with their payload, key and event time."""
         shape, options = self._shape, self._scanner.options
         if self._native:
             stored = self.schema if shape.typed else pa.schema([])
-
-            def typing(rows: DataFrame, name: str) -> DataFrame:
-                return native.converted(rows, name, self._scanner, stored, self._inferred)
-
-            rows = native.read_files(self._spark, [each.file for each in batch], self._scanner, shape, typing)
-            return native.padded(rows, stored)
+            return native.read_files(self._spark, [each.file for each in batch], self._scanner, shape, stored)
         patterns = self._time_patterns()
         texts = pa.schema([each.with_type(pa.string()) if each.name in patterns else each for each in self.schema])
         rows = self._scan(_parts(batch), texts)
@@ -190,41 +166,48 @@ class FileFrames:
         given = {kind: option for kind, option in TIME_FORMATS.items() if self._scanner.options.get(option)}
         return {name: (kind, given[kind]) for name, kind in kinds.items() if kind in given}
 
-    def _inspect(self) -> Columns:
-        parts = _parts(self._deliveries)
+    def _inspect(self, parts: Sequence[Part]) -> Columns:
         if not any(map(self._scanner.must_read, parts)):
             return self._scanner.inspect(parts)
         return reduce(Columns.merge, _in_tasks(self._spark, parts, self._scanner.inspect))
 
-    def _scan_of(self, schema: pa.Schema) -> Scan:
-        scanner = replace(self._scanner, keep_text=bool(self._shape.dead_letters))
-        return lambda parts, warn: scanner.scan(parts, schema, warn)
-
     def _scan(self, parts: Sequence[Part], schema: pa.Schema) -> DataFrame:
         """Warnings travel as extra rows, because Spark Connect has no accumulators."""
-        rows_of, result = self._scan_of(schema), pa.schema([*schema, *ORIGIN, (WARNING, pa.string())])
+        scanner, result = self._scanner, pa.schema([*schema, *ORIGIN, (WARNING, pa.string())])
 
         def scan(some: Sequence[Part]) -> Iterator[pa.RecordBatch]:
             warnings = set[str]()
-            for batch in rows_of(some, warnings.add):
+            for batch in scanner.scan(some, schema, warnings.add):
                 yield batch.append_column(WARNING, pa.nulls(len(batch), pa.string()))
             yield from (pa.RecordBatch.from_pylist([{WARNING: each}], result) for each in warnings)
 
         self._observed = Observation()
         rows = task_rows(self._spark, _tasks(self._spark, parts), scan, from_arrow_schema(result, True))
-        return (
-            rows.observe(self._observed, F.collect_set(WARNING).alias(WARNING)).where(F.isnull(WARNING)).drop(WARNING)
-        )
+        rows = rows.observe(self._observed, F.collect_set(WARNING).alias(WARNING))
+        return rows.where(F.isnull(WARNING)).drop(WARNING)
 
 
 def _parts(deliveries: Iterable[Delivery]) -> list[Part]:
     return [part for each in deliveries for part in each.survey.parts(each.start, each.end)]
 
 
+def _grouped(items: Sequence[S], max_items: int, max_bytes: int) -> list[list[S]]:
+    """Split files or their parts into consecutive groups. One that exceeds `max_bytes` forms its own group."""
+    groups: list[list[S]] = []
+    size = 0
+    for item in items:
+        if not groups or len(groups[-1]) >= max_items or size + item.size > max_bytes:
+            groups.append([])
+            size = 0
+        groups[-1].append(item)
+        size += item.size
+    return groups
+
+
 def _tasks(spark: SparkSession, items: Sequence[S]) -> list[list[S]]:
     size = sum(each.size for each in items)
     share = size // (2 * parallelism(spark)) if size > MIN_TASK_BYTES else 0
-    return grouped(items, MAX_TASK_FILES, min(max(share, MIN_TASK_BYTES), MAX_TASK_BYTES))
+    return _grouped(items, MAX_TASK_FILES, min(max(share, MIN_TASK_BYTES), MAX_TASK_BYTES))
 
 
 def _in_tasks(spark: SparkSession, items: Sequence[S], work: Callable[[list[S]], T]) -> list[T]:

@@ -416,15 +416,15 @@ class Inventory:
         return self._scanner.has_most_lines(survey.file, backup, MAX_FIXED_LINES if may_be_log else 2)
 
     def _keeps_lines(self, old: Known, survey: Survey) -> bool:
-        new, head = survey.whole, old.head or ""
+        new, head, present = survey.whole, old.head or "", self._scanner.line_checksums(survey.file)
         if not old.lines or not new.lines:
             return True
         if old.head is None:  # format 2 has other lines, and keeps its rule
-            return 2 * len(self._scanner.missing_lines(survey.file, old.lines)) <= len(old.lines)
+            return 2 * len(set(old.lines).difference(present)) <= len(old.lines)
         common = new.head[:-HEAD_DIGITS] if len(head) == len(new.head) and old.may_be_banner else new.head
         if old.lines[0] == new.lines[0] and head.startswith(common):
             return True
-        missing = self._scanner.missing_lines(survey.file, old.lines[-ENDING_LINES:])
+        missing = set(old.lines[-ENDING_LINES:]).difference(present)
         return len(missing) <= 1 and (old.lines[-1] not in missing or len(head) >= SHORT_LINES * HEAD_DIGITS)
 
     def _report_overlaps(self) -> None:

@@ -5,13 +5,13 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from itertools import chain, count
 from posixpath import basename, dirname
-from typing import Any, Protocol, TypeVar
+from typing import Any
 from urllib.parse import unquote
 
 from pyarrow import fs
@@ -24,6 +24,7 @@ NOT_FOUND = "[PATH_NOT_FOUND]"
 UPLOADING = "the name of an unfinished upload; it is read once it is renamed, or if the source's pattern ends like it"
 ROTATED = re.compile(r"[.-]\d[\d_-]*(\.(gz|bz2|xz|zst))?$")
 _UPLOAD = re.compile(r"\.(filepart|part|partial|(cr|op)?download|te?mp|uploading|in-?progress)$", re.IGNORECASE)
+_NULL = "__HIVE_DEFAULT_PARTITION__"
 _GLOB = re.compile(r"[*?\[{\\]")
 _METADATA = re.compile(r"_SUCCESS|_spark_metadata|_(common_)?metadata|\..*\.crc")
 """Written by Spark and Hadoop beside the data, and not worth reporting."""
@@ -43,6 +44,12 @@ class SourceFile:
     """Relative to the source."""
     inode: int = 0
 
+    def has_changed(self) -> bool:
+        files, path = open_files(self.address)
+        now = files.get_file_info(path)
+        # Object stores may report whole seconds for one file and milliseconds in a listing.
+        return now.size != self.size or modified_ms(now) not in (self.modified, self.modified // 1000 * 1000)
+
 
 def modified_ms(info: fs.FileInfo) -> int:
     return int(info.mtime_ns or 0) // 1_000_000
@@ -52,27 +59,6 @@ def natural_key(name: str) -> tuple[Any, ...]:
     """Orders paths directory by directory, ignoring case, with runs of digits compared as numbers."""
     parts = (re.split(r"(\d+)", part.casefold()) for part in name.split("/"))
     return [[int(run) if at % 2 else run for at, run in enumerate(runs)] for runs in parts], name
-
-
-class _Sized(Protocol):
-    @property
-    def size(self) -> int: ...
-
-
-S = TypeVar("S", bound=_Sized)
-
-
-def grouped(files: Sequence[S], max_files: int, max_bytes: int) -> list[list[S]]:
-    """Split files or their parts into consecutive groups. A larger one forms its own group."""
-    groups: list[list[S]] = []
-    size = 0
-    for file in files:
-        if not groups or len(groups[-1]) >= max_files or size + file.size > max_bytes:
-            groups.append([])
-            size = 0
-        groups[-1].append(file)
-        size += file.size
-    return groups
 
 
 def spark_log(files: fs.FileSystem, directory: str) -> Iterator[dict[str, Any]]:
@@ -98,27 +84,17 @@ class Listing:
         self._rotations: dict[str, dict[str, fs.FileInfo]] = {}
         self._options, self._location = options, locate(source)
         self._own = {locate(each).name.rstrip("/") for each in (checkpoint, options.get("sourceArchiveDir")) if each}
-        self._cleaning = (options.get("cleanSource") or "off").strip().lower()
         self._base = open_files(base)[1] if (base := options.get("basePath")) else None
         self._system, path = reach(source)
         if (archive := options.get("sourceArchiveDir")) and not open_files(archive)[0].equals(self._system):
             raise OptionError("sourceArchiveDir must be on the same file system as the source")
         named = self._system.get_file_info(path)
-        self._root = (
-            path if named.type is fs.FileType.Directory else dirname(path if named.is_file else _GLOB.split(path)[0])
-        )
-        if named.is_file:
-            self._add(named, path)
-        elif named.type is fs.FileType.Directory:
-            self._walk(path, path)
-        else:
-            self._match(path)
+        directory = named.type is fs.FileType.Directory
+        self._root = path if directory else dirname(path if named.is_file else _GLOB.split(path)[0])
+        for name, info in ({path: named} if directory or named.is_file else self._match(path)).items():
+            (self._add if info.is_file else self._walk)(info, name)
         self._order()
         self._normalize_numbers(texts)
-
-    @property
-    def cleans(self) -> bool:
-        return self._cleaning != "off"
 
     def last_rotation(self, file: SourceFile) -> SourceFile | None:
         """Return the newest rotated file of this name, also outside the source's pattern."""
@@ -130,35 +106,26 @@ class Listing:
                 found |= {ROTATED.sub("", at.path): at for at in entries if at.is_file and ROTATED.search(at.path)}
         return self._file(info, info.path) if (info := self._rotations[directory].get(path)) else None
 
-    def clean(self, stored: Sequence[SourceFile]) -> list[SourceFile]:
-        """Apply `cleanSource` to stored files that have not changed since they were listed, and return those."""
-        removed = []
-        for file in stored if self.cleans else ():
-            info = self._system.get_file_info(open_files(file.address)[1])
-            if info.size != file.size or modified_ms(info) not in (file.modified, file.modified // 1000 * 1000):
-                continue
-            if self._cleaning == "delete":
-                self._system.delete_file(info.path)
-            else:
-                first = open_files(self._options.given["sourcearchivedir"])[1] + locate(file.address).plain_path
-                names = chain([first], (f"{first}.{number}" for number in count(1)))  # a name may come again
-                target = next(name for name in names if not self._system.get_file_info(name).is_file)
-                make_directory(self._system, dirname(target))
-                publish(self._system, info.path, target)
-            removed.append(file)
-        return removed
+    def clean(self, file: SourceFile) -> bool:
+        """Apply `cleanSource` to a stored file unless it has changed since it was listed. Return whether it is gone."""
+        if self._options.clean_source == "off" or file.has_changed():
+            return False
+        path = open_files(file.address)[1]
+        if self._options.clean_source == "delete":
+            self._system.delete_file(path)
+        else:
+            first = open_files(self._options.given["sourcearchivedir"])[1] + locate(file.address).plain_path
+            names = chain([first], (f"{first}.{number}" for number in count(1)))  # a name may come again
+            target = next(name for name in names if not self._system.get_file_info(name).is_file)
+            make_directory(self._system, dirname(target))
+            publish(self._system, path, target)
+        return True
 
-    def _match(self, pattern: str) -> None:
+    def _match(self, pattern: str) -> dict[str, fs.FileInfo]:
         matches = {info.path: info for each in _alternatives(pattern) for info in self._expand(each)}
         if not matches:
             raise JobError(f"{NOT_FOUND} no file or directory matches {self._location.name}")
-        for path, info in matches.items():
-            if self._is_excluded(info):
-                continue
-            if info.is_file:
-                self._add(info, path)
-            else:
-                self._walk(path, path)
+        return {path: info for path, info in matches.items() if not self._is_excluded(info)}
 
     def _expand(self, pattern: str) -> list[fs.FileInfo]:
         exact = self._system.get_file_info(pattern)
@@ -171,10 +138,10 @@ class Listing:
         children = (info for each in visible for info in self._system.get_file_info(fs.FileSelector(each.path)))
         return [info for info in children if _matches(info.base_name, basename(pattern))]
 
-    def _walk(self, directory: str, root: str, committed: set[str] | None = None) -> None:
-        children = self._system.get_file_info(fs.FileSelector(directory))
+    def _walk(self, directory: fs.FileInfo, root: str, committed: set[str] | None = None) -> None:
+        children = self._system.get_file_info(fs.FileSelector(directory.path))
         if any(info.base_name == "_spark_metadata" for info in children):
-            log = spark_log(self._system, f"{directory}/_spark_metadata")
+            log = spark_log(self._system, f"{directory.path}/_spark_metadata")
             committed = {basename(unquote(entry["path"])) for entry in log}
         for info in children:
             if self._is_excluded(info):
@@ -184,7 +151,7 @@ class Listing:
             elif info.is_file:
                 self._add(info, root)
             elif "=" in info.base_name or self._options.flag("recursiveFileLookup"):
-                self._walk(info.path, root, committed)
+                self._walk(info, root, committed)
             else:
                 self._skip(info, "a subdirectory; set recursiveFileLookup=true to include it")
 
@@ -212,7 +179,7 @@ class Listing:
     def _file(self, info: fs.FileInfo, root: str) -> SourceFile:
         below = "" if self._options.flag("recursiveFileLookup") else info.path.removeprefix(self._base or root)
         pairs = (part.split("=", 1) for part in below.split("/")[:-1] if "=" in part)
-        partition = tuple((unquote(name), _partition_value(unquote(value))) for name, value in pairs)
+        partition = tuple((unquote(name), None if value == _NULL else unquote(value)) for name, value in pairs)
         at, path, inode = self._location.at(info.path), info.path.removeprefix(self._root).lstrip("/"), 0
         with suppress(OSError):
             inode = os.stat(info.path).st_ino if isinstance(self._system, fs.LocalFileSystem) else 0
@@ -244,10 +211,6 @@ class Listing:
 def is_number(value: str) -> bool:
     """Whether a partition value is an integer that prints as the same text."""
     return value.isdecimal() and str(int(value)) == value
-
-
-def _partition_value(text: str) -> str | None:
-    return None if text == "__HIVE_DEFAULT_PARTITION__" else text
 
 
 def _alternatives(pattern: str) -> list[str]:

@@ -6,8 +6,6 @@ import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from ...errors import JobError
-
 _POSITIONAL = re.compile(r"_c\d+")
 _OVERRIDE = "checkColumns=false"
 
@@ -96,13 +94,6 @@ def positional_names(declared: Sequence[str], earlier: Sequence[str], width: int
         if at < len(names):
             names.insert(at, f"_c{at}")
     return [*names, *(name for name in earlier[len(names) :] if name.lower() not in map(str.lower, names))]
-
-
-def refuse_header_as_data(file: str, fields: Sequence[str], names: Collection[str]) -> None:
-    """Raises `JobError` if the first row of a file that is read without a header holds the stream's column names."""
-    known = {name.lower() for name in names}
-    if fields and all(field.strip().lower() in known for field in fields):
-        raise JobError(f"{file}: the first row has the stream's column names; set header=true")
 
 
 def _listed(names: Sequence[str]) -> str:

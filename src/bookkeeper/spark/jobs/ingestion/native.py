@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from urllib.parse import unquote
 
 import pyarrow as pa
@@ -18,19 +17,14 @@ from ....streams.rows.vectors import arrow_type
 from ...errors import JobError, OptionError, plain_errors
 from ...files import locate
 from ...typed import stored_type
-from .casting import convert
 from .columns import Types
-from .csv_rows import CsvLayout
 from .listing import SourceFile, is_number
 from .matching import FileColumns
 from .parquet_rows import grown
-from .reader_options import LISTING, OWN, ReaderOptions
+from .reader_options import LISTING, ReaderOptions
 from .records import RecordShape, column, data_columns
-from .scanning import FILE, HADOOP_CODECS, LINE, PROBLEM, TEXT, Scanner, chunks_of, opened, with_problems
-from .text import decoded, wide_encoding_of
-
-Typing = Callable[[DataFrame, str], DataFrame]
-"""`converted` with the types of a run."""
+from .scanning import FILE, HADOOP_CODECS, LINE, PROBLEM, TEXT, Scanner, file_errors, opened
+from .text import wide_encoding_of
 
 MAX_FILES = 100
 """Per batch. Each file is a branch of the query plan, because one scan of all files would order them by size."""
@@ -43,20 +37,17 @@ _STRICT = {
 }
 
 
-def with_origin(rows: DataFrame, name: str) -> DataFrame:
+def converted(rows: DataFrame, name: str, scanner: Scanner, stored: pa.Schema) -> DataFrame:
+    """Add the `ORIGIN` columns, and convert to the declared types or else the stream's, as for scanned rows."""
     unknown = {LINE: "bigint", TEXT: "binary", PROBLEM: "string"}
-    return rows.withColumns({FILE: F.lit(name)} | {key: F.lit(None).cast(kind) for key, kind in unknown.items()})
-
-
-def converted(rows: DataFrame, name: str, scanner: Scanner, stored: pa.Schema, inferred: Collection[str]) -> DataFrame:
-    """Give rows with origin columns the declared types, or else the stream's, by the same rules as scanned rows."""
+    rows = rows.withColumns({FILE: F.lit(name)} | {key: F.lit(None).cast(kind) for key, kind in unknown.items()})
     present = {each.lower(): each for each in data_columns(rows)}
     targets: dict[str, pa.DataType] = {}
     for field in stored:
         if (key := present.get(field.name.lower())) is not None:
             with suppress(OptionError):  # unless it is declared, the sink refuses such a type
                 own = arrow_type(stored_type(rows.schema[key].dataType))
-                targets[key] = grown(field.type, own, widen=key.lower() in inferred)
+                targets[key] = grown(field.type, own, widen=key.lower() in scanner.inferred)
     for key, kind in scanner.declared.items():
         if key.lower() in present:
             targets[present[key.lower()]] = kind
@@ -71,23 +62,14 @@ def converted(rows: DataFrame, name: str, scanner: Scanner, stored: pa.Schema, i
     result = StructType(
         [StructField(each.name, types[each.name]) if each.name in targets else each for each in rows.schema]
     )
-    return rows.mapInArrow(partial(_convert, name, targets, scanner), result)
 
+    def convert(batches: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
+        with plain_errors(), file_errors(name):
+            for batch in batches:
+                columns = dict(zip(batch.schema.names, batch.columns, strict=True))
+                yield pa.RecordBatch.from_pydict(scanner.convert(columns, pa.schema(targets)))
 
-def _convert(
-    name: str, targets: Types, scanner: Scanner, batches: Iterable[pa.RecordBatch]
-) -> Iterator[pa.RecordBatch]:
-    with plain_errors():
-        for batch in batches:
-            columns = dict(zip(batch.schema.names, batch.columns, strict=True))
-            for key, kind in targets.items():
-                try:
-                    columns[key], found = convert(columns[key], kind, scanner.zone, declared=scanner.is_declared(key))
-                except (pa.ArrowException, ValueError) as error:
-                    raise JobError(f"{name}: the column {key} does not fit {kind}: {error}") from None
-                problems = {row: f"{key}: {problem}" for row, problem in found.items()}
-                columns[PROBLEM] = with_problems(columns[PROBLEM], problems)
-            yield pa.RecordBatch.from_pydict(columns)
+    return rows.mapInArrow(convert, result)
 
 
 def file_columns(spark: SparkSession, files: Sequence[SourceFile], scanner: Scanner) -> dict[str, FileColumns]:
@@ -101,7 +83,7 @@ def file_columns(spark: SparkSession, files: Sequence[SourceFile], scanner: Scan
 
 
 def read_files(
-    spark: SparkSession, files: Sequence[SourceFile], scanner: Scanner, shape: RecordShape, typing: Typing
+    spark: SparkSession, files: Sequence[SourceFile], scanner: Scanner, shape: RecordShape, stored: pa.Schema
 ) -> DataFrame:
     """Return the evaluated rows of the files, in order."""
     options = scanner.options
@@ -122,14 +104,14 @@ def read_files(
         for name, value in file.partition:
             if name not in rows.columns:
                 rows = rows.withColumn(name, F.lit(int(value) if value and name not in texts else value))
-        rows = typing(with_origin(rows.select("*", *hidden), file.name), file.name)
+        rows = converted(rows.select("*", *hidden), file.name, scanner, stored)
         if options.format == "text":
             rows = rows.withColumn(TEXT, F.col("value").cast("binary"))
         frames.append(shape.evaluate(rows, verbatim=options.format == "text", hidden=hidden))
     while len(frames) > 1:
         pairs = zip(frames[::2], frames[1::2], strict=False)
         frames = [one.unionByName(other, allowMissingColumns=True) for one, other in pairs] + frames[len(frames) & ~1 :]
-    return frames[0]
+    return padded(frames[0], stored)
 
 
 def padded(rows: DataFrame, stored: pa.Schema) -> DataFrame:
@@ -140,7 +122,7 @@ def padded(rows: DataFrame, stored: pa.Schema) -> DataFrame:
 
 
 def _reader(spark: SparkSession, options: ReaderOptions, dialect: Mapping[str, str]) -> DataFrameReader:
-    own = {name.lower() for name in (*LISTING, *OWN)}
+    own = {name.lower() for name in (*LISTING, "skipRows", "allowShortRows")}
     given = {key: value for key, value in options.given.items() if key not in own}
     return spark.read.options(**{**_STRICT.get(options.format, {}), **dialect, **given})
 
@@ -186,11 +168,11 @@ def _detected(file: SourceFile, scanner: Scanner) -> tuple[dict[str, str], Struc
         return {}, None
     with opened(file) as stream:
         wide = wide_encoding_of(stream.read(4096))
-        if wide and (options.format == "text" or not options.encoding):
-            raise JobError(f"{file.name} is {wide}, which Spark's own reader does not detect; convert it to UTF-8")
-        if options.format == "text" or scanner.has_spark_dialect:
-            return {}, None
-        table = CsvLayout.read(decoded(chunks_of(stream, 0, file.size), options.encoding), options, scanner.delimiter)
+    if wide and (options.format == "text" or not options.encoding):
+        raise JobError(f"{file.name} is {wide}, which Spark's own reader does not detect; convert it to UTF-8")
+    if options.format == "text" or scanner.has_spark_dialect:
+        return {}, None
+    table = scanner.csv_layout(file)
     if table.has_preamble:
         raise JobError(f"{file.name}, line 1: Spark's own reader cannot skip a title or sep= line; remove it")
     dialect = {"sep": table.dialect.delimiter, "escape": scanner.escape_of(table, file)}

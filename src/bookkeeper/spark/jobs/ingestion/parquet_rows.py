@@ -13,7 +13,6 @@ from pyspark.sql.pandas.types import from_arrow_type
 
 from ....streams.errors import SchemaError
 from ....streams.rows.evolution import merge
-from ....streams.rows.types import DataType
 from ....streams.rows.vectors import arrow_type
 from ...errors import OptionError
 from ...typed import stored_type
@@ -136,9 +135,8 @@ def common_type(one: pa.DataType, other: pa.DataType) -> pa.DataType:
         return pa.string()
     if pa.types.is_struct(one) and pa.types.is_struct(other):
         fields = {field.name: field.type for field in one}
-        return pa.struct(
-            fields | {each.name: common_type(fields.get(each.name, pa.null()), each.type) for each in other}
-        )
+        fields |= {each.name: common_type(fields.get(each.name, pa.null()), each.type) for each in other}
+        return pa.struct(fields)
     if pa.types.is_list(one) and pa.types.is_list(other):
         return pa.list_(common_type(one.value_type, other.value_type))
     try:
@@ -166,12 +164,9 @@ def grown(stored: pa.DataType, found: pa.DataType, *, widen: bool) -> pa.DataTyp
         return found
     with suppress(SchemaError, OptionError):
         if widen and pa.string() not in (stored, found):
-            return arrow_type(merge(_stream_type(stored), _stream_type(found), convert=True))
+            old, new = (stored_type(from_arrow_type(each, prefer_timestamp_ntz=True)) for each in (stored, found))
+            return arrow_type(merge(old, new, convert=True))
     return stored
-
-
-def _stream_type(kind: pa.DataType) -> DataType:
-    return stored_type(from_arrow_type(kind, prefer_timestamp_ntz=True))
 
 
 def without_nulls(kind: pa.DataType) -> pa.DataType:

@@ -1,20 +1,19 @@
-"""The reader options of ingest. They have the names and meanings of Spark's, except for those in `OWN`."""
+"""The reader options of ingest. Those that Spark also has keep Spark's names and meanings."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
 from difflib import get_close_matches
 
 from ...errors import OptionError
 from ...values import choice, flag, number, seconds, size
 from .text import is_encoding
 
-OWN_LISTING = ("skipCopies", "fileIdentity", "changedFiles", "settleTime", "checkColumns")
 LISTING = (
     "maxFilesPerTrigger", "maxBytesPerTrigger", "maxFileAge", "latestFirst", "fileNameOnly", "recursiveFileLookup",
-    "pathGlobFilter", "cleanSource", "sourceArchiveDir", "basePath", *OWN_LISTING,
+    "pathGlobFilter", "cleanSource", "sourceArchiveDir", "basePath", "skipCopies", "fileIdentity", "changedFiles",
+    "settleTime", "checkColumns",
 )  # fmt: skip
 TIME_FORMATS = {"date": "dateFormat", "timestamp": "timestampFormat", "timestamp_ntz": "timestampNTZFormat"}
 _TEXT = ("encoding", "charset", "lineSep")
@@ -30,68 +29,40 @@ PARSING = {
     "orc": ("mergeSchema",),
 }  # fmt: skip
 """The options that ingest implements."""
-OWN = ("skipRows", "allowShortRows", *OWN_LISTING)
 _NAMES = {name.lower(): name for names in (LISTING, *PARSING.values()) for name in names}
 
 
-@dataclass(frozen=True)
 class ReaderOptions:
-    """A format and its options, by lower-case name."""
+    """An input format and its validated options, whose names ignore case. Raises `OptionError`."""
 
-    format: str
-    given: Mapping[str, str]
-
-    @classmethod
-    def parse(cls, format: str, options: Mapping[str, object]) -> ReaderOptions:
-        """Raises `OptionError`."""
+    def __init__(self, format: str, options: Mapping[str, object]) -> None:
         given = {key.lower(): str(value) for key, value in options.items()}
-        parsed = cls(format, given)
         for key in given.keys() - _NAMES.keys():
             if close := get_close_matches(key, _NAMES, 1, cutoff=0.82):
                 raise OptionError(f"unknown reader option {key}: did you mean {_NAMES[close[0]]}?")
-        if parsed.encoding is not None and not is_encoding(parsed.encoding):
-            raise OptionError(f"unknown encoding {parsed.encoding!r}: use a name such as utf-8 or windows-1252")
-        if choice(given, "cleanSource", ("off", "delete", "archive")) == "archive" and "sourcearchivedir" not in given:
+        self.format, self.given = format, given
+        self.row_unit = "row" if format in ("parquet", "jdbc") else "line"  # what error messages count
+        self.encoding = self.get("encoding") or self.get("charset")
+        if self.encoding is not None and not is_encoding(self.encoding):
+            raise OptionError(f"unknown encoding {self.encoding!r}: use a name such as utf-8 or windows-1252")
+        delimiter = self.get("sep") or self.get("delimiter")
+        self.delimiter = "\t" if delimiter == r"\t" else delimiter
+        self.line_separator = None if format == "csv" else (self.get("lineSep") or "").encode() or None
+        self.skip_rows: int | None = number(given, "skipRows", None, least=0)
+        self.file_identity = choice(given, "fileIdentity", ("auto", "path", "content"))
+        self.changed_files = choice(given, "changedFiles", ("auto", "store", "skip"))
+        self.clean_source = choice(given, "cleanSource", ("off", "delete", "archive"))
+        if self.clean_source == "archive" and "sourcearchivedir" not in given:
             raise OptionError("cleanSource=archive needs sourceArchiveDir")
-        _ = parsed.settle_time(0), parsed.file_identity, parsed.changed_files
-        return parsed
+        self.batch_files: int = number(given, "maxFilesPerTrigger", 1000, least=1)
+        self.batch_bytes = size(given, "maxBytesPerTrigger", 16 << 30)
+        self.settle_time(0)
 
     def get(self, name: str) -> str | None:
         return self.given.get(name.lower())
 
     def flag(self, name: str, default: bool = False) -> bool:
         return flag(self.given, name, default)
-
-    @property
-    def encoding(self) -> str | None:
-        return self.get("encoding") or self.get("charset")
-
-    @property
-    def delimiter(self) -> str | None:
-        value = self.get("sep") or self.get("delimiter")
-        return "\t" if value == r"\t" else value
-
-    @property
-    def line_separator(self) -> bytes | None:
-        return (self.get("lineSep") or "").encode() or None
-
-    @property
-    def skip_rows(self) -> int | None:
-        count: int | None = number(self.given, "skipRows", None, least=0)
-        return count
-
-    @property
-    def file_identity(self) -> str:
-        return choice(self.given, "fileIdentity", ("auto", "path", "content"))
-
-    @property
-    def changed_files(self) -> str:
-        return choice(self.given, "changedFiles", ("auto", "store", "skip"))
-
-    @property
-    def batch_limits(self) -> tuple[int, int]:
-        """Files and bytes."""
-        return number(self.given, "maxFilesPerTrigger", 1000, least=1), size(self.given, "maxBytesPerTrigger", 16 << 30)
 
     @property
     def max_age(self) -> float:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Generator, Iterable, Iterator,
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, tzinfo
-from itertools import groupby, islice, tee
+from itertools import groupby, islice, starmap, tee
 from typing import Any
 
 import google_crc32c
@@ -25,11 +25,10 @@ from . import parquet_rows
 from .casting import Problems, convert
 from .columns import Columns, Types
 from .conversion import Converter, convert_object, converter
-from .csv_dialect import has_quoted_backslashes
 from .csv_rows import CsvBatch, CsvLayout, CsvReader
 from .inference import Observed
 from .json_rows import JsonLayout, JsonRow, Number, json_layout, json_rows, json_text
-from .listing import SourceFile, is_number, modified_ms
+from .listing import SourceFile, is_number
 from .matching import positional_names
 from .reader_options import ReaderOptions
 from .survey import CUT_BYTES, LineSurvey, Mark, Part, Probes, Survey, line_checksums, whole_content
@@ -41,7 +40,7 @@ CHUNK_BYTES = 1 << 20
 BATCH_ROWS, BATCH_BYTES, BATCH_CELLS = 4096, 1 << 20, 1 << 20
 HADOOP_CODECS = (".deflate", ".lz4", ".snappy", ".zst", ".zstd")
 DELIMITER_FILES, COMPARED_LINES = 20, 100_000
-CHANGED = "changed during the ingest"
+CHANGED = "changed during the ingest; run it again when the file is complete"
 
 Warn = Callable[[str], None]
 _Arrays = dict[str, Any]
@@ -50,29 +49,25 @@ _SPARK_PART = re.compile(r".*/part-\d{5,}-[0-9a-f-]{36}[-.]c\d+\.csv(\.\w+)?")
 
 
 @contextmanager
-def opened(file: SourceFile) -> Iterator[pa.NativeFile]:
-    """Open a file. Errors in the block raise a `JobError` that names it."""
-    files, path = open_files(file.address)
+def file_errors(name: str) -> Iterator[None]:
+    """Turn the errors of reading a file into a `JobError` that names it."""
     try:
-        with files.open_input_file(path) as stream:
-            yield stream
+        yield
     except FileNotFoundError:
-        raise changed(file) from None
-    except InputError as error:
-        raise JobError(error.describe(file.name)) from None
-    except (pa.ArrowException, OSError, ValueError, RecursionError) as error:
-        raise JobError(f"{file.name}: {' '.join(str(error).split())}") from error
+        raise JobError(f"{name} {CHANGED}") from None
+    except (InputError, pa.ArrowException, OSError, ValueError, RecursionError) as error:
+        raise JobError(_describe(error, name)) from None
 
 
-def has_changed(file: SourceFile) -> bool:
+def _describe(error: Exception, name: str) -> str:
+    return error.describe(name) if isinstance(error, InputError) else f"{name}: {' '.join(str(error).split())}"
+
+
+@contextmanager
+def opened(file: SourceFile) -> Iterator[pa.NativeFile]:
     files, path = open_files(file.address)
-    now = files.get_file_info(path)
-    # Object stores may report whole seconds for one file and milliseconds in a listing.
-    return now.size != file.size or modified_ms(now) not in (file.modified, file.modified // 1000 * 1000)
-
-
-def changed(file: SourceFile) -> JobError:
-    return JobError(f"{file.name} {CHANGED}; run it again when the file is complete")
+    with file_errors(file.name), files.open_input_file(path) as stream:
+        yield stream
 
 
 def chunks_of(stream: pa.NativeFile, start: int, end: int) -> Iterator[bytes]:
@@ -97,6 +92,8 @@ class Scanner:
     """Whether CSV rows need their text."""
     declared_before: Collection[str] = ()
     """The lower-case names of the columns whose types earlier runs declared."""
+    inferred: Collection[str] = ()
+    """The lower-case names of the columns that may widen, because no run declared their types."""
     names: Sequence[str] = ()
     """The earlier names of the fields of CSV files without a header."""
     escape: str | None = None
@@ -114,11 +111,15 @@ class Scanner:
     def with_delimiter(self, files: Sequence[SourceFile]) -> Scanner:
         """Unless the source has a delimiter, adopt that of its first unambiguous CSV file."""
         for file in () if self.delimiter or self.has_spark_dialect else files[:DELIMITER_FILES]:
-            with suppress(JobError), opened(file) as stream:  # the survey reports errors
-                layout = CsvLayout.read(decoded(chunks_of(stream, 0, file.size), self.options.encoding), self.options)
-                if layout.used > 1 and not file.name.endswith(HADOOP_CODECS):
+            with suppress(JobError):  # the survey reports errors
+                if not file.name.endswith(HADOOP_CODECS) and (layout := self.csv_layout(file)).used > 1:
                     return replace(self, delimiter=layout.dialect.delimiter)
         return self
+
+    def csv_layout(self, file: SourceFile) -> CsvLayout:
+        with opened(file) as stream:
+            text = decoded(chunks_of(stream, 0, file.size), self.options.encoding)
+            return CsvLayout.read(text, self.options, self.delimiter)
 
     def survey(self, file: SourceFile, probes: Probes | None = None, lengths: Collection[int] = ()) -> Survey:
         """Read all of a file, up to its listed size. Content that cannot be parsed is noted in the result."""
@@ -129,11 +130,13 @@ class Scanner:
                     self._survey_text(stream, found, probes or {}, lengths)
                 else:
                     found.whole = whole_content(file, chunks_of(stream, 0, file.size))
-                    self._survey_parquet(stream, found)
-            except InputError as error:
-                found = Survey(file, error=error.describe(file.name))
-                found.whole = whole_content(file, chunks_of(stream, 0, file.size))
-        found.active = has_changed(file)
+                if self.options.format == "parquet" and not self.options.spark_only():
+                    *found.cuts, end = starmap(Mark, parquet_rows.row_group_starts(stream, CUT_BYTES))
+                    found.whole = found.whole._replace(end=end)
+            except (InputError, pa.ArrowInvalid) as error:
+                whole = whole_content(file, chunks_of(stream, 0, file.size))
+                found = Survey(file, whole=whole, error=_describe(error, file.name))
+        found.active = file.has_changed()
         return found
 
     def deciding(self, surveys: Sequence[Survey]) -> Scanner:
@@ -147,22 +150,20 @@ class Scanner:
                 each.whole, each.complete, each.resumes = each.whole._replace(lines=None), None, {}
         return decided
 
-    def missing_lines(self, file: SourceFile, checksums: Collection[int]) -> set[int]:
-        """Return those of the line checksums that a file lacks."""
-        return set(checksums).difference(self._checksums(file))
-
     def has_most_lines(self, file: SourceFile, other: SourceFile, least: int) -> bool:
         """Return whether a file has over half of another's distinct lines, and at least `least` besides a header."""
         with suppress(JobError):  # the other file may be outside the source, and unreadable
-            wanted = set(islice(self._checksums(other), COMPARED_LINES))
-            kept = len(wanted.intersection(self._checksums(file)))
+            wanted = set(islice(self.line_checksums(other), COMPARED_LINES))
+            kept = len(wanted.intersection(self.line_checksums(file)))
             return kept >= least + self.options.flag("header") and 2 * kept > len(wanted)
         return False
 
-    def _checksums(self, file: SourceFile) -> Iterator[int]:
+    def line_checksums(self, file: SourceFile) -> Iterator[int]:
         with opened(file) as stream:
-            for block in blocks(decoded(chunks_of(stream, 0, file.size), self.options.encoding), self._separator):
-                yield from line_checksums(block, self._separator)
+            for block in blocks(
+                decoded(chunks_of(stream, 0, file.size), self.options.encoding), self.options.line_separator
+            ):
+                yield from line_checksums(block, self.options.line_separator)
 
     def starts_with(self, file: SourceFile, other: SourceFile) -> bool:
         """Whether the text of a file starts with all that of another. Reads no further than their first difference."""
@@ -203,14 +204,27 @@ class Scanner:
     def scan(self, parts: Iterable[Part], schema: pa.Schema, warn: Warn) -> Iterator[pa.RecordBatch]:
         """Yield the rows in order. Small CSV files are converted together."""
         raw = (batch for part in parts for batch in self._read(part, schema, warn))
+        nested = [each for each in schema if pa.types.is_nested(each.type)]
         for batch in _gathered(raw):
-            columns, problems = [], Problems()
-            for column in schema:
-                values, found = self._convert(batch[column.name], column)
-                columns.append(values)
-                problems = {row: f"{column.name}: {problem}" for row, problem in found.items()} | problems
-            origin = [*(batch[name] for name in (FILE, LINE, TEXT)), with_problems(batch[PROBLEM], problems)]
-            yield pa.RecordBatch.from_arrays([*columns, *origin], schema=pa.schema([*schema, *ORIGIN]))
+            columns = dict(zip(batch.schema.names, batch.columns, strict=True))
+            for each in (each for each in nested if batch[each.name].type == pa.string()):
+                texts = np.flatnonzero(buffers.validity(batch[each.name]))  # CSV fields, which are never JSON
+                problems = dict.fromkeys(texts, f"{each.name}: text is not a {each.type}")
+                columns |= {each.name: pa.nulls(len(batch)), PROBLEM: _with_problems(columns[PROBLEM], problems)}
+            with file_errors(batch[FILE][0].as_py()):
+                columns = self.convert(columns, schema)
+            yield pa.RecordBatch.from_pydict(columns, pa.schema([*schema, *ORIGIN]))
+
+    def convert(self, columns: _Arrays, fields: Iterable[pa.Field]) -> _Arrays:
+        """Give columns the types of the fields, and add each refused value to `PROBLEM`. Raises `InputError`."""
+        problems = Problems()
+        for name, kind in ((each.name, each.type) for each in fields):
+            try:
+                columns[name], found = convert(columns[name], kind, self.zone, declared=self.is_declared(name))
+            except (pa.ArrowException, ValueError) as error:
+                raise InputError(f"the column {name} does not fit {kind}: {error}") from None
+            problems = {row: f"{name}: {problem}" for row, problem in found.items()} | problems
+        return columns | {PROBLEM: _with_problems(columns[PROBLEM], problems)}
 
     def column_names(self, layout: CsvLayout) -> list[str]:
         if self.options.flag("header"):
@@ -233,10 +247,6 @@ class Scanner:
     def is_declared(self, name: str) -> bool:
         return name.lower() in self.declared_before or name.lower() in map(str.lower, self.declared)
 
-    @property
-    def _separator(self) -> bytes | None:
-        return None if self.options.format == "csv" else self.options.line_separator
-
     def _survey_text(self, stream: pa.NativeFile, found: Survey, probes: Probes, lengths: Collection[int]) -> None:
         options, file = self.options, found.file
         head, raw = peek(chunks_of(stream, 0, file.size), 4096)
@@ -251,15 +261,7 @@ class Scanner:
         if custom or found.layout is JsonLayout.DOCUMENT or (options.format == "text" and options.flag("wholetext")):
             found.whole = whole_content(file, text)
         else:
-            LineSurvey(found, self._separator, probes, lengths).read(blocks(text, self._separator))
-
-    def _survey_parquet(self, stream: pa.NativeFile, found: Survey) -> None:
-        if self.options.format == "parquet" and not self.options.spark_only():
-            try:
-                *starts, end = (Mark(group, row) for group, row in parquet_rows.row_group_starts(stream, CUT_BYTES))
-            except pa.ArrowInvalid as error:
-                raise InputError(" ".join(str(error).split())) from None
-            found.cuts, found.whole = starts, found.whole._replace(end=end)
+            LineSurvey(found, options.line_separator, probes, lengths).read(blocks(text, options.line_separator))
 
     def _text(self, part: Part, stream: pa.NativeFile) -> Iterator[bytes]:
         """Yield the text of a part, and verify that it is the text that was surveyed."""
@@ -274,7 +276,7 @@ class Scanner:
                 yield wanted
             at += len(chunk)
         if at < end or crc != part.end.crc:
-            raise changed(part.file)
+            raise JobError(f"{part.file.name} {CHANGED}")
 
     def _inspect_csv(self, part: Part, layout: CsvLayout, found: Columns) -> None:
         names, used, origin = self.column_names(layout), layout.used, (part.file.name, part.start.line)
@@ -336,15 +338,9 @@ class Scanner:
                             columns.append(pa.nulls(size, pa.string() if textual and each.name != TEXT else each.type))
                     yield pa.RecordBatch.from_arrays(columns, [each.name for each in fields])
 
-    def _convert(self, values: pa.Array, column: pa.Field) -> tuple[pa.Array, Problems]:
-        if values.type == pa.string() and pa.types.is_nested(column.type):  # a CSV field, which is never JSON
-            problem = f"text is not a {column.type}"
-            return pa.nulls(len(values), column.type), dict.fromkeys(np.flatnonzero(buffers.validity(values)), problem)
-        return convert(values, column.type, self.zone, declared=self.is_declared(column.name))
-
     def _lines(self, part: Part, stream: pa.NativeFile, _schema: pa.Schema, warn: Warn) -> Iterator[_Arrays]:
         text, line, warned = self._text(part, stream), part.start.line, False
-        groups: Iterable[list[bytes]] = lines(text, self._separator)
+        groups: Iterable[list[bytes]] = lines(text, self.options.line_separator)
         if self.options.flag("wholetext"):
             whole, _ = peek(text, MAX_ROW_BYTES + 1)
             if len(whole) > MAX_ROW_BYTES:
@@ -368,7 +364,7 @@ class Scanner:
         if layout.escape is None:
             backslash = self.escape_of(layout, part.file) == "\\"
             layout = replace(layout, dialect=replace(layout.dialect, backslash=backslash))
-            text = text if self.escape else _doubted(text, layout, warn)
+            text = text if self.escape else layout.dialect.warn_of_backslashes(text, warn)
         reader = CsvReader(text, layout, self.options, part.start.line)
         yield from reader.batches()
         if part.last and reader.last_row and _TOTALS.match(reader.last_row[1]):
@@ -384,7 +380,7 @@ class Scanner:
         for batch in self._csv_batches(part, stream, warn):
             arrays = {name: column for name, column in zip(names, batch.columns, strict=True) if name is not None}
             arrays[LINE] = buffers.wrap(batch.lines)
-            arrays[PROBLEM] = with_problems(pa.nulls(len(batch.lines), pa.string()), batch.problems)
+            arrays[PROBLEM] = _with_problems(pa.nulls(len(batch.lines), pa.string()), batch.problems)
             yield arrays | ({TEXT: batch.texts()} if self.keep_text else {})
 
     def _json_rows(self, part: Part, stream: pa.NativeFile) -> Iterator[JsonRow]:
@@ -413,25 +409,22 @@ class Scanner:
     def _parquet(self, part: Part, stream: pa.NativeFile, schema: pa.Schema, _warn: Warn) -> Iterator[_Arrays]:
         row, own = part.start.line, parquet_rows.spark_types(stream)
         for batch in parquet_rows.parquet_batches(stream, groups=range(part.start.offset, part.end.offset)):
-            arrays, problems = {LINE: buffers.wrap(np.arange(row, row + batch.num_rows))}, Problems()
-            for column, name in zip(_columns(schema, batch.schema.names), batch.schema.names, strict=True):
+            fields, count = _columns(schema, batch.schema.names), batch.num_rows
+            arrays = {LINE: buffers.wrap(np.arange(row, row + count)), PROBLEM: pa.nulls(count, pa.string())}
+            for column, name in zip(fields, batch.schema.names, strict=True):
                 if column.name in arrays:
                     raise InputError(f"two columns are named {column.name}, ignoring case; rename one of them")
                 try:
-                    values = parquet_rows.in_spark_type(batch[name], own[name], column.type)
-                    arrays[column.name], found = convert(
-                        values, column.type, self.zone, declared=self.is_declared(name)
-                    )
-                except (pa.ArrowException, ValueError) as error:
+                    arrays[column.name] = parquet_rows.in_spark_type(batch[name], own[name], column.type)
+                except pa.ArrowException as error:
                     raise InputError(f"the column {column.name} does not fit {column.type}: {error}") from None
-                problems = {at: f"{column.name}: {problem}" for at, problem in found.items()} | problems
-            row += batch.num_rows
-            yield arrays | {PROBLEM: with_problems(pa.nulls(batch.num_rows, pa.string()), problems)}
-        if has_changed(part.file):
-            raise changed(part.file)
+            row += count
+            yield self.convert(arrays, fields)
+        if part.file.has_changed():
+            raise JobError(f"{part.file.name} {CHANGED}")
 
 
-def with_problems(earlier: pa.Array, problems: Problems) -> pa.Array:
+def _with_problems(earlier: pa.Array, problems: Problems) -> pa.Array:
     """Add to a column of problems. A row keeps its first one."""
     if not problems:
         return earlier
@@ -441,16 +434,6 @@ def with_problems(earlier: pa.Array, problems: Problems) -> pa.Array:
 def _any(column: pa.Array) -> bool:
     """Whether a column of strings has more than spaces."""
     return column.null_count < len(column) and any(each.strip() for each in column.drop_null().unique().to_pylist())
-
-
-def _doubted(text: Iterable[bytes], layout: CsvLayout, warn: Warn) -> Iterator[bytes]:
-    """Warn if the reading of a file depends on its escape character, which nothing has proved."""
-    warned = False
-    for block in text:
-        if not warned and (warned := has_quoted_backslashes(block, layout.dialect.quote)):
-            reading = "one, as Spark writes it" if layout.dialect.backslash else "two"
-            warn(f"two backslashes within quotes are read as {reading}; set the option escape to \\ or to the quote")
-        yield block
 
 
 def _columns(schema: pa.Schema, names: Iterable[str]) -> list[pa.Field]:

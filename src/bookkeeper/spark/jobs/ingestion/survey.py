@@ -104,32 +104,30 @@ class Survey:
 class Fingerprint:
     """The running digest and position of a file's content."""
 
-    def __init__(self, file: SourceFile, separator: bytes | None = None) -> None:
+    def __init__(self, file: SourceFile, separator: bytes | None) -> None:
         # Equal files in different partitions hold different rows.
         values = [(name, value and value.lstrip("0")) for name, value in file.partition]
         self._hash, self._separator, self.mark = hashlib.sha256(repr(values).encode()), separator, Mark()
 
-    def add(self, data: bytes, *, lines: bool = True) -> None:
+    def add(self, data: bytes) -> None:
         self._hash.update(data)
-        self.mark = self.after(data) if lines else Mark(self.mark.offset + len(data), 1, self._crc(data))
+        self.mark = self.after(data)
 
     def after(self, data: bytes) -> Mark:
-        return Mark(self.mark.offset + len(data), self.mark.line + count_lines(data, self._separator), self._crc(data))
+        offset, line, crc = self.mark
+        return Mark(offset + len(data), line + count_lines(data, self._separator), google_crc32c.extend(crc, data))
 
     def digest(self, more: bytes = b"") -> str:
         copy = self._hash.copy()
         copy.update(more)
         return copy.hexdigest()[:32]
 
-    def _crc(self, data: bytes) -> int:
-        return int(google_crc32c.extend(self.mark.crc, data))
-
 
 def whole_content(file: SourceFile, chunks: Iterable[bytes]) -> Prefix:
     """Fingerprint a file whose rows are not lines."""
-    content = Fingerprint(file)
+    content = Fingerprint(file, b"\n")
     for chunk in chunks:
-        content.add(chunk, lines=False)
+        content.add(chunk)
     return Prefix(content.mark, content.digest())
 
 

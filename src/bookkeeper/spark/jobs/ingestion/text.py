@@ -164,12 +164,11 @@ def blocks(chunks: Iterable[bytes], separator: bytes | None = None, limit: int =
 
 
 def lines(
-    chunks: Iterable[bytes], separator: bytes | None = None, *, keep_ends: bool = False, limit: int = MAX_ROW_BYTES
+    chunks: Iterable[bytes], separator: bytes | None = None, *, limit: int = MAX_ROW_BYTES
 ) -> Iterator[list[bytes]]:
     """Yield the lines of each of the `blocks`."""
-    assert not (separator and keep_ends)
     for block in blocks(chunks, separator, limit):
-        some = block.split(separator) if separator else block.splitlines(keep_ends)
+        some = block.split(separator) if separator else block.splitlines()
         yield some[:-1] if separator and not some[-1] else some
 
 
