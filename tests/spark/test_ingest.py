@@ -52,7 +52,7 @@ def test_lines_are_ingested_once_and_new_files_later(spark: SparkSession, stream
 
 
 @pytest.mark.long
-def test_parquet_becomes_json_or_what_the_sql_says(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
+def test_parquet_becomes_json_or_the_payload_expression(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     spark.range(50).selectExpr("id", "concat('n', id) as name").write.parquet(str(tmp_path / "rows"))
     for stream, payload in (("as-json", None), ("as-sql", "name")):
         bookkeeper.spark.ingest(
@@ -87,7 +87,7 @@ def test_a_table_over_jdbc_is_ingested_once(spark: SparkSession, streams: Stream
 
 
 @pytest.mark.long
-def test_what_is_wrong(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
+def test_invalid_arguments_are_refused(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     def run(**wrong: object) -> None:
         bookkeeper.spark.ingest(spark, streams.where, "x", str(tmp_path), **wrong)  # type: ignore[arg-type]
 
@@ -109,7 +109,7 @@ def command(*arguments: str) -> str:
 
 
 @pytest.mark.long
-def test_the_command_shows_first_and_then_ingests(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
+def test_the_command_previews_and_then_ingests(spark: SparkSession, streams: Streams, tmp_path: Path) -> None:
     files = tmp_path / "files"
     lines(files, "0.json", [b'{"id": %d, "name": "n%d"}' % (n, n) for n in range(30)])
     given = (str(files), "commanded", "-N", streams.where, "-f", "json", "--checkpoint", str(tmp_path / "state"))

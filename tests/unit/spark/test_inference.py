@@ -1,4 +1,4 @@
-"""A ledger's record, from which bookie lists which entries."""
+"""Inferring a ledger's ensembles from the entries that each bookie lists."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ BOOKIES = 7
 
 @st.composite
 def ledgers(draw: st.DrawFn) -> tuple[int, int, dict[int, tuple[int, ...]], int]:
-    """Ensemble size, write quorum, ensembles, entries."""
+    """Draw a ledger's ensemble size, write quorum, ensembles and entry count."""
     size = draw(st.integers(1, 5))
     write = draw(st.integers(1, size))
     entries = draw(st.integers(1, 60))
@@ -27,7 +27,7 @@ def holders(ensembles: dict[int, tuple[int, ...]], write: int, entry: int) -> in
 
 
 @given(ledgers())
-def test_a_record_that_is_inferred_names_the_bookies_that_have_the_entries(
+def test_inferred_ensembles_name_the_bookies_that_have_the_entries(
     ledger: tuple[int, int, dict[int, tuple[int, ...]], int],
 ) -> None:
     _, write, ensembles, entries = ledger
@@ -60,14 +60,14 @@ def test_lost_and_surplus_copies_do_not_mislead(
         assert named & held[entry] == (named if held[entry].bit_count() >= write else held[entry])
 
 
-def test_a_striped_ledger_is_told_from_one_that_changes_all_the_time() -> None:
+def test_a_striped_ledger_is_not_mistaken_for_ensemble_changes() -> None:
     held = [holders({0: (3, 1, 4, 0)}, 2, entry) for entry in range(40)]
     found = infer(held, BOOKIES)
     assert found is not None
     assert (found.quorums.ensemble_size, found.ensembles) == (4, {0: (3, 1, 4, 0)})
 
 
-def test_an_entry_that_is_nowhere_leaves_it_undecided() -> None:
+def test_an_entry_without_replicas_prevents_inference() -> None:
     assert infer([3, 0, 3], BOOKIES) is None
     assert infer([], BOOKIES) is None
     assert infer([1, 1], BOOKIES, ensemble=1, quorum=2) is None

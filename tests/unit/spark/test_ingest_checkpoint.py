@@ -11,7 +11,7 @@ pytest.importorskip("pyspark")
 
 from bookkeeper.spark.errors import JobError
 from bookkeeper.spark.jobs.ingestion import checkpoint as module
-from bookkeeper.spark.jobs.ingestion.identity import Known
+from bookkeeper.spark.jobs.ingestion.identity import FileRecord
 from bookkeeper.spark.jobs.ingestion.listing import Listing
 from bookkeeper.spark.jobs.ingestion.reader_options import ReaderOptions
 from bookkeeper.streams.publishing.marker import Marker
@@ -69,7 +69,7 @@ class Job:
             checkpoint.load(stream, sink, streams.__contains__, **options)
             checkpoint.save()
             for name in [each for each in names if f"/{each}" not in checkpoint.state.files]:
-                batch = checkpoint.begin({f"/{name}": Known(f"/{name}", 1, 1)})
+                batch = checkpoint.begin({f"/{name}": FileRecord(f"/{name}", 1, 1)})
                 if crash == "before publishing":
                     return
                 self.markers[batch.sink] = Marker(batch.epoch, "run", fingerprint=batch.token)

@@ -15,7 +15,7 @@ from bookkeeper.spark.errors import JobError
 from bookkeeper.spark.jobs.ingestion import csv_blocks, scanning, survey
 from bookkeeper.spark.jobs.ingestion.casting import convert
 from bookkeeper.spark.jobs.ingestion.conversion import converter
-from bookkeeper.spark.jobs.ingestion.inference import Observed
+from bookkeeper.spark.jobs.ingestion.inference import ValueSummary
 from bookkeeper.spark.jobs.ingestion.listing import Listing
 from bookkeeper.spark.jobs.ingestion.matching import FileColumns, Matcher, positional_names
 from bookkeeper.spark.jobs.ingestion.reader_options import ReaderOptions
@@ -62,7 +62,7 @@ def test_columns_infer_like_single_values():
     for _ in range(scaled(600, 20_000)):
         start = rng.randrange(len(TEXTS))
         texts = rng.choices(TEXTS[start : start + rng.choice([2, 6, 20])], k=rng.randint(1, 4))
-        single, whole = Observed(), Observed()
+        single, whole = ValueSummary(), ValueSummary()
         for text in texts:
             single.add_text(text, ("f", 1))
         whole.add_texts(pa.array(texts, pa.string()), ("f", 1))

@@ -47,7 +47,7 @@ def read(tmp_path):
         files = Listing(str(tmp_path), options, "/state").files
         scanner = Scanner(options, declared or {}, parse_json=typed, require_utf8=typed, delimiter=usual)
         scanner = scanner.with_delimiter(files) if format == "csv" else scanner
-        scanner = scanner.deciding([scanner.survey(file) for file in files])
+        scanner = scanner.with_dialect([scanner.survey(file) for file in files])
         schema = scanner.inspect(files).schema(scanner.declared, {}, json=format == "json", typed=typed)
         batches = [batch for file in files for batch in scanner.batches(file, schema, run.warnings.append)]
         rows = [row for batch in batches for row in batch.to_pylist()]

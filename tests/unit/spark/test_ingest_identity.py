@@ -44,8 +44,8 @@ class Job:
             inventory = Inventory(checkpoint.state.files, listing, scanner, lambda *_: unsettled)
             self.surveyed = inventory.unrecognised
             surveys = [scanner.survey(file, inventory.probes(), inventory.lengths(file)) for file in self.surveyed]
-            scanner = scanner.deciding(surveys)
-            self.found = inventory.sort_out(surveys)
+            scanner = scanner.with_dialect(surveys)
+            self.found = inventory.classify(surveys)
             checkpoint.note(self.found.notes)
             for each in self.found.deliveries:
                 parts = each.survey.parts(each.start, each.end)

@@ -39,7 +39,7 @@ class ListRun(Run):
         super().__init__(SPARK, plan, settle)
 
     def batches(self, checkpoint):
-        scanner, schema = replace(self._sort_out(checkpoint), keep_text=True), pa.schema([])
+        scanner, schema = replace(self._classify(checkpoint), keep_text=True), pa.schema([])
         self._frames = SimpleNamespace(schema=schema, warnings=[])
         if files := self._found.deliveries:
             parts = [part for each in files for part in each.survey.parts(each.start, each.end)]

@@ -42,7 +42,7 @@ from .ingestion.checkpoint import Checkpoint, Decisions
 from .ingestion.columns import Types
 from .ingestion.evolving import SchemaChange
 from .ingestion.frames import FileFrames, native_reasons, survey_files
-from .ingestion.identity import Delivery, FileState, Inventory, Known, Sorted
+from .ingestion.identity import Classification, Delivery, FileRecord, FileState, Inventory
 from .ingestion.listing import UPLOADING, Listing, SourceFile, natural_key
 from .ingestion.matching import FileColumns, Matcher
 from .ingestion.reader_options import ReaderOptions
@@ -101,7 +101,7 @@ class IngestPlan:
 
 @dataclass(frozen=True)
 class IngestReport:
-    """What one ingest run stored."""
+    """The counts and notices of one ingest run."""
 
     rows: int
     """Rows added to the stream."""
@@ -138,7 +138,7 @@ class IngestReport:
 
 @dataclass(frozen=True)
 class IngestPreview:
-    """What a run would store."""
+    """The result of a dry run: the columns, first records and counts that ingest would store."""
 
     columns: str
     """Names and SQL types."""
@@ -174,7 +174,7 @@ def preview(spark: SparkSession, plan: IngestPlan, count: int = 5) -> IngestPrev
 
 @dataframe_job
 def ingest(spark: SparkSession, plan: IngestPlan, on_progress: OnProgress | None = None) -> IngestReport:
-    """Store what was not ingested before. Raises `OptionError` and `JobError`."""
+    """Append the source's new rows to the stream. Raises `OptionError` and `JobError`."""
     with job_errors():
         run = Run(spark, plan)
         if plan.format == "jdbc":
@@ -230,7 +230,7 @@ class Run:
         self._sink = SinkOptions.parse(self._writing, streaming=True)
         self._declared = self._parse_schema()
         self._frames: FileFrames | None = None
-        self._found = Sorted()
+        self._found = Classification()
         self._stored = next(map(self._schema, self._streams(plan.stream)), None)
         self._stored_columns = pa.schema([]) if self._stored is None else arrow_schema(self._stored)
         # A JDBC driver's options are not ours to validate.
@@ -257,7 +257,7 @@ class Run:
         return checkpoint
 
     def table(self) -> DataFrame:
-        """The checked rows of the JDBC table."""
+        """Return the converted and validated rows of the JDBC table."""
         plan, stored = self._plan, self._stored_columns if self.shape.typed else pa.schema([])
         given = {key: value for key, value in plan.reading.items() if key.lower() not in self._options.given}
         rows = self._spark.read.format("jdbc").options(dbtable=plan.source, **given).load()
@@ -271,9 +271,9 @@ class Run:
         return self.shape.checked(self.shape.evaluate(native.padded(rows, stored), verbatim=False), "row")
 
     def batches(self, checkpoint: Checkpoint) -> Iterator[tuple[list[Delivery], DataFrame, Decisions]]:
-        """Yield the files of each batch, their checked rows, and what is decided once they are stored."""
+        """Yield the files of each batch, their validated rows, and the decisions to record with them."""
         state, shape = checkpoint.state, self.shape
-        scanner = self._sort_out(checkpoint)
+        scanner = self._classify(checkpoint)
         if not self._found.deliveries:
             return
         earlier = pa.schema([])
@@ -290,7 +290,7 @@ class Run:
             yield files, shape.checked(rows, self._options.row_unit), decisions
 
     def schema_change(self, rows: DataFrame) -> SchemaChange:
-        """Raises `JobError` if the stream's columns cannot take the types of the rows."""
+        """Return how the rows change the stream's schema. Raises `JobError` if their types are incompatible."""
         return SchemaChange.of(self._plan.stream, self._stored if self.shape.typed else None, rows)
 
     def count(self, files: int, rows: int, bad: int, change: SchemaChange) -> None:
@@ -360,7 +360,7 @@ class Run:
         listed: dict[object, SourceFile] = {(each.name, each.size, each.modified): each for each in self._listing.files}
         scanner, warnings = self._scanner(checkpoint.state.decisions), list(self.report.warnings)
 
-        def clean(file: SourceFile, known: Known) -> bool:
+        def clean(file: SourceFile, known: FileRecord) -> bool:
             try:
                 if scanner.survey(file).whole.digest == known.digest:
                     return self._listing.clean(file)
@@ -374,10 +374,10 @@ class Run:
         self.report = replace(self.report, warnings=warnings)
 
     def _clean(
-        self, checkpoint: Checkpoint, files: Mapping[str, SourceFile], clean: Callable[[SourceFile, Known], bool]
+        self, checkpoint: Checkpoint, files: Mapping[str, SourceFile], clean: Callable[[SourceFile, FileRecord], bool]
     ) -> None:
         """Call `clean` for those of the files, by record id, that are stored in full and settled."""
-        removed: dict[str, Known] = {}
+        removed: dict[str, FileRecord] = {}
         try:
             for key, file in files.items():
                 known = checkpoint.state.files[key]
@@ -415,14 +415,14 @@ class Run:
         )
         return scanner.with_delimiter(self._listing.files) if options.format == "csv" else scanner
 
-    def _sort_out(self, checkpoint: Checkpoint) -> Scanner:
+    def _classify(self, checkpoint: Checkpoint) -> Scanner:
         """Find the new rows. Empty files are not recorded, so they are read once they have content."""
         listing, options, known = self._listing, self._options, checkpoint.state.files
         files, scanner = [file for file in listing.files if file.size], self._scanner(checkpoint.state.decisions)
         inventory = Inventory(known, listing, scanner, self._is_unsettled)
         surveys = survey_files(self._spark, scanner, inventory)
-        scanner = scanner.deciding(surveys)
-        found = self._found = inventory.sort_out(
+        scanner = scanner.with_dialect(surveys)
+        found = self._found = inventory.classify(
             surveys, tails=not native_reasons(options, self.shape, inventory.unrecognised)
         )
         found.warnings += self._hidden_topic() if found.deliveries else []
@@ -452,7 +452,7 @@ class Run:
     def _write(
         self, rows: DataFrame, change: SchemaChange, identity: dict[str, str], files: Sequence[Delivery] = ()
     ) -> tuple[int, int]:
-        """Return the number of rows, and of bad ones among them."""
+        """Write one batch atomically. Return the number of rows, and of bad ones among them."""
         if (converted := change.converted) is not None:
             streams = self._streams(self._plan.stream)
             behind = [name for name in streams if (schema := self._schema(name)) and schema.row != converted]

@@ -18,7 +18,7 @@ from ...zones import INSTANT, instants
 from .conversion import converter, is_numeric, skipped_time
 
 Problems = dict[int, str]
-"""By the index of a refused value."""
+"""The error message for each refused value, by row index."""
 
 INTEGER = r"(0|-?[1-9]\d{0,17})"
 FRACTION = r"-?(0|[1-9]\d*)(\.\d+)?"
@@ -62,20 +62,20 @@ def matches(texts: pa.Array, pattern: str) -> buffers.Mask:
 
 
 def mask(flags: pa.Array) -> buffers.Mask:
-    """A null counts as false."""
+    """Convert an Arrow boolean array to a NumPy mask. A null counts as false."""
     found: buffers.Mask = buffers.unwrap(flags.cast(pa.uint8()), np.bool_) & buffers.validity(flags)
     return found
 
 
 def selected(values: pa.Array, rows: buffers.Mask) -> pa.Array:
-    """Return the column with null in all other rows."""
+    """Return the column with null in every row that the mask does not select."""
     if rows.sum() == len(values) - values.null_count:
         return values
     return values.take(buffers.wrap(np.arange(len(values)), valid=rows))
 
 
 def exact_doubles(texts: pa.Array, numbers: buffers.Mask) -> buffers.Mask:
-    """Which of these plain numbers a double certainly prints as they are."""
+    """Return a mask of the `numbers` whose text certainly survives a round trip through a double."""
     short = np.diff(buffers.bounds_of(texts)) <= EXACT_DOUBLE_LENGTH
     if (long := numbers & ~short).any():
         short |= mask(pc.equal(selected(texts, long).cast(pa.float64()).cast(pa.string()), texts))
@@ -131,14 +131,14 @@ def _plain(texts: pa.Array, kind: pa.DataType, declared: bool) -> Iterator[tuple
 
 
 def _is_checked(source: pa.DataType, kind: pa.DataType) -> bool:
-    """Whether Arrow's cast between these numeric types is exact or fails."""
+    """Return whether Arrow's cast between these numeric types is exact or fails."""
     if pa.types.is_decimal(source) and pa.types.is_decimal(kind):
         return bool(source.precision + max(0, kind.scale - source.scale) <= 38)  # rescaling wraps at 128 bits
     return (source, kind) == (pa.float32(), pa.float64()) or not any(map(pa.types.is_floating, (source, kind)))
 
 
 def _number_text(values: pa.Array, kind: pa.DataType) -> pa.Array:
-    """The shortest text of a large floating-point number is another integer than its value."""
+    """Format numbers for parsing as `kind`. For integers, give all digits: a float's shortest text is inexact."""
     if not (pa.types.is_floating(values.type) and pa.types.is_integer(kind)):
         return values.cast(pa.string())
     with suppress(pa.ArrowInvalid):

@@ -27,7 +27,7 @@ from pyarrow import fs
 from ....streams.publishing.marker import Marker
 from ...errors import JobError
 from ...files import make_directory, publish, reach, sync_file
-from .identity import FileState, Known
+from .identity import FileRecord, FileState
 from .query_checkpoint import query_id, stored_files
 
 FORMAT = 3
@@ -38,31 +38,31 @@ MAX_REMOVED = 100_000
 
 @dataclass(frozen=True)
 class Decisions:
-    """What earlier runs learned about the source. Except in `names`, column names are in lower case."""
+    """The dialect and columns that earlier runs found in the source. Except in `names`, names are in lower case."""
 
     header: str | None = None
     escape: str | None = None
     array_lines: bool = False
     names: Sequence[str] = ()
-    """Of the fields of CSV files without a header."""
+    """The column names for CSV files without a header."""
     declared: Sequence[str] = ()
     inferred: Sequence[str] = ()
     """The columns that ingest added with a type of its own choice."""
     seen: Sequence[str] = ()
     expected: Sequence[str] | None = None
-    """As in `matching.Matcher`; None before the first comparison."""
+    """The columns that the next file should have; None before the first file."""
     delimiter: str | None = None
 
 
 @dataclass(frozen=True)
 class State:
-    """What is stored up to an epoch. The file of a batch has the same form, with only that batch's files."""
+    """The checkpoint's content up to an epoch. A batch is saved in the same form, with only its own files."""
 
     sink: str
     stream: str
     epoch: int = -1
     token: str | None = None
-    files: dict[str, Known] = field(default_factory=dict)
+    files: dict[str, FileRecord] = field(default_factory=dict)
     """By an id that stays when a file is renamed, the most recently changed last."""
     columns: str = ""
     """The columns seen so far, as an Arrow schema in Base64."""
@@ -70,7 +70,7 @@ class State:
 
 
 class Checkpoint:
-    """Call `load`, and before writing `save`; then `begin` and `commit` for each batch."""
+    """The durable list of stored files. Call `load` and `save`, then `begin` and `commit` for each batch."""
 
     state: State
 
@@ -78,7 +78,7 @@ class Checkpoint:
         self._files, self._root = reach(address)
         self._directory, self._markers = f"{self._root}/ingest", markers
         self._unsaved = False
-        self._notes: dict[str, Known | None] = {}
+        self._notes: dict[str, FileRecord | None] = {}
 
     @contextmanager
     def locked(self) -> Iterator[None]:
@@ -115,7 +115,7 @@ class Checkpoint:
             raise JobError(f"the stream {stream} of the checkpoint {self._root} no longer exists; {remedy}")
         self.state = replace(state, stream=stream)
 
-    def note(self, records: Mapping[str, Known | None]) -> None:
+    def note(self, records: Mapping[str, FileRecord | None]) -> None:
         """Record changes of files that store no rows. None deletes a record."""
         if records:
             self._notes |= records
@@ -134,7 +134,7 @@ class Checkpoint:
             if (epoch := re.match(r"-?\d+", name)) and int(epoch[0]) <= self.state.epoch:
                 self._files.delete_file(f"{self._directory}/{name}")
 
-    def begin(self, files: Mapping[str, Known], columns: str = "", decisions: Decisions | None = None) -> State:
+    def begin(self, files: Mapping[str, FileRecord], columns: str = "", decisions: Decisions | None = None) -> State:
         """Record an attempt at the next batch."""
         state, token, decisions = self.state, uuid.uuid4().hex, decisions or self.state.decisions
         batch = State(state.sink, state.stream, state.epoch + 1, token, dict(files), columns, decisions)
@@ -164,7 +164,8 @@ class Checkpoint:
         if own and own.streams and stream not in own.streams:
             stream = next(iter(own.streams))
         stored = stored_files(self._files, self._root, own) if query else {}
-        return State(sink, stream, *_position(marker), {name: Known(name, None, time) for name, time in stored.items()})
+        files = {name: FileRecord(name, None, time) for name, time in stored.items()}
+        return State(sink, stream, *_position(marker), files)
 
     def _replay(self) -> None:
         names, self.state = self._names(), self._read("state.json")
@@ -193,26 +194,25 @@ class Checkpoint:
 
     def _replay_notes(self, names: set[str]) -> None:
         if (name := f"{self.state.epoch}-notes.json") in names:
-            self._notes = {key: each and Known(*each) for key, each in self._load(name)["files"].items()}
+            self._notes = {key: each and FileRecord(*each) for key, each in self._load(name)["files"].items()}
             self._update(self._notes)
 
-    def _update(self, records: Mapping[str, Known | None]) -> None:
+    def _update(self, records: Mapping[str, FileRecord | None]) -> None:
         for key, known in records.items():
             self.state.files.pop(key, None)
             if known is not None:
                 self.state.files[key] = known
 
     def _names(self) -> set[str]:
-        return {
-            each.base_name for each in self._files.get_file_info(fs.FileSelector(self._directory, allow_not_found=True))
-        }
+        entries = self._files.get_file_info(fs.FileSelector(self._directory, allow_not_found=True))
+        return {each.base_name for each in entries}
 
     def _read(self, name: str) -> State:
         found = self._load(name)
-        first_format = "decisions" not in found  # it has the size and time by name
-        files = {key: Known(key, *each) if first_format else Known(*each) for key, each in dict(found["files"]).items()}
-        found["files"], found["decisions"] = files, Decisions(**found.get("decisions", {}))
-        return State(**found)
+        if "decisions" not in found:  # format 1 has the size and time by name
+            found |= {"files": {key: [key, *each] for key, each in dict(found["files"]).items()}, "decisions": {}}
+        files = {key: FileRecord(*each) for key, each in dict(found["files"]).items()}
+        return replace(State(**found), files=files, decisions=Decisions(**found["decisions"]))
 
     def _load(self, name: str) -> dict[str, Any]:
         with self._files.open_input_stream(f"{self._directory}/{name}") as stream:

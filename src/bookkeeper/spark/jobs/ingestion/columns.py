@@ -9,18 +9,18 @@ from dataclasses import dataclass, field
 import pyarrow as pa
 
 from ...errors import JobError
-from .inference import MAX_FIELDS, Observed
+from .inference import MAX_FIELDS, ValueSummary
 from .matching import FileColumns
-from .parquet_rows import common_type, grown, without_nulls
+from .parquet_rows import common_type, evolved_type, without_nulls
 
 Types = Mapping[str, pa.DataType]
 
 
 @dataclass
 class Columns:
-    """What inspecting some files found."""
+    """The column names, types and value summaries of a set of files, from which their schema is derived."""
 
-    observed: defaultdict[str, Observed] = field(default_factory=lambda: defaultdict(Observed))
+    observed: defaultdict[str, ValueSummary] = field(default_factory=lambda: defaultdict(ValueSummary))
     """Every column, in order of appearance."""
     typed: dict[tuple[str, pa.DataType], str] = field(default_factory=dict)
     """The names and types that Parquet files declare, each with the first such file."""
@@ -46,7 +46,7 @@ class Columns:
     def schema(
         self, declared: Types, earlier: Types, *, json: bool, typed: bool, inferred: Collection[str] = ()
     ) -> pa.Schema:
-        """Return the `earlier` columns, then the new ones. Raises `JobError`.
+        """Return the schema for reading the files: the `earlier` columns, then new ones. Raises `JobError`.
 
         `declared` types win. With `typed`, the earlier types are the stream's, and only those that were `inferred` can
         widen. Names that differ only in case are one column, except in JSON.
@@ -82,11 +82,11 @@ class Columns:
             found = pa.null() if stored is None else stored
             for file, kind in sorted(in_files, key=lambda each: each[0]):
                 try:
-                    found = common_type(found, kind) if stored is None else grown(found, kind, widen=widen)
+                    found = common_type(found, kind) if stored is None else evolved_type(found, kind, widen=widen)
                 except ValueError as error:
                     raise JobError(f"{file}: the column {names[0]} {error}") from None
             return without_nulls(found)
-        merged = Observed()
+        merged = ValueSummary()
         for name in names:
             merged.merge(self.observed[name])
         try:

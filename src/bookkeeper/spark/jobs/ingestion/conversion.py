@@ -31,7 +31,7 @@ _FLOAT_OVERFLOW = 2.0**128 - 2.0**103
 
 
 class _ExplainedError(ValueError):
-    """A refusal with its own message."""
+    """A conversion error whose message is shown instead of the generic one."""
 
 
 def skipped_time(text: str, zone: tzinfo) -> str:
@@ -97,7 +97,7 @@ def convert_object(fields: dict[str, Converter], value: Any) -> dict[str, Any] |
 
 
 def fits_double(text: str) -> bool:
-    """Whether the nearest double prints as the same number."""
+    """Return whether the nearest double prints as the same number."""
     if len(text) <= 15 and "e" not in text and "E" not in text:
         return True
     return Decimal(text) in (Decimal(repr(float(text))), Decimal(f"{float(text):.17g}"))

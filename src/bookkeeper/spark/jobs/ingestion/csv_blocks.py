@@ -20,13 +20,13 @@ _LF, _CR = b"\n\r"
 
 
 class Split(NamedTuple):
-    """The non-empty rows at the start of a block."""
+    """The complete, non-empty rows of a CSV block: their positions, and their fields as columns."""
 
     size: int
     """The bytes that they take. The rest is the start of a row with a quoted line break."""
     line_count: int
     lines: buffers.Int64s
-    """Counted from 0."""
+    """The first line of each row within the block, counted from 0."""
     starts: buffers.Int64s
     ends: buffers.Int64s
     columns: list[pa.Array]
@@ -53,7 +53,7 @@ def regular_quotes(block: bytes, dialect: Dialect, *, inside: bool = False) -> b
 
 
 def split(block: bytes, dialect: Dialect, width: int) -> Split | None:
-    """Return None unless the block is UTF-8 and all its rows have `width` fields."""
+    """Parse a block into columns. Return None unless it is UTF-8 and all its rows have `width` fields."""
     if not width or not _is_plain(block, dialect) or (quotes := regular_quotes(block, dialect)) is None:
         return None
     data = np.frombuffer(block, np.uint8)

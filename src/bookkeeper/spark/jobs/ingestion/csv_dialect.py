@@ -144,7 +144,7 @@ class _Feed:
 
 @dataclass(frozen=True)
 class Table:
-    """The layout of a file."""
+    """The first rows of a CSV file, parsed with one candidate dialect."""
 
     dialect: Dialect
     titles: Sequence[Row]
@@ -176,7 +176,7 @@ class Table:
 def detect(
     sample: Sequence[str], first_line: int, options: ReaderOptions, declared: str | None, usual: str | None
 ) -> Table:
-    """`declared` is the delimiter of a `sep=` line, `usual` that of the source. Raises `InputError` if several fit."""
+    """Choose a sample's dialect, given the delimiters of a `sep=` line and of the source. Raises `InputError`."""
     text, candidates = "".join(sample), options.delimiter or declared or DELIMITERS
     found = {each: _table(sample, first_line, options, each) for each in candidates if each in text}
     tables = list(found.values())
@@ -215,7 +215,7 @@ def _quoted(quote: str) -> str:
 
 
 def looks_like_header(rows: Sequence[Row]) -> bool:
-    """Whether the first row has only names, above a column that is mostly numbers or dates."""
+    """Return whether the first row has only names, above a column that is mostly numbers or dates."""
     if len(rows) < 2 or not has_only_names(rows[0]):
         return False
     for at, name in enumerate(rows[0].fields):
@@ -226,7 +226,7 @@ def looks_like_header(rows: Sequence[Row]) -> bool:
 
 
 def looks_like_data(row: Row) -> bool:
-    """Whether a row holds a number or date that is not a year."""
+    """Return whether a row holds a number or date that is not a year."""
     return any(_NUMERIC.fullmatch(each) and not re.fullmatch(r"\s*(19|20)\d\d\s*", each) for each in row.fields)
 
 
@@ -235,13 +235,13 @@ def has_only_names(row: Row) -> bool:
 
 
 def _rank(table: Table) -> tuple[bool, float, bool]:
-    """Prefers a nearly regular table that skips nothing, or only what is above an evident header."""
+    """Score a candidate. The best is nearly regular, and skips no rows or only those above an evident header."""
     plausible = table.regularity >= 0.9 and (not table.titles or looks_like_header(table.rows))
     return plausible, table.regularity, not table.titles
 
 
 def _refuse_possible_title(table: Table, header: bool) -> None:
-    """A single name above a regular table is a title, or the header of values that hold the delimiter."""
+    """Raise `InputError` if the first row could be either a title or the header of a single column."""
     below = replace(table, rows=list(dropwhile(lambda row: row.width < 2, table.rows)))
     if header and len(below.rows) >= max(2, len(table.rows) / 2) and below.regularity >= 0.9:
         raise InputError(
@@ -270,7 +270,7 @@ def _table(sample: Sequence[str], first_line: int, options: ReaderOptions, delim
 
 
 def _spaced(rows: Sequence[Row], delimiter: str) -> bool:
-    """Whether a space follows the first delimiter, and a space or a quoted field every other one."""
+    """Return whether a space follows the first delimiter, and a space or a quoted field every other one."""
     followers = (each for row in rows for each in re.sub(r'"[^"]*"', '"', row.text).split(delimiter)[1:] if each)
     return next(followers, "").startswith(" ") and all(each.startswith((" ", '"')) for each in followers)
 

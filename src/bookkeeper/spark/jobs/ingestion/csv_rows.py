@@ -27,7 +27,7 @@ _UNDECODED = re.compile("[\udc80-\udcff]")
 
 @dataclass(frozen=True)
 class CsvLayout:
-    """What the head of a file shows."""
+    """The dialect, column names and first data row of a CSV file, detected from its first lines."""
 
     dialect: Dialect
     escape: str | None
@@ -46,7 +46,7 @@ class CsvLayout:
 
     @classmethod
     def read(cls, text: Iterable[bytes], options: ReaderOptions, delimiter: str | None = None) -> CsvLayout:
-        """`delimiter` is that of the source. Raises `InputError`."""
+        """Detect the layout of a file's text. `delimiter` is that of the source. Raises `InputError`."""
         rest = (line for block in blocks(text) for line in block.splitlines(keepends=True))
         offset, first = sum(map(len, islice(rest, options.skip_rows or 0))), 1 + (options.skip_rows or 0)
         head = _sample(rest)
@@ -64,7 +64,7 @@ class CsvLayout:
         used = min(len(names), max(each.width for each in table.rows)) if trailing else len(names)
         line = row.line + (count_lines(_raw(row.text)) + 1 if header and table.rows else 0)
         offset += sum(map(len, head[: line - first]))
-        preamble, warnings = start > 1 or bool(table.titles), list(_doubts(table, options, used))
+        preamble, warnings = start > 1 or bool(table.titles), list(_warnings(table, options, used))
         return cls(table.dialect, table.escape(options), row, names, used, offset, line, preamble, warnings)
 
 
@@ -73,20 +73,20 @@ class CsvBatch(NamedTuple):
     texts: Callable[[], pa.Array]
     """Returns the text of each row."""
     problems: dict[int, str]
-    """By index. Such a row has only nulls."""
+    """The error of each bad row, by index. Such a row has only nulls."""
     columns: list[pa.Array]
     """Strings, one column for each of the layout's names."""
 
 
 class CsvReader:
-    """Reads blocks of whole lines, the first of which starts a data row. Raises `InputError`."""
+    """Parses blocks of whole CSV lines into string columns, starting at a data row. Raises `InputError`."""
 
     def __init__(self, blocks: Iterable[bytes], layout: CsvLayout, options: ReaderOptions, line: int) -> None:
         self._blocks, self._layout, self._options, self._line = iter(blocks), layout, options, line
         self._header = layout.first.fields if options.flag("header") and layout.used > 1 else None
         self._short_rows = options.flag("allowShortRows")
         self.last_row: tuple[int, str] | None = None
-        """Line and text."""
+        """The line number and text of the last row read."""
 
     def batches(self) -> Iterator[CsvBatch]:
         rest = b""
@@ -104,7 +104,7 @@ class CsvReader:
             self._line += found.line_count
 
     def _has_only_data(self, columns: list[pa.Array]) -> bool:
-        """Whether no row is blank or repeats the header."""
+        """Return whether no row is blank or repeats the header."""
         spaces = map(pc.utf8_is_space, columns)
         blank = (each.fill_null(True) if each.null_count else each for each in spaces)
         named = zip(columns, self._header or (), strict=False)
@@ -176,7 +176,7 @@ def _header_names(first: Row) -> list[str]:
     return names
 
 
-def _doubts(table: Table, options: ReaderOptions, columns: int) -> Iterator[str]:
+def _warnings(table: Table, options: ReaderOptions, columns: int) -> Iterator[str]:
     rows, header = table.rows, options.flag("header")
     if table.titles:
         yield f"skipped the title above line {rows[0].line} ({table.titles[0].text[:40]!r}); skipRows overrides this"
@@ -191,7 +191,7 @@ def _doubts(table: Table, options: ReaderOptions, columns: int) -> Iterator[str]
 
 
 def _sample(source: Iterator[bytes]) -> Sequence[bytes]:
-    """Leading lines. Empty ones and comments do not count, so that the sample reaches the first row."""
+    """Return the first lines for dialect detection. Empty lines and comments do not count towards the limit."""
     sample, count, size = [], 0, 0
     for line in source:
         sample.append(line)

@@ -32,11 +32,11 @@ from .survey import Part
 from .text import is_utf8
 
 _KEY_TYPES = (pa.string(), pa.int8(), pa.int16(), pa.int32(), pa.int64())
-"""Those that the sink and Spark turn into the same text."""
+"""The key types that the sink and Spark turn into the same text."""
 
 
 def supports(format: str, schema: pa.Schema, shape: RecordShape) -> bool:
-    """Whether records are the scanned lines, or typed rows whose key and time are plain columns."""
+    """Return whether the records need no SQL: they are lines, or typed rows whose key and time are plain columns."""
     if shape.payload or (shape.dead_letters and format == "parquet"):  # SQL renders the rows that have no text
         return False
     if not shape.typed:
@@ -86,7 +86,7 @@ def write(
 def _records(
     batches: Iterable[pa.RecordBatch], schema: pa.Schema, shape: RecordShape, unit: str, counts: Counter[str]
 ) -> Iterator[pa.RecordBatch]:
-    """Does the work of `RecordShape.checked` and `for_sink`. Raises `JobError` for a bad row without dead letters."""
+    """Turn scanned rows into the sink's columns. A bad row becomes a dead letter, or raises `JobError`."""
     for batch in batches:
         columns = batch.columns[: -len(ORIGIN)] if shape.typed else [batch[TEXT]]
         bad, letters = np.zeros(batch.num_rows, np.bool_), []

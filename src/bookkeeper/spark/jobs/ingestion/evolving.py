@@ -36,7 +36,7 @@ class SchemaChange:
 
     @classmethod
     def of(cls, stream: str, schema: StreamSchema | None, rows: DataFrame) -> SchemaChange:
-        """Raises `JobError`."""
+        """Compare the columns of a batch with the stream's schema. Raises `JobError` if they are incompatible."""
         if schema is None:
             return cls(stream)
         given = stored_type(StructType([rows.schema[name] for name in data_columns(rows)]))
@@ -54,7 +54,7 @@ class SchemaChange:
     def check_conversion(
         self, spark: SparkSession, writing: Mapping[str, str], rows: DataFrame, streams: list[str]
     ) -> None:
-        """Read the rows, and the affected columns of the stream or the topic's partitions. Raises `JobError`."""
+        """Check that the batch is valid and that the new types round no stored value. Raises `JobError`."""
         assert self.stored is not None
         assert self.converted is not None
         rows.write.format("noop").mode("append").save()
@@ -64,7 +64,7 @@ class SchemaChange:
             options = {key: value for key, value in writing.items() if key in _READING or key.startswith("bk.")}
             options["stream"] = stream
             old = spark.read.format("bookkeeper").schema(spark_type(rounded)).load(rowMode="typed", **options)
-            wanted = struct_of((name, _like(kind, new[name])) for name, kind in rounded.fields)
+            wanted = struct_of((name, _without_new_fields(kind, new[name])) for name, kind in rounded.fields)
             old.mapInArrow(partial(_check, self.stream, wanted), "unused int").collect()
 
 
@@ -73,10 +73,10 @@ def _may_round(old: DataType, new: DataType) -> bool:
     return any((kind.name, after.get(path, kind).name) == ("bigint", "double") for path, kind in leaves(old))
 
 
-def _like(old: DataType, new: DataType) -> DataType:
-    """The new type without the fields that it adds."""
+def _without_new_fields(old: DataType, new: DataType) -> DataType:
+    """Return the new type without the fields that the old one lacks."""
     children = dict(new.fields)
-    fields = tuple((name, _like(kind, children[name])) for name, kind in old.fields)
+    fields = tuple((name, _without_new_fields(kind, children[name])) for name, kind in old.fields)
     return DataType(old.name, fields) if fields else new
 
 

@@ -44,7 +44,7 @@ def native_reasons(options: ReaderOptions, shape: RecordShape, files: Iterable[S
 
 
 def survey_files(spark: SparkSession, scanner: Scanner, inventory: Inventory) -> list[Survey]:
-    """Survey the files that the checkpoint does not recognise."""
+    """Fingerprint the files that the checkpoint does not recognise, in Spark tasks."""
     files, probes = inventory.unrecognised, inventory.probes()
     lengths = {file.name: found for file in files if (found := inventory.lengths(file))}
 
@@ -55,7 +55,7 @@ def survey_files(spark: SparkSession, scanner: Scanner, inventory: Inventory) ->
 
 
 class FileFrames:
-    """Inspects the new rows of a run, so that all its batches have the same columns. Raises `JobError`.
+    """Splits the new rows of a run into batches with one schema, and reads each. Raises `JobError`.
 
     `stored` is the schema of a typed stream. Without one, `earlier` has the columns of earlier runs.
     """
@@ -97,7 +97,7 @@ class FileFrames:
 
     @property
     def warnings(self) -> list[str]:
-        """Valid once the rows of the current batch have been read."""
+        """The warnings so far. Waits until the rows of the current batch have been read."""
         self._warnings.update(self._observed.get[WARNING] if self._observed else ())
         return sorted(self._warnings, key=natural_key)
 
@@ -161,7 +161,7 @@ class FileFrames:
         return shape.evaluate(rows, verbatim=options.format in ("text", "json"))
 
     def _time_patterns(self) -> dict[str, tuple[str, str]]:
-        """The columns that Spark parses with a date pattern, with their type and option."""
+        """Return the columns that Spark parses with a date pattern, with their type and option."""
         kinds = {each.name: from_arrow_type(each.type, True).simpleString() for each in self.schema}
         given = {kind: option for kind, option in TIME_FORMATS.items() if self._scanner.options.get(option)}
         return {name: (kind, given[kind]) for name, kind in kinds.items() if kind in given}
@@ -172,7 +172,7 @@ class FileFrames:
         return reduce(Columns.merge, _in_tasks(self._spark, parts, self._scanner.inspect))
 
     def _scan(self, parts: Sequence[Part], schema: pa.Schema) -> DataFrame:
-        """Warnings travel as extra rows, because Spark Connect has no accumulators."""
+        """Read the parts as a DataFrame. Warnings travel as extra rows, because Spark Connect has no accumulators."""
         scanner, result = self._scanner, pa.schema([*schema, *ORIGIN, (WARNING, pa.string())])
 
         def scan(some: Sequence[Part]) -> Iterator[pa.RecordBatch]:
@@ -211,6 +211,6 @@ def _tasks(spark: SparkSession, items: Sequence[S]) -> list[list[S]]:
 
 
 def _in_tasks(spark: SparkSession, items: Sequence[S], work: Callable[[list[S]], T]) -> list[T]:
-    """Return the result for each group of files or parts. A single group needs no Spark job."""
+    """Run `work` on groups of files or parts, a task each. A single group runs on the driver."""
     tasks = _tasks(spark, items)
     return map_tasks(spark, tasks, work) if len(tasks) > 1 else list(map(work, tasks))

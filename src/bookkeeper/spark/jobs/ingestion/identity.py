@@ -54,8 +54,8 @@ class FileState(StrEnum):
 _STORED, _COPIES = (FileState.STORED, FileState.PARTIAL), (FileState.COPY, FileState.FRAGMENT)
 
 
-class Known(NamedTuple):
-    """A file as the checkpoint records it. Format 1 has three of the fields, and format 2 lacks the last three."""
+class FileRecord(NamedTuple):
+    """The checkpoint's record of one file. Format 1 has three of the fields, and format 2 lacks the last three."""
 
     name: str
     size: int | None
@@ -78,15 +78,15 @@ class Known(NamedTuple):
 
 @dataclass(frozen=True)
 class Delivery:
-    """Rows to store, and the file's record after that."""
+    """The range of a file's rows that a run must store, and the file's record once they are stored."""
 
     id: str
-    known: Known
+    known: FileRecord
     survey: Survey
     start: Mark
     end: Mark
-    copies: dict[str, Known] = field(default_factory=dict)
-    """Committed with the rows. Until then, a copy can take the place of an original that is truncated."""
+    copies: dict[str, FileRecord] = field(default_factory=dict)
+    """Records of the file's copies, committed with its rows. Until then, a copy can replace a truncated original."""
 
     @property
     def file(self) -> SourceFile:
@@ -98,9 +98,11 @@ class Delivery:
 
 
 @dataclass
-class Sorted:
+class Classification:
+    """The result of comparing a listing with the checkpoint: the rows to store, and the notices to report."""
+
     deliveries: list[Delivery] = field(default_factory=list)
-    notes: dict[str, Known | None] = field(default_factory=dict)
+    notes: dict[str, FileRecord | None] = field(default_factory=dict)
     """Records that change without any rows being stored. None deletes one."""
     skipped: dict[str, str] = field(default_factory=dict)
     changed: list[str] = field(default_factory=list)
@@ -108,22 +110,22 @@ class Sorted:
 
 
 class Inventory:
-    """Compares one listing with the checkpoint: survey the `unrecognised` files, then call `sort_out`."""
+    """Compares one listing with the checkpoint: survey the `unrecognised` files, then call `classify`."""
 
     def __init__(
-        self, known: Mapping[str, Known], listing: Listing, scanner: Scanner, is_unsettled: Callable[..., bool]
+        self, known: Mapping[str, FileRecord], listing: Listing, scanner: Scanner, is_unsettled: Callable[..., bool]
     ) -> None:
         self._listing, self._scanner, self._is_unsettled = listing, scanner, is_unsettled
-        self._found, self._moved, self._tails = Sorted(), False, True
+        self._found, self._moved, self._tails = Classification(), False, True
         options, files = scanner.options, [file for file in listing.files if file.size]
         self._identity, self._on_change = options.file_identity, options.changed_files
         self._skip_copies, self._name_only = options.flag("skipCopies", True), options.flag("fileNameOnly")
         self._known = {key: each for key, each in known.items() if self._still_applies(each)}
         self._wanted_copies = {each[:3] for each in known.values() if each.state in _COPIES and not self._skip_copies}
         self._times = {each.name: inf for each in known.values()} | {file.name: file.modified for file in files}
-        self._claimed, self._left, self._deliveries = set[str](), dict[str, Survey](), dict[str, Delivery]()
+        self._claimed, self._unmatched, self._deliveries = set[str](), dict[str, Survey](), dict[str, Delivery]()
         self._ids: dict[str, str] = defaultdict(lambda: uuid.uuid4().hex[:16])  # of new records, by name
-        self._doubts: dict[str, list[str]] = defaultdict(list)
+        self._warnings: dict[str, list[str]] = defaultdict(list)
         self._by_path: dict[str, list[str]] = defaultdict(list)
         self._by_digest: dict[str, list[str]] = defaultdict(list)
         self._contents: dict[tuple[str, str], tuple[str, str]] = {}  # id and name, by scope and digest
@@ -155,33 +157,33 @@ class Inventory:
         """Return the lengths of the stored files with this path."""
         return [length for each in self._history(file)[-PROBES_PER_LINE:] for length in (each.length, each.inherited)]
 
-    def sort_out(self, surveys: Sequence[Survey], *, tails: bool = True) -> Sorted:
-        """The rests of grown files precede new files. `tails`: whether the reader can start within a file."""
+    def classify(self, surveys: Sequence[Survey], *, tails: bool = True) -> Classification:
+        """Decide which rows are new, those of grown files first. `tails`: the reader can start within a file."""
         self._tails, names = tails, {each.name for each in self._known.values() if each.state in _STORED}
         ranked = sorted(surveys, key=lambda at: (-at.whole.end.offset, at.file.name not in names, at.file.modified))
-        self._left = {each.file.name: each for each in ranked}  # an original precedes its copies
+        self._unmatched = {each.file.name: each for each in ranked}  # an original precedes its copies
         for moved in False, True:
-            for survey in list(self._left.values()):
-                self._adopt(survey, moved)
+            for survey in list(self._unmatched.values()):
+                self._match_format_1(survey, moved)
         claims: dict[str, list[Survey]] = defaultdict(list)
-        for survey in self._left.values():
+        for survey in self._unmatched.values():
             for digest in filter(self._by_digest.get, dict.fromkeys([survey.whole.digest, *survey.resumes])):
                 claims[digest].append(survey)
         for digest in sorted(claims, key=lambda digest: -self._known[self._by_digest[digest][0]].length):
             self._assign(self._by_digest[digest], claims[digest])
-        for survey in self._left.values():
+        for survey in self._unmatched.values():
             if not self._skip_if_copy(survey) and not self._skip_if_edited(survey):
                 self._deliver_new(survey)
         order, found = {each.file.name: at for at, each in enumerate(surveys)}, self._found
         found.deliveries = sorted(self._deliveries.values(), key=lambda at: (not at.known.earlier, order[at.file.name]))
         found.changed.sort()
         self._report_overlaps()
-        for texts in self._doubts.values():
+        for texts in self._warnings.values():
             found.warnings += texts if len(texts) <= 10 else [f"{texts[0]} (likewise {len(texts) - 1:,} more files)"]
         return found
 
-    def _still_applies(self, known: Known) -> bool:
-        """A file that was left out is decided again once the options or the rules have changed."""
+    def _still_applies(self, known: FileRecord) -> bool:
+        """Return whether a record is valid. A skipped file is classified again once the options or rules change."""
         if known.state in _COPIES:
             return self._skip_copies and (self._identity != "path" or known.original == known.name)
         return known.state != FileState.CHANGED or (self._on_change != "store" and known.head is not None)
@@ -189,16 +191,16 @@ class Inventory:
     def _path(self, path: str) -> str:
         return basename(path) if self._name_only else path
 
-    def _history(self, file: SourceFile) -> list[Known]:
+    def _history(self, file: SourceFile) -> list[FileRecord]:
         """Return the records with the path of a file, oldest first."""
         return [self._known[key] for key in self._by_path.get(self._path(file.path), ())]
 
     def _scope(self, path: str) -> str:
-        """Only files of one scope can be the same file, or copies."""
+        """Return the key that two files must share to count as the same file, or as copies."""
         return self._path(path) if self._identity == "path" else ""
 
-    def _doubt(self, notice: str, *values: object) -> None:
-        self._doubts[notice].append(notice.format(*values))
+    def _warn(self, notice: str, *values: object) -> None:
+        self._warnings[notice].append(notice.format(*values))
 
     def _recognise(self, file: SourceFile, key: str | None) -> bool:
         if key is None or (known := self._known[key]).state in (FileState.PARTIAL, FileState.REMOVED):
@@ -208,8 +210,8 @@ class Inventory:
         self._claim(key, file, known)
         return True
 
-    def _claim(self, key: str, file: SourceFile, now: Known) -> None:
-        """Bind a record to a listed file. `now` describes all of its content."""
+    def _claim(self, key: str, file: SourceFile, now: FileRecord) -> None:
+        """Mark a record as belonging to a listed file, so that no other file matches it. `now` is its content."""
         self._claimed.add(key)
         if now.state in _COPIES:
             part = "the beginning of " if now.state == FileState.FRAGMENT else ""
@@ -221,8 +223,8 @@ class Inventory:
             if now.lines and self._identity != "path":
                 self._originals[now.lines[0]].append((key, file, now.head or ""))
 
-    def _adopt(self, survey: Survey, moved: bool) -> None:
-        """Add the content to a record of format 1, which has only a size and a time to compare."""
+    def _match_format_1(self, survey: Survey, moved: bool) -> None:
+        """Match a file with a record of format 1 by size and time, and add the file's fingerprint to it."""
         file = survey.file
         for key in self._by_digest.get(str(file.modified), ()):
             name, size = self._known[key][:2]
@@ -238,7 +240,7 @@ class Inventory:
         The log of a quiet day is the beginning of its successor. Its time and inode show which of the two it is.
         """
         quiet = [each for each in surveys if self._known[keys[0]].may_be_banner and ROTATED.search(each.file.name)]
-        rounds: list[tuple[Sequence[Survey], Callable[[Known], object]]] = [
+        rounds: list[tuple[Sequence[Survey], Callable[[FileRecord], object]]] = [
             (quiet, lambda each: (each.digest, each.modified, each.inode)),
             (surveys, lambda each: each.name),
             (surveys, lambda each: self._path(each.path)),
@@ -258,7 +260,7 @@ class Inventory:
 
     def _may_continue(self, key: str, survey: Survey) -> bool:
         old, file = self._known[key], survey.file
-        if file.name not in self._left or (self._identity == "path" and self._was_replaced(key, old)):
+        if file.name not in self._unmatched or (self._identity == "path" and self._was_replaced(key, old)):
             return False
         if old.may_be_banner and basename(old.name) != basename(file.name) and self._listing.last_rotation(file):
             return False
@@ -271,26 +273,26 @@ class Inventory:
         in_place = old.state in _STORED and old.path == file.path and not ROTATED.search(file.name)
         return (in_place and self._identity != "content") or self._original(survey) is None
 
-    def _is_backup(self, file: SourceFile, old: Known) -> bool:
+    def _is_backup(self, file: SourceFile, old: FileRecord) -> bool:
         """Return whether a file with the content of a record was copied from it before an edit, rather than renamed."""
-        edited = self._left.get(old.name) if self._skip_copies and old.lines and old.state in _STORED else None
+        edited = self._unmatched.get(old.name) if self._skip_copies and old.lines and old.state in _STORED else None
         return edited is not None and not 0 < old.inode == file.inode and self._is_edit(old, edited, file)
 
-    def _was_replaced(self, key: str, old: Known) -> bool:
+    def _was_replaced(self, key: str, old: FileRecord) -> bool:
         return self._by_path.get(self._path(old.path), [key])[-1] != key
 
-    def _continue(self, key: str, old: Known, survey: Survey) -> None:
-        file, now = self._left.pop(survey.file.name).file, _record(survey)
+    def _continue(self, key: str, old: FileRecord, survey: Survey) -> None:
+        file, now = self._unmatched.pop(survey.file.name).file, _record(survey)
         rotated = ROTATED.search(file.name) and ROTATED.sub("", old.name) == ROTATED.sub("", file.name)
         if rotated and (self._is_rotated_log(file) or old.modified == file.modified):
             pass  # rotation explains the new name and time
         elif old.name != file.name or self._was_replaced(key, old):
-            self._doubt(_RENAMED, file.name, old.name)
+            self._warn(_RENAMED, file.name, old.name)
             self._moved |= old.name != file.name and old.path == file.path
             if old.path and self._path(old.path) != self._path(file.path):
                 old = old._replace(inherited=old.length)
         elif old.digest == now.digest and old.modified != now.modified and old.state in _STORED:
-            self._doubt(_AGAIN, file.name)
+            self._warn(_AGAIN, file.name)
         if old.digest == now.digest:
             copy = FileState.FRAGMENT if old.lines == [] else old.state  # as format 2 marks one
             state = copy if old.state in _COPIES else now.state
@@ -306,7 +308,7 @@ class Inventory:
             now = now._replace(state=FileState.CHANGED)
         self._claim(key, file, now)
 
-    def _deliver_rest(self, key: str, old: Known, survey: Survey, resume: Resume) -> None:
+    def _deliver_rest(self, key: str, old: FileRecord, survey: Survey, resume: Resume) -> None:
         torn = resume.start.offset < old.length
         prefix = self._settled(survey, grown=resume.terminated or torn)
         if prefix is None or prefix.end.offset <= old.length:
@@ -315,9 +317,9 @@ class Inventory:
         inherited = old.length if old.state in _COPIES and old.original != old.name else old.inherited
         known = _record(survey, prefix)._replace(earlier=earlier, inherited=inherited)
         if torn:
-            self._doubt(_TORN, known.name, resume.start.line)
+            self._warn(_TORN, known.name, resume.start.line)
         if old.state in _COPIES:
-            self._doubt(_COPY_GREW, known.name, old.original)
+            self._warn(_COPY_GREW, known.name, old.original)
         if prefix.end.offset > resume.start.offset:
             self._deliveries[key] = Delivery(key, known, survey, resume.start, prefix.end)
         else:
@@ -357,7 +359,7 @@ class Inventory:
                 return FileState.FRAGMENT, key, other.name
         rotated = ROTATED.search(file.name) if whole.lines and self._identity != "path" else None
         for name in (file.name[: rotated.start()], file.name.removesuffix(rotated[1] or "")) if rotated else ():
-            log = self._left.get(name, survey)  # new itself, and being copied or compressed by its rotation
+            log = self._unmatched.get(name, survey)  # new itself, and being copied or compressed by its rotation
             quiet = _record(survey).may_be_banner and file.modified < log.file.modified
             if log is not survey and log.whole.lines and not quiet and self._scanner.starts_with(log.file, file):
                 return FileState.FRAGMENT, self._ids[name], name
@@ -395,7 +397,7 @@ class Inventory:
             return False
         if self._on_change != "skip" and not self._is_edit(old, survey, self._rotation(file)):
             if not (old.lines and self._is_rotated_log(file)):
-                self._doubt(_REPLACED, file.name)
+                self._warn(_REPLACED, file.name)
             self._found.notes[f"changed {file.name}"] = None
             return False
         self._found.changed.append(file.name)
@@ -404,7 +406,7 @@ class Inventory:
             self._found.notes[f"changed {file.name}"] = _record(survey)._replace(state=FileState.CHANGED)
         return True
 
-    def _is_edit(self, old: Known, survey: Survey, backup: SourceFile | None) -> bool:
+    def _is_edit(self, old: FileRecord, survey: Survey, backup: SourceFile | None) -> bool:
         """Return whether a file is an edit of a record. `backup` may hold the old content, or be a rotated log."""
         if self._on_change == "store" or self._name_only or not old.digest:
             return self._on_change != "store"
@@ -415,7 +417,7 @@ class Inventory:
         may_be_log = self._scanner.options.format == "text" or 0 < old.inode == backup.inode
         return self._scanner.has_most_lines(survey.file, backup, MAX_FIXED_LINES if may_be_log else 2)
 
-    def _keeps_lines(self, old: Known, survey: Survey) -> bool:
+    def _keeps_lines(self, old: FileRecord, survey: Survey) -> bool:
         new, head, present = survey.whole, old.head or "", self._scanner.line_checksums(survey.file)
         if not old.lines or not new.lines:
             return True
@@ -430,33 +432,33 @@ class Inventory:
     def _report_overlaps(self) -> None:
         """Report new files with the first line of another. It may be a banner, or the start of repeated rows."""
 
-        def start(known: Known) -> tuple[object, ...]:
+        def start(known: FileRecord) -> tuple[object, ...]:
             partition = (part for part in dirname(known.path).split("/") if "=" in part)
             return *partition, known.lines[0] if known.lines else known.digest
 
         new = [each for each in self._found.deliveries if not each.known.earlier and each.known.lines != []]
-        stored: Iterable[Known] = self._known.values() if new else ()
+        stored: Iterable[FileRecord] = self._known.values() if new else ()
         seen = {start(each): each for each in stored if each.state in (*_STORED, FileState.REMOVED)}
         for each in new:
             other = seen.setdefault(start(each.known), each.known)
             before = [other, *self._history(each.file)][-1]
             if before is not each.known and each.known.lines and self._is_rotated_log(each.file):
                 if _repeats(each.known, before):
-                    self._doubt(_NEXT_LOG, each.file.name, before.name)
+                    self._warn(_NEXT_LOG, each.file.name, before.name)
             elif other is not each.known and self._skip_copies and self._identity != "path":
-                self._doubt(_TWINS if other.digest == each.known.digest else _OVERLAP, each.file.name, other.name)
+                self._warn(_TWINS if other.digest == each.known.digest else _OVERLAP, each.file.name, other.name)
 
 
-def _repeats(new: Known, old: Known) -> bool:
+def _repeats(new: FileRecord, old: FileRecord) -> bool:
     """Return whether a log has most of the first lines of another, and neither is just the other's banner."""
     ours, theirs = (re.findall("." * HEAD_DIGITS, each.head or "") for each in (new, old))
     quiet = (new.may_be_banner or old.may_be_banner) and ours[: len(theirs)] == theirs[: len(ours)]
     return not quiet and 2 * len(set(ours) & set(theirs)) > len(theirs)
 
 
-def _record(survey: Survey, prefix: Prefix | None = None) -> Known:
+def _record(survey: Survey, prefix: Prefix | None = None) -> FileRecord:
     file, (end, digest, lines, head) = survey.file, prefix or survey.whole
     state = FileState.STORED if end == survey.whole.end else FileState.PARTIAL
-    return Known(
+    return FileRecord(
         file.name, file.size, file.modified, file.path, state, digest, end.offset, lines, (), "", head, file.inode
     )

@@ -33,13 +33,13 @@ Origin = tuple[str, int]
 """File and line."""
 
 
-class Observed:
+class ValueSummary:
     """A summary of the values of one column or nested field."""
 
     def __init__(self) -> None:
         self.kinds: dict[str, Origin] = {}
         """Where each kind of value first occurred."""
-        self.fields: defaultdict[str, Observed] = defaultdict(Observed)
+        self.fields: defaultdict[str, ValueSummary] = defaultdict(ValueSummary)
         """The members of objects; the elements of arrays are under the empty name."""
         self._digits = self._scale = 0
         self._long = self._double = True
@@ -92,7 +92,7 @@ class Observed:
         self.kinds.setdefault(kind, origin)
 
     def add_texts(self, texts: pa.Array, origin: Origin) -> None:
-        """The same as `add_text` for each value. Arrow checks the plain spellings of the first value's kind."""
+        """Add a column of strings to the summary. Arrow checks the common spellings, and `add_text` the rest."""
         texts = texts.drop_null()
         for text in texts[:1].to_pylist():
             self.add_text(text, origin)
@@ -110,7 +110,7 @@ class Observed:
             if "text" in self.kinds:
                 return
 
-    def merge(self, other: Observed) -> None:
+    def merge(self, other: ValueSummary) -> None:
         self.kinds = other.kinds | self.kinds
         self._digits, self._scale = max(self._digits, other._digits), max(self._scale, other._scale)
         self._long, self._double = self._long and other._long, self._double and other._double
@@ -120,7 +120,7 @@ class Observed:
     def type(
         self, path: str, stored: pa.DataType | None = None, *, strict: bool = False, widen: bool = False
     ) -> pa.DataType:
-        """Return the type. A `stored` type only gains fields, or with `widen`, also fractions.
+        """Return a type that holds all values. A `stored` type only gains fields, or with `widen`, also fractions.
 
         Mixed kinds become text; with `strict` they raise `ValueError`, and empty fields are left out.
         """
@@ -179,7 +179,7 @@ class Observed:
         return rows
 
     def _widened(self, stored: pa.DataType) -> pa.DataType:
-        """The type that inference would have chosen for a column of integers if these values had come with them."""
+        """Return the type to which a stored bigint column must widen to hold the observed numbers."""
         if stored != pa.int64() or "number" not in self.kinds:
             return stored
         found = self._number_type()

@@ -70,7 +70,7 @@ def json_layout(text: Iterable[bytes], options: ReaderOptions, name: str) -> Jso
 def json_rows(
     text: Iterable[bytes], options: ReaderOptions, first_line: int, *, document: bool, values: bool
 ) -> Iterator[JsonRow]:
-    """Without `values`, rows are only validated. Raises `InputError` if the following rows cannot be found."""
+    """Yield the rows of JSON text; without `values`, only validated. Raises `InputError` if parsing cannot resume."""
     number = Number if values else len
     decoder = json.JSONDecoder(
         parse_float=number,

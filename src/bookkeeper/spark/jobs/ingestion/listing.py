@@ -56,7 +56,7 @@ def modified_ms(info: fs.FileInfo) -> int:
 
 
 def natural_key(name: str) -> tuple[Any, ...]:
-    """Orders paths directory by directory, ignoring case, with runs of digits compared as numbers."""
+    """Return a sort key that compares paths by directory, ignoring case, with runs of digits as numbers."""
     parts = (re.split(r"(\d+)", part.casefold()) for part in name.split("/"))
     return [[int(run) if at % 2 else run for at, run in enumerate(runs)] for runs in parts], name
 
@@ -72,7 +72,7 @@ def spark_log(files: fs.FileSystem, directory: str) -> Iterator[dict[str, Any]]:
 
 
 class Listing:
-    """The files of a file name, directory or glob pattern. Raises `JobError` if nothing has that name.
+    """The input files that a file name, directory or glob pattern selects. Raises `JobError` if nothing matches.
 
     `texts` are the lower-case names of the columns that are known to be strings.
     """
@@ -80,7 +80,7 @@ class Listing:
     def __init__(self, source: str, options: ReaderOptions, checkpoint: str, texts: Collection[str] = ()) -> None:
         self.files: list[SourceFile] = []
         self.skipped: dict[str, str] = {}
-        """Reasons by name."""
+        """The reason for each entry that is left out, by name."""
         self._rotations: dict[str, dict[str, fs.FileInfo]] = {}
         self._options, self._location = options, locate(source)
         self._own = {locate(each).name.rstrip("/") for each in (checkpoint, options.get("sourceArchiveDir")) if each}
@@ -189,7 +189,7 @@ class Listing:
         self.skipped[self._location.at(info.path).name] = reason
 
     def _normalize_numbers(self, texts: Collection[str]) -> None:
-        """As in Spark, `month=03` is the number 3, unless the column holds text."""
+        """Drop the leading zeros of numeric partition values such as `month=03`, as Spark does."""
         pairs = {pair for file in self.files for pair in file.partition}
         kept = {name for name, value in pairs if name.lower() in texts or (value and not value.isdecimal())}
         plain: dict[object, tuple[str, str | None]] = {
@@ -209,12 +209,12 @@ class Listing:
 
 
 def is_number(value: str) -> bool:
-    """Whether a partition value is an integer that prints as the same text."""
+    """Return whether a partition value is an integer that prints as the same text."""
     return value.isdecimal() and str(int(value)) == value
 
 
 def _alternatives(pattern: str) -> list[str]:
-    """Expand `{a,b}`."""
+    """Expand the `{a,b}` groups of a glob pattern into separate patterns."""
     match = re.search(r"(?<!\\)\{([^{}]*)\}", pattern)
     if match is None:
         return [pattern]
@@ -223,7 +223,7 @@ def _alternatives(pattern: str) -> list[str]:
 
 
 def _matches(name: str, pattern: str) -> bool:
-    """Match with Hadoop's glob syntax."""
+    """Return whether a file name matches a pattern in Hadoop's glob syntax."""
     return any(
         fnmatchcase(name, re.sub(r"\\(.)", r"[\1]", each.replace("[^", "[!"))) for each in _alternatives(pattern)
     )

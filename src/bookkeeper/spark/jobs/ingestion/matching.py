@@ -26,12 +26,12 @@ class FileColumns:
 
 @dataclass
 class Matcher:
-    """Call `compare` for the files in order. All names are in lower case."""
+    """Detects renamed columns and unrelated files by comparing files in order. All names are in lower case."""
 
     known: set[str]
     """The columns of the stream and of all earlier files."""
     expected: Sequence[str] | None
-    """Those of the previous file; for JSON, the keys that all earlier objects had. None before the first file."""
+    """The previous file's columns; for JSON, the keys that all earlier objects had. None before the first file."""
     declared: Collection[str] = ()
     positional: bool = False
     """The files have no header."""

@@ -20,7 +20,7 @@ from ...typed import stored_type
 from .columns import Types
 from .listing import SourceFile, is_number
 from .matching import FileColumns
-from .parquet_rows import grown
+from .parquet_rows import evolved_type
 from .reader_options import LISTING, ReaderOptions
 from .records import RecordShape, column, data_columns
 from .scanning import FILE, HADOOP_CODECS, LINE, PROBLEM, TEXT, Scanner, file_errors, opened
@@ -47,7 +47,7 @@ def converted(rows: DataFrame, name: str, scanner: Scanner, stored: pa.Schema) -
         if (key := present.get(field.name.lower())) is not None:
             with suppress(OptionError):  # unless it is declared, the sink refuses such a type
                 own = arrow_type(stored_type(rows.schema[key].dataType))
-                targets[key] = grown(field.type, own, widen=key.lower() in scanner.inferred)
+                targets[key] = evolved_type(field.type, own, widen=key.lower() in scanner.inferred)
     for key, kind in scanner.declared.items():
         if key.lower() in present:
             targets[present[key.lower()]] = kind
@@ -76,7 +76,7 @@ def file_columns(spark: SparkSession, files: Sequence[SourceFile], scanner: Scan
     """Return the columns of each file. Spark's reader does not tell which keys all objects of a JSON file have."""
     found: dict[str, FileColumns] = {}
     for file in files if scanner.options.format != "text" else ():
-        dialect, own = _detected(file, scanner)
+        dialect, own = _detect_dialect(file, scanner)
         names = (own or _reader(spark, scanner.options, dialect).load(_path(file), scanner.options.format).schema).names
         found[file.name] = FileColumns(dict.fromkeys(names), set() if scanner.options.format == "json" else None)
     return found
@@ -85,7 +85,7 @@ def file_columns(spark: SparkSession, files: Sequence[SourceFile], scanner: Scan
 def read_files(
     spark: SparkSession, files: Sequence[SourceFile], scanner: Scanner, shape: RecordShape, stored: pa.Schema
 ) -> DataFrame:
-    """Return the evaluated rows of the files, in order."""
+    """Read the files in order with Spark's reader, and add each row's payload, key and event time."""
     options = scanner.options
     if options.skip_rows:
         raise OptionError("skipRows cannot be combined with options or files that need Spark's own reader")
@@ -98,7 +98,7 @@ def read_files(
     texts = {name for file in files for name, value in file.partition if value and not is_number(value)}
     frames = []
     for file, path in zip(files, paths, strict=True):
-        dialect, own = _detected(file, scanner)
+        dialect, own = _detect_dialect(file, scanner)
         rows = _reader(spark, options, dialect).load(path, options.format, own or schema)
         hidden = ["_metadata"] if "_metadata" not in rows.columns and "_metadata" in " ".join(shape.expressions) else []
         for name, value in file.partition:
@@ -132,7 +132,7 @@ def _path(file: SourceFile) -> str:
 
 
 def _exact_orc_schema(spark: SparkSession, paths: list[str], schema: StructType, declared: Types) -> StructType:
-    """Raises `JobError` for times with nanoseconds, unless declared as text, for which ORC keeps all digits."""
+    """Return the schema for reading ORC. Raises `JobError` for nanosecond times that are not declared as text."""
     texts = {name.lower() for name, kind in declared.items() if kind == pa.string()}
     exact = {each.name for each in schema if each.name.lower() in texts and each.dataType == TimestampType()}
     schema = StructType([StructField(each.name, StringType()) if each.name in exact else each for each in schema])
@@ -149,7 +149,7 @@ def _exact_orc_schema(spark: SparkSession, paths: list[str], schema: StructType,
 
 
 def _times_as_text(kind: DataType) -> DataType | None:
-    """Only the timestamps within a type, as strings. None if it has none."""
+    """Return a type reduced to its timestamps, as strings, or None if it has none."""
     if isinstance(kind, StructType):
         fields = [StructField(each.name, text) for each in kind if (text := _times_as_text(each.dataType))]
         return StructType(fields) if fields else None
@@ -161,8 +161,8 @@ def _times_as_text(kind: DataType) -> DataType | None:
     return StringType() if isinstance(kind, TimestampType) else None
 
 
-def _detected(file: SourceFile, scanner: Scanner) -> tuple[dict[str, str], StructType | None]:
-    """The dialect and columns of a CSV file. Raises `JobError` for what Spark would misread."""
+def _detect_dialect(file: SourceFile, scanner: Scanner) -> tuple[dict[str, str], StructType | None]:
+    """Detect the reader options and columns of a CSV file. Raises `JobError` if Spark would misread the file."""
     options = scanner.options
     if options.format not in ("csv", "text") or file.name.endswith(HADOOP_CODECS):
         return {}, None

@@ -33,7 +33,7 @@ _WIDER = {
 
 
 def needs_spark(stream: pa.NativeFile) -> bool:
-    """Whether the file uses Spark's legacy calendar, or a type that only Spark's schema in the footer describes."""
+    """Return whether the file uses Spark's legacy calendar, or a type that only Spark can decode."""
     footer = pq.read_metadata(stream).metadata or {}
     schema = footer.get(b"org.apache.spark.sql.parquet.row.metadata", b"")
     special = re.search(rb'[tT]ype":"(variant|udt|interval|geo)', schema)
@@ -114,7 +114,7 @@ def _with_nanos(batch: pa.RecordBatch, nanos: pa.RecordBatch) -> pa.RecordBatch:
 
 
 def _any_nanos(micros: pa.Array, nanos: pa.Array) -> bool:
-    """Whether two readings of a column differ, at any depth."""
+    """Return whether any timestamp in a column, read in both units, has digits beyond microseconds."""
     if pa.types.is_struct(nanos.type):
         return any(map(_any_nanos, micros.flatten(), nanos.flatten()))
     if pa.types.is_nested(nanos.type):
@@ -125,12 +125,12 @@ def _any_nanos(micros: pa.Array, nanos: pa.Array) -> bool:
 
 
 def _remainder(micros: pa.Array, nanos: pa.Array) -> pa.Array:
-    """The product wraps around just as the nanoseconds did."""
+    """Return the nanoseconds beyond each microsecond. The product overflows just as the nanoseconds did."""
     return pc.subtract(nanos.cast(pa.int64()), pc.multiply(micros.cast(pa.int64()), 1000))
 
 
 def common_type(one: pa.DataType, other: pa.DataType) -> pa.DataType:
-    """Return a type for the values of both. One that it would alter is still refused. Raises `ValueError`."""
+    """Return the type that merges two files' column types. Values are checked later. Raises `ValueError`."""
     if pa.string() in (one, other) and any(map(pa.types.is_timestamp, (one, other))):
         return pa.string()
     if pa.types.is_struct(one) and pa.types.is_struct(other):
@@ -149,17 +149,17 @@ def common_type(one: pa.DataType, other: pa.DataType) -> pa.DataType:
     return found
 
 
-def grown(stored: pa.DataType, found: pa.DataType, *, widen: bool) -> pa.DataType:
+def evolved_type(stored: pa.DataType, found: pa.DataType, *, widen: bool) -> pa.DataType:
     """Return a stream's type with the new fields of a file's type. `widen`: also with its wider numbers."""
     if pa.types.is_struct(stored) and pa.types.is_struct(found):
         fields = {field.name: field.type for field in stored}
         for each in found:
-            fields[each.name] = grown(fields.get(each.name, pa.null()), each.type, widen=widen)
+            fields[each.name] = evolved_type(fields.get(each.name, pa.null()), each.type, widen=widen)
         return pa.struct(fields)
     if pa.types.is_list(stored) and pa.types.is_list(found):
-        return pa.list_(grown(stored.value_type, found.value_type, widen=widen))
+        return pa.list_(evolved_type(stored.value_type, found.value_type, widen=widen))
     if pa.types.is_map(stored) and pa.types.is_map(found):
-        return pa.map_(stored.key_type, grown(stored.item_type, found.item_type, widen=widen))
+        return pa.map_(stored.key_type, evolved_type(stored.item_type, found.item_type, widen=widen))
     if pa.types.is_null(stored):
         return found
     with suppress(SchemaError, OptionError):

@@ -72,7 +72,7 @@ class ReaderOptions:
         return seconds(self.given, "maxFileAge", float("inf"))
 
     def settle_time(self, default: float) -> float:
-        """The seconds for which a file must be unchanged before its unterminated last line counts."""
+        """Return the seconds for which a file must be unchanged before its unterminated last line counts."""
         return 0 if self.get("settleTime") == "0" else seconds(self.given, "settleTime", default)
 
     def ignored(self) -> list[str]:

@@ -17,7 +17,7 @@ from .scanning import FILE, LINE, ORIGIN, PROBLEM, TEXT
 
 PAYLOAD, KEY, TIME, STREAM = "__ingest_payload", "__ingest_key", "__ingest_time", "__ingest_stream"
 DEAD_LETTER_BYTES = 100_000
-"""Of a bad row's text. Even if every byte is escaped, the dead letter fits into a record."""
+"""The most text that is kept of a bad row. Even if every byte is escaped, the dead letter fits into a record."""
 
 MISSING_TIME = "the event time is missing; give a default with coalesce(column, ...)"
 TIME_RANGE = "the event time is outside the years 1970 to 9999, which a record can hold; choose another event time"
@@ -31,7 +31,7 @@ _STAR = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|`[^`]*`|([(,]\s*\*)(\
 
 
 def column(name: str) -> Column:
-    """The column with exactly this name, which may hold dots."""
+    """Return the column with exactly this name, which may hold dots."""
     return F.col("`" + name.replace("`", "``") + "`")
 
 
@@ -40,12 +40,12 @@ def data_columns(rows: DataFrame) -> list[str]:
 
 
 def as_json(rows: DataFrame) -> Column:
-    """The data columns as JSON, with microseconds."""
+    """Return an expression that renders the data columns as JSON, with microseconds."""
     return F.to_json(F.struct(*map(column, data_columns(rows))), _JSON_OPTIONS)
 
 
-def flagged(rows: DataFrame, condition: Column, cause: str, value: Column | None = None) -> DataFrame:
-    """Give the matching rows a problem, unless they have one."""
+def mark_bad(rows: DataFrame, condition: Column, cause: str, value: Column | None = None) -> DataFrame:
+    """Mark the rows that meet a condition as bad. A row keeps its first cause."""
     text = F.lit(cause) if value is None else F.concat(F.lit(f"{cause}: "), F.substring(value.cast("string"), 1, 60))
     return rows.withColumn(PROBLEM, F.coalesce(F.col(PROBLEM), F.when(condition, text)))
 
@@ -57,16 +57,16 @@ def with_parsed_time(rows: DataFrame, name: str, kind: str, option: str, pattern
         F.from_json(F.to_json(F.struct(given.alias("v"))), f"v {kind}", parsing | zone)["v"]
         for zone in ({}, {"timeZone": "UTC"}, {"timeZone": "+01:00"})
     )
-    rows = flagged(rows, given.isNotNull() & value.isNull(), f"{name} does not match {pattern}", given)
+    rows = mark_bad(rows, given.isNotNull() & value.isNull(), f"{name} does not match {pattern}", given)
     if kind == "timestamp":  # Spark moves a skipped local time. Text with an offset is the same instant in every zone.
         moved = (F.from_utc_timestamp(value, F.current_timezone()) != in_utc) & (in_utc != elsewhere)
-        rows = flagged(rows, moved, f"{name} does not exist in spark.sql.session.timeZone; correct the zone", given)
+        rows = mark_bad(rows, moved, f"{name} does not exist in spark.sql.session.timeZone; correct the zone", given)
     return rows.withColumn(name, value)
 
 
 @dataclass(frozen=True)
 class RecordShape:
-    """What a record is made of. `payload`, `key` and `event_time` are column names or SQL expressions."""
+    """The mapping from input rows to records. `payload`, `key` and `event_time` are columns or SQL expressions."""
 
     payload: str | None = None
     typed: bool = False
@@ -95,13 +95,13 @@ class RecordShape:
         return rows.select("*", *values).drop(*hidden)
 
     def checked(self, rows: DataFrame, unit: str) -> DataFrame:
-        """Find the remaining bad rows among evaluated ones. `unit` is what `LINE` counts."""
+        """Mark rows whose time, payload or size is invalid. Without dead letters, any bad row fails the query."""
         if self.event_time:
             rows = _with_timestamps(rows)
         if not self.typed and not self.key:
-            rows = flagged(rows, F.isnull(PAYLOAD), "the payload expression is null")
+            rows = mark_bad(rows, F.isnull(PAYLOAD), "the payload expression is null")
         size = self._size(rows)
-        rows = flagged(rows, size > LARGEST_PAYLOAD, TOO_LARGE, size)
+        rows = mark_bad(rows, size > LARGEST_PAYLOAD, TOO_LARGE, size)
         if self.dead_letters:
             return rows
         where = F.concat_ws(f", {unit} ", FILE, F.col(LINE).cast("string"))
@@ -132,7 +132,7 @@ class RecordShape:
         return rows.drop(*ORIGIN.names), {"rowMode": "typed", **options}
 
     def _size(self, rows: DataFrame) -> Column:
-        """A lower bound for typed and keyed records, whose exact size the sink checks."""
+        """Return the size of each record; a lower bound for typed and keyed ones, which the sink checks exactly."""
         stored = {KEY, *(data_columns(rows) if self.typed else [PAYLOAD])}
         sized = (
             each for each in rows.schema if each.name in stored and isinstance(each.dataType, StringType | BinaryType)
@@ -144,7 +144,7 @@ class RecordShape:
 
 
 def _expression(rows: DataFrame, text: str, more: Sequence[str]) -> Column:
-    """A `*` argument, as in `struct(*)`, stands for the data columns only."""
+    """Parse a column name or SQL expression. A `*` argument, as in `struct(*)`, covers only the data columns."""
     if text in rows.columns:
         return column(text)
     hidden = ", ".join([*ORIGIN.names, *more])
@@ -165,9 +165,9 @@ def _with_timestamps(rows: DataFrame) -> DataFrame:
     given = F.col(TIME)
     time = F.when(given.cast("string").rlike(r"^\s*\d{4}-\d\d?-\d"), given.try_cast("timestamp"))
     cause = "the event time is not like 2024-01-31T12:00:00; convert it with try_to_timestamp(column, format)"
-    rows = flagged(rows, given.isNull(), MISSING_TIME)
-    rows = flagged(rows, ~F.unix_millis(time).between(0, LATEST_MS), TIME_RANGE)
-    return flagged(rows, time.isNull(), cause, given).withColumn(TIME, time)
+    rows = mark_bad(rows, given.isNull(), MISSING_TIME)
+    rows = mark_bad(rows, ~F.unix_millis(time).between(0, LATEST_MS), TIME_RANGE)
+    return mark_bad(rows, time.isNull(), cause, given).withColumn(TIME, time)
 
 
 def _dead_letter(rows: DataFrame) -> Column:

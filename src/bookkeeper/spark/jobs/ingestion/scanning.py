@@ -26,7 +26,7 @@ from .casting import Problems, convert
 from .columns import Columns, Types
 from .conversion import Converter, convert_object, converter
 from .csv_rows import CsvBatch, CsvLayout, CsvReader
-from .inference import Observed
+from .inference import ValueSummary
 from .json_rows import JsonLayout, JsonRow, Number, json_layout, json_rows, json_text
 from .listing import SourceFile, is_number
 from .matching import positional_names
@@ -79,7 +79,7 @@ def chunks_of(stream: pa.NativeFile, start: int, end: int) -> Iterator[bytes]:
 
 @dataclass(frozen=True)
 class Scanner:
-    """How to read the files of one run."""
+    """Fingerprints, inspects and reads source files with the options and dialect of one run."""
 
     options: ReaderOptions
     declared: Types = field(default_factory=dict)
@@ -101,7 +101,7 @@ class Scanner:
     array_lines: bool = False
     """Whether other JSON files of the source have an array on each line."""
     delimiter: str | None = None
-    """That of the source. It decides for a CSV file that several delimiters fit."""
+    """The source's delimiter, which decides for a CSV file that several delimiters fit."""
 
     @property
     def has_spark_dialect(self) -> bool:
@@ -109,7 +109,7 @@ class Scanner:
         return bool({"sep", "delimiter", "quote", "linesep"} & set(self.options.spark_only()))
 
     def with_delimiter(self, files: Sequence[SourceFile]) -> Scanner:
-        """Unless the source has a delimiter, adopt that of its first unambiguous CSV file."""
+        """Return a scanner with the delimiter of the first unambiguous CSV file, unless the source has one."""
         for file in () if self.delimiter or self.has_spark_dialect else files[:DELIMITER_FILES]:
             with suppress(JobError):  # the survey reports errors
                 if not file.name.endswith(HADOOP_CODECS) and (layout := self.csv_layout(file)).used > 1:
@@ -122,7 +122,7 @@ class Scanner:
             return CsvLayout.read(text, self.options, self.delimiter)
 
     def survey(self, file: SourceFile, probes: Probes | None = None, lengths: Collection[int] = ()) -> Survey:
-        """Read all of a file, up to its listed size. Content that cannot be parsed is noted in the result."""
+        """Fingerprint a file up to its listed size and detect its layout. A parse error is noted in the result."""
         found = Survey(file)
         with opened(file) as stream:
             try:
@@ -139,8 +139,8 @@ class Scanner:
         found.active = file.has_changed()
         return found
 
-    def deciding(self, surveys: Sequence[Survey]) -> Scanner:
-        """Return a scanner with what the files show about their source. Marks the files that are not read as lines."""
+    def with_dialect(self, surveys: Sequence[Survey]) -> Scanner:
+        """Return a scanner with the escape and JSON layout that the files prove. Marks JSON documents unsplittable."""
         escapes = {each.layout.escape for each in surveys if isinstance(each.layout, CsvLayout)} | {self.escape}
         proved = escapes - {None}
         arrays = self.array_lines or any(each.layout is JsonLayout.ARRAY_LINES for each in surveys)
@@ -166,7 +166,7 @@ class Scanner:
                 yield from line_checksums(block, self.options.line_separator)
 
     def starts_with(self, file: SourceFile, other: SourceFile) -> bool:
-        """Whether the text of a file starts with all that of another. Reads no further than their first difference."""
+        """Return whether a file's text starts with all of another's. Stops reading at the first difference."""
         with closing(self._decoded(file)) as text, closing(self._decoded(other)) as beginning:
             ahead = b""
             for chunk in beginning:
@@ -182,13 +182,13 @@ class Scanner:
             yield from decoded(chunks_of(stream, 0, file.size), self.options.encoding)
 
     def must_read(self, part: Part) -> bool:
-        """Whether `inspect` needs more than the part's layout."""
+        """Return whether finding the columns of a part requires reading its rows."""
         if isinstance(part.layout, CsvLayout):
             return self.options.flag("inferSchema") or part.layout.used < len(part.layout.names)
         return self.options.format == "parquet" or (self.options.format == "json" and self.parse_json)
 
     def inspect(self, parts: Iterable[Part]) -> Columns:
-        """Find the columns."""
+        """Find the column names of the parts, and summarise their values for type inference."""
         found = Columns()
         for part in parts:
             if isinstance(part.layout, CsvLayout):
@@ -202,14 +202,14 @@ class Scanner:
         return found
 
     def scan(self, parts: Iterable[Part], schema: pa.Schema, warn: Warn) -> Iterator[pa.RecordBatch]:
-        """Yield the rows in order. Small CSV files are converted together."""
+        """Yield the rows of the parts in order, converted to the schema. Small CSV files are converted together."""
         raw = (batch for part in parts for batch in self._read(part, schema, warn))
         nested = [each for each in schema if pa.types.is_nested(each.type)]
         for batch in _gathered(raw):
             columns = dict(zip(batch.schema.names, batch.columns, strict=True))
             for each in (each for each in nested if batch[each.name].type == pa.string()):
                 texts = np.flatnonzero(buffers.validity(batch[each.name]))  # CSV fields, which are never JSON
-                problems = dict.fromkeys(texts, f"{each.name}: text is not a {each.type}")
+                problems = dict.fromkeys(texts.tolist(), f"{each.name}: text is not a {each.type}")
                 columns |= {each.name: pa.nulls(len(batch)), PROBLEM: _with_problems(columns[PROBLEM], problems)}
             with file_errors(batch[FILE][0].as_py()):
                 columns = self.convert(columns, schema)
@@ -236,11 +236,11 @@ class Scanner:
         return names
 
     def escape_of(self, layout: CsvLayout, file: SourceFile) -> str:
-        """Without proof, a file that is named like Spark's output has Spark's escape character."""
+        """Return a CSV file's escape character. Without proof, a file named like Spark's output has Spark's."""
         return layout.escape or self.escape or ("\\" if _SPARK_PART.fullmatch(file.name) else layout.dialect.quote)
 
     def is_document(self, layout: object) -> bool:
-        """Whether the rows of a JSON file are not its lines."""
+        """Return whether a JSON file is parsed as a document instead of line by line."""
         one_array = layout in (JsonLayout.OBJECT_ARRAY, JsonLayout.VALUE_ARRAY)
         return layout is JsonLayout.DOCUMENT or (one_array and not self.array_lines)
 
@@ -280,11 +280,13 @@ class Scanner:
 
     def _inspect_csv(self, part: Part, layout: CsvLayout, found: Columns) -> None:
         names, used, origin = self.column_names(layout), layout.used, (part.file.name, part.start.line)
-        observed = [found.observed[name] for name in names[:used]] + [Observed() for _ in names[used:]]
+        observed = [found.observed[name] for name in names[:used]] + [ValueSummary() for _ in names[used:]]
         if self.must_read(part):
             with opened(part.file) as stream:
                 for batch in self._csv_batches(part, stream, lambda _: None):
-                    used = max([used, *(at for at, each in enumerate(batch.columns, 1) if at > used and _any(each))])
+                    used = max(
+                        [used, *(at for at, each in enumerate(batch.columns, 1) if at > used and _has_text(each))]
+                    )
                     for summary, column in zip(observed, batch.columns, strict=True):
                         if self.options.flag("inferSchema"):
                             summary.add_texts(column, origin)
@@ -293,7 +295,7 @@ class Scanner:
         found.files[part.file.name].add(names[:used])
 
     def _inspect_json(self, part: Part, found: Columns) -> None:
-        root, columns = Observed(), found.files[part.file.name]
+        root, columns = ValueSummary(), found.files[part.file.name]
         root.fields, keys = found.observed, dict[str, Any]().keys()
         with opened(part.file) as stream:
             for line, _, value, _ in self._json_rows(part, stream):
@@ -313,11 +315,11 @@ class Scanner:
             types = parquet_rows.parquet_columns(stream, lambda text: found.warnings.append(f"{name}: {text}"))
         found.files[name].add(types)
         for column, kind in types.items():
-            found.observed.setdefault(column, Observed())
+            found.observed.setdefault(column, ValueSummary())
             found.typed.setdefault((column, kind), name)
 
     def _read(self, part: Part, schema: pa.Schema, warn: Warn) -> Iterator[pa.RecordBatch]:
-        """Yield batches with all columns. Those of CSV and of partitions are still text."""
+        """Yield the rows of a part with all columns of the schema. CSV fields and partition values are still text."""
         readers = {"text": self._lines, "csv": self._csv, "json": self._json, "parquet": self._parquet}
         read, file, fields = readers[self.options.format], part.file, [*schema, *ORIGIN]
         constants = {FILE: file.name} | {
@@ -425,19 +427,19 @@ class Scanner:
 
 
 def _with_problems(earlier: pa.Array, problems: Problems) -> pa.Array:
-    """Add to a column of problems. A row keeps its first one."""
+    """Add error messages to the `PROBLEM` column. A row keeps its first one."""
     if not problems:
         return earlier
     return pa.array([found or problems.get(row) for row, found in enumerate(earlier.to_pylist())], pa.string())
 
 
-def _any(column: pa.Array) -> bool:
-    """Whether a column of strings has more than spaces."""
+def _has_text(column: pa.Array) -> bool:
+    """Return whether a column of strings has more than spaces."""
     return column.null_count < len(column) and any(each.strip() for each in column.drop_null().unique().to_pylist())
 
 
 def _columns(schema: pa.Schema, names: Iterable[str]) -> list[pa.Field]:
-    """The fields with these names, ignoring case."""
+    """Return the schema's fields with these names, ignoring case."""
     fields = {each.name.lower(): each for each in schema}
     return [fields[name.lower()] for name in names if name.lower() in fields]
 

@@ -36,7 +36,7 @@ class Mark(NamedTuple):
     offset: int = 0
     line: int = 1
     crc: int = 0
-    """Of everything before it, so that a task can verify the bytes between two marks."""
+    """The checksum of everything before it, so that a task can verify the bytes between two marks."""
 
 
 class Prefix(NamedTuple):
@@ -49,7 +49,7 @@ class Prefix(NamedTuple):
 
 
 class Resume(NamedTuple):
-    """Where the rows after a stored prefix start."""
+    """The position at which to resume reading a file whose first `length` bytes are stored."""
 
     length: int
     start: Mark
@@ -60,7 +60,7 @@ class Resume(NamedTuple):
 
 @dataclass(frozen=True)
 class Part:
-    """The rows of a file between two marks."""
+    """A range of a file's rows that a task can read independently, like Hadoop's input split."""
 
     file: SourceFile
     layout: Layout
@@ -74,17 +74,19 @@ class Part:
 
 @dataclass
 class Survey:
+    """The layout, fingerprint and split points of a file, found in one pass before its rows are read."""
+
     file: SourceFile
     layout: Layout = None
     whole: Prefix = field(default_factory=Prefix)
     complete: Prefix | None = None
-    """Up to the last line end that ends a row. None if the file can only be read as a whole."""
+    """The content up to the last line end that ends a row. None if the file can only be read as a whole."""
     start: Mark = field(default_factory=Mark)
     """The first data row."""
     cuts: list[Mark] = field(default_factory=list)
-    """Further row starts."""
+    """The row starts at which the file can be split between tasks."""
     resumes: dict[str, Resume] = field(default_factory=dict)
-    """By the digest of each probed prefix, in ascending length."""
+    """Resume positions by the digest of each probed prefix, in ascending length."""
     seek: int | None = None
     """The file offset of the text, if it is stored as plain UTF-8."""
     error: str | None = None
@@ -137,10 +139,10 @@ def line_checksums(block: bytes, separator: bytes | None, some: slice = slice(No
 
 
 class LineSurvey:
-    """Completes the survey of a file whose rows are lines, or for CSV, groups of lines."""
+    """Fingerprints a line-based file, and finds its split points and the ends of already stored prefixes."""
 
     def __init__(self, found: Survey, separator: bytes | None, probes: Probes, lengths: Collection[int]) -> None:
-        """`lengths`: prefixes to look for besides those of `probes`."""
+        """Prepare to fill in `found`. `lengths` are prefix lengths to fingerprint besides those of `probes`."""
         self._found, self._separator, self._probes, self._lengths = found, separator, probes, set(lengths)
         self._content, self._first, self._last = Fingerprint(found.file, separator), list[int](), list[int]()
         self._csv = found.layout if isinstance(found.layout, CsvLayout) else None
@@ -148,7 +150,7 @@ class LineSurvey:
         self._open_row: Mark | None = None
 
     def read(self, blocks: Iterable[bytes]) -> None:
-        """Raises `InputError`."""
+        """Consume the file's text and fill in the survey. Raises `InputError`."""
         found, content, lines, head = self._found, self._content, list[int](), ""
         found.complete = Prefix(lines=[])
         for block in self._data(blocks):
@@ -199,7 +201,7 @@ class LineSurvey:
         return Resume(self._content.mark.offset + length, self._content.after(block[:start]), terminated)
 
     def _ends_row(self, block: bytes) -> bool:
-        """Once the quotes of a CSV file are irregular, every line end is taken for one, but not used as a cut."""
+        """Return whether a block ends outside CSV quotes. After irregular quotes, every line end counts as such."""
         if self._csv is not None and self._regular:
             dialect = self._csv.dialect
             quotes = regular_quotes(block, dialect, inside=self._inside)

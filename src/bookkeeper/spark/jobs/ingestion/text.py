@@ -74,7 +74,7 @@ def wide_encoding_of(head: bytes) -> str | None:
 
 
 def is_encoding(name: str) -> bool:
-    """Whether Python has a text encoding of this name."""
+    """Return whether Python has a text encoding of this name."""
     try:
         "a".encode(name)
     except (LookupError, ValueError):
@@ -166,7 +166,7 @@ def blocks(chunks: Iterable[bytes], separator: bytes | None = None, limit: int =
 def lines(
     chunks: Iterable[bytes], separator: bytes | None = None, *, limit: int = MAX_ROW_BYTES
 ) -> Iterator[list[bytes]]:
-    """Yield the lines of each of the `blocks`."""
+    """Split text into lines without their line ends, and yield them in lists. Raises `InputError`."""
     for block in blocks(chunks, separator, limit):
         some = block.split(separator) if separator else block.splitlines()
         yield some[:-1] if separator and not some[-1] else some
@@ -188,7 +188,8 @@ def _encoding_of(head: bytes, encoding: str | None) -> str | None:
 
 
 def _verified(chunks: Iterable[bytes], head: bytes, encoding: str) -> Iterator[bytes]:
-    """Legacy text is hardly ever valid UTF-8 unless it is ASCII, and the line ends of UTF-16 and UTF-32 have NULs."""
+    """Pass the chunks through, then raise `InputError` if they are evidently UTF-8 or UTF-16, not `encoding`."""
+    # Legacy text is hardly ever valid UTF-8 unless it is ASCII, and the line ends of UTF-16 and UTF-32 have NULs.
     wide, decoder = encoding.startswith(("utf-16", "utf-32")), codecs.getincrementaldecoder("utf-8")()
     valid, differs = True, False
     for chunk in chunks:
@@ -227,7 +228,7 @@ def _decompressed(chunks: Iterator[bytes], compression: str) -> Iterator[bytes]:
 
 
 class _ChunkFile(io.RawIOBase):
-    """Non-empty chunks as a file."""
+    """A readable file object over an iterator of non-empty chunks."""
 
     def __init__(self, chunks: Iterator[bytes]) -> None:
         self._chunks, self._rest = chunks, memoryview(b"")
