@@ -446,7 +446,8 @@ class Run:
         return scanner
 
     def _is_unsettled(self, file: SourceFile, grown: bool) -> bool:
-        settle = self._options.settle_time(max(self._settle, GROWN_SETTLE_SECONDS if grown else 0))
+        if (settle := self._options.settle_time) is None:
+            settle = max(self._settle, GROWN_SETTLE_SECONDS if grown else 0)
         return abs(time.time() - file.modified / 1000) < settle
 
     def _write(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from difflib import get_close_matches
+from math import inf
 
 from ...errors import OptionError
 from ...values import choice, flag, number, seconds, size
@@ -56,24 +57,15 @@ class ReaderOptions:
             raise OptionError("cleanSource=archive needs sourceArchiveDir")
         self.batch_files: int = number(given, "maxFilesPerTrigger", 1000, least=1)
         self.batch_bytes = size(given, "maxBytesPerTrigger", 16 << 30)
-        self.settle_time(0)
+        self.max_age = seconds(given, "maxFileAge", inf, zero=True, integer_unit="ms")
+        self.settle_time = seconds(given, "settleTime", 0, zero=True) if "settletime" in given else None
+        """The seconds for which a file must be unchanged before its unterminated last line counts."""
 
     def get(self, name: str) -> str | None:
         return self.given.get(name.lower())
 
     def flag(self, name: str, default: bool = False) -> bool:
         return flag(self.given, name, default)
-
-    @property
-    def max_age(self) -> float:
-        """In seconds."""
-        if match := re.fullmatch(r"(\d+)([dhm]?)", self.get("maxFileAge") or ""):
-            return int(match[1]) * {"d": 86400, "h": 3600, "m": 60, "": 0.001}[match[2]]
-        return seconds(self.given, "maxFileAge", float("inf"))
-
-    def settle_time(self, default: float) -> float:
-        """Return the seconds for which a file must be unchanged before its unterminated last line counts."""
-        return 0 if self.get("settleTime") == "0" else seconds(self.given, "settleTime", default)
 
     def ignored(self) -> list[str]:
         """Return the given options that belong to another format."""
