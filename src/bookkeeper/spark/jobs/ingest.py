@@ -13,7 +13,6 @@ import time
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field, replace
-from functools import partial
 from threading import Event
 from typing import Any, TypeVar
 
@@ -28,6 +27,7 @@ from ...streams.namespace import Namespace
 from ...streams.publishing.marker import Marker, PublishKey, State
 from ...streams.rows.arrow import arrow_schema
 from ...streams.rows.schema import StreamSchema
+from ...streams.rows.types import DataType
 from ...streams.rows.vectors import arrow_type
 from ...streams.topics import Topics
 from .. import zones
@@ -459,9 +459,7 @@ class Run:
             behind = [name for name in streams if (schema := self._schema(name)) and schema.row != converted]
             change.check_conversion(self._spark, self._writing, rows, behind)
             for name in reversed(streams):  # the first partition tells the next run whether this has finished
-                self._call(
-                    partial(lambda name, ns: ns.context.settings(name).evolve_schema(converted, convert=True), name)
-                )
+                self._convert_schema(name, converted)
             self._stored = self._schema(streams[0])
         if self._frames and (written := self._frames.write_directly(files, self._writing | identity)):
             return written
@@ -504,6 +502,9 @@ class Run:
 
     def _schema(self, stream: str) -> StreamSchema | None:
         return self._call(lambda namespace: namespace.schema(stream))
+
+    def _convert_schema(self, stream: str, row: DataType) -> None:
+        self._call(lambda namespace: namespace.context.settings(stream).evolve_schema(row, convert=True))
 
     def _hidden_topic(self) -> list[str]:
         """Warn of a stream with the name of a topic, such as release 0.2.0 created after a file without rows."""
