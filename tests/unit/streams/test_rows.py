@@ -47,6 +47,9 @@ def test_random_schemas_and_rows_round_trip(decoder):
         decoded.validate(full=True)
         assert decoded.schema == batch.schema, seed
         assert exact(decoded) == exact(batch[1:]), seed
+        for name, child in kind.fields:
+            picked = decode_rows(values, schema, DataType("struct", ((name, child),)), partial=True)
+            assert exact(picked) == exact(batch.select([name])), seed
         json.dumps(to_json(rows), allow_nan=False)
 
 

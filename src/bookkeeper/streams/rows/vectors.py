@@ -31,6 +31,7 @@ ARROW: dict[str, pa.DataType] = {
 }
 PRESENT = 2
 """The union index of a value that is not null, as a zigzag varint."""
+_VARIABLE_WIDTH = ("string", "binary", "tinyint", "smallint", "int", "bigint", "date", "timestamp", "timestamp_ntz")
 
 Parts = list[pa.Array | bytes]
 
@@ -165,12 +166,22 @@ class Reader:
         names = dict(wanted.fields)
         used = [index for index, (name, _) in enumerate(row.fields) if name in names] or [0]
         for _, kind in row.fields[: used[0]]:
-            if kind.name in ("string", "binary") and (self._data[at] == PRESENT).all():
-                lengths, at = self._longs(at + 1)
-                at = at + lengths
-            else:
-                at = self._nullable(kind, kind, at)[1]
+            at = self._skip(kind, at)
         return self.read(DataType("struct", row.fields[used[0] : used[-1] + 1]), wanted, at)
+
+    def _skip(self, kind: DataType, at: Int64s) -> Int64s:
+        """Return the offsets after a nullable field. Strings and varints are not decoded."""
+        if kind.name not in _VARIABLE_WIDTH or (self._data.take(at) != PRESENT).any():
+            return self._nullable(kind, kind, at)[1]
+        if kind.name in ("string", "binary"):
+            lengths, at = self._longs(at + 1)
+            return at + lengths
+        at = at + 1
+        for _ in range(10):
+            if not (more := self._data.take(at) > 127).any():
+                return at + 1
+            at += more
+        raise ValueError("a varint is too long")
 
     def _nullable(self, kind: DataType, wanted: DataType, at: Int64s) -> tuple[pa.Array, Int64s]:
         tags, at = self._data[at], at + 1
