@@ -12,10 +12,9 @@ is disabled:
 - Without a delay, a cleanly stopped bookie gets a grace period (`restarts`), and the audit is repeated at its end.
 - Writing the delay, if only with the value that it has, asks for an audit: that is how operators trigger one.
 - `auditorPeriodicBookieCheckInterval`, `auditorPeriodicCheckInterval`, `auditorPeriodicPlacementPolicyCheckInterval`
-  and `auditorReplicasCheckInterval` repeat audit, check of all ledgers, placement check and replicas check. When the
-  last check was is kept in the store, and only of checks that came to their end, so a new auditor goes on where the old
-  one was.
-- An audit that fails, or that is declined because most bookies seem to be gone, is owed: it is tried again after
+  and `auditorReplicasCheckInterval` repeat audit, check of all ledgers, placement check and replicas check. The store
+  keeps the time of the last completed check, so a new auditor continues the schedule.
+- An audit that fails, or that is declined because most bookies seem to be gone, is retried after
   `RETRY_SECONDS`.
 """
 
@@ -50,7 +49,7 @@ RETRY_SECONDS = 10.0
 
 
 class Auditor:
-    """What the elected one does. Made anew for each term."""
+    """Schedules the audits and periodic checks for one term as the elected auditor."""
 
     def __init__(
         self,
@@ -68,7 +67,7 @@ class Auditor:
         self._restarts = Restarts(runtime, config, driver)
         self._wake = asyncio.Event()
         self._bookies_changed = True
-        self._delays: list[int] = []  # written and not looked at yet
+        self._delays: list[int] = []  # written and not processed yet
         self._audit_at = 0.0  # the first audit is due at once
         self._asked = False
         """An operator wants the next audit whatever it finds."""
@@ -124,7 +123,7 @@ class Auditor:
         }
 
     async def _first(self, kind: CheckKind) -> float:
-        """When a check is due for the first time in this term."""
+        """Return when a periodic check is first due in this term."""
         interval = self._intervals[kind]
         if interval <= 0:
             return math.inf
@@ -132,10 +131,10 @@ class Auditor:
         passed = max(0.0, (self._runtime.wall_ms() - last) / 1000) if last >= 0 else math.inf
         return self._runtime.now() + max(0.0, interval - passed)
 
-    # --- news ---
+    # --- watches ---
 
     async def _follow(self, news: Callable[[], AsyncGenerator[Any, None]], take: Callable[[Any], None]) -> None:
-        """Take what a watch brings; begin it again if it ends."""
+        """Pass each update of a watch to `take`, and restart the watch if it ends."""
         while True:
             with guarded("auditor's watch"):
                 try:
@@ -148,7 +147,7 @@ class Auditor:
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _written_delays(self) -> AsyncGenerator[int, None]:
-        """The delay whenever it is written. A watch begins with what is stored: that is news only if it is another."""
+        """Yield `lostBookieRecoveryDelay` whenever it is written. Skips the watch's initial value if unchanged."""
         first = True
         async with aclosing(self._driver.underreplication.watch_lost_bookie_recovery_delay()) as delays:
             async for seconds in delays:
@@ -166,7 +165,7 @@ class Auditor:
     # --- what is due ---
 
     async def _rest(self) -> None:
-        """Wait for news, or until something is due."""
+        """Wait for a watch event, or until an audit or check is due."""
         checks = () if self._losses.planned else self._checks.values()  # they wait for an audit that is put off
         left = min((self._audit_at, *checks)) - self._runtime.now()
         if left <= 0 or self._bookies_changed or self._delays:
@@ -179,7 +178,7 @@ class Auditor:
             return
 
     async def _step(self) -> bool:
-        """Do what is due; False if that failed, and is owed."""
+        """Run the audit or check that is due. Returns False if it failed and must be retried."""
         try:
             await self._driver.underreplication.wait_enabled()
             if self._bookies_changed:
@@ -209,7 +208,7 @@ class Auditor:
         return True
 
     def _plan(self, due: Due, waited: bool) -> None:
-        """`waited`: whether an audit was put off until now."""
+        """Schedule the next bookie audit. `waited` says whether a delayed audit was pending."""
         now = self._runtime.now()
         self.stats.NUM_BOOKIE_AUDITS_DELAYED += due is Due.LATER
         self.stats.NUM_DELAYED_BOOKIE_AUDITS_CANCELLED += waited and due is not Due.NOTHING
@@ -231,7 +230,7 @@ class Auditor:
         return self._runtime.now() + interval if interval > 0 else math.inf
 
     async def _find_departed(self, absent: Collection[BookieId]) -> None:
-        """A cookie outlives a replaced machine. Only the ledgers say whether an absent bookie is missed."""
+        """Stop tracking absent bookies that no ledger names, such as replaced machines whose cookies remain."""
         self._departed |= await unneeded(self._driver, set(absent) - self._departed)
         self._losses.forget(self._departed)
 

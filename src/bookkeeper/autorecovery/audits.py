@@ -1,12 +1,12 @@
-"""Audits: walks over all ledgers that mark those which are not whole (spec autorecovery-admin §3.5, §3.6).
+"""Audits: scans of all ledgers that mark the under-replicated ones (spec autorecovery-admin §3.5, §3.6).
 
 Theory of operation
 
 - The *bookie audit* compares records with the bookies that are available: a ledger of which an ensemble names one that
   is not there is marked, whatever that bookie stored. Nothing is asked of bookies. What it concludes follows from
   the records alone, so a bookie whose cookie is gone counts as well.
-- The *check of all ledgers* reads: each ledger is looked at by the `checker`, and marked with the bookies that do not
-  have what they must.
+- The *check of all ledgers* reads: each ledger is sampled by the `checker`, and marked with the bookies that lack
+  entries.
 - The *replicas check* asks each bookie which entries it has of a ledger, all of them, by its index, and tells how many
   ledgers have entries with too few copies. It marks nothing: ledgers that are marked already, and those that are still
   open, are left out. A bookie that cannot be asked counts for nothing. Java's counts only the last part of its walk,
@@ -46,7 +46,7 @@ ENTRIES_IN_A_TURN = 1000
 
 @dataclass(slots=True)
 class AuditReport:
-    """What an audit saw."""
+    """The result of an audit."""
 
     ledgers: int = 0
     """Ledgers looked at."""
@@ -68,7 +68,7 @@ class AuditReport:
 
 @dataclass(slots=True)
 class ReplicasReport:
-    """What the replicas check saw. A ledger is counted once, by the entry of it that has the fewest copies."""
+    """The result of the replicas check. Each ledger is counted once, by its entry with the fewest copies."""
 
     ledgers: int = 0
     """Ledgers looked at."""
@@ -77,7 +77,7 @@ class ReplicasReport:
     NUM_LEDGERS_HAVING_LESS_THAN_WQ_REPLICAS_OF_AN_ENTRY: int = 0
 
     def count(self, metadata: LedgerMetadata, fewest: int) -> None:
-        """One ledger, of which some entry has so few copies."""
+        """Count a ledger whose least replicated entry has `fewest` copies."""
         self.ledgers += 1
         if fewest <= 0:
             self.NUM_LEDGERS_HAVING_NO_REPLICA_OF_AN_ENTRY += 1
@@ -88,7 +88,7 @@ class ReplicasReport:
 
 
 async def walk(driver: MetadataDriver, at_once: int, look: Callable[[int], Awaitable[None]]) -> None:
-    """Look at all ledgers, so many at a time. Raises what looking raises, and `MetadataError`."""
+    """Run a callback on every ledger, with bounded concurrency. Raises its errors, and `MetadataError`."""
     async with aclosing(batches(driver.ledgers, at_once)) as found:
         async for ledgers in found:
             outcomes = await asyncio.gather(*map(look, ledgers), return_exceptions=True)
@@ -100,7 +100,7 @@ async def walk(driver: MetadataDriver, at_once: int, look: Callable[[int], Await
 
 
 async def unneeded(driver: MetadataDriver, bookies: Collection[BookieId]) -> set[BookieId]:
-    """Those of the bookies that no ledger names. Stops reading when none is left. Raises `MetadataError`."""
+    """Return the given bookies that no ledger names. Stops reading when none is left. Raises `MetadataError`."""
     left = set(bookies)
     if left:
         async with aclosing(records(driver.ledgers)) as found:
@@ -151,7 +151,7 @@ async def check_all_ledgers(
     at_once: int,
     in_grace: Callable[[BookieId], bool] = lambda _: False,
 ) -> AuditReport:
-    """Read of every ledger what `percentage` asks for, and mark those that are not whole.
+    """Read `percentage` percent of every ledger's entries, and mark the under-replicated ledgers.
 
     Nothing is marked for a bookie that does not respond while it is `in_grace`. Raises `MetadataError`, `BKError`.
     """
@@ -183,7 +183,7 @@ async def check_all_ledgers(
 
 
 async def _last_confirmed(client: BookKeeper, ledger_id: int) -> int:
-    """-1 if too few bookies respond: one such ledger must not end the check of the others."""
+    """Return the last add confirmed, or -1 if too few bookies respond, so that other ledgers are still checked."""
     try:
         async with client.open_ledger_as_admin(ledger_id) as reader:
             return reader.last_add_confirmed
@@ -209,7 +209,7 @@ async def check_replicas(driver: MetadataDriver, client: BookKeeper) -> Replicas
 
 
 async def _fewest_copies(metadata: LedgerMetadata, client: BookKeeper) -> int:
-    """Of the entry that has the fewest."""
+    """Return the number of copies of the ledger's least replicated entry."""
     replicas = Replicas(client.context, metadata, digest_of(metadata))
     bookies = sorted(bookies_of(metadata))
     listed = dict(zip(bookies, await asyncio.gather(*map(replicas.listed, bookies)), strict=True))

@@ -28,7 +28,7 @@ class Blockers:
         self._probed: dict[int, int] = {}  # ledger -> first entry that has not been read
 
     async def reason(self, ledger_id: int) -> str:
-        """What blocks a ledger, with the remedy; empty if nothing was found yet. Raises `MetadataError`."""
+        """Return what blocks a ledger and the remedy, or "" if nothing was found yet. Raises `MetadataError`."""
         if not await self._driver.underreplication.is_enabled():
             return "autorecovery is disabled; run `bookkeeper shell autorecovery -enable`"
         if await self._driver.auditor.current() is None:
@@ -41,7 +41,7 @@ class Blockers:
         return next(self._obstacles(record, available), "") or await self._unreadable(record)
 
     async def unexplained(self, ledger_id: int) -> str:
-        """Where to look when a ledger stays although `reason` finds nothing. Raises `MetadataError`."""
+        """Return advice for a ledger that makes no progress although `reason` finds nothing. Raises `MetadataError`."""
         owner = await self._driver.underreplication.lock_owner(ledger_id)
         if owner is None:
             return ""
@@ -53,7 +53,7 @@ class Blockers:
                 yield Damage(fragment, frozenset({fragment.ensemble.index(self._bookie)}))
 
     def _obstacles(self, record: LedgerMetadata, available: frozenset[BookieId]) -> Iterator[str]:
-        """Those that the metadata shows, the gravest first."""
+        """Yield the obstacles to repair that the metadata shows, the most serious first."""
         lost = [bookie for bookie in record.last_ensemble[1] if bookie not in available]
         if beyond_recovery(record, lost):
             yield (

@@ -39,7 +39,7 @@ def repair_with(
     *,
     pace: Pace | None = None,
 ) -> Repair:
-    """Repair by these settings. `pace` replaces the throttle given by them and by `time_share`."""
+    """Create a `Repair` from the settings. `pace` replaces the throttle given by them and by `time_share`."""
     context = client.context
     return Repair(
         driver,
@@ -52,7 +52,7 @@ def repair_with(
 
 
 class AutoRecovery:
-    """One process's part of it. `driver` and `client` are open, and stay the caller's."""
+    """The auditor candidate and replication worker of one process. The caller owns the open `driver` and `client`."""
 
     def __init__(
         self,
@@ -62,7 +62,7 @@ class AutoRecovery:
         driver: MetadataDriver,
         client: BookKeeper,
     ) -> None:
-        """`own`: under which name it stands for election."""
+        """`own` is this process's name in the auditor election."""
         self._runtime = runtime
         self._config = config
         self._own = own
@@ -85,7 +85,7 @@ class AutoRecovery:
         self.pace.set_limits(config.replicationRateByBytes, config.replicationTimeShare)
 
     async def run(self) -> None:
-        """Take part, until cancelled."""
+        """Run the replication worker and take part in the auditor election, until cancelled."""
         tasks = TaskScope(self._runtime, "autorecovery")
         self.running = True
         try:
@@ -96,7 +96,7 @@ class AutoRecovery:
             await tasks.close()
 
     async def run_until_restore(self) -> None:
-        """`run`, until the store may hold locks or votes of this session that were given up. Close the driver then."""
+        """Run until a restore may have brought back this session's released locks or votes. Then close the driver."""
 
         def state() -> bytes:
             return b"%d %d" % (self.worker.lock_changes, self._vote_changes)
@@ -122,7 +122,7 @@ class AutoRecovery:
             await asyncio.sleep(RETRY_SECONDS)
 
     async def _serve_a_term(self) -> None:
-        """Be elected, and be the auditor until that is lost."""
+        """Wait to be elected, then run the auditor until the leadership is lost."""
         self._vote_changes += 1
         leadership = await self._driver.auditor.campaign(self._own)
         self._vote_changes += 1
@@ -141,7 +141,7 @@ class AutoRecovery:
 
 
 async def _keep_auditing(auditor: Auditor) -> None:
-    """Restart an auditor that fails, because no other can be elected while this process holds the office."""
+    """Restart an auditor that fails, because no other can be elected while this process is the leader."""
     while True:
         with guarded("auditor"):
             await auditor.run()
@@ -152,7 +152,7 @@ async def _keep_auditing(auditor: Auditor) -> None:
 async def connected(
     runtime: Runtime, config: ServerConfiguration, uri: str = ""
 ) -> AsyncIterator[tuple[MetadataDriver, BookKeeper]]:
-    """A driver and a client of the cluster at `uri`, or at the address in the settings, in one session.
+    """Open a driver and a client that share one session, at `uri` or else at the configured address.
 
     Raises `MetadataError`, `BKError`, `ConfigurationError`.
     """

@@ -1,4 +1,4 @@
-"""Why an entry can or cannot be read: what its bookies say, and what follows from that.
+"""Diagnoses why an entry can or cannot be read, from the responses of its bookies.
 
 Nothing is changed: no ledger is fenced, no writer disturbed. The verdict is a pure function of what was seen.
 """
@@ -24,7 +24,7 @@ LOST = "has lost data, and has not got this entry back"
 
 
 class Registration(StrEnum):
-    """What the metadata store knows of a bookie now."""
+    """A bookie's current registration state in the metadata store."""
 
     WRITABLE = "writable"
     READ_ONLY = "read-only"
@@ -33,7 +33,7 @@ class Registration(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Witness:
-    """One bookie of an entry's write set, and what it said."""
+    """One bookie of an entry's write set, and its response to the read."""
 
     bookie: BookieId
     registration: Registration
@@ -48,7 +48,7 @@ class Witness:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """What follows."""
+    """The conclusion about whether and why an entry is unreadable."""
 
     readable: bool
     summary: str
@@ -58,7 +58,7 @@ class Verdict:
 
 @dataclass(frozen=True, slots=True)
 class Findings:
-    """All that was seen of one entry."""
+    """The evidence collected about one entry."""
 
     metadata: LedgerMetadata
     last_confirmed: int | None
@@ -124,7 +124,7 @@ async def _witnesses(
 
 
 def judge(findings: Findings) -> Verdict:
-    """What follows from what was seen. Pure."""
+    """Derive the verdict from the collected evidence. No I/O."""
     metadata, entry_id = findings.metadata, findings.entry_id
     if entry_id is None:
         if metadata.closed:

@@ -24,7 +24,7 @@ from ..types import BookieId, LedgerState, Quorums
 
 @dataclass(frozen=True, slots=True)
 class Fragment:
-    """What one ensemble of a ledger stores."""
+    """The range of a ledger's entries that one ensemble stores."""
 
     ledger_id: int
     first: int
@@ -70,7 +70,7 @@ class Fragment:
         return min((sum(present[start : start + quorum]) for start in starts), default=quorum)
 
     def ends(self, index: int) -> tuple[int, int] | None:
-        """The first and the last of them; None if there are none."""
+        """Return the first and last entry that the bookie at an index must have, or None if there are none."""
         entries = range(self.first, self.last + 1)
         first = next((entry for entry in entries if self.needs(index, entry)), None)
         if first is None:
@@ -78,8 +78,10 @@ class Fragment:
         return first, next(entry for entry in reversed(entries) if self.needs(index, entry))
 
     def sample(self, index: int, percentage: int, random: Random) -> Iterator[int]:
-        """Entries of an index to look at, ascending: its first, its last, and one out of each of equal stretches
-        between them, if it is one of its own. `percentage`: 0 for the two alone, 100 for all.
+        """Yield a sample of the entries that the bookie at an index must have, ascending.
+
+        It has the first, the last, and a random entry from each equal interval between them, if the bookie must have
+        that one. A `percentage` of 0 gives only the first and last, and 100 gives all.
         """
         ends = self.ends(index)
         if ends is None:
@@ -101,7 +103,7 @@ class Fragment:
             yield last
 
     def gone(self, available: Collection[BookieId]) -> frozenset[int]:
-        """The indexes whose bookies are not among these."""
+        """Return the ensemble indexes whose bookies are not among the given ones."""
         return frozenset(index for index, bookie in enumerate(self.ensemble) if bookie not in available)
 
 

@@ -5,8 +5,8 @@ checker's sample does not look. The bookie's list of entries shows them. A booki
 every entry instead.
 
 Filling a gap needs no fence. It changes no metadata, and it gives a bookie only entries that the writer addressed to
-it. That also holds after the last add confirmed: the writer hears no acknowledgement of the copy, and to a recovery it
-looks like the write-back of a concurrent recovery.
+it. That also holds after the last add confirmed: the writer receives no acknowledgement of the copy, and to a recovery
+it looks like the write-back of a concurrent recovery.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Repair by hand: draining bookies, and waiting until one is drained (spec autorecovery-admin §7.1, §7.2).
+"""Manual repair: `recover` and `decommission` (spec autorecovery-admin §7.1, §7.2).
 
 Theory of operation
 
@@ -68,7 +68,7 @@ MAX_WAITING = 1000
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """What happens, or would happen, to one fragment."""
+    """The completed or planned replacement of bookies in one fragment."""
 
     first: int
     last: int
@@ -83,7 +83,7 @@ class Move:
 
 @dataclass(slots=True)
 class LedgerOutcome:
-    """What happened, or would happen, to one ledger."""
+    """The result of recovering one ledger, or the plan in a dry run."""
 
     ledger_id: int
     fenced: bool = False
@@ -117,7 +117,7 @@ async def ledgers_of(
 
 
 class Recovery:
-    """Gives ledgers others in the place of the source bookies."""
+    """Moves the replicas on the source bookies to other bookies."""
 
     def __init__(
         self,
@@ -129,7 +129,7 @@ class Recovery:
         dry_run: bool,
         lock_seconds: float = LOCK_SECONDS,
     ) -> None:
-        """`skip_open`: leave ledgers alone that are open. `dry_run`: change nothing, and say what would be done."""
+        """`skip_open` skips open ledgers. `dry_run` only reports the planned moves."""
         self._client = client
         self._repair = repair
         self._sources = frozenset(sources)
@@ -164,9 +164,10 @@ class Recovery:
             await tasks.close()
 
     async def recover(self, ledger_id: int, idle: Callable[[], None] = lambda: None) -> LedgerOutcome | None:
-        """One ledger; None if nothing of it is concerned. What goes wrong is in the outcome. Raises `MetadataError`.
+        """Move one ledger's replicas off the source bookies. Returns None if the ledger is not affected.
 
-        `idle` is called when it starts to wait, and when it ends.
+        `idle` is called when it starts to wait, and when it ends. Raises `MetadataError`; other failures are reported
+        in the outcome.
         """
         outcome, started = LedgerOutcome(ledger_id), self._runtime.now()
         try:
@@ -187,7 +188,7 @@ class Recovery:
         return outcome
 
     async def _prepare(self, outcome: LedgerOutcome) -> bool:
-        """Return whether the ledger is concerned, and close it if it is being written to a source."""
+        """Return whether the ledger is affected, and close it if it is being written to a source."""
         ledger_id = outcome.ledger_id
         record = await self._client.get_ledger_metadata(ledger_id, fresh=True)
         if (self._skip_open and record.state is LedgerState.OPEN) or not bookies_of(record) & self._sources:
@@ -224,7 +225,7 @@ class Recovery:
         return Damage(fragment, frozenset(bad))
 
     async def _move_all(self, outcome: LedgerOutcome, idle: Callable[[], None], mover: Mover | None) -> None:
-        """Without a `mover`, only choose the targets."""
+        """Move the ledger's affected fragments. Without a `mover`, only choose the targets."""
         async with self._copying:
             await self._move_fragments(outcome, mover)
         if mover is not None and mover.unstable_seconds:

@@ -1,4 +1,4 @@
-"""Where the copies of a fragment go, and what the ledger's record becomes. No I/O (spec autorecovery-admin §5.3, §5.4).
+"""Chooses a fragment's replacement bookies and builds the new metadata. No I/O (spec autorecovery-admin §5.3, §5.4).
 
 Theory of operation
 
@@ -6,12 +6,12 @@ Theory of operation
   never one that is bad for this fragment, and never one that is in the ensemble already.
 - Where there are not enough others, a bookie that is there and only lacks copies gets them where it is, and of those
   that are gone as many are replaced as can be. Java's worker then does nothing, and a ledger of which two living
-  bookies lack an entry is never whole again in a cluster with one to spare.
+  bookies lack an entry is never fully replicated again in a cluster with one to spare.
 - The record is changed only after every target has acknowledged every entry that is its own. Before that, readers would
   be sent to copies that are not there, and recovery would count their absence as proof.
 - The change goes through only if the fragment is as it was when its copies were planned. If another repair has changed
   its ensemble meanwhile, the same bookie could come to stand in it twice, and a ledger with two copies on one bookie
-  has one copy. Then the ledger is looked at again.
+  has one copy. Then the ledger is checked again.
 - Where nothing is missing, but an ensemble does not adhere to the placement policy, the policy says which bookies it
   should have instead; the indexes that get another one are copied in the same way. Members may change places.
 """
@@ -31,11 +31,11 @@ Choose = Callable[[Sequence[BookieId], int, Sequence[BookieId]], BookieId]
 
 
 class SupersededError(BookKeeperError):
-    """The ledger was changed by another client after its copies were planned: look at it again."""
+    """Another client changed the ledger after its copies were planned, so it must be checked again."""
 
 
 def targets(fragment: Fragment, bad: Collection[int], choose: Choose) -> dict[int, BookieId]:
-    """A new bookie for each of these indexes. Raises `NotEnoughBookiesError`."""
+    """Choose a replacement bookie for each of these ensemble indexes. Raises `NotEnoughBookiesError`."""
     chosen, refusal = _targets(fragment, sorted(bad), choose, ())
     if refusal is not None:
         raise refusal
@@ -45,7 +45,7 @@ def targets(fragment: Fragment, bad: Collection[int], choose: Choose) -> dict[in
 def possible_targets(
     fragment: Fragment, bad: Collection[int], choose: Choose, writable: Collection[BookieId]
 ) -> dict[int, BookieId]:
-    """A bookie for as many of these indexes as possible, its own if that is `writable` and no other is left.
+    """Choose replacements for as many indexes as possible. Without a spare, an index keeps a `writable` bookie.
 
     Raises `NotEnoughBookiesError` if there is none at all.
     """
@@ -59,7 +59,7 @@ def possible_targets(
 def _targets(
     fragment: Fragment, bad: Sequence[int], choose: Choose, writable: Collection[BookieId]
 ) -> tuple[dict[int, BookieId], NotEnoughBookiesError | None]:
-    """Also why one of the indexes got none."""
+    """Return the chosen bookies by ensemble index, and the error if an index got none."""
     ensemble = list(fragment.ensemble)
     excluded = [fragment.ensemble[index] for index in sorted(bad)]
     chosen: dict[int, BookieId] = {}
@@ -86,7 +86,7 @@ def misplaced(metadata: LedgerMetadata, judge: Callable[[Sequence[BookieId], Quo
 
 
 def differences(fragment: Fragment, ensemble: Sequence[BookieId]) -> dict[int, BookieId]:
-    """The indexes at which this ensemble has other bookies than the fragment, and which."""
+    """Return the bookies of this ensemble that differ from the fragment's, by index."""
     pairs = zip(fragment.ensemble, ensemble, strict=True)
     return {index: new for index, (old, new) in enumerate(pairs) if new != old}
 
@@ -103,7 +103,7 @@ def is_moved(record: LedgerMetadata, fragment: Fragment, chosen: Mapping[int, Bo
 
 
 def moved(record: LedgerMetadata, fragment: Fragment, chosen: Mapping[int, BookieId]) -> LedgerMetadata:
-    """The record with the new bookies. Raises `SupersededError` if the fragment is not what it was."""
+    """Return the metadata with the new bookies. Raises `SupersededError` if the fragment has changed."""
     following = record.next_ensemble_change(fragment.first)
     end = following - 1 if following != -1 else max(record.last_entry_id, fragment.first - 1)
     if record.ensembles.get(fragment.first) != fragment.ensemble or end != fragment.last:

@@ -1,4 +1,4 @@
-"""Making one ledger whole: what is missing is copied, then the record is changed (spec autorecovery-admin §4.3, §5.3).
+"""Re-replicates one ledger: copies missing entries, then updates its metadata (spec autorecovery-admin §4.3, §5.3).
 
 Theory of operation
 
@@ -56,7 +56,7 @@ MAX_UNREADABLE = 50_000
 
 
 class Repair:
-    """Makes ledgers whole."""
+    """Finds and re-replicates the under-replicated fragments of ledgers."""
 
     def __init__(
         self,
@@ -134,7 +134,7 @@ class Repair:
         return mark is not None and any(bookie in mark.replicas for bookie in record.last_ensemble[1])
 
     async def damages(self, metadata: LedgerMetadata, last_confirmed: int, percentage: int) -> list[Damage]:
-        """The fragments of a ledger that are not whole. Raises `MetadataError`."""
+        """Return a ledger's under-replicated fragments. Raises `MetadataError`."""
         return await self._checker.check(metadata, last_confirmed, await self.standing.available(), percentage)
 
     async def fill_gaps(self, record: LedgerMetadata, last_confirmed: int, percentage: int) -> list[Damage]:
@@ -198,7 +198,7 @@ class Repair:
         return copied
 
     async def repair(self, mover: Mover, record: LedgerMetadata, damages: Sequence[Damage]) -> int:
-        """Repair those of these fragments that are settled; returns how many were. Others are logged."""
+        """Repair the given fragments that can no longer grow, and return how many succeeded. Others are logged."""
         repaired = 0
         before = await self.standing.available()
         for damage in damages:
@@ -217,7 +217,7 @@ class Repair:
         return repaired
 
     def _failed(self, fragment: Fragment, error: BookKeeperError) -> None:
-        """A fragment could not be repaired. Raises the error again if it is the store that fails."""
+        """Count and log a fragment's failed repair. Re-raises a `MetadataError`."""
         if isinstance(error, MetadataError):
             raise error
         self.stats.fragments_failed += 1
@@ -228,8 +228,10 @@ class Repair:
         )
 
     async def adhere(self, mover: Mover, record: LedgerMetadata) -> bool:
-        """Move the fragments of a closed ledger that do not lie as the placement policy wants, where there are bookies
-        for that; False if one that could be moved was not. Raises `MetadataError`."""
+        """Move a closed ledger's fragments that violate the placement policy, where suitable bookies exist.
+
+        Returns False if a possible move failed. Raises `MetadataError`.
+        """
         placement = self._context.placement
         await self.standing.writable()
         found = misplaced(record, placement.adherence)
@@ -252,7 +254,7 @@ class Repair:
     async def targets(
         self, record: LedgerMetadata, damage: Damage, excluded: Collection[BookieId] = ()
     ) -> dict[int, BookieId]:
-        """A bookie for each bad index, none of `excluded`. Raises `NotEnoughBookiesError`."""
+        """Choose a replacement bookie for each bad index, none of `excluded`. Raises `NotEnoughBookiesError`."""
         await self.standing.writable()  # refreshes the placement policy's bookies and groups
         return targets(damage.fragment, damage.bad, self._choice(record, excluded))
 
@@ -269,7 +271,7 @@ class Repair:
         await self._copier(record).probe(damage.fragment, entry_ids, damage.bookies)
 
     def _choice(self, record: LedgerMetadata, excluded: Collection[BookieId] = ()) -> Choose:
-        """By the placement policy."""
+        """Return a function that chooses a replacement bookie by the placement policy."""
 
         def choose(ensemble: Sequence[BookieId], index: int, others: Sequence[BookieId]) -> BookieId:
             return self._context.placement.replace(
@@ -288,8 +290,7 @@ class Repair:
         return await mover.move(record, {damage.fragment: await self.targets(record, damage, excluded)}, damage.bookies)
 
     async def mend(self, record: LedgerMetadata, fragment: Fragment, index: int, first: int, last: int) -> None:
-        """Give the bookie at an index of a fragment its copies of entries `first` to `last` again, where it is. They
-        must be confirmed. The record stays as it is.
+        """Rewrite the confirmed entries `first` to `last` on the bookie at an index. Changes no metadata.
 
         Raises `ReadError` if no other bookie has one of them, the `BKError` of a bookie that does not take it.
         """

@@ -20,7 +20,7 @@ POLL_SECONDS = 1.0
 
 
 def grace_seconds(config: ServerConfiguration) -> int:
-    """An explicit `lostBookieRecoveryDelay` takes precedence over the default grace period."""
+    """Return the grace period for restarts. An explicit `lostBookieRecoveryDelay` overrides its default."""
     given = config.model_fields_set
     if "lostBookieRecoveryDelay" in given and "bookieRestartGracePeriodSec" not in given:
         return 0

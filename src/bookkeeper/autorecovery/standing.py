@@ -16,10 +16,10 @@ MOMENT_SECONDS = 1.0
 
 
 class Standing:
-    """Which bookies are there, for workers that ask for every ledger: what was seen a moment ago is good enough.
+    """Caches the registered bookies briefly, because workers need them for every ledger.
 
-    A bookie that has gone since does not answer, and one that has come back holds what it held. Who decides about lost
-    bookies, as the auditor does, asks the store.
+    A stale list is harmless: a bookie that has left does not respond, and one that has returned still has its data.
+    Code that declares bookies lost, such as the auditor, reads the store instead.
     """
 
     def __init__(self, driver: MetadataDriver, context: ClientContext) -> None:
@@ -31,12 +31,12 @@ class Standing:
         self._java: dict[BookieId, bool] = {}
 
     async def writable(self) -> frozenset[BookieId]:
-        """Raises `MetadataError`."""
+        """Return the writable bookies. Raises `MetadataError`."""
         await self._look()
         return self._writable
 
     async def available(self) -> frozenset[BookieId]:
-        """For writes, or for reads only. Raises `MetadataError`."""
+        """Return the writable and the read-only bookies. Raises `MetadataError`."""
         await self._look()
         return self._writable | self._read_only
 
@@ -56,7 +56,7 @@ class Standing:
         self._seen_at = float("-inf")
 
     async def _look(self) -> None:
-        """The placement policy looks, too."""
+        """Reload the bookies and refresh the placement policy, if the cache has expired."""
         now = self._context.runtime.now()
         if now - self._seen_at < MOMENT_SECONDS:
             return

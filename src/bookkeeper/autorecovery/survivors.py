@@ -15,7 +15,7 @@ from .gaps import WINDOW
 
 
 class Survivors:
-    """One survey of one ledger. It changes nothing. An error never counts as a missing entry, but as a doubt."""
+    """Searches the bookies for one ledger's entries, read-only. An error counts as unknown, never as missing."""
 
     def __init__(self, replicas: Replicas) -> None:
         self._replicas = replicas

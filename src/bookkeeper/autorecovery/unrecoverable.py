@@ -56,7 +56,7 @@ class Loss:
 
 
 class Unrecoverable:
-    """All calls raise `MetadataError`."""
+    """Finds unrecoverable ledgers and accepts their losses. All calls raise `MetadataError`."""
 
     def __init__(self, driver: MetadataDriver, client: BookKeeper, repair: Repair, gone: Collection[str] = ()) -> None:
         """`gone` lists what will never return: bookie ids, and disks as `BOOKIE:DIRECTORY`."""
@@ -175,7 +175,10 @@ class Unrecoverable:
     async def _obstacles(
         self, named: Collection[BookieId], absent: Collection[BookieId], survivors: Survivors
     ) -> list[str]:
-        """Call this after the survey, so that it sees a disk that was taken out of use meanwhile."""
+        """Return the reasons why the loss cannot be accepted yet.
+
+        Call this after the survey, so that it sees a disk that was taken out of use meanwhile.
+        """
         found: list[str] = []
         status = await RestoreRecords(self._driver, await self._driver.admin.instance_id()).status()
         if status is not None and not status.suspected:

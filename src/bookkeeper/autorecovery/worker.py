@@ -1,13 +1,12 @@
-"""The replication worker: takes marked ledgers and makes them whole (spec autorecovery-admin §4).
+"""The replication worker: re-replicates the ledgers marked as under-replicated (spec autorecovery-admin §4).
 
 Theory of operation
 
-A worker locks a marked ledger, looks which of its fragments are not whole, repairs those (`repair`), looks again, and
-takes the mark away if nothing is missing any more. The store takes it away only if nobody marked the ledger anew since
-it was locked.
+A worker locks a marked ledger, finds its under-replicated fragments, repairs them (`repair`), checks again, and removes
+the mark if nothing is missing. The store removes it only if nobody has marked the ledger again since it was locked.
 
 - *Several at once.* A small ledger costs mostly round trips to the metadata store, one after the other; so
-  `rwLedgersAtOnce` ledgers are under way together. They are taken one after the other, and share the throttles.
+  `rwLedgersAtOnce` ledgers are repaired concurrently. They are taken one after the other, and share the throttles.
 - *Placement.* With `repairedPlacementPolicyNotAdheringBookieEnabled`, a closed ledger that lies where the placement
   policy does not want it is moved as well, once nothing else is missing of it or as far as that can be copied.
 - *Open ledgers.* Gaps are filled in place, but a fragment that is being written is not moved: its writer replaces a
@@ -89,8 +88,8 @@ class ReplicationWorker:
         self._client = client
         self._repair = repair
         self._restarts = Restarts(runtime, config, driver)
-        self._tasks = TaskScope(runtime, "replication worker", lambda *_: None)  # who waits for a task has its error
-        self._taking = asyncio.Lock()  # one looks for marks: all see the same
+        self._tasks = TaskScope(runtime, "replication worker", lambda *_: None)  # each task's error is awaited
+        self._taking = asyncio.Lock()  # one task polls at a time, since all would see the same marks
         self._checking_restarts = asyncio.Lock()  # waiting ledgers share one refresh of the bookies
         self.lock_changes = 0
         """How often it has taken or released a lock."""
@@ -104,11 +103,11 @@ class ReplicationWorker:
 
     @property
     def kept(self) -> int:
-        """Locks of ledgers that wait."""
+        """The number of locks held for ledgers whose repair is deferred."""
         return len(self._kept)
 
     async def run(self) -> None:
-        """Repair what is marked, until cancelled."""
+        """Repair marked ledgers until cancelled."""
         try:
             self._tasks.spawn(self._watch_arrivals(), name="bookies")
             at_once = range(self._config.rwLedgersAtOnce)
@@ -127,7 +126,7 @@ class ReplicationWorker:
             await asyncio.sleep(self._config.rwRereplicateBackoffMs / 1000)
 
     def _report_pause(self, error: Exception) -> None:
-        """All concurrent repairs meet the same error, again and again."""
+        """Log a pause at a limited rate, because all concurrent repairs keep hitting the same error."""
         now = self._runtime.now()
         if now >= self._quiet_until:
             log.warning("re-replication paused: %s", error)
@@ -160,7 +159,7 @@ class ReplicationWorker:
             return lock
 
     async def next(self) -> bool:
-        """Wait for a marked ledger and repair it; whether it is whole now.
+        """Wait for a marked ledger, repair it, and return whether it is now fully replicated.
 
         Raises `MetadataError`, `BKError`, `LockLostError`.
         """
@@ -243,7 +242,7 @@ class ReplicationWorker:
     # --- locks that are kept ---
 
     def _wait_after_failure(self, ledger_id: int) -> float:
-        """Seconds for which the lock of a ledger is kept that could not be repaired."""
+        """Return the seconds for which to keep a ledger's lock after a failed repair."""
         failures = self._failures.pop(ledger_id, 0)
         self._failures[ledger_id] = failures + 1
         while len(self._failures) > MOST_KEPT:
@@ -257,7 +256,7 @@ class ReplicationWorker:
         self._tasks.spawn(self._hold(lock, work), name=f"kept lock of ledger {lock.ledger_id}")
 
     async def _hold(self, lock: LedgerLock, work: Callable[[], Coroutine[Any, Any, bool | None]]) -> None:
-        """A lock that is lost is let go at once: its ledger may come to this worker again, with a new one."""
+        """Run deferred work under a lock. A lost lock is dropped at once, as this worker may lock the ledger again."""
         with guarded("deferred repair"):
             try:
                 if await while_held(self._tasks, lock, work()):

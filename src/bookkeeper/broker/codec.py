@@ -65,7 +65,7 @@ class Field:
 
 @final
 class Decoder:
-    """Reads `data[at:end]`. Its methods raise `ValueError` or `IndexError` for malformed input.
+    """Decodes a Kafka message from `data[at:end]`. Its methods raise `ValueError` or `IndexError` if it is malformed.
 
     They raise `LargeMessage` after `at_once` elements.
     """
@@ -93,7 +93,7 @@ class Decoder:
         return result
 
     def steps(self, layout: Field, result: dict[str, Any]) -> Iterator[None]:
-        """Like `struct`, but fill `result`, and yield after each inner struct."""
+        """Decode a struct into `result`, yielding after each nested struct so that other tasks can run."""
         result.update(layout.absent)
         for field in layout.fields:
             if not field.array:
@@ -209,7 +209,7 @@ class Encoder:
             self.out.append(0)
 
     def steps(self, layout: Field, message: dict[str, Any]) -> Iterator[None]:
-        """Like `struct`, but yield after each inner struct."""
+        """Encode a struct, yielding after each nested struct so that other tasks can run."""
         for field in layout.fields:
             value: Any = message.get(field.name, field.default)
             if field.array and field.kind == STRUCT and value:
@@ -295,7 +295,7 @@ def write_varint(out: BytesWriter, value: i64) -> None:
 def encode_frame(
     header: bytes, layout: Field, flexible: bool, message: dict[str, Any], at_once: int = 1 << 40
 ) -> list[bytes]:
-    """Return the pieces of a frame. See `Encoder`."""
+    """Encode a header and a message as a size-prefixed frame, and return its buffers."""
     encoder = Encoder(header, flexible, at_once)
     encoder.struct(layout, message)
     return encoder.finish()

@@ -36,7 +36,7 @@ _LAST_CLOCK_TXID: Final = 9_999_999_999_999
 
 @final
 class _Cursor:
-    """Reads `data[at:end]`. Raises `ValueError` for malformed input."""
+    """Reads varints and byte strings from `data[at:end]`. Raises `ValueError` for malformed input."""
 
     def __init__(self, data: bytes, at: i64) -> None:
         self.data = data
@@ -139,7 +139,7 @@ def validate(data: bytes, start: int, count: int, base_time: int) -> Summary:
 
 
 def value_prefixes(data: bytes, start: int) -> set[bytes]:
-    """Return how the non-null values of validated records begin. For typed rows, that identifies their schema."""
+    """Return the distinct prefixes of validated records' non-null values, which identify typed rows' schemas."""
     source, prefixes = _Cursor(data, start), set()
     while source.at < source.end:
         size = source.signed()
@@ -177,7 +177,10 @@ class EntryBuilder:
         self._out.write(prefix)
 
     def convert(self, data: bytes, start: int, skip: int, base_time: int, same_time: bool) -> list[tuple[bytes, int]]:
-        """Return each body and its record count. Omits the first `skip` records; `same_time` ignores their deltas."""
+        """Convert a batch's records, and return each entry body with its record count.
+
+        Omits the first `skip` records. With `same_time`, all records get the timestamp `base_time`.
+        """
         source, base = _Cursor(data, start), i64(base_time)
         for _ in range(skip):
             source.skip(source.signed())
@@ -311,7 +314,7 @@ class RecordsBuilder:
         return True
 
     def _add_keyed(self, source: _Cursor, time: i64) -> bool:
-        """Return False for a payload that is not valid kv1. It is then served as a plain value."""
+        """Add a record from a keyed (kv1) payload. Returns False if it is invalid; it is then served as a value."""
         if source.end - source.at < 4:
             return False
         flags = i64(read_i32_be(source.data, source.skip(4))) ^ _KV1

@@ -1,7 +1,7 @@
 """The contract between the program and its metadata stores (spec metadata §12).
 
 The interface speaks of ledgers, bookies and cookies, not of keys and nodes, because the layouts of ZooKeeper and
-etcd are fixed by the Java system and differ in shape. Everything above this floor uses only this interface.
+etcd are fixed by the Java system and differ in shape. Everything above this layer uses only this interface.
 
 Theory of operation
 
@@ -113,7 +113,7 @@ class LedgerRange:
 
 @dataclass(frozen=True, slots=True)
 class UnderreplicatedLedger:
-    """A mark: the ledger lost these replicas."""
+    """An under-replication mark: a ledger and the bookies whose replicas it has lost."""
 
     ledger_id: int
     replicas: tuple[str, ...]
@@ -133,22 +133,22 @@ class LedgerStore(Protocol):
     """Ledger metadata records."""
 
     async def create(self, ledger_id: int, metadata: LedgerMetadata) -> Versioned[LedgerMetadata]:
-        """Raises `LedgerExists`."""
+        """Store a new ledger's metadata. Raises `LedgerExists`."""
 
     async def read(self, ledger_id: int, *, fresh: bool = False) -> Versioned[LedgerMetadata]:
-        """With `fresh`, the record is up to date. Raises `NoSuchLedger`, `CorruptMetadata`."""
+        """Read a ledger's metadata, which may be stale unless `fresh`. Raises `NoSuchLedger`, `CorruptMetadata`."""
 
     async def write(self, ledger_id: int, metadata: LedgerMetadata, expected: Version) -> Versioned[LedgerMetadata]:
-        """Compare-and-set. Raises `VersionConflict`, `NoSuchLedger`."""
+        """Replace a ledger's metadata by compare-and-set. Raises `VersionConflict`, `NoSuchLedger`."""
 
     async def remove(self, ledger_id: int, expected: Version = ANY) -> None:
-        """Remove; an absent ledger is a success. Raises `VersionConflict`."""
+        """Remove a ledger's metadata, if it exists. Raises `VersionConflict`."""
 
     def watch(self, ledger_id: int) -> AsyncGenerator[Versioned[LedgerMetadata] | None, None]:
-        """The record and its changes; None once when it is absent, then the end."""
+        """Yield a ledger's metadata and its updates. If the ledger is absent, yield None and stop."""
 
     def ranges(self, op_timeout: float | None = None) -> AsyncGenerator[LedgerRange, None]:
-        """All ledger ids in non-empty ranges, strictly ascending over the whole walk; complete or raising.
+        """Yield all ledger ids in non-empty ranges, strictly ascending. Raises rather than omit any.
 
         Records read after a range are at least as new as that range.
         """
@@ -163,10 +163,10 @@ class BookieRegistry(Protocol):
     """The bookie's side of registration."""
 
     async def register(self, bookie_id: BookieId, mode: Mode, info: BookieServiceInfo) -> None:
-        """Raises `AlreadyRegistered` when another session keeps the id for a whole session timeout."""
+        """Register a bookie. Raises `AlreadyRegistered` if another session keeps the id for a full session timeout."""
 
     async def unregister(self, bookie_id: BookieId, mode: Mode) -> None:
-        """Absent: success."""
+        """Remove the registration. Does nothing if there is none."""
 
     async def is_registered(self, bookie_id: BookieId) -> bool: ...
 
@@ -182,7 +182,7 @@ class BookieDirectory(Protocol):
         """Every bookie that has a cookie."""
 
     async def info(self, bookie_id: BookieId) -> BookieServiceInfo:
-        """What the bookie published. Raises `NoSuchBookie` when it is not registered."""
+        """Return the bookie's service info. Raises `NoSuchBookie` if it is not registered."""
 
     def watch(self, mode: Mode) -> AsyncGenerator[Versioned[frozenset[BookieId]], None]: ...
 
@@ -191,16 +191,16 @@ class CookieStore(Protocol):
     """Bookie cookies, as bytes."""
 
     async def create(self, bookie_id: BookieId, data: bytes) -> Version:
-        """Raises `CookieExists`."""
+        """Store a bookie's first cookie. Raises `CookieExists`."""
 
     async def read(self, bookie_id: BookieId) -> Versioned[bytes]:
-        """Raises `CookieNotFound`."""
+        """Return a bookie's cookie and its version. Raises `CookieNotFound`."""
 
     async def write(self, bookie_id: BookieId, data: bytes, expected: Version) -> Version:
-        """Raises `CookieNotFound`, `CookieConflict`."""
+        """Replace a bookie's cookie. Raises `CookieNotFound`, `CookieConflict`."""
 
     async def remove(self, bookie_id: BookieId, expected: Version) -> None:
-        """Raises `CookieNotFound`, `CookieConflict`."""
+        """Delete a bookie's cookie. Raises `CookieNotFound`, `CookieConflict`."""
 
 
 class LedgerLock(Protocol):
@@ -226,7 +226,7 @@ class UnderreplicationStore(Protocol):
     """Marks and locks of under-replicated ledgers (spec metadata §9)."""
 
     async def mark(self, ledger_id: int, missing: Sequence[str]) -> None:
-        """Always changes the mark's version, so that a repair already in progress does not clear this report."""
+        """Mark a ledger as under-replicated. The version always changes, so a running repair cannot clear the mark."""
 
     async def info(self, ledger_id: int) -> UnderreplicatedLedger | None: ...
 
@@ -238,7 +238,7 @@ class UnderreplicationStore(Protocol):
         """Lock some marked, unlocked ledger; None if there is none."""
 
     async def get(self) -> LedgerLock:
-        """`poll`, waiting until there is one."""
+        """Wait for a marked, unlocked ledger, and lock it."""
 
     async def acquire(self, ledger_id: int, *, with_mark: bool = False) -> LedgerLock:
         """Lock a ledger, marked or not. `with_mark`: `mark_replicated` deletes the mark that it has now; without, it
@@ -249,10 +249,10 @@ class UnderreplicationStore(Protocol):
     async def lock_owner(self, ledger_id: int) -> str | None: ...
 
     async def enable(self) -> None:
-        """Raises `AlreadyEnabled`."""
+        """Enable re-replication. Raises `AlreadyEnabled`."""
 
     async def disable(self) -> None:
-        """Raises `AlreadyDisabled`."""
+        """Disable re-replication. Raises `AlreadyDisabled`."""
 
     async def is_enabled(self) -> bool: ...
 
@@ -277,7 +277,7 @@ class UnderreplicationStore(Protocol):
 
 
 class Leadership(Protocol):
-    """Being the auditor."""
+    """The leadership held by the elected auditor."""
 
     lost: asyncio.Event
 
@@ -286,7 +286,7 @@ class Leadership(Protocol):
 
 class AuditorElection(Protocol):
     async def campaign(self, bookie_id: BookieId) -> Leadership:
-        """Returns when elected; cancellable."""
+        """Join the auditor election and wait until elected. May be cancelled."""
 
     async def current(self) -> BookieId | None: ...
 
@@ -295,7 +295,7 @@ class LayoutStore(Protocol):
     async def read(self) -> LedgerLayout | None: ...
 
     async def create(self, layout: LedgerLayout) -> None:
-        """Raises `LayoutExists`."""
+        """Store the cluster's ledger layout. Raises `LayoutExists`."""
 
     async def delete(self) -> None: ...
 
@@ -312,15 +312,15 @@ class ClusterAdmin(Protocol):
     async def instance_id(self) -> str | None: ...
 
     async def init_new_cluster(self) -> bool:
-        """False if it exists."""
+        """Initialise a new cluster's metadata. Returns False if the cluster already exists."""
 
     async def prepare_format(self) -> bool:
-        """True if there is old data."""
+        """Prepare the store for formatting, and return whether it has old data."""
 
     async def format(self) -> None: ...
 
     async def nuke(self) -> bool:
-        """False if bookies are alive or unknown data was found."""
+        """Delete the cluster's metadata. Returns False if bookies are running or unknown data was found."""
 
 
 class RestoreStore(Protocol):

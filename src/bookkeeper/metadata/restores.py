@@ -41,7 +41,7 @@ UNREPORTED_REMEDY = (
 
 @dataclass(frozen=True, slots=True)
 class Hold:
-    """Bookies delete no ledger until nothing is at risk, or the operator removes this record."""
+    """Suspends garbage collection on the bookies until nothing is at risk, or the operator removes this record."""
 
     reason: str
     time_ms: int
@@ -156,11 +156,11 @@ class RestoreRecords:
         return await self._read(f"bookie-{bookie}", Witness(UNKNOWN))
 
     async def write_witness(self, bookie: BookieId, witness: Witness, expected: Version | None) -> None:
-        """Compare-and-set, so that a restore between the read and this write is not covered up."""
+        """Write a bookie's record by compare-and-set, so that a restore since the read is still detected."""
         await self._write(f"bookie-{bookie}", witness, expected)
 
     async def status(self) -> HoldStatus | None:
-        """None if there is neither a hold nor a suspicion."""
+        """Return the garbage collection hold and the bookies' reports, or None without a hold or a suspicion."""
         hold = await self.hold_or_suspicion()
         if hold is None:
             return None

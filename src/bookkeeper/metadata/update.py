@@ -16,9 +16,9 @@ async def update_ledger(
     needs: Callable[[LedgerMetadata], bool],
     transform: Callable[[LedgerMetadata], LedgerMetadata],
 ) -> Versioned[LedgerMetadata]:
-    """Make the record such that `needs` is false of it, and return it.
+    """Update a ledger's metadata by compare-and-set until `needs` returns False for it, and return it.
 
-    Both functions are pure and run again on each attempt, on the record read anew after another client changed it;
+    Both functions are pure and run again on each attempt, on the record read again after another client changed it;
     either may raise to give up (closing a ledger that was closed differently). There is no limit of attempts: a
     conflict means that another client made progress. A caller with a copy that may change meanwhile installs the
     result only if its version is greater than that of the copy. Raises what the store raises, except
@@ -34,7 +34,7 @@ async def update_ledger(
 
 
 async def remove_ledger(store: LedgerStore, ledger_id: int, meant: Callable[[LedgerMetadata], bool]) -> bool:
-    """Remove the very version of a record that `meant` accepts. Returns False if it refuses the record.
+    """Remove a ledger's metadata at the version that `meant` accepts. Returns False if `meant` rejects it.
 
     An id alone does not identify a ledger, because applications can choose ids. An absent ledger is a success, and
     an unreadable record is removed unasked.

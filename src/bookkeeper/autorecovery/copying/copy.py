@@ -5,7 +5,7 @@ Theory of operation
 - Entries go in *stretches* of at most one piece (`pace`). A batch read is limited by the bookie. For single reads the
   count is estimated from the sizes seen so far, beginning with `rereplicationEntryBatchSize`.
 - What is written is what was read: the stored bytes, with their digest, once that has been verified. The recovery flag
-  lets it pass fences. Java packages entries anew; readers cannot tell.
+  lets it pass fences. Java re-encodes entries; readers cannot tell.
 - While one stretch is written the next is read: no more than two are held.
 - How many bytes are read in a second: see `pace`.
 - An entry is copied when all that need it have acknowledged it. The first failure ends the copy. What was written stays
@@ -41,20 +41,20 @@ BATCH_ENTRIES = 1024
 
 @dataclass(slots=True)
 class Progress:
-    """What was copied: entries and bytes as they are stored, each counted once however many bookies needed it."""
+    """The entries and stored bytes copied so far, each counted once however many bookies needed it."""
 
     entries: int = 0
     bytes: int = 0
 
     @property
     def entry_size(self) -> int:
-        """On average, at least 1."""
+        """The average size of the copied entries, at least 1."""
         return max(1, self.bytes // max(1, self.entries))
 
 
 @dataclass(slots=True)
 class Stretch:
-    """Entries, and which of them each target needs."""
+    """A batch of entries to copy, and which of them each target bookie needs."""
 
     needed: Mapping[BookieId, Sequence[int]]
     entries: Mapping[int, bytes]
@@ -75,8 +75,7 @@ class Copier:
         first_stretch: int,
         stats: WorkerStats,
     ) -> None:
-        """`first_stretch`: entries that are copied together before anything is known of their size. `stats`: where it
-        is counted."""
+        """`first_stretch` is the number of entries in the first batch, before their sizes are known."""
         self._context = context
         self._replicas = replicas
         self._master_key = master_key
@@ -122,7 +121,7 @@ class Copier:
         avoided: Sequence[BookieId],
         only: Container[int] | None,
     ) -> AsyncIterator[Stretch]:
-        """Read the fragment, stretch by stretch."""
+        """Read the fragment in batches."""
         sources = Sources(self._context, self._replicas, fragment, avoided)
         at = fragment.first
         while at <= fragment.last:
@@ -180,8 +179,10 @@ class _Targets:
         self._done: asyncio.Future[None] | None = None
 
     async def write(self, stretch: Stretch) -> None:
-        """Returns when every entry is acknowledged by every bookie that needs it. Raises the `BKError` of the first
-        that does not take one."""
+        """Send the entries, and wait until each is acknowledged by every bookie that needs it.
+
+        Raises the `BKError` of the first bookie that fails.
+        """
         assert self._done is None or self._done.done(), "one stretch at a time"
         self._unanswered = {bookie: set(wanted) for bookie, wanted in stretch.needed.items()}
         self._done = asyncio.get_running_loop().create_future()
@@ -198,7 +199,7 @@ class _Targets:
         return channel
 
     def close(self) -> None:
-        """Hear no more."""
+        """Close the channels to the target bookies."""
         for channel in self._channels.values():
             channel.close()
 
@@ -218,7 +219,7 @@ class _Targets:
         self._fail(error)
 
     def on_writable(self, bookie: BookieId) -> None:
-        """A stretch is sent whatever is on its way: it is small."""
+        """Do nothing: a batch is small, so it is sent without flow control."""
 
     def _fail(self, error: BKError) -> None:
         if self._done is not None and not self._done.done():

@@ -88,7 +88,7 @@ class Sources:
         return {}
 
     async def read(self, entry_ids: Sequence[int]) -> dict[int, bytes]:
-        """All of these entries. Raises `ReadError` for the first one that has no readable copy."""
+        """Read the given entries. Raises `ReadError` for the first one that has no readable copy."""
         size = len(self._fragment.ensemble)
         orders = [*map(self._order, range(size))]
         found: dict[int, bytes] = {}

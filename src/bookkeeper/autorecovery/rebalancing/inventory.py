@@ -60,7 +60,7 @@ class Inventory:
     _custom: dict[tuple[tuple[str, bytes], ...], Mapping[str, bytes]] = field(default_factory=dict)
 
     def add(self, record: LedgerMetadata, hindrance: str = "") -> None:
-        """Equal ids and custom metadata are stored once, because all ledgers are kept in memory."""
+        """Add a ledger. Equal bookie ids and custom metadata are shared, because all ledgers are kept in memory."""
         ensembles = tuple(tuple(BookieId(sys.intern(each)) for each in some) for some in record.ensembles.values())
         sizes = tuple(replica_sizes(record))
         for ensemble, size in zip(ensembles, sizes, strict=True):
@@ -76,7 +76,10 @@ class Inventory:
 
 
 async def read_bookies(driver: MetadataDriver, client: BookKeeper, max_usage: float) -> dict[BookieId, Bookie]:
-    """`max_usage` is the fraction of a disk that moves may fill. Raises `BKError`, `MetadataError`."""
+    """Read the capacity and state of each responding bookie. Raises `BKError`, `MetadataError`.
+
+    `max_usage` is the fraction of a disk that moves may fill.
+    """
     space = {bookie: info for bookie, info in (await client.bookie_info()).items() if info.total > 0}
     writable, refilling = (await driver.discovery.list(Mode.WRITABLE)).value, await refilling_bookies(driver)
     stuck = {bookie for bookie, health in (await read_health(driver, refilling)).items() if health.unrestored_count}
@@ -105,7 +108,10 @@ async def read_marks(driver: MetadataDriver) -> Collection[int]:
 async def read_inventory(
     driver: MetadataDriver, client: BookKeeper, max_usage: float, excluded: Mapping[int, str]
 ) -> Inventory:
-    """`excluded` gives the ledgers that must stay where they are, with the reason. Raises as `read_bookies`."""
+    """Read all bookies and ledgers for planning. Raises `BKError`, `MetadataError`.
+
+    `excluded` maps the ledgers that must not move to the reason.
+    """
     await client.context.placement.refresh()
     inventory = Inventory(await read_bookies(driver, client, max_usage))
     marked = await read_marks(driver)

@@ -41,7 +41,7 @@ Limit = Callable[[BookieId, BookieId], float]
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """One replica of one fragment."""
+    """A planned move of one replica of one fragment."""
 
     first_entry: int
     source: BookieId

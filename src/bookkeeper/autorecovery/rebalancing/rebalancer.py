@@ -63,7 +63,7 @@ class Goal:
 
 
 class Rebalancer:
-    """One run. `driver` and `client` are open, and stay the caller's."""
+    """One rebalancing run. The caller owns the open `driver` and `client`."""
 
     def __init__(self, config: ServerConfiguration, driver: MetadataDriver, client: BookKeeper, goal: Goal) -> None:
         self._runtime = runtime = client.context.runtime
@@ -86,7 +86,7 @@ class Rebalancer:
         self.status = RebalanceStatus(runtime.hostname(), drain=[*goal.drain])
 
     async def plan(self, *, resume: bool = False) -> Plan:
-        """Changes nothing. Raises `IllegalOpError` if a bookie to drain is down; `BKError`, `MetadataError`."""
+        """Only plan the moves. Raises `IllegalOpError` if a bookie to drain is down; `BKError`, `MetadataError`."""
         excluded = {each: error for each, error in self.failed.items() if self._attempts[each] >= MAX_ATTEMPTS}
         inventory = await read_inventory(self._driver, self._client, self._config.diskUsageWarnThreshold, excluded)
         for bookie in self._goal.drain:
@@ -188,7 +188,7 @@ class Rebalancer:
         return f"{path}/{min(listing.names if listing else (), key=lambda name: name[-10:], default='none')}"
 
     async def _execute(self, plan: Plan, deadline: float) -> bool:
-        """One pass. Returns whether the deadline cut it short."""
+        """Execute the moves of one plan, and return whether the deadline cut it short."""
         assert self._member is not None
         self._expected_bytes, self._failures_in_a_row = self._copied_bytes() + plan.size, 0
         slots, late = asyncio.Semaphore(self._config.rwLedgersAtOnce), False
@@ -206,7 +206,7 @@ class Rebalancer:
         return late
 
     def _start(self, ledger_id: int, moves: Sequence[Move], slots: asyncio.Semaphore) -> None:
-        """The move gives back its slot when it has copied, or when it ends in any other way."""
+        """Start a ledger's moves in a task, which releases its slot when it has finished copying or ends."""
         held = [slots]
 
         def release() -> None:
@@ -238,7 +238,7 @@ class Rebalancer:
     # --- beside the moves ---
 
     async def _yield_to_repair(self) -> None:
-        """Also gives up the lock of a ledger that a worker needs."""
+        """Pause while autorecovery has work, and cancel the move of any ledger whose lock a worker needs."""
         while True:
             started = self._runtime.now()
             with guarded("check for repairs"), suppress(MetadataError):

@@ -85,12 +85,12 @@ class Cookie:
 
 
 def encode_directories(names: Sequence[str]) -> str:
-    """`<count> TAB name TAB name ...`"""
+    """Encode a list of directories as `<count> TAB name TAB name ...`."""
     return "\t".join([str(len(names)), *names])
 
 
 def decode_directories(text: str) -> tuple[str, ...]:
-    """The names. The count is skipped, as in the Java system."""
+    """Decode a list of directories. The count is ignored, as in Java."""
     return tuple(text.split("\t")[1:])
 
 
@@ -162,10 +162,10 @@ def verify(master: Cookie, other: Cookie, *, superset: bool = False) -> None:
 
 
 def verify_places(master: Cookie, other: Cookie) -> None:
-    """Check that every ledger and index directory has the place in its list that it had when the cookie was written.
+    """Check that every ledger and index directory has the same list position as when the cookie was written.
 
-    For storages that find a ledger's directory by its place (spec bookie-storage §1.1): with any other list they would
-    look for ledgers where they are not, and deny them. Raises `InvalidCookieError`.
+    Some storage engines find a ledger's directory by position (spec bookie-storage §1.1). With another list they would
+    report existing ledgers as missing. Raises `InvalidCookieError`.
     """
     for key, configured, stored in (
         ("ledgerDirectories", master.ledger_dirs, other.ledger_dirs),
@@ -273,7 +273,7 @@ def decide_start(
     allow_expansion: bool = False,
     fixed_places: bool = False,
 ) -> StartDecision:
-    """What to do, given the cookies in the store and the directories.
+    """Decide how a bookie starts, given the cookies in the store and in its directories.
 
     `stored` are those found in the store under any of the ids this bookie may have had (IP address, host name,
     advertised address); as the id is part of the cookie, one under another id ends the start. With `fixed_places` the
@@ -352,7 +352,7 @@ def decide_data_integrity_start(
 def explaining_outdated_store(
     master: Cookie, stored: Sequence[Versioned[Cookie]], directories: Sequence[DirectoryFacts]
 ) -> Iterator[None]:
-    """Give a refusal its remedy if all directories match the configuration, and the store's cookie lists others."""
+    """Add a remedy to an `InvalidCookieError` if only the store's cookie lists other directories than configured."""
     try:
         yield
     except InvalidCookieError:

@@ -43,10 +43,10 @@ class Ledgers:
         self._random = link.runtime.random("ledger-ctoken")
 
     async def create(self, ledger_id: int, metadata: LedgerMetadata) -> Versioned[LedgerMetadata]:
-        """Raises `LedgerExists`.
+        """Store a new ledger's metadata. Raises `LedgerExists`.
 
-        A record of format 3 gets a random token, by which an attempt of ours that was applied without an answer is told
-        from another client's record. Older formats have none: there an existing record is always another client's.
+        Format 3 has a random token, which distinguishes our own attempt whose response was lost from another client's
+        record. In older formats an existing record always counts as another client's.
         """
         token = 0
         if metadata.format_version >= TOKEN_VERSION:
@@ -68,7 +68,7 @@ class Ledgers:
         return Versioned(metadata, await self._link.change("ledgers.create", create, resolve=ours))
 
     async def read(self, ledger_id: int, *, fresh: bool = False) -> Versioned[LedgerMetadata]:  # noqa: ARG002
-        """Always fresh. Raises `NoSuchLedger`, `CorruptMetadata`."""
+        """Read a ledger's metadata, which is never stale. Raises `NoSuchLedger`, `CorruptMetadata`."""
         key = ledger_key(ledger_id)
         record = await self._link.read("ledgers.read", lambda tx: tx.get(Topic.LEDGERS, key))
         if record is None:
@@ -76,7 +76,7 @@ class Ledgers:
         return Versioned(_parse(ledger_id, record), record.version)
 
     async def write(self, ledger_id: int, metadata: LedgerMetadata, expected: Version) -> Versioned[LedgerMetadata]:
-        """Compare-and-set. Raises `VersionConflict`, `NoSuchLedger`."""
+        """Replace a ledger's metadata by compare-and-set. Raises `VersionConflict`, `NoSuchLedger`."""
         if metadata.state is LedgerState.IN_RECOVERY:
             await self._before_recovery(ledger_id)
         key, data = ledger_key(ledger_id), ledger_serde.serialize(metadata)
@@ -95,7 +95,7 @@ class Ledgers:
         return Versioned(metadata, await self._link.change("ledgers.write", write, resolve=ours))
 
     async def remove(self, ledger_id: int, expected: Version = ANY) -> None:
-        """Absent: success. Raises `VersionConflict`."""
+        """Remove a ledger's metadata, if it exists. Raises `VersionConflict`."""
         key = ledger_key(ledger_id)
 
         def remove(tx: Transaction) -> None:
@@ -106,7 +106,7 @@ class Ledgers:
         await self._link.change("ledgers.remove", remove)
 
     async def watch(self, ledger_id: int) -> AsyncGenerator[Versioned[LedgerMetadata] | None, None]:
-        """The record and its changes; None once when it is absent, then the end. An unreadable record is skipped."""
+        """Yield a ledger's metadata and its updates, skipping corrupt ones. If it is absent, yield None and stop."""
         key = ledger_key(ledger_id)
 
         def look(tx: Transaction) -> tuple[Version, Record | None]:
@@ -162,7 +162,7 @@ class LedgerIds:
         self._on_restore = on_restore
 
     async def allocate(self) -> int:
-        """The next id. An attempt without an answer may cost one. Raises `LedgerIdOverflow`."""
+        """Allocate the next ledger id. A lost response may skip one. Raises `LedgerIdOverflow`."""
 
         def allocate(tx: Transaction) -> int | None:
             next_id = next_id_of(tx)

@@ -88,7 +88,7 @@ class Lock(Holding):
         return await self._link.give_back("underreplication.mark_replicated", self, first=finish)
 
     async def release(self) -> None:
-        """Idempotent."""
+        """Release the lock. Idempotent."""
         await self._link.give_back("underreplication.release", self)
 
 
@@ -164,7 +164,7 @@ class Underreplication:
         return taken
 
     async def get(self) -> Lock:
-        """`poll` while re-replication is enabled, waiting until there is one."""
+        """Wait until re-replication is enabled and a marked ledger is unlocked, and lock it."""
 
         async def attempt() -> Lock | None:
             return await self.poll() if await self.is_enabled() else None
@@ -207,7 +207,7 @@ class Underreplication:
     # --- switches ---
 
     async def enable(self) -> None:
-        """Raises `AlreadyEnabled`."""
+        """Enable re-replication. Raises `AlreadyEnabled`."""
 
         def enable(tx: Transaction) -> None:
             if tx.get(Topic.CLUSTER, DISABLED) is None:
@@ -217,7 +217,7 @@ class Underreplication:
         await self._link.change("underreplication.enable", enable, repeat=False)
 
     async def disable(self) -> None:
-        """Raises `AlreadyDisabled`."""
+        """Disable re-replication. Raises `AlreadyDisabled`."""
 
         def disable(tx: Transaction) -> None:
             _open(tx)
@@ -241,7 +241,7 @@ class Underreplication:
     # --- values ---
 
     async def init_lost_bookie_recovery_delay(self, seconds: int) -> bool:
-        """False if it is set already."""
+        """Set the initial delay. Returns False if it is already set."""
 
         def init(tx: Transaction) -> bool:
             _open(tx)
@@ -260,7 +260,7 @@ class Underreplication:
         await self._link.change("underreplication.set_delay", write)
 
     async def get_lost_bookie_recovery_delay(self) -> int:
-        """Raises `NotInitialized` if it was never set."""
+        """Return the delay in seconds. Raises `NotInitialized` if it was never set."""
         record = await self._link.read("underreplication.get_delay", lambda tx: tx.get(Topic.CLUSTER, DELAY))
         if record is None:
             raise NotInitialized("lostBookieRecoveryDelay is not set in the metadata store: no auditor has run yet")
@@ -290,7 +290,7 @@ class Underreplication:
         await self._link.change("underreplication.set_order", write)
 
     async def get_check_time(self, kind: CheckKind) -> int:
-        """Milliseconds since 1970; -1 if unset."""
+        """Return the time of the last periodic check in epoch milliseconds, or -1 if unset."""
         key = _check_key(kind)
         record = await self._link.read("underreplication.get_check", lambda tx: tx.get(Topic.CLUSTER, key))
         return -1 if record is None else format_.parse_check_time(kind, record.data)
@@ -339,14 +339,14 @@ def _open(tx: Transaction) -> None:
 
 
 class Elected(Holding):
-    """Being the auditor (see `metadata.api.Leadership`)."""
+    """The leadership held by the elected auditor (see `metadata.api.Leadership`)."""
 
     def __init__(self, link: StoreClient, key: str, session: int) -> None:
         super().__init__(Topic.VOTES, key, session)
         self._link = link
 
     async def resign(self) -> None:
-        """Idempotent."""
+        """Give up the leadership. Idempotent."""
         self.lost.set()
         await self._link.give_back("auditor.resign", self)
 
@@ -400,7 +400,7 @@ class Election:
         return vote_
 
     async def _wait_for_turn(self, vote: Elected, text: bytes) -> bool:
-        """True when the vote is the lowest; False when it is gone."""
+        """Wait until the vote is the lowest. Returns False if it is removed first."""
 
         def look(tx: Transaction) -> bool | None:
             if not vote.is_ours(tx):

@@ -2,7 +2,7 @@
 
 Theory of operation
 
-News of the session reaches the parts in a fixed order: first the listeners, then registrations, locks, leadership
+Session events reach the parts in a fixed order: first the listeners, then registrations, locks, leadership
 (spec metadata §12.3, "Ephemerals"). A lost session is reported once. A registration counts as lost only when the
 store says so: a store that is away must not take bookies down. Locks and leadership are given up earlier, when the
 session is in doubt, because another client may hold them by then.
@@ -43,7 +43,7 @@ class ZooKeeperDriver:
     scheme: ClassVar[str] = "zk"
 
     def __init__(self, uri: ServiceUri, runtime: Runtime, *, config: Mapping[str, Any] | None = None) -> None:
-        """Not yet connected. Raises `Unsupported` for a manager we do not have, `ConfigurationError`."""
+        """Create an unconnected driver. Raises `Unsupported` for an unknown ledger manager, `ConfigurationError`."""
         if uri.manager == "ms":
             raise Unsupported(f"{uri}: the ms ledger manager is not supported; use hierarchical")
         settings = ZooKeeperSettings.from_mapping(config or {})

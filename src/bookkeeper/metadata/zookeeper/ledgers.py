@@ -146,7 +146,7 @@ class ZooKeeperLedgers:
         raise SessionLost(f"the replication lock of ledger {ledger_id} was lost")
 
     async def _written_before(self, path: str, data: bytes, expected: Version) -> Version | None:
-        """The version of our own earlier success; None if it was another client's."""
+        """Return the new version if our earlier write attempt was applied, or else None."""
         try:
             stored, stat = await self._zk.get(path)
         except NoNode:
@@ -183,7 +183,7 @@ class ZooKeeperLedgers:
     # --- changes of one record ---
 
     async def watch(self, ledger_id: int) -> AsyncGenerator[Versioned[LedgerMetadata] | None, None]:
-        """The record now and after each change; None once when it is absent, then the end. See `LedgerStore`."""
+        """Yield a ledger's metadata and its updates. If the ledger is absent, yield None and stop."""
         subscription: Subscription | None = None
         seen = -1  # transaction of the newest change shown
         failures = 0

@@ -57,7 +57,7 @@ Names = Callable[[str], Awaitable[Sequence[str]]]
 
 
 def in_random_order(names: Sequence[str], random: Random) -> Iterator[str]:
-    """All of them. Who takes a few of many pays for these only."""
+    """Yield the names in random order. Shuffles lazily, because callers often take only a few."""
     left = list(names)
     while left:
         at = random.randrange(len(left))
@@ -224,7 +224,7 @@ class ZooKeeperUnderreplication(RepairSwitches):
         return True
 
     async def _delete_mark_alone(self, path: str, version: Version) -> bool:
-        """Its directory holds something else."""
+        """Delete a mark but not its directory, which has other children. Returns whether it was deleted."""
         try:
             await self._zk.delete(path, version)
         except NoNode as error:
@@ -234,7 +234,7 @@ class ZooKeeperUnderreplication(RepairSwitches):
         return True
 
     async def _delete_if_empty(self, directory: str) -> bool:
-        """Whether it was, and is gone. Most are not, and a look is cheaper than a deletion that is refused."""
+        """Delete a directory if empty, and return whether it was. Checks first, as a rejected delete costs more."""
         stat = await self._zk.exists(directory)
         if stat is None or stat.numChildren:
             return False
@@ -259,7 +259,7 @@ class ZooKeeperUnderreplication(RepairSwitches):
             try:
                 lock = await self._search(self._listings.names)
             except SessionLost:
-                continue  # an attempt to lock fell together with the end of the session
+                continue  # an attempt to lock coincided with the end of the session
             if lock is not None:
                 return lock
             if await self._complete():
@@ -291,7 +291,7 @@ class ZooKeeperUnderreplication(RepairSwitches):
     async def _look_below(
         self, directory: str, level: int, names: Names, skipped: Collection[int | None], found: Ids
     ) -> None:
-        """Up to `MOST_SEEN` marked ledgers, in random order."""
+        """Collect up to `MOST_SEEN` marked ledgers below a directory in `found`, in random order."""
         for name in in_random_order(await names(directory), self._random):
             if len(found) >= MOST_SEEN:
                 return
