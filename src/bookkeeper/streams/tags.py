@@ -57,7 +57,7 @@ def is_from_other_history(segments: Sequence[SegmentMetadata], position: DLSN) -
     return tag != UNTAGGED or (bool(segments) and segments[-1].tag is not None)
 
 
-def first_new_segment(segments: Sequence[SegmentMetadata], position: DLSN) -> int:
+def _first_new_segment(segments: Sequence[SegmentMetadata], position: DLSN) -> int:
     """Return the number of the first segment that is newer than a position's history. It may not exist yet."""
     tag = position.tag
     assert tag is not None
@@ -69,7 +69,7 @@ def first_unseen(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN | 
     """Return where the holder of a stale position must continue; None if the position is valid."""
     if not is_from_other_history(segments, position):
         return None
-    first = first_new_segment(segments, position)
+    first = _first_new_segment(segments, position)
     return None if position == (first, 0, 0) else issued(segments, DLSN(min(first, position.segment), 0, 0))
 
 

@@ -349,3 +349,13 @@ async def test_a_reported_offset_within_the_first_entry_of_a_segment_is_a_valid_
     planner = StreamPlanner(namespace, Query(namespace, stream="a", maxRecordsPerTrigger="2").options)
     end = await planner.latest_offset(await planner.initial_offset(), limited=True)
     assert await Query(namespace, stream="a", startingOffsets=json.dumps(end.to_json())).run() == ["cd"]
+
+
+async def test_purging_a_partly_read_first_entry_is_reported_as_truncation(namespace, cluster):
+    await restore(cluster, backup(cluster))
+    await send(namespace, "a", "bc", "d", mergeTargetBytes=0)
+    planner = StreamPlanner(namespace, Query(namespace, stream="a", maxRecordsPerTrigger="2").options)
+    end = await planner.latest_offset(await planner.initial_offset(), limited=True)
+    await namespace.truncate("a", DLSN(3, 0, 0), delete=True)
+    with pytest.raises(StreamLossError, match="first available position is 3/0/0"):
+        await planner.latest_offset(end, limited=True)

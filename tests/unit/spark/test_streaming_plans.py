@@ -253,3 +253,12 @@ def test_recreation_is_detected_within_the_first_entry(number):
     position = layout.position(number, 0, 100)
     assert layout.resume(position)[1] is None
     assert "recreated" in log(extent(1, 8, 1), extent(2, 9, 1)).resume(position)[1]
+
+
+def test_a_restore_repeats_no_segment_before_one_with_a_lower_ledger_id():
+    assert log(extent(1, 20, 1, True), extent(2, 10, 1, True)).resume(at(4, 0, after=15))[0] == (3, 0, 0)
+
+
+def test_expired_segments_after_the_archive_are_no_gap_until_records_follow():
+    layout = log(*THREE[:2], truncated(extent(4, 14), status=2))
+    assert layout.resume(layout.latest) == ((3, 0, 0), None)

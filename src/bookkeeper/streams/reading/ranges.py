@@ -18,7 +18,7 @@ from ...metadata.ledger_metadata import LedgerMetadata
 from ..dlsn import DLSN, position_text
 from ..formats.segment import SegmentMetadata
 from ..retention.offloaded import Offloaded
-from ..tags import first_new_segment, is_from_other_history
+from ..tags import is_from_other_history
 from .cursor import first_retained
 
 
@@ -113,7 +113,7 @@ class Layout:
     def latest(self) -> DLSN:
         """The end of the stream, beyond any gap that retention has left between offloaded segments and ledgers."""
         end = self.end(self.earliest)
-        while (following := self.first_from(end)) > end:
+        while (following := self.resume(end)[0]) > end:
             end = self.end(following)
         return end
 
@@ -159,13 +159,15 @@ class Layout:
         """Return where a reader at `start` can continue, and the reason if that may skip or repeat records."""
         text, own = position_text(DLSN(*start)), self.at(start.segment)
         if self.is_stale(start):
-            first = self.first_from(DLSN(min(first_new_segment(self.segments, start), start.segment), 0, 0))
+            # Ledger ids need not ascend along a stream, but all new ones are higher than the tag.
+            read = (each.number for each in self.segments if each.ledger_id <= (start.tag or 0))
+            first = self.first_from(DLSN(max((each for each in read if each < start.segment), default=0) + 1, 0, 0))
             why = f"the metadata was restored, or the stream was deleted and recreated, after the query reached {text}"
             return first, why
         first = first_retained(self.segments, start)
         if start.segment > first.segment or (own is not None and own.entries is not None and start.entry > own.entries):
             return self.earliest, f"it ends before {text}: the position is wrong, or it was deleted and recreated"
-        if first <= start:
+        if first <= start or (self.at(first.segment) is None and start >= self.earliest):  # no record follows the gap
             return start, None
         why = f"the data at {text} was truncated; the first available position is {position_text(first)}"
         return self.position(*first), why if start < self.earliest else f"segment {start.segment} is missing"

@@ -15,7 +15,13 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from datetime import datetime
 
-from ...errors import IncorrectParameterError, NoSuchLedgerError, NoSuchLedgerOnMetadataError, StreamNotFoundError
+from ...errors import (
+    IncorrectParameterError,
+    NoSuchLedgerError,
+    NoSuchLedgerOnMetadataError,
+    StreamMetadataError,
+    StreamNotFoundError,
+)
 from ...metadata.walking import gather_bounded
 from .. import archive
 from ..abandoned import Abandoned
@@ -298,29 +304,40 @@ def _no_times() -> IncorrectParameterError:
 
 
 async def find_time(
-    history: History, segments: Sequence[SegmentMetadata], ms: int, time_of: TimeOf, *, by_txid: bool = False
+    history: History, segments: Sequence[SegmentMetadata], ms: int, time_of: TimeOf, *, partition: bool = False
 ) -> tuple[Record, int] | None:
     """Return the first visible record whose time is at least `ms`, and that time. Times are unordered, so this scans.
 
-    - `by_txid`: assume that no record is later than its transaction id, if that is a time, and skip lower ids.
+    - `partition`: search as the broker does. It assumes that no record is later than its transaction id, if that is a
+      time, and raises `NoSuchLedgerError` for an open segment without a ledger.
     """
     keyed = await history.keyed()
     for segment in retained(segments):
         start = segment.first
-        if by_txid and _is_clocked(segment):
+        if partition and _is_clocked(segment):
             if segment.completed and segment.last_txid < ms:
                 continue
             start = await history.find_txid(segment, ms)
-        async with aclosing(_records(history, segment, start, keyed)) as records:
-            async for record in records:
-                if (time := time_of(record)) is not None and time >= ms:
-                    return record, time
+        try:
+            async with aclosing(_records(history, segment, start, keyed)) as records:
+                async for record in records:
+                    if (time := time_of(record)) is not None and time >= ms:
+                        break
+                else:
+                    continue
+        except NoSuchLedgerError:  # Java removes an empty segment by deleting its ledger first
+            if partition:
+                raise
+            continue
+        if not partition and first_retained(current := await history.segments(), record.position) > record.position:
+            return await find_time(history, list(segments_from(current, segment.number)), ms, time_of)  # truncated
+        return record, time
     return None
 
 
 async def find_offset_at_time(history: History, segments: Sequence[SegmentMetadata], ms: int) -> tuple[int, int] | None:
     """Return the sequence id and time of a partition's first visible record whose time is at least `ms`."""
-    found = await find_time(history, segments, ms, _decodable_time, by_txid=True)
+    found = await find_time(history, segments, ms, _decodable_time, partition=True)
     return None if found is None else (found[0].sequence_id, found[1])
 
 
@@ -358,7 +375,7 @@ def _decodable_time(record: Record) -> int | None:
 async def _records(
     history: History, segment: SegmentMetadata, start: DLSN, keyed: bool
 ) -> AsyncGenerator[Record, None]:
-    """Yield a segment's visible records. Ends early if the segment is truncated or removed meanwhile."""
+    """Yield a segment's visible records. Those that a concurrent truncation has deleted are skipped."""
     kind = batch_type(keyed, None, segment.tag)
     try:
         async with aclosing(history.entries(segment, start, tail=False)) as entries:
@@ -369,8 +386,17 @@ async def _records(
     except StillOpen:
         return
     except NoSuchLedgerError:
-        if segment.completed and await history.is_listed(segment):
-            raise missing_ledger(await history.segments(), segment) from None
+        segments = await history.segments()
+        listed = next((each for each in retained(segments) if each.ledger_id == segment.ledger_id), None)
+        if listed is None:
+            return
+        if not listed.completed:
+            raise
+        if listed.first <= start:
+            raise missing_ledger(segments, segment) from None
+        async with aclosing(_records(history, listed, listed.first, keyed)) as rest:
+            async for record in rest:
+                yield record
 
 
 # --- from positions to ranges ---
@@ -433,7 +459,8 @@ class RangePlanner:
         live, catalog = (await self.history.store.load()).segments, self.history.catalog
         assert catalog is not None
         copies = {} if self._read_from == "ledger" else await catalog.offloads.load()
-        await catalog.check_identity()
+        with suppress(StreamMetadataError):  # being renamed: its segments stay valid until it is gone
+            await catalog.check_identity()
         return live, copies
 
     async def _in_ledger(self, segment: SegmentMetadata) -> Extent:
@@ -475,13 +502,17 @@ class RangePlanner:
         """Return where a reader at a position of an earlier layout continues, and report what it has lost."""
         layout, anchored = self.layout, self.layout.anchored(start)
         position, why = layout.resume(start)
-        # The mark does not record the ledger of an untagged segment.
-        if await _purged_anchor_tag(self.history, layout.segments, anchored) not in (None, UNTAGGED, start.tag):
-            position, why = layout.earliest, "it was restored or recreated, and then truncated before it was read"
-        elif position > start and not layout.is_stale(start):
+        if position > start and not layout.is_stale(start):
             with suppress(TruncatedError):
                 await check_retained(self.history, layout.segments, DLSN(*start))
                 why = None
+        # The mark does not record the ledger of an untagged segment.
+        if not why and await _purged_anchor_tag(self.history, layout.segments, anchored) not in (
+            None,
+            UNTAGGED,
+            start.tag,
+        ):
+            position, why = layout.earliest, "it was restored or recreated, and then truncated before it was read"
         if why is not None:
             self._on_loss(why)
             await self.load(position)
