@@ -42,8 +42,8 @@ from bookkeeper.runtime.real import run
 from bookkeeper.security.certificates import generate, pem_settings
 from bookkeeper.spark.options import ReadOptions
 from bookkeeper.spark.planning import plan_read
-from bookkeeper.spark.reading import RangeReader, Tally
-from bookkeeper.spark.rows import BatchMaker
+from bookkeeper.spark.reading import RangeReader, ReadStats
+from bookkeeper.spark.rows import EntryBatches
 from bookkeeper.types import BookieId
 
 from .scale.meter import cpu_seconds, proc_value
@@ -235,8 +235,8 @@ async def repair(client: BookKeeper, ledger_id: int) -> int:
 async def spark_read(client: BookKeeper, ledger_id: int) -> int:
     options = ReadOptions.parse({"uri": "memory://unused", "ledgers": str(ledger_id)})
     ranges = [each for partition in (await plan_read(client, options)).partitions for each in partition]
-    pieces = [piece async for piece in RangeReader(client, ranges, options, Tally()).pieces()]
-    return sum(batch.num_rows for batch in BatchMaker(options).batches(pieces))
+    pieces = [piece async for piece in RangeReader(client, ranges, options, ReadStats()).pieces()]
+    return sum(batch.num_rows for batch in EntryBatches(options).batches(pieces))
 
 
 OPERATIONS = {"Cold read": read, "Spark read": spark_read, "Repair": repair, "Recovery": recover}

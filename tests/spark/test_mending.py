@@ -13,7 +13,7 @@ import bookkeeper.spark
 import bookkeeper.sync
 from bookkeeper.protocol.digest import Digest, digest_for
 from bookkeeper.protocol.entry import HEADER, header
-from bookkeeper.spark.jobs.mending import RESOLVED
+from bookkeeper.spark.jobs.replica_repair import RESOLVED
 from bookkeeper.types import DigestType
 
 from .support import FULL, LiveCluster, lose, rewrite, truncate

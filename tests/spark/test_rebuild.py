@@ -14,7 +14,7 @@ import bookkeeper.spark
 import bookkeeper.sync
 from bookkeeper.metadata.api import MetadataDriver
 from bookkeeper.spark.errors import JobError, OptionError
-from bookkeeper.spark.jobs.rebuild import Known, rebuild
+from bookkeeper.spark.jobs.rebuild import RebuildHints, rebuild
 from bookkeeper.spark.options import ReadOptions
 from bookkeeper.types import DigestType
 
@@ -88,9 +88,9 @@ def test_everything_reads_back_after_the_store_was_wiped(
 
     wiped.with_store(put_back)
     with pytest.raises(JobError, match="5 bookies are running, expected 6"):
-        rebuild(spark, options(wiped, ids), Known(expected=6))
+        rebuild(spark, options(wiped, ids), RebuildHints(expected=6))
     with pytest.raises(OptionError, match="which ids"):
-        rebuild(spark, options(wiped, "all"), Known())
+        rebuild(spark, options(wiped, "all"), RebuildHints())
     dry = bookkeeper.spark.rebuild(spark, wiped.uri, ids, bookies=5, passwords=[b"wrong", b"secret"])
     assert dry.statuses == {"present": 1, "proposed": len(ledgers) + 1}
     assert wiped.metadata(kept).ensembles == before[kept].ensembles
@@ -137,10 +137,10 @@ def test_lost_replicas_are_reported(spark: SparkSession, wiped: LiveCluster) -> 
         lose(wiped.bookie(wiped.metadata(thin).last_ensemble[1][0]), thin, [50, 51])
     before = wiped.metadata(thin)
     wiped.with_store(wipe)
-    report = rebuild(spark, options(wiped, f"{gap},{thin}"), Known(expected=5), apply=True)
+    report = rebuild(spark, options(wiped, f"{gap},{thin}"), RebuildHints(expected=5), apply=True)
     assert report.undecided == [{"ledger_id": gap, "detail": "no bookie lists entry 40, and some list later ones"}]
     assert (report.statuses, report.inferred) == ({"rebuilt": 1, "undecided": 1}, 1)
-    ended = rebuild(spark, options(wiped, str(gap)), Known(expected=5, end_at_gaps=True), apply=True)
+    ended = rebuild(spark, options(wiped, str(gap)), RebuildHints(expected=5, end_at_gaps=True), apply=True)
     assert ended.statuses == {"rebuilt": 1}
     assert wiped.metadata(gap).last_entry_id == 39
     assert set(wiped.metadata(thin).last_ensemble[1]) == set(before.last_ensemble[1])

@@ -13,7 +13,7 @@ import pytest
 from bookkeeper.metadata.tree import Delete
 from bookkeeper.simulation.workloads.sinks import exactly_once
 from bookkeeper.spark.writing import committing, tasks
-from bookkeeper.spark.writing.tasks import TaskWriter, Written
+from bookkeeper.spark.writing.tasks import TaskResult, TaskWriter
 from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.publishing import publisher, staged
 from bookkeeper.streams.publishing.collecting import Collector
@@ -38,7 +38,7 @@ def _abort_deletes_what_it_is_told_of(monkeypatch: pytest.MonkeyPatch) -> None:
     """It takes the failure of a commit for one of the publish, and does not look at the run."""
     end_runs = committing.end_runs
 
-    async def deleting(namespace: Namespace, messages: Sequence[Written | None], *others: Any) -> None:
+    async def deleting(namespace: Namespace, messages: Sequence[TaskResult | None], *others: Any) -> None:
         for drafts in committing.drafts_of(messages).values():
             for draft in drafts:
                 await namespace.context.ledgers.delete(draft.ledger_id)
@@ -100,14 +100,14 @@ def _losing_attempts_are_published(monkeypatch: pytest.MonkeyPatch) -> None:
     finish, drafts_of = TaskWriter.finish, committing.drafts_of
     told: dict[str, list[tuple[str, SegmentDraft]]] = {}
 
-    async def remembering(self: TaskWriter, partition: int) -> Written:
+    async def remembering(self: TaskWriter, partition: int) -> TaskResult:
         written = await finish(self, partition)
         told.setdefault(written.batch.run, []).extend(
             (stream, SegmentDraft.from_json(draft)) for stream, draft in written.drafts
         )
         return written
 
-    def every(messages: Sequence[Written | None]) -> dict[str, list[SegmentDraft]]:
+    def every(messages: Sequence[TaskResult | None]) -> dict[str, list[SegmentDraft]]:
         found = drafts_of(messages)
         runs = {each.batch.run for each in messages if each is not None}
         for stream, draft in (each for run in sorted(runs) for each in told.get(run, ())):

@@ -21,7 +21,7 @@ from bookkeeper.streams.publishing import publisher
 from bookkeeper.streams.publishing.marker import encode_marker
 from bookkeeper.streams.publishing.publisher import Publisher
 from bookkeeper.streams.publishing.staging import sink_path
-from bookkeeper.streams.reading import cursor, scan
+from bookkeeper.streams.reading import scan, segment_list
 from bookkeeper.streams.retention import truncation
 from bookkeeper.streams.sender import Sender
 
@@ -143,7 +143,7 @@ def _reader_skips_to_the_newest(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def newest(segments: Sequence[SegmentMetadata], position: Any, **options: Any) -> Any:
         later = [segment for segment in segments if segment.number > position.segment > 0]
-        return cursor.find_start(segments, later[-1].first if later else position, **options)
+        return segment_list.find_start(segments, later[-1].first if later else position, **options)
 
     monkeypatch.setattr(scan, "find_start", newest)
 

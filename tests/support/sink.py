@@ -9,7 +9,7 @@ from pyspark.sql.pandas.types import from_arrow_schema
 
 from bookkeeper.spark.writing import writers
 from bookkeeper.spark.writing.partitioning import Partitioner
-from bookkeeper.spark.writing.shapes import rows_of
+from bookkeeper.spark.writing.record_fields import rows_of
 from bookkeeper.spark.writing.sink_options import Delivery, SinkOptions
 from bookkeeper.spark.writing.tasks import UNCOUNTED, Batch
 

@@ -21,7 +21,7 @@ from typing import Any, Protocol
 
 from ..errors import BookKeeperError, IncorrectParameterError
 from ..runtime import Runtime
-from ..spark.jobs.ingestion import text
+from ..streams.formats import text
 from .output import fail, print_notice, progress_bar
 from .session import Stop
 

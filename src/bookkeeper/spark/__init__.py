@@ -30,9 +30,9 @@ if TYPE_CHECKING:
     from .jobs.export import ExportReport
     from .jobs.ingest import IngestReport
     from .jobs.ingest_continuous import ContinuousIngest
-    from .jobs.mending import MendReport
     from .jobs.offloading import OffloadReport
     from .jobs.rebuild import RebuildReport
+    from .jobs.replica_repair import MendReport
     from .jobs.rereplicate import RereplicateReport
     from .jobs.running import OnProgress
     from .jobs.scrub import ScrubReport
@@ -416,7 +416,7 @@ def rebuild(
     parsed = replace(_parse(uri, ledgers, options), as_admin=True)
     from .jobs import rebuild as job
 
-    known = job.Known(tuple(dict.fromkeys([*passwords, b""])), ensemble_size, write_quorum, bookies, end_at_gaps)
+    known = job.RebuildHints(tuple(dict.fromkeys([*passwords, b""])), ensemble_size, write_quorum, bookies, end_at_gaps)
     return job.rebuild(spark, parsed, known, apply=apply, on_progress=on_progress)
 
 
@@ -447,9 +447,9 @@ def scrub(
     """
     parsed = replace(_parse(uri, ledgers, options), as_admin=True)
     from .jobs import scrub as job
-    from .jobs.scrubbing.choice import Choice
+    from .jobs.scrubbing.scope import ScrubScope
 
-    choice = Choice.parse(sample, sample_entries, since, seed)
+    choice = ScrubScope.parse(sample, sample_entries, since, seed)
     return job.scrub(spark, parsed, choice, state=state, on_progress=on_progress)
 
 
@@ -473,7 +473,7 @@ def mend(
     Safe alongside autorecovery. Ledgers on unreachable bookies are marked under-replicated.
     """
     parsed = replace(_parse(uri, "all", options), as_admin=True)
-    from .jobs import mending as job
+    from .jobs import replica_repair as job
     from .jobs.scrub import ScrubReport
 
     rows = found.rows if isinstance(found, ScrubReport) else found

@@ -19,7 +19,7 @@ Copies = dict[int, dict[BookieId, None]]
 
 
 @dataclass(frozen=True)
-class Piece:
+class EntryRun:
     """Consecutive entries of a ledger, with its metadata and the bad copies that were found."""
 
     metadata: LedgerMetadata
@@ -27,7 +27,7 @@ class Piece:
     bad: Copies
 
 
-def bad_flags(piece: Piece) -> npt.NDArray[np.bool_]:
+def bad_flags(piece: EntryRun) -> npt.NDArray[np.bool_]:
     """Return the mask of the entries that have a damaged or missing copy."""
     flags = np.zeros(piece.run.rows, np.bool_)
     for entry_id in piece.bad:

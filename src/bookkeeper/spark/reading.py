@@ -30,7 +30,7 @@ from ..runtime.waiting.rate_limit import RateLimit
 from ..types import BookieId, DigestType
 from .errors import DataLossError, ReplicasUnavailableError
 from .options import ReadOptions
-from .pieces import Copies, Piece
+from .pieces import Copies, EntryRun
 from .planning import EntryRange
 from .replicas import check_copies
 
@@ -45,7 +45,7 @@ SLACK = 2
 
 
 @dataclass
-class Tally:
+class ReadStats:
     """The entries that a task has read, and the damage that it found."""
 
     entries: int = 0
@@ -73,7 +73,7 @@ class Tally:
 class _Ledger:
     """The metadata, digest and known damage of a ledger that a task reads."""
 
-    def __init__(self, bk: BookKeeper, metadata: LedgerMetadata, options: ReadOptions, tally: Tally) -> None:
+    def __init__(self, bk: BookKeeper, metadata: LedgerMetadata, options: ReadOptions, tally: ReadStats) -> None:
         self.metadata = metadata
         self.digest = digest_of(metadata, options)
         self.bad: Copies = {}
@@ -105,7 +105,7 @@ class RangeReader:
         bk: BookKeeper,
         ranges: Sequence[EntryRange],
         options: ReadOptions,
-        tally: Tally,
+        tally: ReadStats,
         *,
         stop_at_deleted: bool = False,
     ) -> None:
@@ -121,7 +121,7 @@ class RangeReader:
         self._chunk_bytes = min(CHUNK_BYTES, options.max_batch_bytes)
         self._rate = RateLimit(bk.context.runtime, options.max_bytes_per_second)
 
-    async def pieces(self) -> AsyncGenerator[Piece, None]:
+    async def pieces(self) -> AsyncGenerator[EntryRun, None]:
         """Yield the entries of all ranges in order. Raises `ReplicaError` for one that cannot be read."""
         planned = self._chunks()
 
@@ -180,7 +180,7 @@ class RangeReader:
     async def _open(self, ledger_id: int) -> _Ledger:
         return _Ledger(self._bk, await self._bk.get_ledger_metadata(ledger_id), self._options, self._tally)
 
-    async def _read(self, chunk: EntryRange) -> tuple[int, Piece | None]:
+    async def _read(self, chunk: EntryRange) -> tuple[int, EntryRun | None]:
         """Read a prefix of a chunk. Return its last entry id, and its entries unless they were skipped as lost."""
         try:
             ledger, run = await self._patiently(chunk)
@@ -198,7 +198,7 @@ class RangeReader:
         bad = ledger.take_bad(run.first, run.last)
         if self._options.verify_all:
             bad = (await check_copies(self._bk, ledger.metadata, ledger.digest, run.first, run.last)).bad_copies()
-        return run.last, Piece(ledger.metadata, run, bad)
+        return run.last, EntryRun(ledger.metadata, run, bad)
 
     async def _patiently(self, chunk: EntryRange) -> tuple[_Ledger, PackedRun]:
         """Read a chunk, retrying with reloaded metadata. Raises a `ReplicaError` that names the bookies."""

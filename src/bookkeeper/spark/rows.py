@@ -23,7 +23,7 @@ from pyspark.sql.types import (
 from ..quorum.distribution import Distribution
 from .errors import OptionError
 from .options import ReadOptions, check_columns
-from .pieces import Piece, bad_flags
+from .pieces import EntryRun, bad_flags
 
 SPARK_TYPES: dict[str, DataType] = {
     "ledger_id": LongType(),
@@ -80,7 +80,7 @@ def adopt_schema(options: ReadOptions, schema: StructType) -> ReadOptions:
     return options.with_columns(columns)
 
 
-class BatchMaker:
+class EntryBatches:
     """Converts ledger entries to Arrow batches with one row per entry."""
 
     def __init__(self, options: ReadOptions) -> None:
@@ -89,12 +89,12 @@ class BatchMaker:
         self._max_bytes = options.max_batch_bytes
         self._max_rows = options.max_batch_rows
 
-    def batches(self, pieces: Iterable[Piece]) -> Iterator[pa.RecordBatch]:
+    def batches(self, pieces: Iterable[EntryRun]) -> Iterator[pa.RecordBatch]:
         """Yield the entries in order, in batches within the size limits."""
         made = ((self._batch(part), part.run.payload_bytes) for piece in pieces for part in self._parts(piece))
         return gathered(made, self._max_bytes, self._max_rows)
 
-    def _parts(self, piece: Piece) -> Iterator[Piece]:
+    def _parts(self, piece: EntryRun) -> Iterator[EntryRun]:
         """Split a run of entries that exceeds the size limits of a batch."""
         run = piece.run
         start = 0
@@ -102,10 +102,10 @@ class BatchMaker:
             limit = int(run.offsets[start]) + self._max_bytes
             stop = int(np.searchsorted(run.offsets, limit, side="right")) - 1
             stop = max(start + 1, min(stop, start + self._max_rows, run.rows))
-            yield piece if stop - start == run.rows else Piece(piece.metadata, run.cut(start, stop), piece.bad)
+            yield piece if stop - start == run.rows else EntryRun(piece.metadata, run.cut(start, stop), piece.bad)
             start = stop
 
-    def _batch(self, piece: Piece) -> pa.RecordBatch:
+    def _batch(self, piece: EntryRun) -> pa.RecordBatch:
         return pa.RecordBatch.from_arrays([_array(name, piece) for name in self._columns], schema=self.schema)
 
 
@@ -136,7 +136,7 @@ def _concatenated(batches: Sequence[pa.RecordBatch]) -> pa.RecordBatch:
     return pa.Table.from_batches(batches).combine_chunks().to_batches()[0]
 
 
-def _array(name: str, piece: Piece) -> pa.Array:
+def _array(name: str, piece: EntryRun) -> pa.Array:
     from ..client.reads.arrow import column  # planners need only the types, not the client
 
     run = piece.run
@@ -151,7 +151,7 @@ def _array(name: str, piece: Piece) -> pa.Array:
     return column(name, run)
 
 
-def _write_sets(piece: Piece) -> pa.Array:
+def _write_sets(piece: EntryRun) -> pa.Array:
     metadata, run = piece.metadata, piece.run
     schedule = Distribution(metadata.ensemble_size, metadata.write_quorum, metadata.ack_quorum)
     ensemble = metadata.ensemble_at(run.first)

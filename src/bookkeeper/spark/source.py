@@ -29,9 +29,9 @@ from .options import ReadOptions
 from .rows import adopt_schema, spark_schema
 from .streaming.partitions import Partition
 from .streaming.queries import QueryReader, RecordReader, RefusedQuery, adopt_ledger_schema
-from .streaming.stream_options import StreamOptions, is_of_streams, row_mode
+from .streaming.stream_options import StreamOptions, row_mode, selects_streams
 from .streaming.typed_rows import Schemas, default_schema, read_options, stored_schemas
-from .tables.schemas import TableOptions, is_of_tables
+from .tables.schemas import TableOptions, selects_table
 from .writing.sink_options import SinkOptions
 
 
@@ -73,9 +73,9 @@ class BookKeeperDataSource(DataSource):
     def schema(self) -> StructType:
         """Return the columns of a read that declares no schema."""
         with plain_errors():
-            if is_of_tables(self.options):
+            if selects_table(self.options):
                 return TableOptions.parse(self.options).spark_schema
-            if is_of_streams(self.options):
+            if selects_streams(self.options):
                 # Batch or streaming is not known yet, so the options of only one of them are checked later.
                 self._schemas = stored_schemas(self.options, wait=row_mode(self.options) == "typed")
                 return default_schema(self.options, self._schemas)
@@ -84,11 +84,11 @@ class BookKeeperDataSource(DataSource):
     def reader(self, schema: StructType) -> DataSourceReader:
         """Return the reader for `spark.read`."""
         with plain_errors():
-            if is_of_tables(self.options):
+            if selects_table(self.options):
                 from .tables.scanning import TableReader
 
                 return TableReader(TableOptions.parse(self.options).adopt(schema))
-            if is_of_streams(self.options):
+            if selects_streams(self.options):
                 return RecordReader(self._stream_options(schema, streaming=False))
             return BatchReader(adopt_schema(ReadOptions.parse(self.options), schema))
 
@@ -96,7 +96,7 @@ class BookKeeperDataSource(DataSource):
         """Return the reader for `readStream`. It raises option errors later, since Spark hides those raised here."""
         try:
             require_streaming_source()
-            if is_of_streams(self.options):
+            if selects_streams(self.options):
                 return QueryReader(self._stream_options(schema, streaming=True))
             return QueryReader(adopt_ledger_schema(StreamOptions.parse(self.options, streaming=True), schema))
         except BookKeeperError as error:

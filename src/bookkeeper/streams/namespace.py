@@ -56,9 +56,9 @@ from .publishing.marker import Marker, PublishKey
 from .publishing.publisher import Published, Publisher
 from .publishing.staged import Staging
 from .publishing.staging import SINKS, begin_run, join_run, open_run, sink_path
+from .reading.locks import ReaderLocks
 from .reading.queries import count_records, first_record, last_record
 from .reading.reader import EARLIEST, Record, StreamReader, TxId
-from .reading.right import ReadRight
 from .reading.starts import StartAt, checked_position, checked_start
 from .reading.subscriptions import Subscriptions
 from .reading.verify import CheckedSegment, verify_stream
@@ -572,7 +572,7 @@ class Namespace:
         async def opened() -> StreamReader:
             stream = await self._stream(name)
             begin = checked_start(default_start if start is None else start)
-            right = ReadRight(self.subscriptions(name), subscriber) if exclusive or subscriber is not None else None
+            right = ReaderLocks(self.subscriptions(name), subscriber) if exclusive or subscriber is not None else None
             reader = StreamReader(
                 stream.segments,
                 begin,

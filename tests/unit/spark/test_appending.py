@@ -11,7 +11,7 @@ from pyspark.sql.types import BinaryType, StructType
 from bookkeeper.errors import NotOwnerError, ServiceUnavailable, StreamNotFoundError
 from bookkeeper.spark.errors import OptionError
 from bookkeeper.spark.writing.appending import TaskAppender
-from bookkeeper.spark.writing.shapes import Fields
+from bookkeeper.spark.writing.record_fields import Fields
 from bookkeeper.spark.writing.sink_options import Delivery, SinkOptions
 from bookkeeper.spark.writing.tasks import Batch
 from bookkeeper.spark.writing.writers import plan

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bookkeeper.spark.jobs.inference import infer
+from bookkeeper.spark.jobs.ensemble_inference import infer
 
 BOOKIES = 7
 

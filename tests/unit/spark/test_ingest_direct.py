@@ -14,7 +14,7 @@ from bookkeeper.spark.jobs.ingestion import direct
 from bookkeeper.spark.jobs.ingestion.listing import Listing
 from bookkeeper.spark.jobs.ingestion.reader_options import ReaderOptions
 from bookkeeper.spark.jobs.ingestion.records import MISSING_TIME, TIME_RANGE, TOO_LARGE, RecordShape
-from bookkeeper.spark.writing.shapes import rows_of
+from bookkeeper.spark.writing.record_fields import rows_of
 from bookkeeper.spark.zones import INSTANT
 from tests.support.scanner import Scanner
 

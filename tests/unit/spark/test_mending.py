@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from bookkeeper.autorecovery.stats import WorkerStats
 from bookkeeper.errors import ReadError
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
-from bookkeeper.spark.jobs.mending import Finding, _LedgerRepair
+from bookkeeper.spark.jobs.replica_repair import Finding, _LedgerRepair
 
 
 async def test_entries_written_before_a_lost_one_are_counted_once():

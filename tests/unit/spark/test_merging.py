@@ -13,10 +13,10 @@ from bookkeeper.protocol.messages import BatchReadRequest, ReadRequest, Status
 from bookkeeper.spark.writing.committing import commit
 from bookkeeper.spark.writing.merging import Drafts, Merge, plan
 from bookkeeper.spark.writing.sink_options import MergePolicy, SinkOptions
-from bookkeeper.spark.writing.tasks import Batch, TaskWriter, Written
+from bookkeeper.spark.writing.tasks import Batch, TaskResult, TaskWriter
 from bookkeeper.streams.errors import CorruptEntryError, StagingLostError
 from bookkeeper.streams.formats.codec import Compression
-from bookkeeper.streams.formats.segment import MOST_RECORDS
+from bookkeeper.streams.formats.segment import MAX_RECORDS
 from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.policy import WritePolicy
 from bookkeeper.streams.publishing.drafts import SegmentDraft
@@ -79,11 +79,11 @@ def test_the_cheapest_merges_are_chosen_first() -> None:
 
 
 def test_merges_respect_the_record_limit_of_a_segment() -> None:
-    drafts = {"a": [draft(0, 1, MOST_RECORDS - 1), draft(1, 1), draft(2, 1), draft(3, 1)]}
+    drafts = {"a": [draft(0, 1, MAX_RECORDS - 1), draft(1, 1), draft(2, 1), draft(3, 1)]}
     assert sorted(plan(drafts, MergePolicy(target=20))) == [Merge("a", 0, 2, 2), Merge("a", 2, 4, 2)]
 
 
-async def written(namespace: Namespace, *streams: str) -> list[Written]:
+async def written(namespace: Namespace, *streams: str) -> list[TaskResult]:
     """Write a batch, running its tasks in reverse order."""
     messages = []
     for part in reversed(range(PARTS)):

@@ -12,15 +12,15 @@ from bookkeeper.runtime.waiting.rate_limit import RateLimit
 from bookkeeper.spark.errors import DataLossError, ReplicasUnavailableError
 from bookkeeper.spark.options import ReadOptions
 from bookkeeper.spark.planning import plan_read
-from bookkeeper.spark.reading import RangeReader, Tally
+from bookkeeper.spark.reading import RangeReader, ReadStats
 from bookkeeper.spark.replicas import check_copies, unlisted_copies
-from bookkeeper.spark.rows import BatchMaker
+from bookkeeper.spark.rows import EntryBatches
 from tests.support.fake_bookie import CLOSE, FakeCluster
 from tests.unit.client.support import DIGEST, Ledger, make_ledger, payload
 
 
 async def read(
-    cluster: FakeCluster, ledger: Ledger, tally: Tally | None = None, *, protocol: str = "auto", **more: str
+    cluster: FakeCluster, ledger: Ledger, tally: ReadStats | None = None, *, protocol: str = "auto", **more: str
 ) -> tuple[list[bytes], list[PackedRun]]:
     options = ReadOptions.parse(
         {"uri": "memory://x", "ledgers": str(ledger.id), "password": "s", "bk.protocol": protocol, **more}
@@ -29,10 +29,10 @@ async def read(
         protocol=protocol, stickyReadSEnabled=True, speculativeReadTimeout=0, readEntryTimeoutSec=5
     )
     plan = await plan_read(bk, options)
-    tally = tally if tally is not None else Tally()
+    tally = tally if tally is not None else ReadStats()
     ranges = [piece for partition in plan.partitions for piece in partition]
     pieces = [piece async for piece in RangeReader(bk, ranges, options, tally).pieces()]
-    batches = list(BatchMaker(options).batches(pieces))
+    batches = list(EntryBatches(options).batches(pieces))
     assert sum(batch.num_rows for batch in batches) == tally.entries
     return [value for batch in batches for value in batch.column("payload").to_pylist()], [p.run for p in pieces]
 
@@ -71,7 +71,7 @@ async def test_a_damaged_copy_is_read_from_another_replica_and_counted(
     for entry_id in (0, 17, 18, 49):
         ledger.corrupt(ledger.replicas(entry_id)[0], entry_id)
     for _ in range(10):  # which replica comes first is chance
-        tally = Tally()
+        tally = ReadStats()
         data, _ = await read(cluster, ledger, tally)
         assert data == [payload(n) for n in range(50)]
         assert set(tally.damaged) <= {(ledger.id, n, ledger.replicas(n)[0].id) for n in (0, 17, 18, 49)}
@@ -89,7 +89,7 @@ async def test_an_entry_without_a_good_copy_ends_the_read_and_names_the_bookies(
     assert (caught.value.ledger_id, caught.value.entry_id) == (ledger.id, 7)
     assert [name for name, _ in caught.value.reasons] == [bookie.id for bookie in ledger.replicas(7)]
     del ledger.bookies[0].ledger(ledger.id).entries[7]
-    tally = Tally()
+    tally = ReadStats()
     data, _ = await read(cluster, ledger, tally, failOnDataLoss="false")
     assert data == [payload(n) for n in range(20) if n != 7]
     assert tally.lost == [(ledger.id, 7)]

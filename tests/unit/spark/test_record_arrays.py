@@ -13,11 +13,11 @@ import pytest
 
 from bookkeeper.client.reads.columns import PackedRun
 from bookkeeper.metadata.ledger_metadata import LedgerMetadata
-from bookkeeper.spark.pieces import Piece
+from bookkeeper.spark.pieces import EntryRun
 from bookkeeper.spark.streaming.partitions import SegmentSlice
 from bookkeeper.spark.streaming.records import RecordBatches
 from bookkeeper.spark.streaming.stream_options import StreamOptions
-from bookkeeper.spark.writing.bodies import are_worth_it, bodies
+from bookkeeper.spark.writing.bodies import bodies, can_encode_in_bulk
 from bookkeeper.streams.dlsn import DLSN
 from bookkeeper.streams.errors import CorruptEntryError
 from bookkeeper.streams.formats.codec import Compression
@@ -42,7 +42,7 @@ def rows(entries: Sequence[bytes], part: SegmentSlice, **options: str) -> list[d
     run = PackedRun(7, 0, none, none, offsets, list(map(memoryview, entries)), np.zeros((len(entries), 4), np.uint8))
     metadata = LedgerMetadata.__new__(LedgerMetadata)  # nobody looks at it here
     maker = RecordBatches(parsed, {7: part})
-    return [row for batch in maker.batches([Piece(metadata, run, {})]) for row in batch.to_pylist()]
+    return [row for batch in maker.batches([EntryRun(metadata, run, {})]) for row in batch.to_pylist()]
 
 
 def by_objects(entries, part, **options):
@@ -145,9 +145,9 @@ def test_a_column_becomes_entries(payloads: list[bytes], wanted: int) -> None:
 
 
 def test_few_bytes_and_too_large_records_go_another_way() -> None:
-    assert not are_worth_it(pa.array([b"x" * 100], pa.binary()))
-    assert not are_worth_it(pa.array([b"x" * 100_000, bytes(LARGEST_PAYLOAD + 1)], pa.binary()))
-    assert are_worth_it(pa.array([b"x" * 100_000, bytes(LARGEST_PAYLOAD)], pa.binary()))
+    assert not can_encode_in_bulk(pa.array([b"x" * 100], pa.binary()))
+    assert not can_encode_in_bulk(pa.array([b"x" * 100_000, bytes(LARGEST_PAYLOAD + 1)], pa.binary()))
+    assert can_encode_in_bulk(pa.array([b"x" * 100_000, bytes(LARGEST_PAYLOAD)], pa.binary()))
 
 
 @pytest.mark.parametrize("other", [[], [b"not framed"], [b""], [encode_keyed(b"v", None, [("h", None)])]])

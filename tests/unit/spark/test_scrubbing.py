@@ -22,8 +22,7 @@ from bookkeeper.metadata.ledger_metadata import LedgerMetadata
 from bookkeeper.spark.bounds import ALL
 from bookkeeper.spark.errors import JobError, OptionError
 from bookkeeper.spark.jobs.running import Counter
-from bookkeeper.spark.jobs.scrub import STORED_SCHEMA, Work, _task_function, _unlisted_in
-from bookkeeper.spark.jobs.scrubbing.choice import RUN, Choice, SampleSize, merge_overlapping, sampled_ids, sampled_runs
+from bookkeeper.spark.jobs.scrub import STORED_SCHEMA, ScrubRun, _task_function, _unlisted_in
 from bookkeeper.spark.jobs.scrubbing.plan import (
     NONE_VERIFIED,
     LedgerVersion,
@@ -33,6 +32,14 @@ from bookkeeper.spark.jobs.scrubbing.plan import (
     VerifiedLedgers,
     ledger_version,
     plan_of,
+)
+from bookkeeper.spark.jobs.scrubbing.scope import (
+    RUN,
+    SampleSize,
+    ScrubScope,
+    merge_overlapping,
+    sampled_ids,
+    sampled_runs,
 )
 from bookkeeper.spark.jobs.scrubbing.state import State, clean_after
 from bookkeeper.spark.options import ReadOptions
@@ -129,17 +136,17 @@ def ledger(ledger_id: int = 7, **other: Any) -> LedgerMetadata:
 
 
 def test_since_a_time() -> None:
-    day = Choice.parse(since="24h")
+    day = ScrubScope.parse(since="24h")
     now = round(time.time() * 1000)
     assert day.is_new(ledger(ctime=now))
     assert not day.is_new(ledger(ctime=now - 25 * 3_600_000))
     assert day.is_new(ledger(ctime=-1))  # of an unknown age
     still_open = ledger(ctime=1, state=LedgerState.OPEN, last_entry_id=-1, length=0)
     assert day.is_new(still_open)
-    assert Choice.parse(since="2026-05-01").since_ms == 1_777_593_600_000
-    assert Choice.parse(since="2026-05-01T02:00+02:00").since_ms == 1_777_593_600_000
+    assert ScrubScope.parse(since="2026-05-01").since_ms == 1_777_593_600_000
+    assert ScrubScope.parse(since="2026-05-01T02:00+02:00").since_ms == 1_777_593_600_000
     with pytest.raises(OptionError, match="since='yesterday' must be last, an age such as 24h or 7d, or a time"):
-        Choice.parse(since="yesterday")
+        ScrubScope.parse(since="yesterday")
 
 
 def test_any_change_makes_a_ledger_unverified() -> None:
@@ -223,7 +230,7 @@ async def planned(
     cluster: FakeCluster, ledgers: str = "all", seen: VerifiedLedgers = NONE_VERIFIED, **choice: Any
 ) -> ScrubPlan:
     options = ReadOptions.parse({"uri": "memory://x", "ledgers": ledgers, "password": "s", "openLedgers": "skip"})
-    return await plan_of(await cluster.connect(), options, Choice.parse(**choice, seed=1), seen)
+    return await plan_of(await cluster.connect(), options, ScrubScope.parse(**choice, seed=1), seen)
 
 
 def ids(plan: ScrubPlan) -> list[int]:
@@ -279,7 +286,7 @@ class Count:
         self.rows += rows
 
 
-async def looked_at(work: Work, client: BookKeeper, unlisted: Unlisted) -> tuple[list[tuple[Any, ...]], int]:
+async def looked_at(work: ScrubRun, client: BookKeeper, unlisted: Unlisted) -> tuple[list[tuple[Any, ...]], int]:
     """All rows of a scrub, without Spark, and the good copies that were counted."""
     count = Count()
     task = _task_function(work, cast(Counter, count))
@@ -299,10 +306,10 @@ async def test_tasks_find_bad_replicas_and_reuse_stored_results(cluster: FakeClu
     del lacking.ledger(ledger.id).entries[90]
     client = await cluster.connect()
     options = ReadOptions.parse({"uri": "memory://x", "ledgers": "all", "password": "s", "targetPartitionBytes": "1k"})
-    plan = await plan_of(client, options, Choice.parse(seed=1))
+    plan = await plan_of(client, options, ScrubScope.parse(seed=1))
     assert len(plan.units) == 3
     kept = State(str(tmp_path)).begin(ASKED, plan)
-    work = Work(options, plan, kept, run_id="run")
+    work = ScrubRun(options, plan, kept, run_id="run")
     unlisted = {ledger.id: [(str(lacking.id), 90, 90)]}
     rows, count = await looked_at(work, client, unlisted)
     bad = {(row[3], row[4], row[5], row[6]) for row in rows if row[6] != "ok"}
@@ -317,7 +324,7 @@ async def test_tasks_find_bad_replicas_and_reuse_stored_results(cluster: FakeClu
 
     for bookie in cluster.bookies:
         bookie.on_request = lambda _: CLOSE
-    again = Work(options, plan, kept, done=kept.done(), run_id="run")
+    again = ScrubRun(options, plan, kept, done=kept.done(), run_id="run")
     assert await looked_at(again, client, {}) == (rows, count), "nobody was asked"
 
 
@@ -327,8 +334,8 @@ async def test_a_sample_of_entries_reads_few_and_finds_what_is_not_listed(cluste
     del lacking.ledger(ledger.id).entries[517]
     client = await cluster.connect()
     options = ReadOptions.parse({"uri": "memory://x", "ledgers": "all", "password": "s"})
-    plan = await plan_of(client, options, Choice.parse(entries="10%", seed=1))
-    rows, count = await looked_at(Work(options, plan), client, {ledger.id: [(str(lacking.id), 517, 517)]})
+    plan = await plan_of(client, options, ScrubScope.parse(entries="10%", seed=1))
+    rows, count = await looked_at(ScrubRun(options, plan), client, {ledger.id: [(str(lacking.id), 517, 517)]})
     assert {(row[3], row[6]) for row in rows if row[6] != "ok"} == {(517, "missing"), (517, "underreplicated")}
     assert 3 * 100 - 3 <= count <= 3 * 101
 

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bookkeeper.spark.errors import OptionError
-from bookkeeper.spark.streaming.admission import Limits, Patience, record_shares
+from bookkeeper.spark.streaming.admission import Limits, MinBatch, record_shares
 from bookkeeper.spark.streaming.offsets import LEDGERS, STREAMS, Offset
 from bookkeeper.spark.streaming.sharing import share_entries
 from bookkeeper.streams.dlsn import DLSN
@@ -202,7 +202,7 @@ def test_one_large_entry_is_read_by_itself() -> None:
 
 
 def test_a_batch_waits_for_its_minimum_size() -> None:
-    patience = Patience(100, 60.0)
+    patience = MinBatch(100, 60.0)
     assert patience.is_due(1, None), "the first one comes at once"
     assert not patience.is_due(99, 59.0)
     assert patience.is_due(100, 0.0)

@@ -12,10 +12,10 @@ import pytest
 from bookkeeper.spark.errors import JobError, OptionError
 from bookkeeper.spark.writing.committing import check, commit, end_runs
 from bookkeeper.spark.writing.fingerprint import fingerprint_of
-from bookkeeper.spark.writing.framing import Framing
-from bookkeeper.spark.writing.shapes import Column, Fields, rows_of
+from bookkeeper.spark.writing.record_encoder import RecordEncoder
+from bookkeeper.spark.writing.record_fields import Column, Fields, rows_of
 from bookkeeper.spark.writing.sink_options import Layout, SinkOptions, layout
-from bookkeeper.spark.writing.tasks import Batch, TaskWriter, Written
+from bookkeeper.spark.writing.tasks import Batch, TaskResult, TaskWriter
 from bookkeeper.streams.errors import EpochConflictError, StagingLostError, TxidOrderError
 from bookkeeper.streams.formats.codec import Compression
 from bookkeeper.streams.formats.keyed import Codec, KeyedRecord
@@ -34,7 +34,7 @@ async def namespace(cluster: FakeCluster) -> Namespace:
     return Namespace(client, client.context.driver.tree, "/ns", None, "me", AsyncExitStack())
 
 
-async def written(namespace: Namespace, batch: Batch, partition: int, *streams: str) -> Written:
+async def written(namespace: Namespace, batch: Batch, partition: int, *streams: str) -> TaskResult:
     task = TaskWriter(namespace, batch, compression=Compression.LZ4)
     await task.begin()
     await task.add([(name, [f"{partition} {n}".encode() for n in range(3)]) for name in streams])
@@ -250,12 +250,12 @@ async def test_an_unkeyed_stream_refuses_keys(namespace: Namespace) -> None:
     "messages",
     [
         [None],
-        [Written(BATCH, 0), Written(BATCH, 0)],
-        [Written(BATCH, 0), Written(replace(BATCH, run="0b"), 1)],
-        [Written(replace(BATCH, epoch=8), 0)],
+        [TaskResult(BATCH, 0), TaskResult(BATCH, 0)],
+        [TaskResult(BATCH, 0), TaskResult(replace(BATCH, run="0b"), 1)],
+        [TaskResult(replace(BATCH, epoch=8), 0)],
     ],
 )
-def test_inconsistent_commit_messages_are_refused(messages: list[Written | None]) -> None:
+def test_inconsistent_commit_messages_are_refused(messages: list[TaskResult | None]) -> None:
     with pytest.raises(JobError):
         check(messages, 7)
 
@@ -313,7 +313,7 @@ async def test_bulk_encoding_matches_encoding_by_record(namespace: Namespace) ->
     assert segment.records == 1503
     missing = pa.record_batch([pa.array([b"x" * 100_000, None])], names=["payload"])
     with pytest.raises(OptionError, match="1 rows have null for payload"):
-        await Framing(namespace).payloads("a", rows_of(missing, Layout("payload", None), "a")[0][1])
+        await RecordEncoder(namespace).payloads("a", rows_of(missing, Layout("payload", None), "a")[0][1])
 
 
 def test_a_column_is_a_sequence() -> None:

@@ -14,8 +14,8 @@ from bookkeeper.streams.errors import EndOfStreamError, TruncatedError
 from bookkeeper.streams.formats.segment import SegmentMetadata
 from bookkeeper.streams.packing import EntryPacker
 from bookkeeper.streams.policy import WritePolicy
-from bookkeeper.streams.reading.cursor import find_start, find_txid, was_taken_back
 from bookkeeper.streams.reading.reader import EARLIEST, LATEST, Record, RecordBatch, StreamReader, TxId
+from bookkeeper.streams.reading.segment_list import find_start, find_txid, was_removed_empty
 from bookkeeper.streams.writer import StreamWriter, open_writer
 from tests.support.segment_store import StoreUnderTest
 from tests.support.waiting import until
@@ -164,14 +164,14 @@ def test_a_missing_segment_was_empty_unless_a_later_one_exists() -> None:
     begun = SegmentMetadata(ledger_id=1, first_txid=0, number=5)
     before, again, after = (SegmentMetadata(ledger_id=n, first_txid=0, number=n) for n in (4, 5, 6))
     done = begun.complete(last_txid=0, records=1, last=DLSN(5, 0, 0), completed_ms=0, start_sequence_id=0)
-    assert was_taken_back([], begun)
-    assert was_taken_back([before], begun)
-    assert was_taken_back([before, begun], begun), "its ledger is deleted first"
-    assert was_taken_back([before, again], begun)
-    assert was_taken_back([again, after], begun)
-    assert not was_taken_back([after], begun)
-    assert not was_taken_back([done, after], begun)
-    assert not was_taken_back([before, again], done)
+    assert was_removed_empty([], begun)
+    assert was_removed_empty([before], begun)
+    assert was_removed_empty([before, begun], begun), "its ledger is deleted first"
+    assert was_removed_empty([before, again], begun)
+    assert was_removed_empty([again, after], begun)
+    assert not was_removed_empty([after], begun)
+    assert not was_removed_empty([done, after], begun)
+    assert not was_removed_empty([before, again], done)
 
 
 async def test_the_latest_position_follows_the_visible_records(store: StoreUnderTest) -> None:

@@ -13,7 +13,7 @@ from .common import OptionOption, SparkOptions, announce, parsed_as_admin, stora
 from .rereplicate import ApplyOption, AtOnceOption, RateOption
 
 if TYPE_CHECKING:
-    from ...spark.jobs.mending import MendPlan, MendReport
+    from ...spark.jobs.replica_repair import MendPlan, MendReport
 
 EXIT_FOUND = 3
 """The exit code of a job that finished but left problems unrepaired."""
@@ -40,7 +40,7 @@ def mend(
         options = parsed_as_admin(store, "all", option)
         if apply:
             announce(store, options, "repairing replicas")
-        from ...spark.jobs import mending as work
+        from ...spark.jobs import replica_repair as work
 
         place = work.rows_of(found)
         with spark_options.on_spark("mend", "repairing") as (spark, on_progress):

@@ -61,7 +61,7 @@ def rebuild(
             announce(store, options, "fencing ledgers and rebuilding their metadata")
         from ...spark.jobs import rebuild as work
 
-        known = work.Known(_passwords(password_file), ensemble, quorum, bookies, end_at_gaps)
+        known = work.RebuildHints(_passwords(password_file), ensemble, quorum, bookies, end_at_gaps)
         with spark_options.on_spark("rebuild", "searching") as (spark, on_progress):
             report = work.rebuild(spark, options, known, apply=apply, on_progress=on_progress)
             write_rows(report.rows, output)

@@ -14,7 +14,7 @@ from .mend import EXIT_FOUND, show_repair
 from .rereplicate import RateOption
 
 if TYPE_CHECKING:
-    from ...spark.jobs.scrub import ScrubReport, Work
+    from ...spark.jobs.scrub import ScrubReport, ScrubRun
 
 TABLE_ROWS = 40
 
@@ -50,13 +50,13 @@ class ScopeOptions:
         typer.Option("--state", help="Directory for progress and results. Enables resuming and --since last."),
     ] = None
 
-    def planned(self, job: JobOptions) -> Work:
+    def planned(self, job: JobOptions) -> ScrubRun:
         """Plan the scrub of the selected ledgers. Raises `OptionError` for invalid options."""
         options = job.reading_as_admin()
         from ...spark.jobs.scrub import plan_scrub
-        from ...spark.jobs.scrubbing.choice import Choice
+        from ...spark.jobs.scrubbing.scope import ScrubScope
 
-        choice = Choice.parse(self.sample, self.sample_entries, self.since, self.seed)
+        choice = ScrubScope.parse(self.sample, self.sample_entries, self.since, self.seed)
         return plan_scrub(options, choice, self.state, dry_run=job.dry_run)
 
 
@@ -84,7 +84,7 @@ def scrub(
         if repair:
             announce(job.store, work.options, "scrubbing and repairing replicas")
         _show_before(work, job.as_json)
-        from ...spark.jobs.mending import mend
+        from ...spark.jobs.replica_repair import mend
         from ...spark.jobs.scrub import scrub as run
 
         with job.on_spark("scrub", "scrubbing") as (spark, on_progress):
@@ -101,7 +101,7 @@ def scrub(
         raise typer.Exit(EXIT_FOUND)
 
 
-def _show_before(work: Work, as_json: bool) -> None:
+def _show_before(work: ScrubRun, as_json: bool) -> None:
     if work.done and not as_json:
         done, units = len(work.done), len(work.plan.units)
         print_line(f"resuming: {done:,} of {units:,} tasks are already done")

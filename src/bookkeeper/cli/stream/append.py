@@ -17,10 +17,10 @@ import typer
 
 from ...errors import BookKeeperError
 from ...runtime import Runtime, Workers
-from ...spark.jobs.ingestion.text import is_encoding
 from ...streams.dlsn import DLSN, position_text
 from ...streams.formats.keyed import Headers, encode_keyed
 from ...streams.formats.records import LARGEST_PAYLOAD
+from ...streams.formats.text import is_encoding
 from ...streams.namespace import Namespace
 from ...streams.writer import StreamWriter
 from ..append import BadInput, Input, LineSource, TextInput, line_sources

@@ -11,7 +11,7 @@ from ...runtime import Runtime
 from ...streams.dlsn import DLSN, position_text
 from ...streams.formats.segment import SegmentMetadata
 from ...streams.namespace import Namespace, StreamInfo
-from ...streams.reading.cursor import after
+from ...streams.reading.segment_list import after
 from ...streams.retention.truncation import Retained
 from ...streams.rows.schema import StreamSchema
 from ...streams.stream import Stream

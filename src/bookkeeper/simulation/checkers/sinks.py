@@ -18,7 +18,7 @@ from collections.abc import Sequence
 
 from ...metadata.memory import MemoryStore
 from ...metadata.records.store import Record, Topic
-from ...spark.writing.tasks import Written
+from ...spark.writing.tasks import TaskResult
 from ...streams.formats.segment import decode_segment
 
 SEGMENT = re.compile(r"\d\d/namespace/([^/.]+)/<default>/ledgers/logrecs_\d+")
@@ -50,11 +50,11 @@ class SinkChecker:
         self._uncounted: set[str] = set()
         self._queries: dict[str, str | None] = {}
 
-    def attempted(self, message: Written) -> None:
+    def attempted(self, message: TaskResult) -> None:
         """Record the ledgers that a Spark task attempt wrote, whether or not the driver will accept them."""
         self._attempted |= {draft["ledger_id"] for _, draft in message.drafts}
 
-    def offer(self, run: str, messages: Sequence[Written | None], *, counted: bool = True) -> None:
+    def offer(self, run: str, messages: Sequence[TaskResult | None], *, counted: bool = True) -> None:
         """Record the task results that the Spark driver is about to publish. `run` identifies this attempt at a batch.
 
         `counted` is False for a batch with no sequence number (epoch), which may be published without a commit record.

@@ -30,10 +30,10 @@ from pyarrow import fs
 from ..errors import ExportError
 from ..files import make_directory, make_durable, publish, sync_file
 from ..options import ReadOptions
-from ..pieces import Piece
+from ..pieces import EntryRun
 from ..planning import EntryRange
-from ..reading import RangeReader, Tally
-from ..rows import BatchMaker
+from ..reading import RangeReader, ReadStats
+from ..rows import EntryBatches
 from ..session import Session
 
 ROW_GROUP_BYTES = 64 << 20
@@ -105,7 +105,7 @@ def write_part(
     make_directory(files, root)
     temporary = f"{root}/.{uuid.uuid4()}{TEMPORARY}"
     sums = Sums()
-    tally = Tally()
+    tally = ReadStats()
     try:
         _write_rows(session, options, files, temporary, ranges, compression, sums, tally)
         sync_file(files, temporary)
@@ -172,12 +172,12 @@ def _write_rows(
     ranges: Sequence[EntryRange],
     compression: str,
     sums: Sums,
-    tally: Tally,
+    tally: ReadStats,
 ) -> None:
     reader = RangeReader(session.client, ranges, options, tally)
-    maker = BatchMaker(options)
+    maker = EntryBatches(options)
 
-    def summed(pieces: Iterator[Piece]) -> Iterator[Piece]:
+    def summed(pieces: Iterator[EntryRun]) -> Iterator[EntryRun]:
         for piece in pieces:
             run = piece.run
             ids: npt.NDArray[Any] = np.arange(run.first, run.last + 1)

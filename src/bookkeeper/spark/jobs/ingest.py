@@ -40,7 +40,6 @@ from ..writing.sink_options import SinkOptions
 from .ingestion import native
 from .ingestion.checkpoint import Checkpoint, Decisions
 from .ingestion.columns import Types
-from .ingestion.evolving import SchemaChange
 from .ingestion.frames import FileFrames, native_reasons, survey_files
 from .ingestion.identity import Classification, Delivery, FileRecord, FileState, Inventory
 from .ingestion.listing import UPLOADING, Listing, SourceFile, natural_key
@@ -48,6 +47,7 @@ from .ingestion.matching import FileColumns, Matcher
 from .ingestion.reader_options import ReaderOptions
 from .ingestion.records import PAYLOAD, RecordShape, as_json, data_columns
 from .ingestion.scanning import PROBLEM, Scanner
+from .ingestion.schema_change import SchemaChange
 from .running import JobProgress, OnProgress, dataframe_job, spark_errors
 
 log = logging.getLogger(__name__)

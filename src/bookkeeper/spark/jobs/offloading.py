@@ -34,7 +34,7 @@ from ..bounds import ALL
 from ..errors import ArchiveError, plain_errors
 from ..files import join, location_of, open_files, reach, setting
 from ..planning import AT_ONCE, EntryRange, Snapshot, closed_metadata, cut
-from ..reading import RangeReader, Tally
+from ..reading import RangeReader, ReadStats
 from ..session import Connected, namespace_session
 from ..streaming.partitions import SegmentSlice
 from ..streaming.records import RecordBatches
@@ -294,7 +294,7 @@ def _offloaded(
 
 def _offload_one(here: Connected[Namespace], job: OffloadJob, unit: Unit) -> Offloaded:
     """Write a segment's Parquet file, and then add it to the stream's offload index. Runs in a task."""
-    namespace, segment, tally = here.client, unit.segment, Tally()
+    namespace, segment, tally = here.client, unit.segment, ReadStats()
     reads = replace(job.options.reads, fail_on_data_loss=True)  # the file will stand in for the whole ledger
     first = (segment.first.entry, segment.first.slot)
     part = SegmentSlice(

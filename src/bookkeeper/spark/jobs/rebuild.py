@@ -47,7 +47,7 @@ from ..errors import JobError, OptionError
 from ..options import ReadOptions
 from ..replicas import listed_mask
 from ..session import Session
-from .inference import MOST_BOOKIES, Inferred, infer
+from .ensemble_inference import MAX_BOOKIES, Inferred, infer
 from .repairing import RepairContext, run_repair
 from .running import Counter, OnProgress, connected, materialize, on_units, spark_job, watched
 
@@ -72,7 +72,7 @@ Row = tuple[Any, ...]
 
 
 @dataclass(frozen=True)
-class Known:
+class RebuildHints:
     """The facts that the operator supplies about the ledgers to rebuild."""
 
     passwords: tuple[bytes, ...] = field(default=(b"",), repr=False)
@@ -118,7 +118,7 @@ class RebuildReport:
 def rebuild(
     spark: SparkSession,
     options: ReadOptions,
-    known: Known,
+    known: RebuildHints,
     *,
     apply: bool = False,
     on_progress: OnProgress | None = None,
@@ -179,7 +179,7 @@ class _LedgerRebuild:
     """Rebuilds the metadata of one ledger."""
 
     def __init__(
-        self, context: RepairContext, ledger_id: int, bookies: Sequence[BookieId], known: Known, apply: bool
+        self, context: RepairContext, ledger_id: int, bookies: Sequence[BookieId], known: RebuildHints, apply: bool
     ) -> None:
         self._repairs = context
         self._context = context.client.context
@@ -228,8 +228,8 @@ class _LedgerRebuild:
         some = [
             (bookie, listed) for bookie, listed in zip(self._bookies, lists, strict=True) if listed and listed.count
         ]
-        if len(some) > MOST_BOOKIES:
-            raise _UndecidedError(f"{len(some)} bookies hold its entries; the limit is {MOST_BOOKIES}")
+        if len(some) > MAX_BOOKIES:
+            raise _UndecidedError(f"{len(some)} bookies hold its entries; the limit is {MAX_BOOKIES}")
         last = max((listed.groups[-1][1] + listed.groups[-1][2] - 1 for _, listed in some), default=-1)
         if last >= MAX_ENTRIES:
             raise _UndecidedError(f"it has {last + 1} entries; the limit is {MAX_ENTRIES}")

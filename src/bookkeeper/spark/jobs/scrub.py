@@ -43,8 +43,8 @@ from ..reading import digest_of
 from ..replicas import RangeCheck, check_copies, unlisted_copies
 from ..session import Session
 from .running import Counter, OnProgress, connected, materialize, on_units, spark_job, watched
-from .scrubbing.choice import EVERYTHING, Choice
 from .scrubbing.plan import NONE_VERIFIED, ScrubPlan, ScrubRange, Unlisted, VerifiedLedgers, plan_of
+from .scrubbing.scope import EVERYTHING, ScrubScope
 from .scrubbing.state import Scrub, State, clean_after
 
 CHECK_BYTES = 16 << 20
@@ -136,7 +136,7 @@ class ScrubReport:
 
 
 @dataclass(frozen=True)
-class Work:
+class ScrubRun:
     """A planned or resumed scrub, ready to run."""
 
     options: ReadOptions
@@ -151,8 +151,8 @@ class Work:
 
 
 def plan_scrub(
-    options: ReadOptions, choice: Choice = EVERYTHING, state: str | None = None, *, dry_run: bool = False
-) -> Work:
+    options: ReadOptions, choice: ScrubScope = EVERYTHING, state: str | None = None, *, dry_run: bool = False
+) -> ScrubRun:
     """Plan a scrub, or resume the unfinished one in `state`. A new plan is stored there, except in a dry run.
 
     Raises `OptionError`, `JobError` if the unfinished scrub used other options, and the errors of `plan_read`.
@@ -162,21 +162,21 @@ def plan_scrub(
         if choice.since_last:
             raise OptionError("since=last needs a state directory (--state) with the results of earlier scrubs")
         with connected(options) as session:
-            return Work(options, session.run(plan_of(session.client, planning, choice)))
+            return ScrubRun(options, session.run(plan_of(session.client, planning, choice)))
     kept, asked = State(state), _scope_options(options, choice)
     before = kept.seen()
     scrub = kept.unfinished(asked)
     if scrub is not None:
-        return Work(options, scrub.plan(), scrub, before, scrub.done(), scrub.read_header()["run_id"])
+        return ScrubRun(options, scrub.plan(), scrub, before, scrub.done(), scrub.read_header()["run_id"])
     with connected(options) as session:
         plan = session.run(plan_of(session.client, planning, choice, before))
     if dry_run:
-        return Work(options, plan)
+        return ScrubRun(options, plan)
     scrub = kept.begin(asked, plan)
-    return Work(options, plan, scrub, before, run_id=scrub.read_header()["run_id"])
+    return ScrubRun(options, plan, scrub, before, run_id=scrub.read_header()["run_id"])
 
 
-def _scope_options(options: ReadOptions, choice: Choice) -> dict[str, Any]:
+def _scope_options(options: ReadOptions, choice: ScrubScope) -> dict[str, Any]:
     """Return the options that define a scrub's scope, which must be the same to resume it."""
     entries = [options.entries_from, options.entries_to, repr(options.where.entries)]
     ledgers = {"uri": options.uri, "ledgers": str(options.selection), "where": repr(options.where.ledgers)}
@@ -187,10 +187,10 @@ def _scope_options(options: ReadOptions, choice: Choice) -> dict[str, Any]:
 def scrub(
     spark: SparkSession,
     options: ReadOptions,
-    choice: Choice = EVERYTHING,
+    choice: ScrubScope = EVERYTHING,
     *,
     state: str | None = None,
-    work: Work | None = None,
+    work: ScrubRun | None = None,
     on_progress: OnProgress | None = None,
 ) -> ScrubReport:
     """Scrub the selected ledgers, or run the existing plan `work`. Raises the errors of `plan_scrub`."""
@@ -207,7 +207,7 @@ def scrub(
     return report
 
 
-def _task_function(work: Work, counter: Counter) -> Callable[[Session, _Unit], Iterator[Row]]:
+def _task_function(work: ScrubRun, counter: Counter) -> Callable[[Session, _Unit], Iterator[Row]]:
     """Return the task function, which verifies a unit or yields its stored results."""
     options, run_id, seed, kept = work.options, work.run_id, work.plan.seed, work.kept
 
@@ -236,7 +236,7 @@ def _task_function(work: Work, counter: Counter) -> Callable[[Session, _Unit], I
     return rows_of
 
 
-def _find_unlisted(spark: SparkSession, work: Work) -> Unlisted:
+def _find_unlisted(spark: SparkSession, work: ScrubRun) -> Unlisted:
     """Run a Spark job that finds the replicas missing from the bookies' entry lists, for all unfinished units."""
     options = work.options
     left = {piece.ledger_id for n, unit in enumerate(work.plan.units) if n not in work.done for piece in unit}
@@ -271,7 +271,7 @@ def _unlisted_in(unlisted: Unlisted, unit: Sequence[ScrubRange]) -> Unlisted:
     return mine
 
 
-def _clean(work: Work, rows: DataFrame) -> VerifiedLedgers:
+def _clean(work: ScrubRun, rows: DataFrame) -> VerifiedLedgers:
     """Return the ledgers that count as verified after this scrub, including those of earlier scrubs."""
     bad = [row[0] for row in rows.where(F.col("status") != "ok").select("ledger_id").distinct().collect()]
     assert work.kept is not None
@@ -332,7 +332,7 @@ def _runs(found: list[_Finding]) -> Iterator[tuple[int, _Finding]]:
         yield members[0].entry_id, members[-1]
 
 
-def _report(work: Work, rows: DataFrame) -> ScrubReport:
+def _report(work: ScrubRun, rows: DataFrame) -> ScrubReport:
     statuses: dict[str, int] = {}
     bookies: dict[str, dict[str, int]] = {}
     size = 0

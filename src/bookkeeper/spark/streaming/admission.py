@@ -49,7 +49,7 @@ UNLIMITED = Limits()
 
 
 @dataclass(frozen=True, slots=True)
-class Patience:
+class MinBatch:
     """The minimum size of a micro-batch, and the longest wait for it."""
 
     entries: int = 0

@@ -12,7 +12,7 @@ from .changes import report_loss
 from .offsets import Offset, Positions
 from .partitions import Partition
 from .planner import Planner
-from .starting import LATEST, Starting
+from .starting import LATEST, RequestedOffsets
 from .stream_options import StreamOptions
 
 
@@ -31,7 +31,7 @@ class LedgerPlanner(Planner):
         self._ledgers[name] = ledger
         return ledger.last + 1
 
-    async def positions(self, wanted: Starting) -> Positions:
+    async def positions(self, wanted: RequestedOffsets) -> Positions:
         found = {}
         for name in self._options.logs:
             entries, at = await self._refresh(name), wanted.of(name)

@@ -12,7 +12,7 @@ from ...client.client import BookKeeper
 from ..errors import OptionError
 from .offsets import Offset, Positions
 from .partitions import Partition
-from .starting import LATEST, Starting
+from .starting import LATEST, RequestedOffsets
 from .stream_options import StreamOptions
 
 
@@ -31,7 +31,7 @@ class Planner(ABC):
         self._last_batch: float | None = None
 
     @abstractmethod
-    async def positions(self, wanted: Starting) -> Positions:
+    async def positions(self, wanted: RequestedOffsets) -> Positions:
         """Resolve the starting or ending options to a position in each source. Raises if one does not exist."""
 
     @abstractmethod
@@ -59,11 +59,13 @@ class Planner(ABC):
 
     async def fix_target(self) -> None:
         """Make the query stop at the present end of each source."""
-        self.target = await self.positions(Starting(LATEST))
+        self.target = await self.positions(RequestedOffsets(LATEST))
 
     async def available_offset(self) -> Offset:
         """Return the end of each source, as of the last poll if there was one."""
-        return Offset(self._options.kind, await self.positions(Starting(LATEST)) if self._ends is None else self._ends)
+        return Offset(
+            self._options.kind, await self.positions(RequestedOffsets(LATEST)) if self._ends is None else self._ends
+        )
 
     async def latest_offset(self, start: Offset, *, limited: bool) -> Offset:
         """Return where the next batch ends, or `start` if none is due. Raises `StreamLossError`."""

@@ -24,7 +24,7 @@ from ...streams.errors import CorruptEntryError
 from ...streams.formats.columns import HEADERS, decode_columns
 from ..errors import OptionError
 from ..options import check_columns
-from ..pieces import Piece
+from ..pieces import EntryRun
 from ..rows import gathered
 from ..typed import SOURCE_COLUMN
 from .partitions import SegmentSlice
@@ -92,11 +92,11 @@ class RecordBatches:
         self._topics = options.topics is not None
         self.schema = pa.schema([pa.field(name, TYPES[name][1]) for name in self._columns])
 
-    def batches(self, pieces: Iterable[Piece]) -> Iterator[pa.RecordBatch]:
+    def batches(self, pieces: Iterable[EntryRun]) -> Iterator[pa.RecordBatch]:
         """Yield the records in order. A batch may exceed `maxBatchBytes` by one entry."""
         return gathered(self._parts(pieces), self._max_bytes, self._max_rows)
 
-    def _parts(self, pieces: Iterable[Piece]) -> Iterator[tuple[pa.RecordBatch, int]]:
+    def _parts(self, pieces: Iterable[EntryRun]) -> Iterator[tuple[pa.RecordBatch, int]]:
         """Yield records and their size. Entries are decoded together."""
         for piece in pieces:
             run, size = piece.run, 0

@@ -47,7 +47,7 @@ Begin = str | tuple[int, int, int] | AtTxid | AtSequenceId
 
 
 @dataclass(frozen=True, slots=True)
-class Starting:
+class RequestedOffsets:
     """The requested starting or ending offsets of a read."""
 
     default: Begin
@@ -62,7 +62,7 @@ class Starting:
         """Return the requested offset of one stream or ledger."""
         return self.places.get(log, self.default)
 
-    def for_partitions(self, streams: Collection[str]) -> Starting:
+    def for_partitions(self, streams: Collection[str]) -> RequestedOffsets:
         """Resolve the keys `TOPIC` and `TOPIC/PARTITION` to the streams of topics. Raises `OptionError`."""
         if not self.places:
             return self
@@ -75,7 +75,9 @@ class Starting:
         return replace(self, places=places)
 
 
-def parse_starting(given: OptionValues, side: str, default: str, kind: str, names: Iterable[str] | None) -> Starting:
+def parse_starting(
+    given: OptionValues, side: str, default: str, kind: str, names: Iterable[str] | None
+) -> RequestedOffsets:
     """Parse the offset options of one `side`, "starting" or "ending". Raises `OptionError`.
 
     Per-stream offsets must cover exactly `names`, unless that is None because the streams are discovered later.
@@ -86,27 +88,29 @@ def parse_starting(given: OptionValues, side: str, default: str, kind: str, name
     if (timestamp is not None or by_time in given) and not given["txidAsTimestamp"]:
         raise OptionError(f"{side}Timestamp requires txidAsTimestamp=true")
     if timestamp is not None:
-        return Starting(AtTxid(timestamp), must_exist=must_exist, by_time=True)
+        return RequestedOffsets(AtTxid(timestamp), must_exist=must_exist, by_time=True)
     if by_time in given:
         times = _offsets_from_json(
             given, by_time, names, 'JSON such as {"clicks": 1700000000000}', lambda it: AtTxid(_integer(it))
         )
-        return Starting(default, times, must_exist, by_time=True)
+        return RequestedOffsets(default, times, must_exist, by_time=True)
     if txid is not None:
-        return Starting(AtTxid(txid), must_exist=must_exist)
+        return RequestedOffsets(AtTxid(txid), must_exist=must_exist)
     option = f"{side}Offsets"
     text = given[option].strip().lower() if option in given else default
     if text in (EARLIEST, LATEST):
-        return Starting(text)
+        return RequestedOffsets(text)
     if kind == STREAMS and not text.startswith("{"):
         with suppress(ValueError, SegmentFormatError):  # reported below
             begin = _parse_offset(given[option].strip(), kind)
             if names is None or len(set(names)) != 1:
                 raise OptionError(f'{option}: with several streams, give a position for each: {{"clicks": "1/0/5"}}')
-            return Starting(begin)
+            return RequestedOffsets(begin)
     example = '{"clicks": "1/0/5"}' if kind == STREAMS else '{"5": 17}'
     wanted = f"earliest, latest, or JSON such as {example}"
-    return Starting(default, _offsets_from_json(given, option, names, wanted, lambda value: _parse_offset(value, kind)))
+    return RequestedOffsets(
+        default, _offsets_from_json(given, option, names, wanted, lambda value: _parse_offset(value, kind))
+    )
 
 
 def _offsets_from_json(

@@ -14,15 +14,15 @@ from ...streams.topics.topic import OFFSETS_TOPIC
 from ..errors import OptionError
 from ..option_table import Operation, OptionValues
 from ..options import ReadOptions, check_columns, listed_columns
-from .admission import Limits, Patience
+from .admission import Limits, MinBatch
 from .conditions import EVERY, Conditions
 from .offsets import LEDGERS, STREAMS
 from .row_filter import RowCondition
-from .starting import EARLIEST, LATEST, Starting, parse_starting
+from .starting import EARLIEST, LATEST, RequestedOffsets, parse_starting
 from .subscription import NAMING as NAMING_TOPICS
 from .subscription import Subscription
 
-MOST_LOGS = 5000
+MAX_LOGS = 5000
 """The maximum number of streams or ledgers in a query, whose checkpoint stores an offset for each in every batch."""
 
 RECORD_COLUMNS = (
@@ -93,10 +93,10 @@ class StreamOptions:
     columns: tuple[str, ...]
     every: tuple[str, ...]
     """The columns that a user's schema may name."""
-    starting: Starting
-    ending: Starting
+    starting: RequestedOffsets
+    ending: RequestedOffsets
     limits: Limits
-    patience: Patience
+    patience: MinBatch
     min_poll: float
     txid_as_timestamp: bool
     read_from: str
@@ -116,7 +116,7 @@ class StreamOptions:
         `streaming` is None while Spark only asks for the schema. With `typed`, `where` may name stored columns.
         """
         given = OptionValues(options)
-        kind = STREAMS if is_of_streams(options) else LEDGERS
+        kind = STREAMS if selects_streams(options) else LEDGERS
         if kind == STREAMS:
             operations = {None: Operation.STREAMS, True: Operation.STREAM_QUERY, False: Operation.STREAM_BATCH}
             given.validate(operations[streaming])
@@ -179,26 +179,26 @@ def columns_of(options: Mapping[str, str]) -> tuple[str, ...]:
 def check_count(names: Iterable[str]) -> None:
     """Raise `OptionError` for more streams or ledgers than a query can have."""
     count = len(tuple(names))
-    if count > MOST_LOGS:
-        raise OptionError(f"{count} streams or ledgers in one query are too many: {MOST_LOGS} at most")
+    if count > MAX_LOGS:
+        raise OptionError(f"{count} streams or ledgers in one query are too many: {MAX_LOGS} at most")
 
 
-def is_of_streams(options: Mapping[str, str]) -> bool:
+def selects_streams(options: Mapping[str, str]) -> bool:
     """Return whether the options select streams or topics instead of ledgers."""
     return any(name in OptionValues(options) for name in NAMING)
 
 
-def is_of_topics(options: Mapping[str, str]) -> bool:
+def selects_topics(options: Mapping[str, str]) -> bool:
     return any(name in OptionValues(options) for name in NAMING_TOPICS)
 
 
-def _minimum_batch(given: OptionValues) -> Patience:
+def _minimum_batch(given: OptionValues) -> MinBatch:
     least, most = given["minEntriesPerTrigger"], given["maxEntriesPerTrigger"]
     if least is None:
         given.refuse("maxTriggerDelay", "requires minEntriesPerTrigger")
     elif most is not None and least > most:
         raise OptionError(f"minEntriesPerTrigger={least} is more than maxEntriesPerTrigger={most}")
-    return Patience(least or 0, given["maxTriggerDelay"])
+    return MinBatch(least or 0, given["maxTriggerDelay"])
 
 
 def _wait(given: OptionValues) -> float:
@@ -250,7 +250,7 @@ def _ledgers(reads: ReadOptions) -> tuple[str, ...]:
 def _columns(options: Mapping[str, str]) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the columns to read, and the columns that a user's schema may name."""
     given = OptionValues(options)
-    if given["rowMode"] == "kafka" or (given["rowMode"] == "auto" and is_of_topics(options)):
+    if given["rowMode"] == "kafka" or (given["rowMode"] == "auto" and selects_topics(options)):
         every: tuple[str, ...] = (*KAFKA_COLUMNS, HEADERS)
         columns = every if given["includeHeaders"] else KAFKA_COLUMNS
     else:

@@ -30,7 +30,7 @@ from .offsets import Offset, Positions
 from .partitions import Partition, SegmentSlice
 from .planner import Planner
 from .sharing import share_entries, share_records
-from .starting import LATEST, AtSequenceId, AtTxid, Starting
+from .starting import LATEST, AtSequenceId, AtTxid, RequestedOffsets
 from .stream_options import StreamOptions
 
 log = logging.getLogger(__name__)
@@ -98,7 +98,7 @@ class StreamPlanner(Planner):
 
     # --- from options to positions ---
 
-    async def positions(self, wanted: Starting, bounds: TaskBounds | None = None) -> Positions:
+    async def positions(self, wanted: RequestedOffsets, bounds: TaskBounds | None = None) -> Positions:
         if self._options.wait_for_streams:
             await wait_until_created(self._namespace, self._topics, self._options)
         names = await selected_streams(self._namespace, self._topics, self._options, required=True)
@@ -116,7 +116,7 @@ class StreamPlanner(Planner):
                 raise
         return found
 
-    async def _position(self, name: str, wanted: Starting, bounds: TaskBounds | None) -> DLSN:
+    async def _position(self, name: str, wanted: RequestedOffsets, bounds: TaskBounds | None) -> DLSN:
         stream = await self._load(name)  # first, so that a record arriving later is found or lies beyond the end
         layout, start = stream.layout, wanted.of(name)
         if isinstance(start, DLSN | AtSequenceId):

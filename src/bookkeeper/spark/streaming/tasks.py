@@ -15,8 +15,8 @@ from ..archive.ranges import ArchivedRange
 from ..errors import plain_errors
 from ..options import ReadOptions
 from ..planning import EntryRange
-from ..reading import RangeReader, Tally
-from ..rows import BatchMaker
+from ..reading import RangeReader, ReadStats
+from ..rows import EntryBatches
 from ..session import namespace_session, session
 from .changes import report_loss
 from .conditions import within_times
@@ -28,10 +28,10 @@ from .typed_rows import typed_batches
 
 def read_ledgers(options: ReadOptions, partition: Partition) -> Iterator[pa.RecordBatch]:
     """Yield a row for each entry of a partition of raw ledgers."""
-    tally = Tally()
+    tally = ReadStats()
     with plain_errors(), session(options.uri, options.configuration(), options.metadata_timeout) as connected:
         reader = RangeReader(connected.client, partition.ranges, options, tally)
-        yield from BatchMaker(options).batches(connected.stream(reader.pieces()))
+        yield from EntryBatches(options).batches(connected.stream(reader.pieces()))
         tally.report()
 
 
@@ -60,7 +60,7 @@ def _records(options: StreamOptions, partition: Partition) -> Iterator[pa.Record
     if partition.archived:
         yield from ArchiveReader(options).batches(partition.archived)
         return
-    reads, ranges, tally = options.reads, list(partition.ranges), Tally()
+    reads, ranges, tally = options.reads, list(partition.ranges), ReadStats()
     maker, fallback = RecordBatches(options, partition.slices), _Fallback(options)
     with session(partition.cluster, reads.configuration(), reads.metadata_timeout) as connected:
         while ranges:

@@ -34,8 +34,8 @@ from .stream_options import (
     StreamOptions,
     TypedRead,
     columns_of,
-    is_of_topics,
     row_mode,
+    selects_topics,
 )
 from .subscription import topic_partition
 
@@ -120,7 +120,7 @@ def read_options(given: Mapping[str, str], schema: StructType, schemas: Schemas,
     """Return the options of a read with these columns. Raises `OptionError`, `SchemaError`."""
     mode, row, names = row_mode(given), _common_row(schemas), set(schema.names)
     stored = dict(row.fields) if row is not None else {}
-    untyped = {*KAFKA_COLUMNS, "headers"} if is_of_topics(given) else set(NATIVE_COLUMNS)
+    untyped = {*KAFKA_COLUMNS, "headers"} if selects_topics(given) else set(NATIVE_COLUMNS)
     native = None in schemas.values() or (names <= untyped and not names <= set(stored))
     if mode in ("native", "kafka") or (mode == "auto" and native):
         return adopt_record_schema(StreamOptions.parse(given, streaming=streaming), schema)

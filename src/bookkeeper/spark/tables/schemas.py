@@ -148,6 +148,6 @@ class TableOptions:
         return pa.schema([pa.field(name, every[name][1]) for name in self.columns])
 
 
-def is_of_tables(options: Mapping[str, str]) -> bool:
+def selects_table(options: Mapping[str, str]) -> bool:
     """Whether these options ask for a metadata table."""
     return any(key.lower() == "table" for key in options)

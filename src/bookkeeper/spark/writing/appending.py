@@ -18,8 +18,8 @@ from ...streams.formats.keyed import Codec
 from ...streams.namespace import Namespace
 from ...streams.policy import WritePolicy
 from ...streams.writer import StreamWriter
-from .framing import Framing, make_keyed
-from .tasks import Batch, Rows, Written, check_txids, refuse_missing, too_large
+from .record_encoder import RecordEncoder, make_keyed
+from .tasks import Batch, Rows, TaskResult, check_txids, refuse_missing, too_large
 
 log = logging.getLogger(__name__)
 
@@ -49,7 +49,7 @@ class TaskAppender:
         self._create = create_streams
         self._max_streams = max_streams
         self._timeout = timeout
-        self._framing = Framing(namespace)
+        self._framing = RecordEncoder(namespace)
         self._open: dict[str, StreamWriter] = {}
         self._rows = 0
 
@@ -67,10 +67,10 @@ class TaskAppender:
             if payloads:
                 await self._append(stream, payloads, txids)
 
-    async def finish(self, partition: int) -> Written:
+    async def finish(self, partition: int) -> TaskResult:
         """Close the writers and return the task's commit message. Raises the errors of `add`."""
         await self._close_writers()
-        return Written(self._batch, partition, rows=self._rows, invalid_times=self._framing.invalid_times)
+        return TaskResult(self._batch, partition, rows=self._rows, invalid_times=self._framing.invalid_times)
 
     async def abort(self) -> None:
         """Abort all writers to release their locks. Appended rows remain."""

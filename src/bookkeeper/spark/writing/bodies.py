@@ -30,7 +30,7 @@ def lengths_of(values: pa.BinaryArray) -> Int64s:
     return np.diff(buffers.bounds_of(values))
 
 
-def are_worth_it(values: pa.BinaryArray) -> bool:
+def can_encode_in_bulk(values: pa.BinaryArray) -> bool:
     """Return whether the payloads are enough to encode in bulk, and none exceeds the record size limit."""
     lengths = lengths_of(values)
     return bool(lengths.sum() >= MIN_BULK_BYTES and lengths.max() <= LARGEST_PAYLOAD)

@@ -32,11 +32,11 @@ from ...streams.publishing.staging import run_path, sink_path
 from ...streams.rows.types import DataType
 from ...streams.stream import Stream
 from ..errors import JobError
-from .framing import check_schema, make_keyed
 from .merging import Drafts, merge_small
+from .record_encoder import check_schema, make_keyed
 from .replay import Identity, difference
 from .sink_options import MergePolicy
-from .tasks import Batch, Written
+from .tasks import Batch, TaskResult
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ TRANSIENT_ERRORS = (ServiceUnavailable, NotOwnerError, StreamConflictError)
 """Errors after which a commit is retried: a metadata outage, a locked stream, or a concurrent update."""
 
 
-def check(messages: Sequence[Written | None], epoch: int) -> Batch | None:
+def check(messages: Sequence[TaskResult | None], epoch: int) -> Batch | None:
     """Return the batch that the commit messages belong to, or None without messages.
 
     Raises `JobError` if a message is missing, duplicated or from another batch.
@@ -80,7 +80,7 @@ def check_order(drafts: Drafts) -> None:
                 )
 
 
-def drafts_of(messages: Sequence[Written | None]) -> dict[str, list[SegmentDraft]]:
+def drafts_of(messages: Sequence[TaskResult | None]) -> dict[str, list[SegmentDraft]]:
     """Group the tasks' draft segments by stream, in partition order."""
     found: dict[str, list[SegmentDraft]] = {}
     for message in sorted((each for each in messages if each is not None), key=lambda each: each.partition):
@@ -92,7 +92,7 @@ def drafts_of(messages: Sequence[Written | None]) -> dict[str, list[SegmentDraft
 async def commit(
     namespace: Namespace,
     epoch: int,
-    messages: Sequence[Written | None],
+    messages: Sequence[TaskResult | None],
     *,
     fingerprint: str | None = None,
     reset: bool = False,
@@ -154,7 +154,11 @@ class _Attempt(NamedTuple):
 
 
 async def _publish_key(
-    namespace: Namespace, batch: Batch, fingerprint: str | None, messages: Sequence[Written | None], attempt: _Attempt
+    namespace: Namespace,
+    batch: Batch,
+    fingerprint: str | None,
+    messages: Sequence[TaskResult | None],
+    attempt: _Attempt,
 ) -> PublishKey:
     """Return the batch's publish key, which for a replay is the stored one. Raises `EpochConflictError`."""
     sums: Counter[str] = Counter()
@@ -194,7 +198,7 @@ async def _publish(
     namespace: Namespace,
     drafts: Drafts,
     key: PublishKey | None,
-    messages: Sequence[Written | None],
+    messages: Sequence[TaskResult | None],
     attempt: _Attempt,
 ) -> None:
     if key is not None and any(message is not None and message.skipped for message in messages):
@@ -217,7 +221,7 @@ async def _publish(
 
 
 async def _prepare_streams(
-    namespace: Namespace, drafts: Drafts, messages: Sequence[Written | None], attempt: _Attempt
+    namespace: Namespace, drafts: Drafts, messages: Sequence[TaskResult | None], attempt: _Attempt
 ) -> None:
     """Create the streams, and store their schemas and codecs before any row is visible."""
     # Tasks differ in their types if the schema changed while they ran.
@@ -264,7 +268,7 @@ async def _empty_stale_streams(namespace: Namespace, drafts: Drafts, key: Publis
                 await stream.truncate(DLSN(last + 1, 0, 0))
 
 
-def _staging_path(messages: Sequence[Written | None]) -> str | None:
+def _staging_path(messages: Sequence[TaskResult | None]) -> str | None:
     """Return the path of the batch's staging run, or None if no task wrote or any skipped its rows as a replay."""
     written = [message for message in messages if message is not None]
     if any(message.skipped for message in written):
@@ -272,7 +276,7 @@ def _staging_path(messages: Sequence[Written | None]) -> str | None:
     return next((message.run for message in written if message.run is not None), None)
 
 
-async def end_runs(namespace: Namespace, messages: Sequence[Written | None], batch: Batch | None = None) -> None:
+async def end_runs(namespace: Namespace, messages: Sequence[TaskResult | None], batch: Batch | None = None) -> None:
     """Delete the tasks' unpublished ledgers. `batch` identifies their staging run even without messages."""
     runs = {(each.batch.sink, each.run) for each in messages if each is not None and each.run is not None}
     if batch is not None:

@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from ...errors import BookKeeperError
-from ...streams.formats.segment import MOST_RECORDS
+from ...streams.formats.segment import MAX_RECORDS
 from ...streams.namespace import Namespace
 from ...streams.policy import WritePolicy
 from ...streams.publishing.drafts import SegmentDraft
@@ -61,7 +61,7 @@ def _adjacent_groups(stream: str, drafts: Sequence[SegmentDraft], target: int) -
         if not 0 < draft.size < target:
             first, size, records = number + 1, 0, 0
             continue
-        if size >= target or records + draft.records > MOST_RECORDS:
+        if size >= target or records + draft.records > MAX_RECORDS:
             first, size, records = number, 0, 0
         size, records = size + draft.size, records + draft.records
         if found and found[-1].first == first:

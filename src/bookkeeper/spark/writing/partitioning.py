@@ -19,7 +19,7 @@ from ...streams.rows.arrow import encode_rows
 from ...streams.topics import Topic, TopicExistsError, TopicNotFoundError, Topics
 from ...streams.topics.topic import Origin, State, check_topic_name
 from ..errors import OptionError
-from .shapes import Column, Fields
+from .record_fields import Column, Fields
 
 _SEED, _MULTIPLIER = np.uint32(0x9747B28C), np.uint32(0x5BD1E995)
 

@@ -33,10 +33,10 @@ from ...streams.publishing.staged import StagedSegment, Staging
 from ...streams.publishing.staging import run_path, sink_path
 from ...streams.rows.types import DataType
 from ..errors import OptionError
-from .bodies import are_worth_it, bodies
-from .framing import Framing, Records
+from .bodies import bodies, can_encode_in_bulk
+from .record_encoder import RecordEncoder, Records
+from .record_fields import Column
 from .replay import MicroBatch, row_sum
-from .shapes import Column
 
 log = logging.getLogger(__name__)
 
@@ -72,7 +72,7 @@ class Batch:
 
 
 @dataclass(frozen=True, slots=True)
-class Written:
+class TaskResult:
     """The content of a task's commit message to the driver."""
 
     batch: Batch
@@ -165,7 +165,7 @@ class TaskWriter:
         self._tasks = TaskScope(namespace.client.context.runtime, "task of a write")
         self._staging: Staging | None = None
         self._lost: StagingLostError | None = None
-        self._framing = Framing(namespace)
+        self._framing = RecordEncoder(namespace)
         self._open: dict[str, StagedSegment] = {}
         self._rows = 0
         self._sums: Counter[str] = Counter()
@@ -195,13 +195,13 @@ class TaskWriter:
             if payloads and not self.skips:
                 await self._append(stream, payloads, txids)
 
-    async def finish(self, partition: int) -> Written:
+    async def finish(self, partition: int) -> TaskResult:
         """Close the draft segments and return the task's commit message. Raises the errors of `add`."""
         drafts = [(name, (await segment.finish()).to_json()) for name, segment in self._open.items()]
         await self._tasks.close()
         path = self._staging.path if self._staging is not None else None
         keyed, types = sorted(self._framing.newly_keyed), self._framing.types
-        result = Written(
+        result = TaskResult(
             self._batch, partition, path, drafts, self._rows, keyed, self.skips, self._sums, types, self._counts
         )
         return replace(result, invalid_times=self._framing.invalid_times)
@@ -219,7 +219,7 @@ class TaskWriter:
             check_txids(stream, txids, last, self._rows)
         if segment is None:
             segment = self._open[stream] = await self._begin(stream)
-        if txids is None and isinstance(payloads, Column) and are_worth_it(payloads.array):
+        if txids is None and isinstance(payloads, Column) and can_encode_in_bulk(payloads.array):
             await segment.append_bodies(bodies(payloads.array, segment.records + 1, ENTRY_BYTES))
             self._rows += len(payloads)
             return

@@ -31,10 +31,10 @@ from .appending import TaskAppender
 from .committing import TOPIC_OVERWRITE, commit, end_runs
 from .fingerprint import read_fingerprint
 from .partitioning import Partitioner, listed_topic
+from .record_fields import rows_of
 from .replay import MicroBatch
-from .shapes import rows_of
 from .sink_options import KAFKA_SINK_COLUMNS, Delivery, Layout, SinkOptions, is_typed, layout, typed_layout
-from .tasks import UNCOUNTED, Batch, TaskWriter, Written
+from .tasks import UNCOUNTED, Batch, TaskResult, TaskWriter
 
 log = logging.getLogger(__name__)
 
@@ -42,7 +42,7 @@ log = logging.getLogger(__name__)
 class TaskMessage(WriterCommitMessage):
     """Wraps a task's result as Spark's commit message."""
 
-    def __init__(self, written: Written) -> None:
+    def __init__(self, written: TaskResult) -> None:
         self.written = written
 
 
@@ -125,11 +125,11 @@ def _write(options: SinkOptions, columns: Layout, batch: Batch, rows: Iterator[p
             raise
 
 
-def _results(messages: Sequence[WriterCommitMessage | None]) -> list[Written | None]:
+def _results(messages: Sequence[WriterCommitMessage | None]) -> list[TaskResult | None]:
     return [message.written if isinstance(message, TaskMessage) else None for message in messages]
 
 
-def _log_results(options: SinkOptions, columns: Layout, results: Sequence[Written | None]) -> None:
+def _log_results(options: SinkOptions, columns: Layout, results: Sequence[TaskResult | None]) -> None:
     """Log, on the driver, what the user should know about the rows that the tasks wrote."""
     _warn_of_avro(options, columns, results)
     invalid: Counter[str] = Counter()
@@ -147,7 +147,7 @@ def _log_results(options: SinkOptions, columns: Layout, results: Sequence[Writte
         log.info("tasks appended %d rows", sum(each.rows for each in filter(None, results)))
 
 
-def _warn_of_avro(options: SinkOptions, columns: Layout, results: Sequence[Written | None]) -> None:
+def _warn_of_avro(options: SinkOptions, columns: Layout, results: Sequence[TaskResult | None]) -> None:
     """Warn if rows that look like Kafka's go to a topic as typed rows, without that having been asked for."""
     types = dict(columns.row.fields) if columns.row is not None and options.row_mode == "auto" else {}
     if "value" in types and (options.to_topics or any(each.topics for each in filter(None, results))):
@@ -167,7 +167,7 @@ async def _commit(
     overwrite: bool,
     epoch: int,
     fingerprint: str | None,
-    results: list[Written | None],
+    results: list[TaskResult | None],
 ) -> None:
     stream = options.stream if columns.stream is None and not options.to_topics else None
     if stream is not None and await listed_topic(namespace, stream):
@@ -187,7 +187,7 @@ async def _commit(
     )
 
 
-def _abort(options: SinkOptions, results: list[Written | None], batch: Batch | None = None) -> None:
+def _abort(options: SinkOptions, results: list[TaskResult | None], batch: Batch | None = None) -> None:
     if options.delivery is Delivery.AT_LEAST_ONCE:
         return
     try:

@@ -45,7 +45,7 @@ TIME_CONFIRMED = 0x08
 PRODUCER_STATE = 0x10
 """In the status: a broker wrote the segment, and its control records hold the state of Kafka producers."""
 
-MOST_RECORDS = (1 << 31) - 1
+MAX_RECORDS = (1 << 31) - 1
 
 _FIELDS = {1: (3, 5), 2: (4, 8), 3: (6, 10), 4: (6, 10), 5: (7, 11)}
 """The field counts of an in-progress and of a completed segment, by version."""
@@ -195,7 +195,7 @@ def _check(segment: SegmentMetadata) -> None:
     if segment.version not in _FIELDS:
         raise UnsupportedVersionError(f"unsupported segment version {segment.version}")
     for name, value, most in (
-        ("records", segment.records, MOST_RECORDS if segment.completed else 0),
+        ("records", segment.records, MAX_RECORDS if segment.completed else 0),
         ("status", segment.status, 255),
         ("region", segment.region, 15),
     ):

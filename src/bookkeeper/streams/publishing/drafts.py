@@ -15,7 +15,7 @@ from ...errors import IncorrectParameterError, StreamMetadataError
 from ..dlsn import DLSN
 from ..errors import EndOfStreamError, TxidOrderError
 from ..formats.records import END_TXID
-from ..formats.segment import MOST_RECORDS, SegmentMetadata
+from ..formats.segment import MAX_RECORDS, SegmentMetadata
 from ..segments import StreamState, next_number, start_sequence_id
 
 UNSTAMPED = 0
@@ -52,7 +52,7 @@ class SegmentDraft:
             raise IncorrectParameterError("a draft needs both transaction ids or none")
         if known and not 0 <= (self.first_txid or 0) <= (self.last_txid or 0) < END_TXID:
             raise IncorrectParameterError(f"the transaction ids {self.first_txid} to {self.last_txid} are invalid")
-        if not (0 < self.records <= MOST_RECORDS and self.ledger_id >= 0 and self.last_entry >= 0 <= self.last_slot):
+        if not (0 < self.records <= MAX_RECORDS and self.ledger_id >= 0 and self.last_entry >= 0 <= self.last_slot):
             raise IncorrectParameterError(f"{self} is empty or has invalid fields")
 
     @property

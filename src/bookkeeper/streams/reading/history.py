@@ -23,8 +23,8 @@ from ..retention.offloaded import Offloaded, OffloadIndex
 from ..rows.schema import StreamSchema
 from ..segments import SegmentStore
 from ..tags import first_unseen, has_issuer
-from .cursor import after, retained
 from .search import decode_stored, find_in_ledger
+from .segment_list import after, retained
 
 Entries = AsyncGenerator[tuple[int, StoredRecords], None]
 

@@ -15,11 +15,11 @@ from ..formats.segment import SegmentMetadata
 from ..formats.stored import StoredRecords
 from ..segments import SegmentStore
 from ..tags import check_position
-from .cursor import numbered, retained
 from .history import Catalog, History, visible_end
 from .reader import StreamReader
 from .records import Record, batch_type
 from .search import decode_stored
+from .segment_list import numbered, retained
 
 
 async def first_record(store: SegmentStore, catalog: Catalog | None = None) -> Record:

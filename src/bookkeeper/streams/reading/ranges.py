@@ -19,7 +19,7 @@ from ..dlsn import DLSN, position_text
 from ..formats.segment import SegmentMetadata
 from ..retention.offloaded import Offloaded
 from ..tags import is_from_other_history
-from .cursor import first_retained
+from .segment_list import first_retained
 
 
 @dataclass(frozen=True, slots=True)

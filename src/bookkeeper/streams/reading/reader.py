@@ -23,9 +23,9 @@ from ..segments import SegmentStore
 from ..tags import is_reached
 from .buffer import Batches, Cursor, Pause, Prefetcher
 from .history import Catalog, History
+from .locks import ReaderLocks
 from .lost import LostRecords
 from .records import Origin, Record, RecordBatch
-from .right import ReadRight
 from .scan import Scan
 from .seek import ScanOptions, resolve
 from .starts import EARLIEST, LATEST, Latest, SequenceId, StartAt, TxId, checked_position, checked_start
@@ -60,7 +60,7 @@ class StreamReader:
         tail: bool = True,
         idle_timeout: float | None = None,
         ignore_truncation: bool = False,
-        right: ReadRight | None = None,
+        right: ReaderLocks | None = None,
         skip_truncated: bool = False,
         catalog: Catalog | None = None,
         skip_lost: bool = False,

@@ -19,11 +19,11 @@ from ..formats.segment import SegmentMetadata, Truncation
 from ..names.windows import Focus, Window
 from ..rows.schema import StreamSchema
 from ..tags import issued
-from .cursor import Start, find_start, lacks_number, numbered, was_taken_back
 from .history import History, StillOpen
 from .lost import LostRecords, lost_entries, lost_ledger
 from .records import RecordBatch, batch_type
 from .seek import ScanOptions, check_retained, continued, missing_ledger
+from .segment_list import Start, find_start, lacks_number, numbered, was_removed_empty
 
 log = logging.getLogger(__name__)
 
@@ -165,7 +165,7 @@ class Scan:
         listed = next((each for each in segments if each.ledger_id == segment.ledger_id), None)
         untouched = self._position <= DLSN(segment.number, 0, 0)
         if listed is None or listed.truncation is Truncation.TRUNCATED:
-            if listed is None and not untouched and was_taken_back(segments, segment):
+            if listed is None and not untouched and was_removed_empty(segments, segment):
                 raise StreamStateError(f"segment {segment.number} was removed while it was being read")
             if listed is not None and self._options.ignore_truncation:
                 await self._check_retained(segments, ignore_truncation=False)

@@ -33,10 +33,10 @@ from ..formats.segment import PRODUCER_STATE, SegmentMetadata, Truncation
 from ..retention.offloaded import Offloaded
 from ..segments import segments_from
 from ..tags import check_position, first_unseen, follows_purged_anchor, issued
-from .cursor import after, find_txid, first_retained, numbered, retained
 from .history import History, StillOpen, visible_end
 from .ranges import Extent, Layout, SegmentRange, Snapshot
 from .records import Record, batch_type
+from .segment_list import after, find_txid, first_retained, numbered, retained
 from .starts import CLOCK_TXIDS, EARLIEST, Latest, SequenceId, StartAt, TxId, shown_time
 
 log = logging.getLogger(__name__)

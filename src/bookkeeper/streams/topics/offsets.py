@@ -12,8 +12,8 @@ from ...metadata.walking import gather_bounded
 from ..dlsn import DLSN
 from ..formats.segment import SegmentMetadata, Truncation
 from ..namespace import Namespace
-from ..reading.cursor import numbered
 from ..reading.history import History
+from ..reading.segment_list import numbered
 from ..stream import Stream
 from .catalog import CONCURRENT_STREAMS, Topics
 from .groups import CommittedOffset, StoredGroup, StoredMember, TopicPartition

@@ -13,7 +13,7 @@ from ....client.client import BookKeeper
 from ....errors import BookKeeperError, StreamExistsError
 from ....spark.writing.committing import commit, end_runs
 from ....spark.writing.sink_options import MergePolicy
-from ....spark.writing.tasks import Batch, TaskWriter, Written
+from ....spark.writing.tasks import Batch, TaskResult, TaskWriter
 from ....streams.formats.binding import Binding, encode_binding
 from ....streams.names.namespaces import bind
 from ....streams.namespace import Namespace
@@ -110,7 +110,7 @@ class StreamPrograms:
         namespace = namespace_of(self._sim, bk)
         self._batch = self._batch or [(rng.choice(NAMES), self.checker.offer(2)) for _ in range(rng.randint(1, 2))]
         batch = Batch("sink", self._epoch, f"{rng.getrandbits(64):016x}", "query", counted=True)
-        written: list[Written | None] = []
+        written: list[TaskResult | None] = []
         try:
             for partition, records in enumerate(self._batch):
                 task = TaskWriter(namespace, batch, beat_seconds=1.0)

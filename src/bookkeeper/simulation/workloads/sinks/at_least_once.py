@@ -11,7 +11,7 @@ import asyncio
 
 from ....errors import BookKeeperError
 from ....spark.writing.appending import TaskAppender
-from ....spark.writing.tasks import Batch, Written
+from ....spark.writing.tasks import Batch, TaskResult
 from ....streams.namespace import Namespace
 from ..streams.base import PATH
 from .exactly_once import STREAMS, QueryEndedError, Records, SinkWorkload, rows
@@ -26,7 +26,7 @@ LOCK_TIMEOUT = 60.0
 class AppendWorkload(SinkWorkload):
     """One run of the `appends` workload."""
 
-    async def attempt(self, machine: Namespace, batch: Batch, partition: int, records: Records) -> Written:
+    async def attempt(self, machine: Namespace, batch: Batch, partition: int, records: Records) -> TaskResult:
         """Run one attempt of a simulated Spark task, which appends `records` to their streams as the real Spark sink
         does."""
         task = TaskAppender(machine, batch, timeout=LOCK_TIMEOUT)

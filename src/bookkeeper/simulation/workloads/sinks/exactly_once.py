@@ -23,7 +23,7 @@ from ....metadata.tree import TransactionLimits
 from ....spark.writing.committing import commit, end_runs
 from ....spark.writing.fingerprint import fingerprint_of
 from ....spark.writing.sink_options import MergePolicy
-from ....spark.writing.tasks import UNCOUNTED, Batch, TaskWriter, Written
+from ....spark.writing.tasks import UNCOUNTED, Batch, TaskResult, TaskWriter
 from ....streams.errors import EpochConflictError
 from ....streams.namespace import Namespace
 from ...checkers.sinks import SinkChecker
@@ -110,7 +110,7 @@ class SinkWorkload(CrashingClients):
         self.finished: Checkpoint | None = None
         self.jobs: list[Job] = []
         self.executors: list[Namespace] = []
-        self.attempts: list[asyncio.Task[Written]] = []
+        self.attempts: list[asyncio.Task[TaskResult]] = []
 
     def tolerate(self, error: Exception) -> None:
         """Ignore an error that an injected fault may have caused, or raise it if faults are off (`Options.calm`)."""
@@ -119,7 +119,7 @@ class SinkWorkload(CrashingClients):
 
     # --- tasks ---
 
-    async def attempt(self, machine: Namespace, batch: Batch, partition: int, records: Records) -> Written:
+    async def attempt(self, machine: Namespace, batch: Batch, partition: int, records: Records) -> TaskResult:
         """Run one attempt of a Spark task: write `records` to ledgers that stay invisible until the batch commits. On
         failure, abort the write."""
         writer = TaskWriter(machine, batch, beat_seconds=HEARTBEAT)
@@ -141,7 +141,7 @@ class SinkWorkload(CrashingClients):
                 self.tolerate(error)
             raise
 
-    async def task(self, batch: Batch, partition: int, records: Records) -> Written | None:
+    async def task(self, batch: Batch, partition: int, records: Records) -> TaskResult | None:
         """Try a simulated Spark write task several times. Returns the first successful result, or None if all fail."""
         for _ in range(ATTEMPTS):
             while not any(map(self.is_up, self.executors)):  # noqa: ASYNC110
@@ -159,7 +159,7 @@ class SinkWorkload(CrashingClients):
                         self.tolerate(error)
         return None
 
-    def begin_attempt(self, batch: Batch, partition: int, records: Records) -> asyncio.Task[Written]:
+    def begin_attempt(self, batch: Batch, partition: int, records: Records) -> asyncio.Task[TaskResult]:
         machine = self.rng.choice([each for each in self.executors if self.is_up(each)])
         doing = self.sim.begin(machine_of(machine), self.attempt(machine, batch, partition, records))
         waiting = asyncio.ensure_future(self.sim.wait(doing))
@@ -171,7 +171,7 @@ class SinkWorkload(CrashingClients):
     def is_up(self, executor: Namespace) -> bool:
         return self.sim.cluster.is_up(machine_of(executor))
 
-    async def run_tasks(self, batch: Batch, parts: Sequence[Records]) -> list[Written | None]:
+    async def run_tasks(self, batch: Batch, parts: Sequence[Records]) -> list[TaskResult | None]:
         """Run a Spark task for each partition, even an empty one. Returns each task's result, or None if it failed."""
         return list(await asyncio.gather(*(self.task(batch, n, each) for n, each in enumerate(parts))))
 

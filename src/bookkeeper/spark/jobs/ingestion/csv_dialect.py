@@ -15,8 +15,8 @@ from functools import cached_property
 from itertools import dropwhile
 from typing import NamedTuple
 
+from ....streams.formats.text import MAX_ROW_BYTES, InputError, long_row
 from .reader_options import ReaderOptions
-from .text import MAX_ROW_BYTES, InputError, long_row
 
 DELIMITERS = ",\t;|"
 MAX_TITLE_ROWS = 30

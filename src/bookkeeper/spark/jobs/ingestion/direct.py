@@ -20,6 +20,7 @@ from pyspark.sql.pandas.types import from_arrow_schema
 from ....errors import BookKeeperError
 from ....streams.formats import buffers
 from ....streams.formats.records import LARGEST_PAYLOAD
+from ....streams.formats.text import is_utf8
 from ...errors import JobError
 from ...streaming.record_columns import LATEST_MS
 from ...writing.sink_options import SinkOptions
@@ -29,7 +30,6 @@ from ..running import map_tasks
 from .records import DEAD_LETTER_BYTES, MISSING_TIME, PAYLOAD, STREAM, TIME_RANGE, TOO_LARGE, RecordShape
 from .scanning import FILE, LINE, ORIGIN, PROBLEM, TEXT, Scanner
 from .survey import Part
-from .text import is_utf8
 
 _KEY_TYPES = (pa.string(), pa.int8(), pa.int16(), pa.int32(), pa.int64())
 """The key types that the sink and Spark turn into the same text."""

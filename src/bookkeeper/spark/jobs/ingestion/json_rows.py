@@ -10,8 +10,8 @@ from enum import Enum, auto
 from itertools import chain, islice
 from typing import Any
 
+from ....streams.formats.text import MAX_ROW_BYTES, NOT_UTF8, InputError, lines, long_row, peek
 from .reader_options import ReaderOptions
-from .text import MAX_ROW_BYTES, NOT_UTF8, InputError, lines, long_row, peek
 
 JsonRow = tuple[int, bytes, Any, str | None]
 """Line, text, value and problem."""

@@ -13,6 +13,7 @@ from pyspark.sql import functions as F  # noqa: N812
 from pyspark.sql.pandas.types import from_arrow_type
 from pyspark.sql.types import ArrayType, DataType, MapType, StringType, StructField, StructType, TimestampType
 
+from ....streams.formats.text import wide_encoding_of
 from ....streams.rows.vectors import arrow_type
 from ...errors import JobError, OptionError, plain_errors
 from ...files import locate
@@ -24,7 +25,6 @@ from .parquet_rows import evolved_type
 from .reader_options import LISTING, ReaderOptions
 from .records import RecordShape, column, data_columns
 from .scanning import FILE, HADOOP_CODECS, LINE, PROBLEM, TEXT, Scanner, file_errors, opened
-from .text import wide_encoding_of
 
 MAX_FILES = 100
 """Per batch. Each file is a branch of the query plan, because one scan of all files would order them by size."""

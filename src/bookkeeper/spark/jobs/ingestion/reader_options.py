@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from difflib import get_close_matches
 from math import inf
 
+from ....streams.formats.text import is_encoding
 from ...errors import OptionError
 from ...values import choice, flag, number, seconds, size
-from .text import is_encoding
 
 LISTING = (
     "maxFilesPerTrigger", "maxBytesPerTrigger", "maxFileAge", "latestFirst", "fileNameOnly", "recursiveFileLookup",

@@ -19,6 +19,18 @@ import numpy as np
 import pyarrow as pa
 
 from ....streams.formats import buffers
+from ....streams.formats.text import (
+    MAX_ROW_BYTES,
+    NOT_UTF8,
+    InputError,
+    blocks,
+    decoded,
+    is_utf8,
+    lines,
+    peek,
+    take,
+    utf8_offset,
+)
 from ...errors import JobError
 from ...files import open_files
 from . import parquet_rows
@@ -32,7 +44,6 @@ from .listing import SourceFile, is_number
 from .matching import positional_names
 from .reader_options import ReaderOptions
 from .survey import CUT_BYTES, LineSurvey, Mark, Part, Probes, Survey, line_checksums, whole_content
-from .text import MAX_ROW_BYTES, NOT_UTF8, InputError, blocks, decoded, is_utf8, lines, peek, take, utf8_offset
 
 FILE, LINE, TEXT, PROBLEM = "__ingest_file", "__ingest_line", "__ingest_text", "__ingest_problem"
 ORIGIN = pa.schema({FILE: pa.string(), LINE: pa.int64(), TEXT: pa.binary(), PROBLEM: pa.string()})

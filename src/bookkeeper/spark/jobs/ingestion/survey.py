@@ -16,11 +16,11 @@ import google_crc32c
 import numpy as np
 
 from ....streams.formats.buffers import Int64s
+from ....streams.formats.text import MAX_ROW_BYTES, count_lines, long_row
 from .csv_blocks import regular_quotes
 from .csv_rows import CsvLayout
 from .json_rows import JsonLayout
 from .listing import SourceFile
-from .text import MAX_ROW_BYTES, count_lines, long_row
 
 CUT_BYTES = 8 << 20
 BANNER_LINES, HEAD_DIGITS, ENDING_LINES = 20, 4, 4

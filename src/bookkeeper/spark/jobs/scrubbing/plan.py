@@ -21,7 +21,7 @@ from ....metadata.ledger_metadata import LedgerMetadata
 from ....metadata.walking import gather_bounded
 from ...options import ReadOptions, Selection
 from ...planning import AT_ONCE, EntryRange, Plan, fits, into_partitions, plan_read, selected_ids
-from .choice import Choice, merge_overlapping, sampled_ids, sampled_runs
+from .scope import ScrubScope, merge_overlapping, sampled_ids, sampled_runs
 
 UNDIVIDED = 1 << 62
 """A partition size that prevents splitting, which must wait until the sample size is known."""
@@ -134,7 +134,7 @@ def ledger_version(metadata: LedgerMetadata, last: int) -> LedgerVersion:
 
 
 async def plan_of(
-    bk: BookKeeper, options: ReadOptions, choice: Choice, seen: VerifiedLedgers = NONE_VERIFIED
+    bk: BookKeeper, options: ReadOptions, choice: ScrubScope, seen: VerifiedLedgers = NONE_VERIFIED
 ) -> ScrubPlan:
     """Plan a scrub. With `since=last`, skip the ledgers in `seen`. Raises the errors of `plan_read`."""
     selection = await _selected(bk, options, choice, seen)
@@ -146,7 +146,9 @@ async def plan_of(
     return ScrubPlan(ledgers, _units(plan, options, choice), choice.seed)
 
 
-async def _selected(bk: BookKeeper, options: ReadOptions, choice: Choice, seen: VerifiedLedgers) -> Selection | None:
+async def _selected(
+    bk: BookKeeper, options: ReadOptions, choice: ScrubScope, seen: VerifiedLedgers
+) -> Selection | None:
     """Apply the age filter and the sample to the selected ledgers. Returns None if no ledger remains."""
     selection = options.selection
     if choice.ledgers is None and choice.since is None:
@@ -176,13 +178,13 @@ async def _selected(bk: BookKeeper, options: ReadOptions, choice: Choice, seen: 
     )
 
 
-def _is_new(metadata: LedgerMetadata, choice: Choice, seen: VerifiedLedgers) -> bool:
+def _is_new(metadata: LedgerMetadata, choice: ScrubScope, seen: VerifiedLedgers) -> bool:
     if choice.since_last:
         return not metadata.closed or ledger_version(metadata, metadata.last_entry_id) not in seen
     return choice.is_new(metadata)
 
 
-def _units(plan: Plan, options: ReadOptions, choice: Choice) -> tuple[tuple[ScrubRange, ...], ...]:
+def _units(plan: Plan, options: ReadOptions, choice: ScrubScope) -> tuple[tuple[ScrubRange, ...], ...]:
     """Divide the entry ranges among tasks by the bytes that will be read after sampling."""
     quorums = {snapshot.ledger_id: snapshot.metadata.write_quorum for snapshot in plan.snapshots}
     totals: dict[int, int] = {}

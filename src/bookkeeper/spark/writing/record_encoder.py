@@ -24,7 +24,7 @@ from ...streams.namespace import Namespace
 from ...streams.rows.types import DataType
 from ..errors import OptionError
 from ..streaming.record_columns import LATEST_MS
-from .shapes import Column, Fields
+from .record_fields import Column, Fields
 
 log = logging.getLogger(__name__)
 
@@ -32,7 +32,7 @@ Records = Fields | Sequence[bytes]
 """Records to write: either their fields, or payloads that are already encoded."""
 
 
-class Framing:
+class RecordEncoder:
     """Encodes one task's records, and caches the codec and row type of each target stream."""
 
     def __init__(self, namespace: Namespace) -> None:

@@ -39,7 +39,7 @@ def first_retained(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN:
     return after(segments) if start is None else start.position
 
 
-def was_taken_back(segments: Sequence[SegmentMetadata], begun: SegmentMetadata) -> bool:
+def was_removed_empty(segments: Sequence[SegmentMetadata], begun: SegmentMetadata) -> bool:
     """Return whether an open segment whose ledger is gone was removed as empty, so that its number is reused.
 
     If it was completed and purged instead, a later segment exists, because the newest completed one is always kept.

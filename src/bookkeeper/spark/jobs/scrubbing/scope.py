@@ -54,7 +54,7 @@ class SampleSize:
 
 
 @dataclass(frozen=True, slots=True)
-class Choice:
+class ScrubScope:
     """The sampling and age options that limit a scrub."""
 
     ledgers: SampleSize | None = None
@@ -68,7 +68,7 @@ class Choice:
     @classmethod
     def parse(
         cls, sample: str | None = None, entries: str | None = None, since: str | None = None, seed: int | None = None
-    ) -> Choice:
+    ) -> ScrubScope:
         """Parse a scrub's sampling and age options. The seed is random by default. Raises `OptionError`."""
         return cls(
             None if sample is None else SampleSize.parse("sample", sample),
@@ -93,7 +93,7 @@ class Choice:
         return self.since_ms is None or not metadata.closed or metadata.ctime < 0 or metadata.ctime >= self.since_ms
 
 
-EVERYTHING = Choice()
+EVERYTHING = ScrubScope()
 
 
 def _milliseconds(text: str) -> int:

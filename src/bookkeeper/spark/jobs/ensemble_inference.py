@@ -22,7 +22,7 @@ from ...types import Quorums
 
 LARGEST_ENSEMBLE = 32
 
-MOST_BOOKIES = 62
+MAX_BOOKIES = 62
 """The most bookies whose bit mask fits a 64-bit integer."""
 
 

@@ -12,7 +12,7 @@ from ..names.lock import LogLock
 from .subscriptions import Subscriptions
 
 
-class ReadRight:
+class ReaderLocks:
     """The locks that a reader holds until it is closed. It notices a lost lock at its next batch."""
 
     def __init__(self, subscriptions: Subscriptions, subscriber: str | None) -> None:
