@@ -112,7 +112,7 @@ class AdminApis:
         return self._cluster_fields(request.listener) | {"topics": topics}
 
     async def _discover(self, names: list[str], create: bool, limit: int) -> dict[str, Code]:
-        """Adopt streams with these names, or create topics. Return the codes of the creations that failed."""
+        """Serve existing streams of these names as topics, or auto-create topics. Return failed creations' codes."""
         cluster, errors = self._cluster, {}
         valid = compress(names, await paced(is_topic_name, names))
         unverified = [name for name in valid if (topic := cluster.topics.get(name)) is None or topic.adopted]

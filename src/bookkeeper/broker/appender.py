@@ -99,7 +99,7 @@ class Appender:
         return len(self._accepted)
 
     def append(self, batch: ProducedBatch, done: Outcome) -> None:
-        """Queue a batch that has no `refusal`. The writer must be open. Accepted batches complete in order."""
+        """Deduplicate and queue a batch that passed `refusal`. The writer must be open. Batches complete in order."""
         try:
             if self.writer.last_txid == END_TXID:
                 raise kafka_error(EndOfStreamError(f"stream {self._log.name} is sealed"), Code.POLICY_VIOLATION)

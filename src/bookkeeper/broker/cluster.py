@@ -120,7 +120,7 @@ class Cluster:
         return self.leader_epoch.value
 
     def announced_epoch(self, leader: int) -> int:
-        """Return the epoch that a broker expects from clients. After a restore, that of release 0.2.0 is unknown."""
+        """Return the leader epoch to advertise for a broker: -1 (unknown) for release 0.2.0 after a restore."""
         node = self.brokers.get(leader)
         return -1 if self.epoch > LAST_INITIAL_BLOCK and not (self._level or (node and node.level)) else self.epoch
 
@@ -237,7 +237,7 @@ class Cluster:
         raise ConfigurationError("could not get a node id: set node.id")
 
     async def _claim_id(self, stored: Rows) -> Rows:
-        """Return the address-to-id table with this broker and all running ones, which release 0.2.0 does not add."""
+        """Choose a node id and return the updated id table. Adds all running brokers, as release 0.2.0 does not."""
         running = {str(each): node.id for node in self.brokers.values() for each in node.endpoints.values()}
         running |= dict.fromkeys(map(str, self._endpoints.values()), self._choose_id({**stored, **running}))
         stopped = [row for row in stored.items() if row[0] not in running and row[1] not in running.values()]

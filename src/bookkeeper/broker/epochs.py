@@ -53,7 +53,7 @@ class LeaderEpoch:
                     self._reads_done = self._reads_started
 
     async def synchronise(self) -> None:
-        """Raise the local and the stored epoch to the highest of both and of the ledger id counter's epoch."""
+        """Raise the local and the stored leader epoch to the highest of the two and the next ledger id's epoch."""
 
         async def change(stored: Rows) -> Rows:
             self.value = max(self.value, stored.get("epoch", 0))

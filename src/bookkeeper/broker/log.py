@@ -311,7 +311,7 @@ class Log:
 
 
 def _lacks_records(segments: Sequence[SegmentMetadata], earlier: Sequence[SegmentMetadata], end: int) -> bool:
-    """Return whether an open segment with records below `end` was dropped. Another may have its number by now."""
+    """Return whether records below offset `end` have vanished from the segments, even if a number was reused."""
     if not segments:
         return end > 0
     if segments[-1].completed and segments[-1].sequence_id + segments[-1].records < end:
@@ -351,7 +351,7 @@ class _Batches:
 
     @property
     def offset(self) -> int:
-        """The offset after the records so far."""
+        """The offset of the next record to collect."""
         return self._base + self._records.count
 
     @property

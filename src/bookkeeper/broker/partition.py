@@ -312,7 +312,7 @@ class Partition:
             await self._reconfigured.wait()
 
     async def _until_settings_differ(self, appender: Appender) -> None:
-        """Reload the codec and schema before a batch is rejected, which is final. Return once they have changed."""
+        """Reload the codec and schema before a batch is rejected for good. Return once the writer's are outdated."""
         settings, writer = self.log.stream.settings, appender.writer
         while True:
             await self._settings_wanted.wait()

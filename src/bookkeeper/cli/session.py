@@ -59,7 +59,7 @@ class Session:
 
 @dataclass(frozen=True)
 class Target:
-    """The identity of a cluster before the user confirmed a destructive command."""
+    """A cluster's identity, recorded before a confirmation prompt to detect that it was replaced meanwhile."""
 
     cluster: ClusterOptions
     exists: bool

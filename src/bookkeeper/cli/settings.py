@@ -69,7 +69,7 @@ class Sources:
         return self.path is None and not self.values
 
     def relocated(self) -> list[str]:
-        """Return the `BOOKIE_KEYS` whose value in the file a variable replaces."""
+        """Return the settings that identify the bookie and that an environment variable overrides in the file."""
         aliases = {"journalDirectories": "journalDirectory", "metadataServiceUri": "zkServers"}
         named = [key for key in BOOKIE_KEYS if key in self.file or aliases.get(key) in self.file]
         return [key for key in named if self.values.get(key) != self.file.get(key)]

@@ -63,7 +63,7 @@ def open_files(place: str) -> tuple[fs.FileSystem, str]:
 
 
 def reach(place: str) -> tuple[fs.FileSystem, str]:
-    """Like `open_files`, and check during planning that an S3 server responds and accepts the credentials."""
+    """Return a location's file system and path, after checking that an S3 server accepts the credentials."""
     location, (files, path) = locate(place), open_files(place)
     if location.is_s3:
         try:

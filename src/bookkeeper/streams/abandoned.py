@@ -80,7 +80,7 @@ class Abandoned:
         return None
 
     async def stuck(self) -> Hidden | None:
-        """Like `hidden`, but only if the same records are still hidden after the grace period."""
+        """Return the hidden records of a stream without a writer, if they are still hidden after the grace period."""
         found = await self.hidden()
         return found if found is not None and await self._stays(found) else None
 
@@ -104,7 +104,7 @@ class Abandoned:
         return True
 
     async def try_recover(self) -> bool:
-        """Like `recover`, but only log a failure. Returns whether records were hidden: they may be visible now."""
+        """Recover a dead writer's hidden records and return whether there were any. A failure is only logged."""
         try:
             if (found := await self.hidden()) is not None:
                 await self._recover_hidden(found)

@@ -206,12 +206,12 @@ class Accumulator:
             raise
 
     def accept(self, batch: Batch) -> None:
-        """Accept a batch regardless of the bound."""
+        """Assign a batch's transaction ids and queue it, even if the queue is full."""
         batch.txids = self.txids.many(len(batch.payloads), batch.wanted)
         self._enqueue(batch)
 
     def add_encoded(self, records: EncodedRecords) -> Batch:
-        """Accept records that encode their own entries, regardless of the bound."""
+        """Queue records that encode their own entries, even if the queue is full."""
         batch = Batch([])
         batch.encoded, batch.size = records, records.size
         batch.txids = self.txids.many(2, (records.first_txid, records.last_txid))

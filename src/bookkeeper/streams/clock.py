@@ -26,7 +26,7 @@ CACHE_SECONDS = 60.0
 
 
 class Reading(NamedTuple):
-    """The lower and upper median of the clocks, in milliseconds since 1970."""
+    """An estimate of the time: the lower and upper median of the local and bookie clocks, in epoch milliseconds."""
 
     earliest: int
     latest: int

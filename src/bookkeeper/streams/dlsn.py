@@ -139,7 +139,7 @@ def position_text(position: DLSN) -> str:
 
 
 def stored_text(position: DLSN) -> str:
-    """Return the text for the metadata store. It has no tag: a restore takes it back together with the segments."""
+    """Format a position for the metadata store. It needs no history tag: a restore rewinds it with the segments."""
     return str(position.tagged(None))
 
 

@@ -68,7 +68,7 @@ class Intent:
 
 
 class RecordedLedgers:
-    """A `names.allocation.LedgerFactory` that keeps an intent for each ledger of one stream that is in no segment."""
+    """Creates a stream's ledgers, each with an intent record until a segment uses it, so that crashes leak none."""
 
     def __init__(self, tree: RecordTree, paths: LogPaths, ledgers: StreamLedgers) -> None:
         self._tree = tree

@@ -35,12 +35,12 @@ LedgerCheck = Callable[[LedgerMetadata], bool]
 
 
 def marked_with(mark: bytes) -> LedgerCheck:
-    """Return a deletion check for the ledger with this mark. An empty mark, from an earlier release, matches any."""
+    """Return a check that a ledger to delete has this random mark. An earlier release's empty one matches any."""
     return lambda record: not mark or record.custom_metadata.get(MARK) == mark
 
 
 def stores(segment: SegmentMetadata) -> LedgerCheck:
-    """Return a deletion check for a segment's ledger. The segment's record can outlive that ledger.
+    """Return a check that a ledger to delete is still this segment's, since the segment can outlive its ledger.
 
     Stream writers never choose an id, so a mark suffices. Any other ledger must end where the segment does.
     """

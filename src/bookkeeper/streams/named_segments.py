@@ -163,7 +163,7 @@ class NamedSegments:
             raise NotOwnerError(f"another client has changed stream {self._name} while its lock was not held")
 
     async def _with_tags(self, segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
-        """Tag new segments whose numbers may have been used before. Call after `load`."""
+        """Flag new segments whose numbers may be reused, so that stale positions are detected. Call after `load`."""
         paths, previous = self._paths, self._last
         if self._unread_tags and not self._tagged:
             # An older segment can be tagged only after a restore or a reuse of the stream's name.
@@ -217,7 +217,7 @@ class NamedSegments:
             )
 
     async def _page(self, added: int) -> None:
-        """Page old segments if the stream is about to exceed the paging threshold. Call after `load`."""
+        """Combine old segment records into pages if the segment list is about to grow too long. Call after `load`."""
         if count_segments(self._list.names) + added > paging_threshold(self._tree):
             await page_oldest(self._tree, self._paths, self._list.names, added)
 

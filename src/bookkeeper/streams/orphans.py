@@ -61,7 +61,7 @@ class StoredIntent:
 
 
 async def read_intents(tree: RecordTree, namespace: str) -> list[StoredIntent] | None:
-    """The intents by ledger id, without unreadable ones; None if there never were any. Raises `MetadataError`."""
+    """Return the readable intent records by ledger id, or None if there never were any. Raises `MetadataError`."""
     directory = f"{namespace}/{INTENTS}"
     if (listing := await tree.children(directory, fresh=True)) is None:
         return None
@@ -125,7 +125,7 @@ class OrphanCollector:
         return await self._clock.read(fresh=True)
 
     async def _claim(self, stored: StoredIntent, now: Reading, grace_ms: float) -> StoredIntent | None:
-        """Take the ledger from its writer, or return None during the grace period."""
+        """Mark an unused ledger as an orphan so that no writer can use it, or return None during the grace period."""
         seen = stored.intent.seen
         if grace_ms > 0 and (seen is None or seen > now.latest + grace_ms):  # the latter: by a clock far ahead
             await self._tree.write(stored.path, replace(stored.intent, seen=now.latest).encode(), stored.version)

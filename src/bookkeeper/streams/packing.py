@@ -156,7 +156,7 @@ class EntryPacker:
         return [*entries, self._entry(body, count)]
 
     def add_encoded(self, records: EncodedRecords) -> tuple[list[Entry], list[Run]]:
-        """Like `add`, but leave nothing in the buffer."""
+        """Flush the buffer, add records that encode their own entries, and return the entries and positions."""
         entries, runs = self.seal(), []
         for body, count in records.encode(self.sealed_records, self.next_entry):
             assert len(body) <= (MAX_BODY_BYTES if count == 1 else LARGEST_BODY)

@@ -20,7 +20,7 @@ from .segments import segments_from
 
 
 def needs_tag(previous: SegmentMetadata | None, ledger_id: int) -> bool:
-    """Whether a new segment follows a tagged one or a restore."""
+    """Whether a new segment's number may have been used before, because it follows a restore or a tagged segment."""
     if previous is not None and previous.tag is not None:
         return True
     same_block = previous is not None and previous.ledger_id >> BLOCK_BITS == ledger_id >> BLOCK_BITS
@@ -33,7 +33,7 @@ def follows_restore(ledger_id: int) -> bool:
 
 
 def issued(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN:
-    """Return a position of this stream with its anchor's tag, for an application.
+    """Tag a position with the segment of the preceding record, so that it can later be recognised as stale.
 
     The oldest segment stands in for its purged predecessor. A position without either is returned unchanged.
     """
@@ -74,7 +74,7 @@ def first_unseen(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN | 
 
 
 def has_issuer(segments: Sequence[SegmentMetadata], position: DLSN) -> bool:
-    """Whether a position's anchor, or its own segment, has the position's tag."""
+    """Whether the segment that issued a position is still listed: its own, or that of the preceding record."""
     tag, numbers = position.tag, (_anchor(position), position.segment)
     return tag is not None and any(_issued_by(_numbered(segments, number), tag) for number in numbers)
 
@@ -100,7 +100,7 @@ def is_reached(segments: Sequence[SegmentMetadata], position: DLSN) -> bool:
 
 
 def follows_purged_anchor(segments: Sequence[SegmentMetadata], position: DLSN) -> bool:
-    """Whether a position may be stale although `first_unseen` passes it: its anchor is the newest purged segment."""
+    """Whether a position may be stale unnoticed, because the record before it was in the newest purged segment."""
     first = segments[0] if segments else None
     if first is None or first.tag is None or position.tag in (None, first.tag):
         return False

@@ -1,6 +1,6 @@
 """Detects settings that Java or an earlier release parses differently.
 
-A difference in a directory matters most: a bookie that follows the new reading would start empty beside its data.
+A difference in a directory matters most: a bookie that parses the path differently would start empty beside its data.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ def has_cookie(root: str) -> bool:
 
 
 def check_data_is_not_elsewhere(sources: Sources, config: ServerConfiguration, options: Mapping[str, object]) -> None:
-    """Raise `ConfigurationError` if the directories are unused while those of another reading hold a bookie's data."""
+    """Raise `ConfigurationError` if the bookie's data is only where Java or an earlier release would look for it."""
     earlier = _earlier_reading(sources.text)
     for key in DIRECTORY_KEYS:
         roots = getattr(config, key) or []

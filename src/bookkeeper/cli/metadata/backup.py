@@ -235,7 +235,7 @@ async def _bookie_mapping(driver: MetadataDriver) -> dict[str, dict[str, Any]]:
 
 
 def _ledger(ledger_id: int, data: bytes, ctime_ms: int) -> Ledger:
-    """Move the creation time into the record, unless rewriting the record would change anything else."""
+    """Build a ledger's backup record. Embeds the creation time, unless re-encoding would change anything else."""
     try:
         metadata = ledger_format.parse(data, ledger_id, ctime_ms)
         if ctime_ms >= 0 and ledger_format.serialize(metadata) == data:

@@ -276,7 +276,7 @@ async def _repairable(
 def _offloaded(
     spark: SparkSession | None, job: OffloadJob, units: Sequence[Unit], on_progress: OnProgress | None
 ) -> list[Offloaded]:
-    """Write the files and index them."""
+    """Write each segment to a Parquet file, and add the file to its stream's offload index."""
     counter = None if spark is None else Counter(spark)
 
     def run(mine: Iterable[Unit]) -> Iterator[Offloaded]:

@@ -153,7 +153,7 @@ class StreamPlanner(Planner):
         return starts, {**starts, **{name: stream.layout.end(starts[name]) for name, stream in self._streams.items()}}
 
     async def _discover(self, known: Positions) -> dict[str, DLSN]:
-        """Return the start of each new stream or partition. With a target, only those that existed at that time."""
+        """Return the start of each new stream or partition. `availableNow` ignores those created after it began."""
         found, target = {}, self.target
         for name in await selected_streams(self._namespace, self._topics, self._options) if target is None else target:
             if name not in known:

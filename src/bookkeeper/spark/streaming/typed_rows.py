@@ -190,7 +190,7 @@ def _matching(
 def _by_schema(
     batches: Iterable[pa.RecordBatch], schemas: Mapping[str, StreamSchema]
 ) -> Iterator[tuple[pa.RecordBatch, StreamSchema]]:
-    """Split batches between streams, because a header can stand for another decimal in each."""
+    """Yield batches with their stream's schema. One row header can mean different decimal types in two streams."""
     import pyarrow.compute as pc
 
     first, *others = set(schemas.values())

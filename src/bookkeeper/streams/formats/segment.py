@@ -99,7 +99,7 @@ class SegmentMetadata:
 
     @property
     def tag(self) -> int | None:
-        """The ledger id if the text of the segment's positions ends with it, else None."""
+        """The ledger id that distinguishes this segment's positions if its number may be reused, else None."""
         return self.ledger_id if self.status & TAGGED else None
 
     @property
@@ -109,7 +109,7 @@ class SegmentMetadata:
 
     @property
     def position_type(self) -> type[DLSN]:
-        """The class of the positions that applications get in this segment."""
+        """The `DLSN` class for this segment's positions, which carries the segment's tag."""
         return position_type(self.ledger_id if self.status & TAGGED else UNTAGGED)
 
     @property

@@ -130,7 +130,7 @@ class LedgerAllocator(Generic[L]):
         return ledger
 
     async def _announce(self, ledger: L) -> None:
-        """Put the id into the record. A failure deletes the ledger; if its outcome is unknown, the next owner does."""
+        """Store the allocated ledger's id. A refusal deletes the ledger; if in doubt, the next owner does."""
         try:
             self._version = await self._tree.write(
                 self._path, encode_number(self._ledgers.id_of(ledger)), self._version

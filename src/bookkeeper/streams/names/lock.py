@@ -269,7 +269,7 @@ class LogLock:
                 self.on_change()
 
     async def _validate(self, member: Member, pauses: Pauses) -> None:
-        """Return when `validate` has passed or the member is lost. Leaves the lock if it raises."""
+        """Retry the `validate` callback until it passes or the lock is lost. A permanent error releases the lock."""
         try:
             while self.validate is not None and not member.lost.is_set():
                 try:

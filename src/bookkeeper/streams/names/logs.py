@@ -68,7 +68,7 @@ class LogRecords:
     """The stamp of the layout version record. It identifies the stream too, and that record also shows a rename."""
 
     def check_life(self, life: int | None) -> None:
-        """Raise `StreamNotFoundError` if `life` identifies another stream of this name."""
+        """Raise `StreamNotFoundError` if the stream was deleted and recreated since its identity `life` was read."""
         if life not in (None, self.life):
             raise StreamNotFoundError(f"stream {self.paths.name} was deleted and created again; nothing was changed")
 
@@ -182,8 +182,8 @@ class Logs:
 
         `ledger_of` reads a segment's ledger from its record. A ledger goes before the record that names it, so that a
         failure leaves none behind that nothing points to; what is left is deleted by calling again. `before` gets the
-        stream's life once it is known to be unused, and `also` is committed with the last step. A stream in use stays
-        intact.
+        stream's identity once the stream is known to be unused, and `also` is committed with the last step. A stream in
+        use stays intact.
         """
         records = await self.load(name)
         paths = records.paths
@@ -207,7 +207,7 @@ class Logs:
         await self._drop_name(paths)
 
     async def _retire(self, records: LogRecords) -> None:
-        """Record that positions were issued under this name, before the name becomes free."""
+        """Record that this name had segments, so that a later stream of the same name can detect stale positions."""
         if records.max_segment.value:
             await self._tree.make(records.paths.retired)
 

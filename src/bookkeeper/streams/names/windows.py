@@ -29,7 +29,7 @@ _LENGTHS = {len(completed_name(1)), len(page_name(1, 1))}
 
 @dataclass(frozen=True, slots=True)
 class Focus:
-    """The segment in the middle of a window. The newest one stands in for a segment beyond the end."""
+    """Selects the segment around which to read part of a long segment list. Beyond the end, it is the newest."""
 
     number: int = 2**63
     is_before: Callable[[Any], bool] | None = None
@@ -42,7 +42,7 @@ NEWEST = Focus()
 
 
 class Window(list[S]):
-    """Consecutive segments that are not the whole list."""
+    """A consecutive part of a stream's segment list."""
 
     def __init__(self, segments: Iterable[S], *, at_start: bool, at_end: bool, total: int) -> None:
         super().__init__(segments)
@@ -78,6 +78,6 @@ def index_of(ordered: Sequence[str], number: int) -> int:
 
 
 def around(ordered: Sequence[str], index: int, ahead: int) -> slice:
-    """Return the records of a window. It has all the segments in progress or none of them."""
+    """Return the slice of the segment list to read around `index`. It has all open segments or none of them."""
     start, stop = max(min(index, len(ordered) - 1) - MARGIN, 0), index + 1 + MARGIN + ahead
     return slice(start, stop if stop < len(ordered) - MARGIN else len(ordered))

@@ -64,7 +64,7 @@ class Collector:
         return Collected(self._finished, self._given_up, self._ledgers)
 
     async def collect_sink(self, sink: str, now_ms: int) -> None:
-        """Clean up one sink's runs. The marker is read after each run, so it shows whether a taken run is done."""
+        """Clean up one sink's staging runs. Reads its marker after each run, to see whether that run is published."""
         path = f"{sink_path(self._namespace, sink)}/{STAGING}"
         listing = await self._tree.children(path, fresh=True)
         for name in () if listing is None else listing.names:

@@ -204,7 +204,7 @@ class Publisher:
     # --- one publish, by the owner of its streams ---
 
     async def _publish(self, order: _Attempt, locks: Locks) -> Published | None:
-        """Make one attempt under the locks; None asks for another. Raises `RecordRefused` on a concurrent change."""
+        """Try once to publish, under the locks. Returns None to retry. Raises `RecordRefused` on a conflict."""
         now_ms = self._runtime.wall_ms()
         operations, streams = await self._attach(
             order.drafts, locks, now_ms, decided=False, keyed=order.key is not None
@@ -384,5 +384,5 @@ class Publisher:
 
 
 def _token_deletions(drafts: Drafts, run: str) -> list[Operation]:
-    """Return the operations that delete the tokens of published ledgers."""
+    """Return the operations that unregister published ledgers from their staging run."""
     return [Delete(token_path(run, draft.ledger_id)) for some in drafts.values() for draft in some if draft.staged]

@@ -157,7 +157,7 @@ class Prefetcher:
         self._changed.set()
 
     async def more(self) -> None:
-        """Wait for the next change. While `exhausted`, call only if the buffer is empty."""
+        """Start prefetching if idle, and wait for progress. While `exhausted`, call only if the buffer is empty."""
         if self._task is None or self._task.done():
             self._task = asyncio.ensure_future(self._fill())
         self._changed.clear()

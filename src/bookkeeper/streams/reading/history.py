@@ -117,7 +117,7 @@ class History:
         return any(each.ledger_id == segment.ledger_id for each in retained(await self.segments()))
 
     async def _copy(self, segment: SegmentMetadata, error: BKError) -> tuple[Runtime, Offloaded]:
-        """Return the copy of a segment whose ledger failed with `error`. Without one, raise that error."""
+        """Return the offloaded copy of a segment whose ledger failed with `error`. Without one, raise that error."""
         if self.catalog is not None:
             copy = await self.catalog.offloads.get(segment.number)
             if copy is not None and copy.segment.ledger_id == segment.ledger_id:
@@ -134,7 +134,7 @@ class History:
                 yield entry
 
     async def seek_archived(self, segment: SegmentMetadata, number: int, error: BKError) -> Entries:
-        """Like `archived`, but start shortly before the segment's record with this number, counted from 1."""
+        """Read an offloaded segment from shortly before its record with this number, counted from 1."""
         low, high = segment.first.entry, segment.last_entry + 1
         while high - low > ARCHIVE_SEEK_ENTRIES and number > 1:
             middle = (low + high) // 2
@@ -221,7 +221,7 @@ class History:
 
 
 def _decides(window: Window[SegmentMetadata], position: DLSN) -> bool:
-    """Whether a window has a position's segment and its predecessor, and the position is neither stale nor truncated.
+    """Whether a partial list has a position's segment and the previous one, and shows it neither stale nor truncated.
 
     A window at the start of the stream may have truncated segments, if it also has the first retained one.
     """

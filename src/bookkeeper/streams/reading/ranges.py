@@ -146,7 +146,7 @@ class Layout:
         return found
 
     def anchored(self, position: DLSN) -> DLSN:
-        """Return a position whose anchor (`tags`) is the segment that this position's tag refers to."""
+        """Adjust a position for the staleness check: within a segment's first entry, its tag is the previous one's."""
         if position.entry or position.segment == 1 or self.at(position.segment) is None:
             return position
         return position._replace(slot=0)

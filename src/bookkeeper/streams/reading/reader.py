@@ -230,7 +230,7 @@ class StreamReader:
             return False
 
     async def _wait_for(self, most: int, closes: int, timeout: float | None) -> bool:
-        """Like `_wait`, then fetch until `most` records are buffered or no more are visible."""
+        """Wait for records, then fetch until `most` are buffered or no more are visible. Returns False if none came."""
         now = asyncio.get_running_loop().time
         if self._prefetcher is not None and self._prefetcher.ended and not self._cursor.has_records:
             self._prefetcher = None  # an earlier call reached the end, which may have moved since

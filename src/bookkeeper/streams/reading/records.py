@@ -178,7 +178,7 @@ def _typed_batch(keyed: bool, schema: StreamSchema | None, segment: SegmentMetad
 
 
 def _typed_record(keyed: bool, schema: StreamSchema | None, *fields: Any) -> Record:
-    """The tag follows the record's fields; pickles of earlier releases have none."""
+    """Rebuild a pickled record. Its position tag follows its fields, except in pickles of earlier releases."""
     count = len(Record._fields)
     return batch_type(keyed, schema, *fields[count:])._record_type()(*fields[:count])
 

@@ -104,7 +104,7 @@ async def check_retained(
 
 
 async def _purged_anchor_tag(history: History, segments: Sequence[SegmentMetadata], position: DLSN) -> int | None:
-    """Return the tag of a position's anchor if that was purged and the truncation mark still records it."""
+    """Return the tag of the purged segment just before a position, if the truncation mark still records it."""
     if history.catalog is None or not follows_purged_anchor(segments, position):
         return None
     mark = await history.catalog.mark()
@@ -472,7 +472,7 @@ class RangePlanner:
         return Extent(segment, ledger.last + 1, final, ledger.bytes, segment.records, ledger)
 
     async def locate(self, start: DLSN | SequenceId) -> DLSN:
-        """Return the position in `layout` of a start that a user gave. A stale or truncated one is a loss.
+        """Resolve a user's start to a position in `layout`. A stale or truncated one is reported as data loss.
 
         Raises `IncorrectParameterError` for a sequence id that is not written yet.
         """

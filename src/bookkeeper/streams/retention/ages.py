@@ -21,7 +21,7 @@ RESOLUTION = 100
 
 
 def with_sighting(seen: Sightings, segments: Sequence[SegmentMetadata], now_ms: int, max_age: float) -> Sightings:
-    """Return the sightings to store, which are `seen` unless an unconfirmed segment has been completed since."""
+    """Update `seen`, the times by which segments were observed complete, if the newest one's time is untrusted."""
     seen = tuple(each for each in seen if each[1] <= now_ms)  # a later one is from a wrong clock
     newest = next((each for each in reversed(segments) if each.completed), None)
     if newest is None or _is_trusted(newest, now_ms):

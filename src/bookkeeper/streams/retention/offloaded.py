@@ -102,7 +102,7 @@ class OffloadIndex:
     async def add(self, copy: Offloaded, life: int | None = None) -> None:
         """Record a segment's copy. Idempotent.
 
-        - `life`: of the stream that was copied; the copy must not enter a later stream of the same name.
+        - `life`: identifies the copied stream; the copy must not enter a later stream of the same name.
 
         Raises `StreamConflictError` if the segment has another copy, `StreamNotFoundError`.
         """
@@ -120,7 +120,7 @@ class OffloadIndex:
                 raise StreamConflictError(f"{path} names another copy of the segment already") from None
 
     async def clear(self, life: int | None = None) -> None:
-        """Forget all copies, before the stream itself is deleted. The files stay. `life` is as for `add`."""
+        """Delete the offload index, but not the files, before the stream is deleted. `life` identifies the stream."""
         directory = self._paths.offload(await self.life() if life is None else life)
         listing = await self._tree.children(directory, fresh=True)
         if listing is None:

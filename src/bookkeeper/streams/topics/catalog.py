@@ -107,7 +107,7 @@ class Topics:
         return sorted(filter(is_topic_name, {*await self.stored(), *(listing.names if listing else ())}))
 
     async def stored(self) -> Mapping[str, Topic]:
-        """Return the current record, with the offsets topic and the topics that are being created or deleted."""
+        """Read the stored topic list, including the offsets topic and topics that are being created or deleted."""
         return self._decode(await self._tree.get(self.path, fresh=True))
 
     def _decode(self, node: Node | None) -> Mapping[str, Topic]:
@@ -117,7 +117,7 @@ class Topics:
         return self._decoded[1]
 
     async def find(self, names: Sequence[str]) -> builtins.list[Topic]:
-        """Like `get` for several names. Those without a topic are left out."""
+        """Return the topics with these names, including streams usable as topics. Unknown names are omitted."""
         stored = await self.stored()
         stale, found = await self._survey(stored, names)
         topics = (found.get(name) or (None if name in stale else stored.get(name)) for name in names)
@@ -174,7 +174,7 @@ class Topics:
         return await self._update(change, dry_run, {})
 
     async def _update(self, change: Change, dry_run: bool, factors: Rows) -> Mapping[str, Topic]:
-        """Apply a change like `update`. `factors` are stored first, and it commits only while they are still there."""
+        """Change the topic list by compare-and-set. Stores replication `factors` first; commits only if they remain."""
         async with self._updating:
             for _ in range(MAX_ATTEMPTS):
                 node = await self._tree.get(self.path, fresh=True)
@@ -216,7 +216,7 @@ class Topics:
             await self.update(lambda topics: {name: topic for name, topic in new.items() if name not in topics})
 
     async def _identified(self, topic: Topic) -> Topic | None:
-        """Give a topic the id of its first stream's marker, which is deleted and restored with that stream."""
+        """Give an adopted topic an id that is stored in its first stream, and so is deleted and restored with it."""
         path = self._context.logs.paths(topic.stream(0)).topic
         with suppress(RecordExists, NoSuchRecord):
             await self._tree.create(path, self._runtime.uuid().encode())
@@ -388,7 +388,7 @@ class Topics:
             )
 
     async def _withdraw_if_used(self, topic: Topic) -> None:
-        """Give up new partitions, and raise, if one of their streams got records after the intent was recorded."""
+        """Undo the creation of partitions, and raise, if one of their streams has received records meanwhile."""
         try:
             if topic.state is State.CHANGING and topic.name != OFFSETS_TOPIC:
                 await self._check_unused(topic)

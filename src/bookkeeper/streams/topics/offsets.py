@@ -138,7 +138,7 @@ async def groups_lag(namespace: Namespace, groups: Mapping[str, StoredGroup]) ->
 
 
 class Progress(NamedTuple):
-    """One partition of a group's description."""
+    """A consumer group's committed offset, lag and assigned member in one partition."""
 
     topic: str
     partition: int

@@ -1,4 +1,4 @@
-"""Small records beside the topic list, whose format release 0.2.0 does not let grow (spec broker §2.4)."""
+"""Name-to-integer tables, kept outside the topic list because release 0.2.0 fixes its format (spec broker §2.4)."""
 
 from __future__ import annotations
 
