@@ -352,7 +352,7 @@ class Run:
             self._clean_leftovers(checkpoint)
 
     def _clean_leftovers(self, checkpoint: Checkpoint) -> None:
-        """Clean the files that were unsettled when stored, or whose run failed before it cleaned.
+        """Apply `cleanSource` to stored files that were too recently modified then, or whose run failed first.
 
         Name, size and time do not prove that a file is still the stored one, so each is read again. One that differs
         or cannot be cleaned only causes a warning, so that it does not fail every later run.
@@ -376,7 +376,7 @@ class Run:
     def _clean(
         self, checkpoint: Checkpoint, files: Mapping[str, SourceFile], clean: Callable[[SourceFile, FileRecord], bool]
     ) -> None:
-        """Call `clean` for those of the files, by record id, that are stored in full and settled."""
+        """Apply `clean` to the files that are fully stored and no longer being written, and record their removal."""
         removed: dict[str, FileRecord] = {}
         try:
             for key, file in files.items():

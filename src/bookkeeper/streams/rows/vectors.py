@@ -61,7 +61,7 @@ def collections(kind: DataType, children: list[pa.Array], counts: Int64s) -> pa.
 
 
 def decimals(kind: DataType, stored: Bytes) -> pa.Array:
-    """Convert consecutive big-endian integers."""
+    """Decode consecutive big-endian unscaled integers into an Arrow decimal array."""
     words = stored.view(">i8").reshape(-1, kind.width // 8)
     values = np.empty((len(words), 2), np.int64)
     values[:, 0] = words[:, -1]
@@ -162,7 +162,7 @@ class Reader:
         return structs(wanted, children, len(at)), at
 
     def pick(self, row: DataType, wanted: DataType, at: Int64s) -> tuple[pa.Array, Int64s]:
-        """Like `read` for rows, but only from the first wanted column to the last."""
+        """Decode the wanted columns of rows, skipping the fields before the first of them and after the last."""
         names = dict(wanted.fields)
         used = [index for index, (name, _) in enumerate(row.fields) if name in names] or [0]
         for _, kind in row.fields[: used[0]]:

@@ -109,7 +109,7 @@ def _from_text(texts: pa.Array, kind: pa.DataType, zone: tzinfo, declared: bool)
 
 
 def _plain(texts: pa.Array, kind: pa.DataType, declared: bool) -> Iterator[tuple[buffers.Mask, pa.DataType]]:
-    """Yield the rows of each plain spelling, and the type as which Arrow parses them."""
+    """For each text format that Arrow can parse directly, yield a mask of its rows and the type to parse them as."""
     if pa.types.is_integer(kind):
         yield matches(texts, INTEGER), kind
     elif pa.types.is_decimal(kind):

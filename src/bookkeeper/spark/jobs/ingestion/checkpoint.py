@@ -116,7 +116,7 @@ class Checkpoint:
         self.state = replace(state, stream=stream)
 
     def note(self, records: Mapping[str, FileRecord | None]) -> None:
-        """Record changes of files that store no rows. None deletes a record."""
+        """Save changes to file records that involve no new rows. None deletes a record."""
         if records:
             self._notes |= records
             self._store(f"{self.state.epoch}-notes.json", {"files": self._notes})
@@ -142,7 +142,7 @@ class Checkpoint:
         return batch
 
     def commit(self, batch: State) -> None:
-        """Record that an attempt is stored. Raises `JobError` unless the marker confirms it."""
+        """Mark a batch as stored. Raises `JobError` unless the sink's last commit is this attempt."""
         if _position(self._markers(batch.sink)) != (batch.epoch, batch.token):
             raise JobError(f"another job is writing as the sink {batch.sink}; stop it and run the ingest again")
         stem = f"{self._directory}/{batch.epoch}"

@@ -235,7 +235,7 @@ class Inventory:
                 return
 
     def _assign(self, keys: Sequence[str], surveys: Sequence[Survey]) -> None:
-        """Pair the records of one content with the files that start with it, by the strongest further evidence.
+        """Match checkpoint records of equal content to the files that start with it, by name, path, time and inode.
 
         The log of a quiet day is the beginning of its successor. Its time and inode show which of the two it is.
         """

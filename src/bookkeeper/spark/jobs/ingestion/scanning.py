@@ -471,7 +471,7 @@ def _converted(row: JsonRow, converters: dict[str, Converter]) -> JsonRow:
 
 
 def _with_partition(row: JsonRow, file: SourceFile) -> JsonRow:
-    """Append the directory's values to an object that lacks them: Spark removes them from the files that it writes."""
+    """Add a file's partition values to a JSON row that lacks them, as Spark omits them from the files it writes."""
     line, text, value, problem = row
     for name, given in file.partition if isinstance(value, dict) else ():
         if name not in value and given is not None:
