@@ -116,8 +116,9 @@ class PlannedFaults:
         except Violation:
             if machine.disk.faults.fail_reads_of is None and f"disks of {name}" not in self.nemesis.pending_undo:
                 raise
-        except Exception:
-            if not bookie.ending:
+        except Exception as error:
+            stalled = isinstance(error, OSError) and error.strerror == "the disk does not respond"
+            if not (bookie.ending or stalled):
                 raise
 
     def _metadata_changed(self, before: LedgerMetadata | None, now: LedgerMetadata) -> None:
