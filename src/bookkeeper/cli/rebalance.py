@@ -196,7 +196,7 @@ class _Report:
         rows = []
         for bookie, each in plan.bookies.items():
             sizes = [plan.before[bookie], plan.after[bookie]] if plan.moves else [plan.before[bookie]]
-            cells = [f"{human_bytes(size)} ({100 * size / each.capacity:.3g}%)" for size in sizes]
+            cells = [f"{human_bytes(size)} ({round(100 * size / each.capacity, 4):.3g}%)" for size in sizes]
             location = self._placement.location(bookie)
             rows.append([bookie, self._state(plan, bookie), location, human_bytes(each.capacity), *cells])
         print_table(None, ["bookie", "state", "rack", "capacity", "stored", *["planned"] * bool(plan.moves)], rows)

@@ -91,7 +91,8 @@ def restored(picture: Picture) -> Finding | None:
     else:
         advice = (
             "start any bookie that joined after the backup, then run `bookkeeper metadata resume-gc`. Otherwise this "
-            "ends by itself once the ledgers that were open are closed"
+            "ends by itself once the ledgers that were open are closed, by their writers or by recovery (for a "
+            "stream, by its next writer)"
         )
     if status.id_warning:
         advice += f". Note that {status.id_warning}"

@@ -90,7 +90,7 @@ def bookieformat(
                 try:
                     await bookie.driver.cookies.remove(name, ANY)
                 except CookieNotFound:
-                    raise MetadataError(f"the directories are empty; the store had no cookie of {name}") from None
+                    raise MetadataError(f"erased the directories, but the store had no cookie of {name}") from None
             return name
 
     name = execute_exclusively(config, format_)
