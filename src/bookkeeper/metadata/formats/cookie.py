@@ -301,7 +301,8 @@ def decide_start(
     if not allow_expansion:
         raise InvalidCookieError(
             f"no cookie in {names}: is a disk missing? Mount it, or follow 'Replace a disk' in docs/operations.md, "
-            "such as with `bookkeeper shell remove-disk`. A newly added journal directory needs allowStorageExpansion"
+            "such as with `bookkeeper shell remove-disk`. If only the cookie is lost, run `bookkeeper shell "
+            "repair-cookie`. A newly added journal directory needs allowStorageExpansion"
         )
     known = [name for cookie in _all_cookies(stored, directories) for name in _data_dirs(cookie)]
     lost = [directory.path for directory in missing if directory.path in known]
