@@ -84,7 +84,8 @@ class Liveness:
         if finding.name in ledgers:  # the stranded ledger, and deleted ones whose metadata a restore brought back
             return all(map(self._sim.history.is_deleted, ledgers[finding.name].examples))
         if finding.name == "entries-lost":
-            return all(self._sim.history.is_deleted(each) for on in picture.health.values() for each in on.unrestored)
+            lost = {each for health in picture.health.values() for each in health.unrestored}
+            return lost.isdisjoint(self._stranded) and all(map(self._sim.history.is_deleted, lost))
         if finding.name == "disk-failed":
             return LONG_OUTAGE in self._sim.report.injected or all(map(self._has_only_dead_disks, self._faults.live))
         if finding.name == "lost-bookies":
