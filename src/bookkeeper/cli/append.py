@@ -137,7 +137,7 @@ class Input:
 
 
 class TextInput:
-    """Like `Input`, but decompresses and decodes the source as ingest does."""
+    """Splits a file or standard input into lines, after decompressing and decoding it as `spark ingest` does."""
 
     def __init__(self, source: LineSource, encoding: str | None, *, limit: int) -> None:
         self._source = source

@@ -82,7 +82,7 @@ class Sources:
             fail(str(error), self._exit_code)
 
     def resolve(self, **overrides: Any) -> ServerConfiguration:
-        """Like `load`, but raises `ConfigurationError`."""
+        """Return the settings, with the `overrides` that are not None on top. Raises `ConfigurationError`."""
         values = self.values | {key: value for key, value in overrides.items() if value is not None}
         if not values.get("metadataServiceUri") and not values.get("zkServers"):
             overrides["metadataServiceUri"] = os.environ.get("BOOKKEEPER_URI", "")

@@ -1,4 +1,4 @@
-"""Identifies the target of a destructive command before the prompt, so that it can be verified afterwards."""
+"""Records a destructive command's cluster and ledgers before the user confirms, to detect a replacement meanwhile."""
 
 from __future__ import annotations
 

@@ -51,7 +51,7 @@ NEVER_SHRINKS = "compaction is not implemented: with cleanup.policy=compact, the
 
 
 def _parsed(name: str, given: list[str] | None, reset: list[str] | None = None) -> dict[str, str | None]:
-    """Check the name and the configurations before anything is changed."""
+    """Check a topic's name and configurations before anything is changed."""
     configs: dict[str, str | None] = dict.fromkeys(reset or ())
     for text in given or ():
         key, equals, value = text.partition("=")

@@ -223,7 +223,7 @@ async def _member(runtime: Runtime, cluster: LocalCluster, ledger_id: int) -> Bo
 async def _other_member(
     runtime: Runtime, cluster: LocalCluster, ledger_id: int, victim: BookieProcess
 ) -> BookieProcess:
-    """Return a bookie that shared the ledger's first fragment with the victim."""
+    """Return a bookie that shared the ledger's first fragment with the killed bookie."""
     async with bookkeeper.connect(cluster.uri, runtime=runtime) as bk:
         members = (await bk.get_ledger_metadata(ledger_id)).ensemble_at(0)
     return next(bookie for bookie in cluster.bookies if bookie.id in members and bookie is not victim)

@@ -100,7 +100,7 @@ class _Demo:
     starts: int = 0
 
     async def run_with_kills(self, made: PipelineInput) -> None:
-        """Run the pipeline to its end, with the kills on the way."""
+        """Run the pipeline to its end, killing a Python worker, a bookie and the Spark driver on the way."""
         await self.start_driver()
         for batches, kill in (
             (KILL_WORKER_AT, self.kill_worker),
@@ -112,7 +112,7 @@ class _Demo:
         await self.until(lambda: self.has_archived(made))
 
     async def until(self, condition: Callable[[], Awaitable[bool]]) -> None:
-        """Wait for a condition, printing progress and restarting the driver if it exits."""
+        """Wait for a condition, printing progress and restarting the Spark driver if it exits."""
         moved, commits = self.runtime.now(), 0
         while not await condition():
             before, commits = commits, len(list(self.directory.glob("checkpoints/*/commits/[0-9]*")))
@@ -160,12 +160,12 @@ class _Demo:
         return self.directory / "driver.txt"
 
     def last_log_line(self) -> str:
-        """Return the last line of the driver's log."""
+        """Return the last line of the Spark driver's log."""
         logged = self.log.read_text(errors="replace").strip().splitlines()
         return logged[-1] if logged else "nothing"
 
     async def start_driver(self) -> None:
-        """Start the driver as a child that exits with this process. Raises `DemoFailure` after too many starts."""
+        """Start Spark's driver as a child that exits with this process. Raises `DemoFailure` after too many starts."""
         self.starts += 1
         if self.starts > MAX_STARTS:
             raise DemoFailure(f"giving up after {MAX_STARTS} driver starts; driver output: {self.last_log_line()}")
@@ -204,7 +204,7 @@ class _Demo:
         self.record_event(f"bookie {victim.id} killed (SIGKILL)")
 
     async def kill_driver(self) -> None:
-        """Kill the driver, then restart it and the killed bookie."""
+        """Kill the Spark driver, then restart it and the killed bookie."""
         await self.end_driver()
         self.record_event("the driver and its JVM killed (SIGKILL)")
         await self.cluster.restart(self.cluster.bookies[0])

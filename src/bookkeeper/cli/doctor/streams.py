@@ -23,7 +23,7 @@ TIMEOUT_SECONDS = 60.0
 
 
 async def stream_findings(client: BookKeeper, max_lag: int = MAX_LAG, *, open_ledgers: bool = True) -> list[Finding]:
-    """Check the namespaces in the cluster's own store: their topics, and records that are hidden or lost."""
+    """Check the namespaces in the cluster's own store: topics, and records that are lost or invisible to readers."""
     found: list[Finding] = []
     try:
         async with asyncio.timeout(TIMEOUT_SECONDS):

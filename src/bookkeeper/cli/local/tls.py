@@ -27,7 +27,7 @@ def bookie_settings(directory: Path) -> dict[str, str]:
 
 
 def write_client_settings(directory: Path, uri: str) -> str:
-    """Write `CLIENT_CONF`, and return its TLS lines."""
+    """Write the settings file for clients of the local cluster, and return its TLS lines."""
     from ...security.certificates import pem_settings
 
     lines = "\n".join(f"{key}={escape(value)}" for key, value in pem_settings(directory / "tls", "client").items())

@@ -130,7 +130,7 @@ async def read_namespace(tree: RecordTree, path: str) -> list[TreeNode]:
 
 
 async def write_namespace(tree: RecordTree, nodes: Sequence[TreeNode], uri: str) -> None:
-    """Create what `read_namespace` returned, bound to the cluster at `uri`. May be repeated after an interruption."""
+    """Create a namespace from its backup, bound to the cluster at `uri`. May be repeated after an interruption."""
     binding, *rest = nodes
     await tree.make(binding.path)
     await _create_all(tree, {node.path: node.data for node in rest if not _STAMPED.match(node.path)})

@@ -54,7 +54,7 @@ VerboseOption = Annotated[bool, typer.Option("--verbose", help="Show Spark's log
 
 
 def _checked_location(address: str | None) -> str | None:
-    """Refuse an unusable address before the job runs."""
+    """Refuse an unusable file path or URI before the Spark job runs."""
     if address is not None:
         with cli_errors():
             require_packages()

@@ -180,7 +180,7 @@ def _text(value: object) -> str:
 
 
 async def _check_groups(namespace: Namespace, names: Sequence[str]) -> None:
-    """Refuse a group without bookies, which would stop every writer at its next segment."""
+    """Refuse an empty bookie group, which would stop every writer at its next segment."""
     if not (wanted := set(names) - {ALL}):
         return
     placement = namespace.client.context.placement
