@@ -37,7 +37,7 @@ class BadInput(BookKeeperError):
 
 
 class EntryWriter(Protocol):
-    """The members of `LedgerWriter` that `append_all` needs."""
+    """The part of a ledger writer that is needed to append input lines."""
 
     @property
     def length(self) -> int: ...
@@ -205,7 +205,7 @@ class _Window:
         self._futures: deque[asyncio.Future[int]] = deque()
 
     async def append(self, entry: bytes, where: str) -> None:
-        """Append once the window has capacity. Raises `BadInput` if the writer rejects the entry."""
+        """Append once few enough appends are in flight. Raises `BadInput` if the writer rejects the entry."""
         futures = self._futures
         if len(futures) >= APPEND_WINDOW:
             await asyncio.wait([futures[APPEND_WINDOW // 2]])

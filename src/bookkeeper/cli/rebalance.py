@@ -210,7 +210,7 @@ class _Report:
         print_line(f"plan: move {human_bytes(plan.size)} of {counted(len(plan.moves), 'ledger')}{time}")
 
     def _limits(self, plan: Plan) -> None:
-        """Explain what the plan does not achieve."""
+        """Explain what a rebalance plan does not achieve: ledgers that cannot move, and remaining imbalance."""
         by_reason: dict[str, list[int]] = defaultdict(list)
         for each in plan.blocked:
             by_reason[each.reason].append(each.ledger_id)

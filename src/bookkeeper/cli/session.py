@@ -93,7 +93,7 @@ def run_on_cluster(
 async def open_session(
     runtime: Runtime, where: ClusterOptions | Target, access: Access = Access.METADATA, **overrides: Any
 ) -> AsyncIterator[Session]:
-    """Connect with the command's settings and `overrides`. Raises `MetadataError` if a `Target` was replaced."""
+    """Connect with the settings and `overrides`. Raises `MetadataError` if the user-confirmed cluster was replaced."""
     cluster = where.cluster if isinstance(where, Target) else where
     uri, client = cluster.address(), None
     async with contextlib.AsyncExitStack() as stack:

@@ -47,7 +47,7 @@ UriOption = Annotated[
 
 
 class Sources:
-    """The settings file and the variables, read once. Invalid settings end the command with `exit_code`."""
+    """The settings file and environment variables, read once. Invalid settings end the command with `exit_code`."""
 
     def __init__(self, conf: Path | None, exit_code: int = EXIT_USAGE) -> None:
         self._exit_code = exit_code
@@ -65,7 +65,7 @@ class Sources:
 
     @property
     def empty(self) -> bool:
-        """Whether there is neither a file nor a variable that is a setting."""
+        """Whether there is neither a settings file nor an environment variable that is a setting."""
         return self.path is None and not self.values
 
     def relocated(self) -> list[str]:
@@ -154,7 +154,7 @@ class ClusterOptions:
         return address
 
     def _redirected(self) -> bool:
-        """Return whether BK_* variables replace the cluster that a typed `--conf` names."""
+        """Return whether BK_* variables replace the cluster that `--conf` on the command line names."""
         if self.uri or not self.conf:
             return False
         named = _address_in(self.sources.file)
@@ -163,7 +163,7 @@ class ClusterOptions:
 
 @dataclass(frozen=True)
 class SparkClusterOptions:
-    """`ClusterOptions` for the Spark commands, where `--conf` is a Spark setting."""
+    """The cluster URI and settings file of the Spark commands, where `--conf` is a Spark setting."""
 
     uri: Annotated[
         str | None,

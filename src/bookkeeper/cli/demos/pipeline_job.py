@@ -93,7 +93,7 @@ def _windows(numbered: Iterable[Line], part: int) -> Counter[WindowCount]:
 
 
 def kind_of(line: str) -> str:
-    """Return a line's first word if it is in `KINDS`, or else `OTHER`."""
+    """Return a line's first word if it is one of the Python keywords in `KINDS`, or else `OTHER`."""
     word = re.match(r"[ \t]*([A-Za-z_0-9]*)", line)
     assert word is not None
     found = word[1]

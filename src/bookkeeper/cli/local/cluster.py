@@ -86,7 +86,7 @@ class BookieProcess:
         return f"{how}: {lines[-1]}" if lines else f"{how} (log: {self.log})"
 
     def _log_lines(self) -> list[str]:
-        """Return the log lines of the current process."""
+        """Return the log lines of the bookie's latest process."""
         with contextlib.suppress(OSError), self.log.open("rb") as log:
             log.seek(self.log_start)
             return log.read().decode(errors="replace").strip().splitlines()

@@ -71,7 +71,7 @@ class Contents:
 
 
 def read_lines(file: BinaryIO) -> Iterator[Line]:
-    """Parse the file from its start. Raises `BackupError`."""
+    """Parse a backup file from its start. Raises `BackupError`."""
     file.seek(0)
     return parse_backup(iter(partial(file.readline, LONGEST_LINE), b""))
 

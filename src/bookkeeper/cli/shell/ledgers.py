@@ -132,7 +132,7 @@ def ledgermetadata(
 
 
 async def _restored(driver: MetadataDriver, record: LedgerMetadata, update: bool) -> LedgerMetadata:
-    """Store a ledger's saved metadata. Raises `LedgerExists` if it has a record and `update` is false."""
+    """Store a ledger's saved metadata. Raises `LedgerExists` if it already has metadata and `update` is false."""
     if update:
         try:
             stored = await driver.ledgers.read(record.ledger_id)

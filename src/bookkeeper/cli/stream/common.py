@@ -78,7 +78,7 @@ async def announce_wait(namespace: Namespace, name: str, seconds: float = 30.0) 
 
 
 def parse_position(text: str) -> DLSN:
-    """Parse any text form of a position. Ends the command if it is none."""
+    """Parse any text form of a stream position. Ends the command if it is none."""
     try:
         return DLSN.parse(text)
     except SegmentFormatError:
