@@ -22,6 +22,8 @@ def test_a_workload_passes_with_windows(workload, monkeypatch):
     monkeypatch.setattr(windows, "SHORT", 2)
     monkeypatch.setattr(windows, "MARGIN", 2)
     monkeypatch.setattr(SegmentList, "_window", counted)
-    for seed in range(scaled(1, 10)):
+    for seed in range(10):  # some seeds keep too few segments for a partial window
         check_seed(seed, Options(workload))
+        if seed + 1 >= scaled(1, 10) and any(partial):
+            break
     assert any(partial)
