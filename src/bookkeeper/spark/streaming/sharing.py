@@ -89,7 +89,7 @@ async def _count(name: str, stream: RangePlanner, start: DLSN, end: DLSN) -> lis
 
 
 async def _after(name: str, stream: RangePlanner, part: _Unread, records: int) -> DLSN:
-    """Return the position after so many of a segment's unread records."""
+    """Return the position after the given number of a segment's unread records."""
     layout, unread, segment = stream.layout, part.range, part.range.extent.segment
     if not records:
         return layout.position(segment.number, unread.first, unread.first_slot)

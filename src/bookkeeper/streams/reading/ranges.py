@@ -127,7 +127,7 @@ class Layout:
         return start if reached == start else self.position(*reached)
 
     def after_entries(self, ranges: Sequence[SegmentRange], count: int) -> DLSN:
-        """Return the position after the first `count` entries of the ranges, which have at least so many."""
+        """Return the position after the first `count` entries of the ranges, which must contain that many."""
         for each in ranges:
             if count <= each.entries:
                 break
