@@ -59,7 +59,7 @@ T = TypeVar("T")
 
 
 def reachable_brokers(cluster: Cluster, listener: str) -> dict[int, Message]:
-    """Return the address of each broker that has this listener. Raises `CloseConnection` if the view may be stale."""
+    """Return each broker's address for a listener. Raises `CloseConnection` if this broker is not registered."""
     if not cluster.active:
         raise CloseConnection("this broker is starting or stopping, or has lost its metadata session")
     return {
@@ -70,7 +70,7 @@ def reachable_brokers(cluster: Cluster, listener: str) -> dict[int, Message]:
 
 
 class AdminApis:
-    """Handlers for the admin APIs. Bookies replicate the data, so the declared replicas always appear in sync."""
+    """Handlers for Kafka's admin APIs. Bookies replicate the data, so replicas are nominal and always in sync."""
 
     def __init__(self, shared: Shared) -> None:
         self._namespace = shared.namespace
@@ -164,7 +164,7 @@ class AdminApis:
         return {"name": name, "topic_id": bytes.fromhex(topic.id), "partitions": partitions}
 
     def _factor(self, topic: Topic) -> int:
-        """Return the declared replication factor, or else a default that satisfies `min.insync.replicas`."""
+        """Return a topic's declared replication factor, or else a default that satisfies `min.insync.replicas`."""
         minimum = topic.configs.get("min.insync.replicas") or ""  # release 0.2.0 stored any text
         needed = min(int(minimum), MAX_REPLICAS) if minimum.isdecimal() else 1
         return self._cluster.factors.get(topic.id) or max(needed, self._config.default_replication_factor)
@@ -178,7 +178,7 @@ class AdminApis:
     async def _for_each(
         self, items: Sequence[T], serve: Callable[[T], Awaitable[Message | None]], identify: Callable[[T], Message]
     ) -> list[Message]:
-        """Serve the resources of a request concurrently. `identify` returns the response fields that name one."""
+        """Serve a request's topics or brokers concurrently. `identify` returns the response fields that name one."""
         counts = Counter(await paced(lambda item: tuple(identify(item).values()), items))
 
         async def one(item: T) -> Message:
@@ -251,7 +251,7 @@ class AdminApis:
         return {"responses": await self._for_each([*named, *request.body["topics"]], delete, dict)}
 
     async def alter_partition_reassignments(self, request: Request[wire.AlterPartitionReassignmentsRequest]) -> Message:
-        """Store the number of replicas as the topic's replication factor. The controller still chooses the leaders."""
+        """Store a reassignment's replica count as the replication factor. The controller still chooses the leaders."""
 
         async def reassign(wanted: wire.ReassignableTopic) -> Message:
             topic, factors = self._cluster.topics.get(wanted["name"]), []
@@ -375,7 +375,7 @@ def _warn_about_size(topic: Topic) -> None:
 
 
 def _partitions_and_factor(wanted: wire.CreatableTopic) -> tuple[int, int]:
-    """Return the partitions and the replication factor of a new topic, each -1 for the default."""
+    """Return the partition count and the replication factor of a new topic, each -1 for the default."""
     count, factor, assignments = wanted["num_partitions"], wanted["replication_factor"], wanted["assignments"]
     if factor != -1 and not 1 <= factor <= MAX_REPLICAS:
         raise KafkaError(Code.INVALID_REPLICATION_FACTOR, f"the replication factor must be 1 to {MAX_REPLICAS}")
@@ -389,7 +389,7 @@ def _partitions_and_factor(wanted: wire.CreatableTopic) -> tuple[int, int]:
 
 
 def _assigned_factor(assignments: list[Sequence[int]]) -> int:
-    """Validate replica assignments and return their replication factor. As in Metadata, a broker may repeat."""
+    """Validate replica lists and return their replication factor. A broker may repeat, as in Metadata responses."""
     factor = len(assignments[0])
     if not 1 <= factor <= MAX_REPLICAS or any(len(each) != factor or min(each) < 0 for each in assignments):
         message = f"each partition needs the same number of broker ids, from 1 to {MAX_REPLICAS}"

@@ -1,7 +1,8 @@
 """Appends producers' batches through one stream writer, each exactly once (spec broker §4).
 
-The producer table exists twice. One copy includes every accepted batch and decides about duplicates. The other is
-updated when the writer encodes a batch, so it matches the log at that point, and snapshots are taken from it.
+The table of producers' sequence numbers exists twice. One copy includes every accepted batch and decides about
+duplicates. The other is updated when the writer encodes a batch, so it matches the log at that point, and snapshots are
+taken from it.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ Outcome = Callable[[int | KafkaError], None]
 
 @dataclass(slots=True)
 class _Append:
-    """The records of a batch that are not stored yet; a `packing.EncodedRecords`."""
+    """The unstored records of a producer's batch, queued in the stream writer as a `packing.EncodedRecords`."""
 
     batch: ProducedBatch
     marker: Marker
@@ -66,7 +67,7 @@ class _Append:
 
 
 class Appender:
-    """Deduplicates and appends the batches of one partition, for the lifetime of one writer.
+    """Deduplicates and appends the batches of one partition, for the lifetime of one stream writer.
 
     `partition_log.end` must be the end of the stream, and `table` the producer state at that offset.
     """
@@ -99,7 +100,10 @@ class Appender:
         return len(self._accepted)
 
     def append(self, batch: ProducedBatch, done: Outcome) -> None:
-        """Deduplicate and queue a batch that passed `refusal`. The writer must be open. Batches complete in order."""
+        """Deduplicate a batch and queue it in the stream writer, which must be open. Batches complete in order.
+
+        The caller must have checked with `refusal` that the batch suits the stream's codec and schema.
+        """
         try:
             if self.writer.last_txid == END_TXID:
                 raise kafka_error(EndOfStreamError(f"stream {self._log.name} is sealed"), Code.POLICY_VIOLATION)
@@ -128,7 +132,7 @@ class Appender:
         self._latest.add_done_callback(partial(self._acknowledged, append, offset, done))
 
     def refusal(self, batch: ProducedBatch) -> KafkaError | None:
-        """Return the error for a batch that does not suit the codec and schema that the writer opened with."""
+        """Return an error if a batch does not suit the stream's codec and schema, as of when its writer opened."""
         stream, schema = self._log.name, self.writer.core.schema
         if not (self.writer.core.keyed or batch.summary.values_only):
             return KafkaError(
@@ -160,7 +164,7 @@ class Appender:
         done(offset)
 
     def encode(self, append: _Append, position: int, entry: int) -> list[tuple[bytes, int]]:
-        """Encode a batch as entries, preceded by a producer snapshot if one is due or the segment is new."""
+        """Encode a batch as ledger entries, after a producer state snapshot if one is due or the segment is new."""
         batch, entries, prefix = append.batch, [], b""
         segment = self.writer.core.sender.segment
         assert segment is not None
@@ -199,9 +203,10 @@ def _failure(future: asyncio.Future[Positions]) -> KafkaError | None:
 
 
 async def load_producers(partition_log: Log, now_ms: int, forgotten: Callable[[bool], Awaitable[int]]) -> ProducerTable:
-    """Rebuild the producer table from the newest segment that a broker wrote. All segments must be completed.
+    """Rebuild the producer state from the newest segment that a broker wrote. All segments must be completed.
 
-    `forgotten(lost)` gives the value for a new table, where `lost` says whether state may have been deleted.
+    If no state is found, `forgotten(lost)` gives the highest producer id whose state may be missing, where `lost` says
+    whether state may have been deleted.
     """
     segments = partition_log.ledger_segments
     segment = next((each for each in reversed(segments) if each.status & PRODUCER_STATE), None)
@@ -221,7 +226,7 @@ async def load_producers(partition_log: Log, now_ms: int, forgotten: Callable[[b
 
 
 async def _since_last_snapshot(partition_log: Log, segment: SegmentMetadata) -> list[tuple[int, bytes]]:
-    """Return the position and payload of a segment's last snapshot, and of the markers after it."""
+    """Return position and payload of a segment's last producer snapshot, and of the per-batch updates after it."""
     found = []
     async with await partition_log.stream.segments.open(segment) as ledger:
         end, count = ledger.last_add_confirmed + 1, REPLAY_ENTRIES

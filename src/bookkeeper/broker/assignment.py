@@ -9,7 +9,7 @@ from ..streams.topics.topic import OFFSETS_TOPIC, State, Topic
 
 
 class _Assignment:
-    """The partitions of one topic by broker."""
+    """The partitions of one topic, grouped by the broker that leads them."""
 
     def __init__(self, topic: Topic, brokers: Collection[int]) -> None:
         self.topic = topic

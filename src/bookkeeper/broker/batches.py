@@ -52,12 +52,12 @@ class ProducedBatch(NamedTuple):
 
     @property
     def size(self) -> int:
-        """Bytes held in memory."""
+        """The bytes that the batch holds in memory, including its decompressed copy."""
         return len(self.data) if self.start else len(self.data) + len(self.records)
 
 
 class Decompressor:
-    """Decompresses into one reused buffer, whose size is the limit for a batch."""
+    """Decompresses record batches into one reused buffer, whose size limits a decompressed batch."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit

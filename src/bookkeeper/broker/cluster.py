@@ -1,9 +1,10 @@
 """The brokers of a namespace: membership, the controller, and producer ids (spec broker §6).
 
 Each broker is an ephemeral member of a directory, and the oldest member is the *controller*. It writes the leaders into
-the topic list, and finishes topic operations that were interrupted. Every broker follows both records.
+the topic list, and finishes topic operations that were interrupted. Every broker watches the topic list and the
+directory.
 
-This view only routes requests. Safety rests on the lock and the fencing of each partition's stream.
+This cached metadata only routes requests. Safety rests on the lock and the fencing of each partition's stream.
 """
 
 from __future__ import annotations
@@ -101,7 +102,7 @@ class Cluster:
 
     @property
     def active(self) -> bool:
-        """Whether this broker is registered, as far as it knows. Otherwise it serves nothing."""
+        """Whether this broker believes it is registered in the metadata store. Otherwise it serves nothing."""
         own, member = self.brokers.get(self.node_id), self._member
         return own is not None and member is not None and own.path == member.path and not member.lost.is_set()
 
@@ -111,7 +112,7 @@ class Cluster:
 
     @property
     def largest_record(self) -> int:
-        """The limit for a stored record, which every running broker must be able to read."""
+        """The size limit in bytes for a stored record, which every running broker must be able to read."""
         return self._largest_record if self._level else min(self._largest_record, LARGEST_RECORD_AT_LEVEL_0)
 
     @property
@@ -120,12 +121,12 @@ class Cluster:
         return self.leader_epoch.value
 
     def announced_epoch(self, leader: int) -> int:
-        """Return the leader epoch to advertise for a broker: -1 (unknown) for release 0.2.0 after a restore."""
+        """Return the leader epoch to advertise: -1 (unknown) if the leader runs 0.2.0 after a metadata restore."""
         node = self.brokers.get(leader)
         return -1 if self.epoch > LAST_INITIAL_BLOCK and not (self._level or (node and node.level)) else self.epoch
 
     def check_epoch(self, epoch: int) -> None:
-        """Raise `KafkaError` unless a client's epoch is current, or may come from a broker of release 0.2.0."""
+        """Raise `KafkaError` unless a client's leader epoch is current, or may come from a broker of release 0.2.0."""
         if epoch > self.epoch:
             raise KafkaError(Code.UNKNOWN_LEADER_EPOCH)
         if 0 <= epoch < self.epoch and self._level:
@@ -188,7 +189,7 @@ class Cluster:
     # --- membership ---
 
     async def start(self, endpoints: dict[str, Endpoint]) -> None:
-        """Register under these advertised addresses. Raises `ConfigurationError` and `MetadataError`."""
+        """Join the cluster under these advertised addresses. Raises `ConfigurationError` and `MetadataError`."""
         self._endpoints = endpoints
         self.cluster_id = await self._namespace.client.context.driver.instance_id() or "bookkeeper"
         await self._register()
@@ -237,14 +238,17 @@ class Cluster:
         raise ConfigurationError("could not get a node id: set node.id")
 
     async def _claim_id(self, stored: Rows) -> Rows:
-        """Choose a node id and return the updated id table. Adds all running brokers, as release 0.2.0 does not."""
+        """Choose this broker's node id, and return the table of node ids by address with it added.
+
+        All running brokers are added too, because those of release 0.2.0 do not add themselves.
+        """
         running = {str(each): node.id for node in self.brokers.values() for each in node.endpoints.values()}
         running |= dict.fromkeys(map(str, self._endpoints.values()), self._choose_id({**stored, **running}))
         stopped = [row for row in stored.items() if row[0] not in running and row[1] not in running.values()]
         return dict(stopped[-REMEMBERED_ADDRESSES:]) | running
 
     def _choose_id(self, known: Rows) -> int:
-        """Return this address's previous node id, or an unused one, since clients keep one connection per id."""
+        """Return the node id last used at this broker's address, or a new one: clients keep one connection per id."""
         others = {node.id: node for node in self.brokers.values() if node.endpoints != self._endpoints}
         if not self._fixed_id:
             used = {*known.values(), *others}
@@ -309,10 +313,10 @@ class ProducerIds:
     """Issues producer ids from blocks that it reserves in the metadata store.
 
     A reused id would make new records look like duplicates. So a block starts above the stored counter, and also above
-    a value derived from the time, because a restore sets the counter back.
+    a value derived from the time, because a metadata restore sets the counter back.
 
-    A partition takes an id above those that it may have forgotten for a new producer's. So ids must grow with the time
-    of issue across brokers, and a block is used only briefly.
+    A partition treats a producer as new if its id is above all ids whose state it may have dropped. So ids must grow
+    with the time of issue across brokers, and a block is used only briefly.
     """
 
     def __init__(self, namespace: Namespace) -> None:

@@ -46,7 +46,7 @@ class Listener(NamedTuple):
 
 
 class BrokerConfiguration(BaseModel):
-    """Immutable, validated settings. An attribute's key has dots instead of underscores; docs/broker.md lists them."""
+    """Immutable, validated broker settings (docs/broker.md). Keys have dots where attributes have underscores."""
 
     model_config = ConfigDict(
         frozen=True, extra="ignore", hide_input_in_errors=True, alias_generator=lambda name: name.replace("_", ".")
@@ -97,7 +97,7 @@ class BrokerConfiguration(BaseModel):
 
     @classmethod
     def from_mapping(cls, values: Mapping[str, Any]) -> Self:
-        """Build from keys such as `num.partitions`. Raises `ConfigurationError`.
+        """Build the broker's settings from Kafka-style keys such as `num.partitions`. Raises `ConfigurationError`.
 
         An unknown key causes a warning, or an error if it concerns security.
         """

@@ -222,7 +222,7 @@ class Connection(asyncio.Protocol):
             self._process()
 
     def _process(self) -> None:
-        """Start the buffered requests that may start, and pause or resume reading."""
+        """Start buffered requests as ordering and memory limits allow, and pause or resume reading the socket."""
         if self._closing or self._processing:
             return
         self._processing = True
@@ -310,7 +310,7 @@ class Connection(asyncio.Protocol):
             raise CloseConnection(f"a request of {size} bytes is invalid or exceeds the limit of {limit}")
 
     def _contiguous(self, size: int) -> bytes:
-        """Return the first chunk, after joining the chunks if it lacks any of the next `size` bytes."""
+        """Return the first buffer of received data, after joining all if it lacks any of the next `size` bytes."""
         if len(self._chunks[0]) - self._at < size:
             self._chunks, self._at = [b"".join([memoryview(self._chunks[0])[self._at :], *self._chunks[1:]])], 0
         return self._chunks[0]
@@ -324,7 +324,7 @@ class Connection(asyncio.Protocol):
         self._needed = 0
 
     def _decode(self, key: int, version: int, data: bytes, start: int, end: int) -> tuple[Api, str, Message] | None:
-        """Decode a request. For a large one, return None and keep it buffered until a task has set `_decoded`."""
+        """Decode a request. For a large one, return None and keep it buffered until a background task decodes it."""
         try:
             api = find_api(key, 0 if key == _API_VERSIONS and version > VERSIONS["ApiVersions"][1] else version)
             decoder = Decoder(data, start, end, api.flexible, ELEMENTS_AT_ONCE)
@@ -422,7 +422,7 @@ class Connection(asyncio.Protocol):
         reply(response)
 
     def _next_token(self) -> bool:
-        """Handle a bare SASL token. This exchange has no error codes, so a failure only closes the connection."""
+        """Handle a SASL token sent without a request header. A failure has no error code and closes the connection."""
         assert self._sasl is not None
         assert self._transport is not None
         self._needed = _SIZE_BYTES

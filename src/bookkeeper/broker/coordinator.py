@@ -1,4 +1,4 @@
-"""The coordinator of the groups in one partition of the offsets topic (spec broker §5).
+"""The coordinator of the consumer groups in one partition of the offsets topic (spec broker §5).
 
 It holds the lock of that partition's stream and keeps the groups in memory. A change is applied when it is queued, and
 reported to the client when it is durable. If any write fails, the whole state is dropped and read from the log again.
@@ -83,11 +83,11 @@ class Coordinator:
 
     @property
     def is_unwritable(self) -> bool:
-        """Whether the most recent write failed, within the last `UNWRITABLE_SECONDS`."""
+        """Whether the most recent write to the offsets topic failed, within the last `UNWRITABLE_SECONDS`."""
         return self._runtime.now() - self._failed_at < UNWRITABLE_SECONDS
 
     async def loaded(self) -> None:
-        """Wait briefly until the groups are loaded from the log. Raises `KafkaError`."""
+        """Wait briefly until the groups are loaded from the offsets topic. Raises `KafkaError`."""
         if self._writer is None:
             try:
                 async with asyncio.timeout(LOAD_WAIT_SECONDS):
@@ -98,14 +98,14 @@ class Coordinator:
             raise KafkaError(Code.NOT_COORDINATOR)
 
     async def confirm(self) -> None:
-        """Verify that this coordinator still owns the log, so that its state is current. Raises `BookKeeperError`."""
+        """Verify that the coordinator still owns its partition, so its groups are current. Raises `BookKeeperError`."""
         if (writer := self._writer) is not None:
             await writer.confirm_ownership()
         if writer is None or writer is not self._writer:
             raise KafkaError(Code.NOT_COORDINATOR)
 
     async def durable(self) -> None:
-        """Wait until all changes so far are durable. Raises `BookKeeperError`."""
+        """Wait until all changes to groups and offsets so far are durable. Raises `BookKeeperError`."""
         if self._writer is None:
             raise KafkaError(Code.NOT_COORDINATOR)
         if self._latest is not None:
@@ -119,7 +119,7 @@ class Coordinator:
         return group_id in self.stored or group_id in self.groups
 
     def group(self, group_id: str, *, create: bool = False) -> Group:
-        """Return a group. A missing one is registered with `create`; otherwise it is empty and temporary."""
+        """Return a consumer group. For an unknown id, return an empty one, which is kept only with `create`."""
         if (group := self.groups.get(group_id)) is not None:
             return group
         stored, limit = self.stored.get(group_id), self._shared.config.group_max_count
@@ -143,7 +143,7 @@ class Coordinator:
         return self.append(generation_change(group_id, generation))
 
     def append(self, change: Change) -> asyncio.Future[DLSN]:
-        """Apply a change in memory and append it to the log. The future fails if the change may not be durable."""
+        """Apply a group change in memory and write it to the offsets topic. The future fails if it may be lost."""
         apply_change(self.stored, change)
         self._latest = self._queue(encode_change(change))[-1]
         self._latest.add_done_callback(self._written)
@@ -169,7 +169,7 @@ class Coordinator:
             return [failed]
 
     async def _run(self) -> None:
-        """Lock the log, load the groups from it, and serve them until the writer fails or loses the lock."""
+        """Lock the offsets partition, load its groups, and serve them until its writer fails or loses the lock."""
         namespace = self._shared.namespace
         await self._shared.cluster.refresh()
         if not self._shared.cluster.leads(self.topic, self.index):
@@ -215,7 +215,7 @@ class Coordinator:
         await repeat(f"compacting {self._name}", step, min(interval, 1.0))
 
     async def _snapshot(self, stream: Stream, writer: StreamWriter) -> None:
-        """Compact the log: write all groups to a new segment, then truncate the completed segments before it."""
+        """Compact the offsets partition: write all groups to a new segment, then truncate the earlier segments."""
         try:
             await writer.roll()
         except (NotEnoughBookiesError, SegmentLimitError):
@@ -278,7 +278,7 @@ class Coordinators:
             await asyncio.wait(self._closing)
 
     async def of(self, group_id: str) -> Coordinator:
-        """Return the loaded coordinator of a group. Raises `KafkaError`."""
+        """Return a group's coordinator once it has loaded its state from the offsets topic. Raises `KafkaError`."""
         topic = self._shared.cluster.topics.get(OFFSETS_TOPIC)
         coordinator = None if topic is None else self.open.get(partition_of_group(group_id, len(topic.leaders)))
         if coordinator is None:

@@ -1,8 +1,8 @@
 """The leader epoch, which all partitions of a namespace share (spec broker §3.3).
 
-A record's epoch is the block of its ledger id. An offset committed with a lower epoch than the records before it
-looks reused, and is set back. So the current epoch follows the id counter: a broker raises it before it serves a record
-from a newer block, and stores it for the others.
+A record's epoch is the number of the block of ids that contains its ledger's id. An offset committed with a lower epoch
+than the records before it looks reused, and is set back. So the current epoch follows the ledger id counter: a broker
+raises it before it serves a record from a newer block, and stores it for the others.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ class LeaderEpoch:
         self._reads_started = self._reads_done = 0
 
     def issued(self, ledger_id: int) -> int:
-        """Raise the current epoch to at least that of an issued ledger id, and return the id's epoch."""
+        """Return the leader epoch derived from an allocated ledger id, and raise the current epoch to at least that."""
         if (epoch := epoch_of(ledger_id)) > self.value:
             self.value = epoch
             self._raised.set()
         return epoch
 
     async def catch_up(self) -> None:
-        """Raise the epoch to that of the newest record that any broker has served. Concurrent callers share the reads.
+        """Raise the leader epoch to that of the newest record any broker served. Concurrent calls share one read.
 
         This gives up if the metadata store does not respond, so that groups can commit during a short outage.
         """
@@ -63,7 +63,7 @@ class LeaderEpoch:
         await self._table.update(change)
 
     async def publish(self) -> None:
-        """Store the epoch after its next increase, or after a timeout, since native writers also use ledger ids."""
+        """Store the leader epoch once it rises, or after a timeout: non-Kafka writers' new ledgers raise it too."""
         await first_completed([self._raised.wait(), asyncio.sleep(CHECK_SECONDS)])
         self._raised.clear()
         await self.synchronise()

@@ -12,7 +12,7 @@ MAX_MESSAGE_LENGTH = 2000
 
 
 class Code(IntEnum):
-    """The codes that this broker returns."""
+    """The Kafka error codes that this broker returns."""
 
     NONE = 0
     OFFSET_OUT_OF_RANGE = 1
@@ -83,7 +83,7 @@ class KafkaError(BookKeeperError):
 
 
 class CloseConnection(Exception):
-    """The connection cannot continue. Its earlier requests still get their responses."""
+    """Raised to close a client's connection. Its earlier requests still get their responses."""
 
 
 _CODES: dict[type[BaseException], Code] = {

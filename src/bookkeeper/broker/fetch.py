@@ -67,7 +67,7 @@ class _Cursor:
 
 
 class _Fetch:
-    """Collects batches until there are `min_bytes`, a partition fails, or `max_wait_ms` have passed.
+    """Collects a Fetch response until there are `min_bytes`, a partition fails, or `max_wait_ms` have passed.
 
     As in Kafka, only the first batch of a response may exceed a limit. It is from the first partition that has one.
     """
@@ -150,7 +150,10 @@ class _Fetch:
         self._changed.set()
 
     def _limit(self, cursor: _Cursor) -> int:
-        """Return how many bytes a partition may add. A fetch gets half the free memory, in case its consumer stalls."""
+        """Return how many bytes a partition may add to the Fetch response.
+
+        A fetch gets only half the free response memory, in case its consumer stalls.
+        """
         free = self._pool.free
         share = max(free // 2 - self._size // 2, MIN_SHARE * (not self._size)) if free else 0
         return min(cursor.capacity, self._capacity - self._reading, share)

@@ -63,7 +63,7 @@ class Member:
 
 
 class Group:
-    """A consumer group's members and rebalance state. `store` appends a generation to the coordinator's log."""
+    """A consumer group's members and rebalance state. `store` appends a generation to the offsets topic."""
 
     def __init__(
         self,
@@ -96,7 +96,7 @@ class Group:
         return not self.members and not self._pending_ids
 
     def close(self, code: Code) -> None:
-        """Cancel all timers, and end all waiting requests with this code."""
+        """Cancel the group's timers, and fail its waiting JoinGroup and SyncGroup requests with this error code."""
         for member in list(self.members.values()):
             self._remove(member, code)
         for timer in (self._deadline, self._initial_delay, *self._pending_ids.values()):
@@ -171,7 +171,7 @@ class Group:
         self._rebalance()
 
     def check_commit(self, member_id: str, instance_id: str | None, generation: int) -> None:
-        """Raise `KafkaError` unless this client may commit offsets. Without members, anyone may."""
+        """Raise `KafkaError` unless this client may commit offsets. If the group has no members, anyone may."""
         if generation < 0 and not self.members:
             return
         self._current_member(member_id, instance_id, generation)
@@ -344,7 +344,7 @@ class Group:
             self._complete()
 
     def _complete(self) -> None:
-        """Start the next generation."""
+        """End the join phase of a rebalance: start the next generation and answer the waiting JoinGroup requests."""
         if self._initial_delay is not None:
             self._initial_delay.cancel()
         self.generation, self._initial_delay = self.generation + 1, None
@@ -410,7 +410,7 @@ class Group:
         return self._store(self._stored)
 
     def _store_id(self, member: Member) -> None:
-        """Put a static member's new id into the stored generation, or a new coordinator would fence it."""
+        """Put a static member's new id into the stored group metadata, or a new coordinator would fence it."""
         members = self._stored.members
         for at, each in enumerate(members if member.instance_id is not None else ()):
             if each.instance_id == member.instance_id:

@@ -41,7 +41,7 @@ def _code(error: BookKeeperError) -> Code:
 
 
 def _top_level_error(api: _Api) -> _Api:
-    """Report an API's errors in its response's `error_code`."""
+    """Decorate a request handler so that it reports errors in the response's top-level `error_code`."""
 
     @wraps(api)
     async def serve(self: GroupApis, request: Request[Any]) -> Message:

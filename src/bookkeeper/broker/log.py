@@ -1,8 +1,8 @@
 """The read side of a partition: its range of offsets, and reads by offset (spec broker §3).
 
 The end of the log comes from the completed segments, from the acknowledgements of this broker's writer, or from tailing
-the open segment of a native writer. The open segment of another broker is not tailed: it may hold acknowledged records
-that are not visible, so the end is unknown until that segment is completed or recovered.
+the open segment of a native (non-Kafka) writer. The open segment of another broker is not tailed: it may hold
+acknowledged records that are not visible, so the end is unknown until that segment is completed or recovered.
 
 Reads keep no buffers between fetches. They only remember the entry at which each recent read ended.
 """
@@ -44,7 +44,7 @@ MAX_ARCHIVE_CURSORS = 8
 
 @dataclass(slots=True)
 class _Archive:
-    """An open offloaded file."""
+    """A read cursor in the Parquet file of an offloaded segment."""
 
     entries: Entries
     unfinished: StoredRecords | None = None
@@ -52,7 +52,7 @@ class _Archive:
 
 
 class ArchiveCursors:
-    """The open offloaded files of all partitions, by ledger id and next offset. Each holds a thread and a row group."""
+    """A broker's cursors in offloaded segments, by ledger id and next offset. Each holds a thread and a row group."""
 
     def __init__(self) -> None:
         self._cursors: OrderedDict[tuple[int, int], _Archive] = OrderedDict()
@@ -70,7 +70,7 @@ class ArchiveCursors:
             await unused.entries.aclose()
 
     async def close_idle(self) -> None:
-        """Close the cursors that have not moved since the previous call."""
+        """Close the read cursors of offloaded segments that have not moved since the previous call."""
         idle, self._idle = self._idle, list(self._cursors)
         for key in idle:
             if (cursor := self._cursors.pop(key, None)) is not None:
@@ -142,13 +142,13 @@ class Log:
     # --- the range of offsets ---
 
     async def follow(self) -> None:
-        """Refresh now and whenever the segments change. Raises `StreamNotFoundError` once the stream is deleted."""
+        """Reload the segment list now and on every change. Raises `StreamNotFoundError` once the stream is deleted."""
         async with aclosing((await self.load_stream()).segment_changes()) as changes:
             async for _ in changes:
                 await self.refresh()
 
     async def refresh(self) -> None:
-        """Reload the segments, and the end of a native writer's open segment."""
+        """Reload the partition's segment list and offset range, including a non-Kafka writer's open segment."""
         async with self._refreshing:
             history = (await self.load_stream()).history
             before, end = (self.loaded, self.start, self.segments[-2:]), self.end
@@ -210,7 +210,7 @@ class Log:
             await tailing[1].close()
 
     async def is_beyond_hidden_records(self, offset: int) -> bool:
-        """Return whether an offset lies beyond even the records of the open segment that are not visible yet."""
+        """Return whether an offset is past the log's end, even counting records beyond the last add confirmed."""
         await self.refresh()
         if not self.segments or self.segments[-1].completed or offset <= self.end:
             return offset > self.end
@@ -227,7 +227,7 @@ class Log:
     # --- reading ---
 
     async def read(self, offset: int, max_bytes: int, *, append_time: bool) -> tuple[list[bytes], int]:
-        """Return batches from an offset below `end` on, and the offset after them. There is at least one.
+        """Return at least one Kafka batch from an offset below the high watermark on, and the next offset to read.
 
         Only a single record can exceed `max_bytes`. Raises the errors of a stream reader.
         """
@@ -311,7 +311,7 @@ class Log:
 
 
 def _lacks_records(segments: Sequence[SegmentMetadata], earlier: Sequence[SegmentMetadata], end: int) -> bool:
-    """Return whether records below offset `end` have vanished from the segments, even if a number was reused."""
+    """Return whether records below offset `end` have vanished from a stream, even if a segment number was reused."""
     if not segments:
         return end > 0
     if segments[-1].completed and segments[-1].sequence_id + segments[-1].records < end:
@@ -375,7 +375,7 @@ class _Batches:
             self._add(encode_records(stored.payloads, stored.txids, stored.positions[0]))
 
     def _add(self, body: bytes) -> None:
-        """Add an entry's records if they fit. Only the first entry is split, so that few entries are read twice."""
+        """Add an entry's records if they fit. Only a read's first entry is split, so few entries are read twice."""
         room = self._max_bytes - self._done_bytes - HEADER_SIZE
         self.full = (self.size > 0 and len(self._records.out) + len(body) > room) or not self._records.add(body, room)
         if self._append_time:  # such a batch has one timestamp for all its records

@@ -12,7 +12,7 @@ CACHE_ITEM_OVERHEAD = 300
 
 
 class Pool:
-    """Counts bytes against a limit. `take` always succeeds: callers check `free` first, or wait for it."""
+    """A memory budget in bytes. `take` succeeds even over the limit: callers first check or wait for free bytes."""
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
@@ -43,7 +43,7 @@ class Pool:
             await woken.wait()
 
     def notify(self, waiter: Callable[[], None]) -> None:
-        """Call `waiter` once, after bytes have become free. Waiters are called in the order of their arrival."""
+        """Call `waiter` once, when the pool has free bytes again. Waiters are called in the order of their arrival."""
         self._waiters[waiter] = None
 
     def forget(self, waiter: Callable[[], None]) -> None:

@@ -107,7 +107,7 @@ _SUBSCRIPTION.fields.append(codec.Field("topics", codec.STRING, True, False, ())
 
 
 class Api(NamedTuple):
-    """One version of an API."""
+    """The request and response layouts of one version of a Kafka API."""
 
     name: str
     version: int
@@ -132,7 +132,7 @@ class Api(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Request(Generic[Body]):
-    """A decoded request, and where it came from. `Body` is a type of `wire`."""
+    """A decoded Kafka request with its client and listener. `Body` is a request type such as `wire.FetchRequest`."""
 
     body: Body
     version: int
@@ -142,7 +142,7 @@ class Request(Generic[Body]):
 
 
 def subscribed_topics(protocol_type: str, subscription: bytes) -> set[str] | None:
-    """Return the topics in a consumer's subscription; None for another kind of member. All versions start alike."""
+    """Return the topics in a group member's subscription, of any version; None if malformed or not a consumer's."""
     if protocol_type != "consumer":
         return None
     try:

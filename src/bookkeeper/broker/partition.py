@@ -1,4 +1,4 @@
-"""A partition that this broker leads, and the table of all of them (spec broker §6.3).
+"""A partition that this broker leads, and the table of those that are open (spec broker §6.3).
 
 A leader opens the stream's writer only to append, or to recover another broker's segment. It keeps the writer until
 another client queues for the lock, such as Spark's sink or the next leader. Batches that arrive without a writer wait
@@ -96,7 +96,7 @@ async def close_writer(writer: StreamWriter) -> None:
 
 
 class Partition:
-    """Serves one partition from its creation until `stop`. It calls `retire` if its stream or records disappear."""
+    """Serves a partition as its leader until stopped. Calls `retire` if the partition's stream or records vanish."""
 
     def __init__(self, shared: Shared, topic: Topic, index: int, retire: Callable[[Partition, Code], None]) -> None:
         self.topic = topic
@@ -126,7 +126,7 @@ class Partition:
         self._tasks.spawn(repeat(f"opening {self.log.name} for writing", self._run_writer), name="write")
 
     def stop(self, reason: KafkaError) -> None:
-        """Refuse further requests. Accepted batches are still written until `close`."""
+        """Refuse further requests to the partition. Batches already passed to its writer are written until `close`."""
         if self.stopped is None:
             self.stopped = reason
             self._refuse_waiting(reason)
@@ -165,12 +165,12 @@ class Partition:
 
     @property
     def end_is_known(self) -> bool:
-        """Whether `log.end` includes every record that a broker has acknowledged."""
+        """Whether the partition's high watermark includes every record that a broker has acknowledged."""
         return self.log.loaded and (self.appender is not None or not self.log.has_open_broker_segment)
 
     @property
     def is_unwritable(self) -> bool:
-        """Whether a writer recently failed or could not be opened, and no batch was stored since."""
+        """Whether the partition's writer recently failed or could not be opened, and no batch was stored since."""
         recent = self._shared.runtime.now() - self._failed_at < UNWRITABLE_SECONDS
         return recent and not (self.appender and self.appender.written[0])
 
@@ -218,7 +218,7 @@ class Partition:
         self._writer_wanted.set()
 
     async def prefetch_writer(self) -> None:
-        """Open the writer before a batch needs it, unless a native writer was the last. This starts no segment."""
+        """Open the stream's writer early, unless a non-Kafka client wrote its last segment. This starts no segment."""
         with suppress(KafkaError):
             await self.ready()
             if self.appender is None and all(each.status & PRODUCER_STATE for each in self.log.ledger_segments[-1:]):
@@ -227,7 +227,7 @@ class Partition:
                 await self._until(lambda: not self._writer_expected)
 
     def _take_waiting(self) -> Iterator[tuple[ProducedBatch, Outcome]]:
-        """Dequeue the waiting batches one at a time, since completing one can enqueue its connection's next batch."""
+        """Dequeue the batches that await a writer singly, as completing one can enqueue its connection's next batch."""
         while self._waiting:
             self._waiting_bytes -= self._waiting[0][0].size
             yield self._waiting.popleft()
@@ -303,7 +303,7 @@ class Partition:
             self._failed_at = -math.inf
 
     async def _follow_policy(self, writer: StreamWriter) -> None:
-        """Apply changed roll limits to the open writer. Reopening it would need a new segment and a full ensemble."""
+        """Apply new segment size and age limits to the open writer. Reopening needs a new segment and full ensemble."""
         while True:
             self._reconfigured.clear()
             if self.topic.configs:
@@ -312,7 +312,10 @@ class Partition:
             await self._reconfigured.wait()
 
     async def _until_settings_differ(self, appender: Appender) -> None:
-        """Reload the codec and schema before a batch is rejected for good. Return once the writer's are outdated."""
+        """Return once the stream's codec or schema differs from the one that its writer opened with.
+
+        Both are reloaded before a batch that does not suit them is rejected for good.
+        """
         settings, writer = self.log.stream.settings, appender.writer
         while True:
             await self._settings_wanted.wait()
@@ -339,7 +342,7 @@ class Partition:
         return self.end_is_known and await self.log.is_beyond_hidden_records(offset)
 
     async def latest(self) -> int:
-        """Return the end of the log. Raises `KafkaError` and the errors of reading."""
+        """Return the partition's high watermark. Raises `KafkaError` and the errors of reading."""
         if self.appender is None and self.log.loaded:
             await self.log.refresh()
         await self.ready()
@@ -357,7 +360,7 @@ class Partition:
         return await seek.find_offset_at_latest_time(history, segments, last_txid)
 
     async def size(self) -> int:
-        """Return the bytes in one copy of the ledgers, without a native writer's open segment."""
+        """Return the bytes in one copy of the partition's ledgers, without a non-Kafka writer's open segment."""
         await self.latest()
         number, size = (0, 0) if self.appender is None else self.appender.written
         ledgers = self._shared.namespace.context.ledgers

@@ -1,4 +1,4 @@
-"""The APIs of producers."""
+"""Kafka's Produce and InitProducerId APIs."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """The state that makes a partition's producers idempotent, and its stored form (spec broker §4). No I/O.
 
 A *marker* is a control record before the records of a batch that names their producer and sequence numbers. A
-*snapshot* is a control record with the whole table. The table at any point of a segment follows from the last snapshot
-and the markers since.
+*snapshot* is a control record with the state of all producers. The state at any point of a segment follows from the
+last snapshot and the markers since.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class _Producer(NamedTuple):
 
 
 class ProducerTable:
-    """The producers of one partition, least recently used first.
+    """The epochs and recent sequence numbers of one partition's idempotent producers, least recently used first.
 
     `forgotten` is the highest id whose state may have been dropped. A higher id that is not in the table has never
     written here, so its first batch must have sequence number 0. Otherwise a retry of that batch could follow its
@@ -135,7 +135,7 @@ class ProducerTable:
         return other
 
     def encode(self) -> bytes:
-        """Encode the table as the payload of a snapshot record."""
+        """Encode the state of all the partition's producers as the payload of a snapshot record."""
         parts = [SNAPSHOT, _FORGOTTEN.pack(self._forgotten)]
         for producer_id, (epoch, known, time_ms, batches) in self._producers.items():
             parts.append(_PRODUCER.pack(producer_id, epoch, known, time_ms, len(batches)))

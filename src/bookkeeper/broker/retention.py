@@ -32,7 +32,7 @@ CONCURRENT_PURGES = 8
 
 
 class _Schedule:
-    """When one partition needs its next purge."""
+    """Tracks when retention must next be applied to one partition."""
 
     def __init__(self) -> None:
         self.due = -math.inf
@@ -43,7 +43,10 @@ class _Schedule:
 
 
 class Retention:
-    """Periodically purges partitions. An adopted stream without topic configs is left to `stream maintain`."""
+    """Periodically applies retention to the partitions that this broker leads.
+
+    A stream that was not created as a topic and has no topic configs is left to `bookkeeper stream maintain`.
+    """
 
     def __init__(self, shared: Shared, partitions: Partitions) -> None:
         self._namespace = shared.namespace
@@ -94,7 +97,7 @@ class Retention:
                     log.warning("cannot apply the retention of %s: %s", topic.stream(index), error)
 
     async def _watch(self, schedule: _Schedule, name: str, states: AsyncGenerator[object, None]) -> None:
-        """Start a watch that triggers the partition's next purge, unless it exists, and wait until it is active."""
+        """Ensure that a metadata watch is active whose next event makes retention due for a partition."""
         started = asyncio.Event()
 
         async def watch() -> None:
@@ -110,7 +113,7 @@ class Retention:
             await started.wait()
 
     async def _maintain(self, topic: Topic, index: int, schedule: _Schedule) -> float:
-        """Upgrade a partition's settings and purge it. Return the seconds until the next purge is due."""
+        """Upgrade a partition's stream settings and apply retention. Return the seconds until it is due again."""
         settings = self._namespace.context.settings(topic.stream(index))
         schedule.watches = {name: watch for name, watch in schedule.watches.items() if not watch.done()}
         await self._watch(schedule, "policy", settings.watch())
@@ -123,7 +126,7 @@ class Retention:
         return seconds
 
     async def _delete_spared(self, topic: Topic, index: int, ledger_id: int) -> float:
-        """Delete the ledger that DeleteRecords kept, or return the seconds until its producer state expires."""
+        """Delete a ledger that DeleteRecords kept for its producer state, or return the seconds until that expires."""
         stream = await Stream.load(self._namespace.context, topic.stream(index))
         segments = (await stream.segments.load()).segments
         snapshots = [each.number for each in segments if each.completed and each.status & PRODUCER_STATE]
@@ -139,7 +142,7 @@ class Retention:
         return math.inf
 
     async def _purge(self, topic: Topic, index: int, schedule: _Schedule) -> float:
-        """Apply the policy, and return the seconds until the next segment can expire."""
+        """Apply a partition's retention policy, and return the seconds until the next segment can expire."""
         stream = await Stream.load(self._namespace.context, topic.stream(index))
         policy = (await self._cluster.catalog.policy(topic, index)).retention
         if policy is None or policy.mode is RetentionMode.NONE:
@@ -151,7 +154,7 @@ class Retention:
         number, size = self._written(topic, index) or (0, 0)
 
         async def with_open_segment(policy: RetentionPolicy | None) -> RetentionPolicy | None:
-            """Subtract the active segment from the size limit, as Kafka does, unless it was completed meanwhile."""
+            """Deduct the open segment from the bytes to retain, as Kafka does, unless it was completed meanwhile."""
             if policy is None or policy.keep_bytes is None:
                 return policy
             listed = (await stream.segments.load()).segments

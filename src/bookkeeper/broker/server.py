@@ -82,7 +82,7 @@ class Broker:
 
     @property
     def bootstrap_servers(self) -> str:
-        """`HOST:PORT` of the first listener."""
+        """The advertised `HOST:PORT` of the broker's first listener, for a client's `bootstrap.servers`."""
         return str(next(iter(self.endpoints.values())))
 
     async def __aenter__(self) -> Self:
