@@ -346,7 +346,7 @@ class ProducerIds:
         raise KafkaError(Code.COORDINATOR_LOAD_IN_PROGRESS)
 
     async def highest(self) -> int:
-        """Return an upper bound of all ids that were issued. This broker's later ids are above it."""
+        """Return an upper bound of all producer ids issued so far. This broker's later ids are above it."""
         counter, _ = await self._read()
         self._next = max(self._next, counter)
         return counter - 1

@@ -33,7 +33,7 @@ class CommandInfo:
     help: str
 
     def load(self, command: str) -> Any:
-        """Import the module and build the command."""
+        """Import the module that defines a command, and build the Typer command or group from it."""
         found = getattr(importlib.import_module(f".{self.module}", __package__), self.name)
         if isinstance(found, typer.Typer):
             loaded: Any = get_group(found)
@@ -101,7 +101,7 @@ class _LazyCommand(TyperCommand):
 
 
 class _Commands(TyperGroup):
-    """The top-level group, with a placeholder for each entry of `COMMANDS`."""
+    """The top-level command group. It holds placeholders, so that a subcommand is imported only when it is used."""
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)

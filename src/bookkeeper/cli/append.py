@@ -55,7 +55,7 @@ class LineSource:
         return "standard input" if self.path is None else str(self.path)
 
     def size(self) -> int | None:
-        """Return the size in bytes, or None unless it is a regular file."""
+        """Return the input's size in bytes, or None unless it is a regular file."""
         try:
             found = os.fstat(0) if self.path is None else self.path.stat()
         except OSError:
@@ -68,7 +68,7 @@ class LineSource:
 
 
 def line_sources(files: list[Path] | None) -> list[LineSource]:
-    """Return the files, or else standard input. Ends the command if a path is not a file."""
+    """Return the inputs to read: the given files, or else standard input. Exits if a path is not a file."""
     for path in files or []:
         if not path.is_file():
             fail(f"{path} is not a file")
@@ -76,7 +76,7 @@ def line_sources(files: list[Path] | None) -> list[LineSource]:
 
 
 class Input:
-    """Splits one source into entries, and refuses an unfinished line above `limit` bytes. Not thread-safe."""
+    """Splits a file or stdin into ledger entries. Refuses an unfinished line above `limit` bytes. Not thread-safe."""
 
     def __init__(
         self, source: LineSource, *, raw: bool, limit: int, hint: str = "convert it first, or use --raw"
@@ -93,7 +93,7 @@ class Input:
         self._lines = 0
 
     def read(self) -> list[bytes]:
-        """Return the next complete entries, or none at the end. Blocks. Raises `BadInput`, `OSError`."""
+        """Return the input's next complete entries, or [] at its end. Blocks. Raises `BadInput`, `OSError`."""
         if self._fd < 0:
             self._fd = self._source.open()
         while not self._ended:
@@ -168,7 +168,7 @@ class TextInput:
 async def append_all(
     runtime: Runtime, writer: EntryWriter, sources: Sequence[LineSource], *, raw: bool, limit: int, stop: Stop
 ) -> None:
-    """Append all sources until they end or a stop is requested, and wait for the acknowledgements.
+    """Append the inputs to a ledger until they end or a stop signal arrives, and await the acknowledgements.
 
     Raises the error of the first failed append, or else the input's `BadInput` or `OSError`.
     """
@@ -218,7 +218,7 @@ class _Window:
             raise BadInput(f"{where}: {error}") from None
 
     async def wait_for_input(self, reading: asyncio.Future[list[bytes]], stop: Stop) -> list[bytes]:
-        """Wait for the next entries, or return none on a stop request. Raises if an append fails meanwhile."""
+        """Wait for the next entries from the input, or return [] on a stop signal. Raises if an append fails."""
         requested = asyncio.ensure_future(stop.requested.wait())
         try:
             while not reading.done() and not requested.done():

@@ -69,7 +69,7 @@ def list_(
 
 
 async def _assignments(bk: BookKeeper) -> Callable[[BookieId], dict[str, Any]]:
-    """Return a lookup of each bookie's group and rack columns, which are empty if the cluster has no mapping."""
+    """Return a lookup of a bookie's groups and rack for `bookies list`; empty if no bookie was assigned any."""
     try:
         found = await mapping.read_assignments(bk.context.driver.tree)
     except MetadataError as error:
@@ -127,7 +127,7 @@ app.command()(remote.readonly)
 
 
 async def _wait(runtime: Runtime, cluster: ClusterOptions, count: int, timeout: float) -> None:
-    """Wait until `count` bookies are writable. Store errors are retried, because it may be starting too."""
+    """Wait until `count` bookies are writable. Retries errors, as the metadata store may be starting too."""
     trouble: BookKeeperError | None = None
     found = 0
 

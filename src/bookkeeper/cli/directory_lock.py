@@ -18,7 +18,7 @@ from ..errors import BookieError
 
 @contextmanager
 def exclusive(config: ServerConfiguration) -> Iterator[None]:
-    """Lock a bookie's files for a command, which must then check that it is stopped. Raises `BookieError`."""
+    """Lock a bookie's files for a command, which must then check that the bookie is down. Raises `BookieError`."""
     with ExitStack() as stack:
         _lock(stack, config, fcntl.LOCK_EX)
         yield
@@ -26,7 +26,7 @@ def exclusive(config: ServerConfiguration) -> Iterator[None]:
 
 @contextmanager
 def starting(config: ServerConfiguration) -> Iterator[None]:
-    """Lock out commands while a bookie opens its index and registers. Raises `BookieError`.
+    """Keep commands from changing a bookie's files while it opens its index and registers. Raises `BookieError`.
 
     A running bookie does not keep the lock, because the open directory would prevent unmounting a failed disk.
     """

@@ -58,7 +58,7 @@ class Instance:
 
 
 def instances_of(config: ServerConfiguration, count: int, budget_mb: int) -> list[Instance]:
-    """Assign ports, directories and a share of `budget_mb` to each instance. Raises `ConfigurationError`."""
+    """Assign ports, directories and a share of `budget_mb` to each bookie process. Raises `ConfigurationError`."""
     if config.bookieId is not None:
         raise ConfigurationError(
             "--instances with bookieId: several bookies cannot share one id; remove bookieId to use host:port ids"
@@ -110,7 +110,7 @@ def check_directories(config: ServerConfiguration, files: Files) -> None:
 
 
 def left_out(config: ServerConfiguration, files: Files, count: int) -> list[str]:
-    """Return the directories of earlier instances beyond `count`, whose entries are not served."""
+    """Return the data directories left by a run with more than `count` bookie instances. Nothing serves them."""
     wanted = {f"{FOLDER}{number}" for number in range(1, count + 1)}
     roots = [root for root in config.ledgerDirectories if files.is_dir(root)]
     return [
@@ -156,7 +156,7 @@ class Supervisor:
         """The exit codes of the instances that stopped on request."""
 
     async def run(self) -> int:
-        """Supervise the instances until all have stopped, and return the exit code."""
+        """Supervise the bookie processes until all have stopped, and return the exit code."""
         loop = asyncio.get_running_loop()
         for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             loop.add_signal_handler(number, self._stop.set)
@@ -174,7 +174,7 @@ class Supervisor:
                 instance.process.send_signal(number)
 
     async def _supervise(self, instance: Instance) -> None:
-        """Run an instance, and restart it after each failure until shutdown."""
+        """Run one bookie process, and restart it after each failure until shutdown."""
         while not self._stop.is_set():
             code = await self._run_once(instance)
             how = f"was killed by {signal.Signals(-code).name}" if code < 0 else f"ended with exit code {code}"
@@ -215,7 +215,7 @@ class Supervisor:
         return await process.wait()
 
     async def _forward_output(self, instance: Instance, lines: asyncio.StreamReader, out: TextIO) -> None:
-        """Forward an instance's output, labelled with its port, and detect when it is ready."""
+        """Forward a bookie process's output, labelled with its port, and detect when it is ready."""
         while True:
             try:
                 line = await lines.readline()

@@ -18,7 +18,7 @@ class Latencies(Histogram):
         return {name: round(self.quantile(share) * 1000, 3) for name, share in shares.items()}
 
     def draw(self, width: int = 48) -> list[str]:
-        """Draw the distribution as text, on a logarithmic scale."""
+        """Draw the latency distribution as text, on a logarithmic scale."""
         used = sorted(+self.buckets)
         if not used:
             return ["(no samples)"]

@@ -162,7 +162,7 @@ def append(
 async def _write(
     runtime: Runtime, writer: LedgerWriter, sources: list[LineSource], raw: bool, limit: int, stop: Stop
 ) -> Exception | None:
-    """Append all sources and close the ledger. Return the error, if any."""
+    """Append the input files or stdin to a ledger, and close it. Return the error, if any."""
     try:
         async with writer:
             await append_all(runtime, writer, sources, raw=raw, limit=limit, stop=stop)
@@ -249,7 +249,7 @@ def read(
 async def _print_range(
     reader: LedgerReader, first: int, last: int | None, count: int | None, printer: _Printer
 ) -> None:
-    """Print the existing entries from `first` to `last`, then fail if the range extends past the end."""
+    """Print the existing entries from `first` to `last`, then fail if the range extends past the ledger's end."""
     end = reader.last_add_confirmed
     wanted = end if last is None else last
     if count is not None:
@@ -360,7 +360,7 @@ def metadata(ledger_id: LedgerId, cluster: ClusterOptions, as_json: JsonOption =
 
 
 def _shown(key: str, value: Any) -> str:
-    """Format a metadata field for the table."""
+    """Format the value of one field for the table that `ledger metadata` prints."""
     if key == "ctime":
         return date_text(value)
     if key == "length":

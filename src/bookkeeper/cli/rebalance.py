@@ -112,7 +112,10 @@ def rebalance(
 
 
 async def _rack_resolver(settings: ClientConfiguration, session: Session) -> str | None:
-    """Choose the stored racks unless a resolver is set: a forgotten --conf must not put replicas in one rack."""
+    """Return the resolver class for the racks in the metadata store, or None if it has none or a resolver is set.
+
+    A forgotten --conf must not make a rebalance put all replicas in one rack.
+    """
     if settings.networkTopologyScriptFileName or settings.reppDnsResolverClass.rpartition(".")[2] != SCRIPT:
         return None
     try:
@@ -145,7 +148,7 @@ def _progress(runtime: Runtime, show: Callable[[str], None]) -> Callable[[Rebala
 
 
 class _Report:
-    """Prints plans and results."""
+    """Prints the plan and the result of a rebalance, as text or JSON."""
 
     def __init__(self, goal: Goal, placement: Placement) -> None:
         self._goal = goal

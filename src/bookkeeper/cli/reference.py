@@ -164,7 +164,7 @@ def settings_page() -> str:
 
 
 def _tables(title: str, kind: type[Settings]) -> Iterator[str]:
-    """Render a table for each group of settings. A comment in the class starts a group."""
+    """Render a Markdown table for each group of settings. A comment in the settings class starts a group."""
     headings = {key: text for text, key in re.findall(r"(?m)^    # (.+)\n    (\w+):", inspect.getsource(kind))}
     marks = dict.fromkeys(WITHOUT_EFFECT, "*No effect.* ") | dict.fromkeys(ALWAYS_SO, "*Always on.* ")
     for number, (key, text) in enumerate(descriptions(kind).items()):

@@ -148,7 +148,7 @@ async def _services(
 
 
 class _Api:
-    """An authenticated client for the HTTP APIs of the selected bookies."""
+    """An authenticated client for the HTTP APIs of the bookies that a command changes."""
 
     def __init__(
         self, runtime: Runtime, config: ServerConfiguration, services: Mapping[BookieId, BookieServiceInfo]
@@ -192,7 +192,7 @@ class _Api:
     async def put_all(
         self, path: str, body: Mapping[str, object], **parameters: str
     ) -> tuple[dict[BookieId, Any], dict[BookieId, str]]:
-        """Send a PUT request to all selected bookies, and return the responses and errors by bookie."""
+        """Send a PUT request to each bookie that the command changes. Return the responses and errors by bookie."""
         responses, errors = {}, {}
 
         async def put(bookie: BookieId) -> None:

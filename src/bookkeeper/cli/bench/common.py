@@ -67,7 +67,7 @@ class Result:
 
 
 def report(result: Result, as_json: bool, stop: Stop, **more: object) -> int:
-    """Print the result, even of an interrupted run, and return the exit code."""
+    """Print a benchmark's result, even of an interrupted run, and return the exit code."""
     if stop.signal is not None:
         print_notice(f"interrupted: measured for {result.seconds:.1f} s")
     if as_json:

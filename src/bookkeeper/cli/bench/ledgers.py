@@ -164,7 +164,7 @@ async def _feed(
 
 
 def _settled(future: asyncio.Future[int], started: float, count: int, now: float, result: Result) -> int:
-    """Record a completed batch with the latency of its last entry, or raise its error."""
+    """Add a completed batch of appends to the result with its last entry's latency, or raise the batch's error."""
     future.result()
     result.latency.record(now - started, count)
     result.entries += count

@@ -21,7 +21,7 @@ _MISREAD_START = re.compile(rb"\xff\xfe|\xfe\xff|\xef\xbb\xbf[^#!\r\n]")
 
 
 def has_cookie(root: str) -> bool:
-    """Return whether a bookie, or the first of several instances, has used this directory."""
+    """Return whether a bookie, or the first bookie of `--instances`, has used this directory."""
     return any(os.path.exists(Path(root, part, CURRENT, VERSION_FILE)) for part in ("", "instance-1"))
 
 
@@ -52,7 +52,7 @@ def _literal(roots: list[str]) -> str:
 
 
 def _earlier_reading(text: str) -> ServerConfiguration | None:
-    """Return the directories that releases up to 0.1 took from a file; None if they refused it."""
+    """Parse a settings file's directories as releases up to 0.1 did. Return None if they refused the file."""
     values: dict[str, str] = {}
     pending = ""
     for raw in text.removeprefix("\ufeff").splitlines():
@@ -70,7 +70,7 @@ def _earlier_reading(text: str) -> ServerConfiguration | None:
 
 
 def differences_from_java(sources: Sources) -> Iterator[str]:
-    """Yield a warning for each line that Java would parse differently."""
+    """Yield a warning for each line of the settings files that a Java bookie would parse differently."""
     properties = sources.properties
     for path in filter(None, (sources.path, *properties.included)):
         if path.is_file() and _MISREAD_START.match(path.read_bytes()):

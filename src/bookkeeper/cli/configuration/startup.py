@@ -9,7 +9,7 @@ from ...security.settings import ClientSecurity
 
 
 async def check_clients(runtime: Runtime, config: ServerConfiguration) -> None:
-    """Raise `ConfigurationError` if HTTP, autorecovery or self-repair could never start. Opens no connection."""
+    """Raise `ConfigurationError` if the HTTP API, autorecovery or self-repair is misconfigured. Connects nowhere."""
     if config.httpServerEnabled:
         from ...admin.http.security import secured_server
 

@@ -101,7 +101,7 @@ class _Demo:
     """The expected entries, by ledger id."""
 
     async def ingest(self, source: Path) -> None:
-        """Spread the input over ledgers."""
+        """Write the input file's lines to ledgers in equal shares, and remember them for verification."""
         total = sum(1 for _ in lines(source))
         share = max(1, total // LEDGERS)
         rest = lines(source)
@@ -132,7 +132,7 @@ class _Demo:
 
 
 async def _compare(replicas: Replicas, bookie: BookieId, entries: Sequence[int], expected: Sequence[bytes]) -> int:
-    """Compare consecutive entries on one bookie. Single reads explain whatever a batch read does not confirm."""
+    """Check a bookie's copies of consecutive entries. Those that a batch read does not confirm are read singly."""
     digest, done = digest_of(replicas.metadata), 0
     while done < len(entries):
         first = entries[done]
@@ -197,7 +197,7 @@ async def _demo(runtime: Runtime, directory: Path, file: Path | None) -> None:
 
 
 async def _lose_one(stage: _Demo, live: _Writer) -> tuple[BookieProcess, float]:
-    """Kill a bookie, and wait until no ledger names it; returns it and how long that took."""
+    """Kill a bookie, and wait until its ledgers are re-replicated. Return the bookie and the elapsed seconds."""
     victim = stage.cluster.bookies[0]
     await stage.cluster.kill(victim)
     began = stage.runtime.now()
@@ -214,7 +214,7 @@ async def _lose_one(stage: _Demo, live: _Writer) -> tuple[BookieProcess, float]:
 
 
 async def _wipe_one(stage: _Demo, lost: BookieProcess) -> tuple[BookieProcess, float, int]:
-    """Wipe a bookie and wait for its refill. Return the bookie, the elapsed seconds and its entry count."""
+    """Wipe a bookie and wait until it refills from its peers. Return it, the elapsed seconds and its entry count."""
     victim = next(bookie for bookie in stage.cluster.bookies if bookie is not lost)
     await stage.driver.underreplication.disable()  # the bookie will return, so do not re-replicate
     await stage.cluster.terminate(victim)

@@ -51,7 +51,7 @@ class DemoFailure(BookKeeperError):
 
 @dataclass
 class DemoRun:
-    """The progress samples and events for the final table and chart."""
+    """The progress samples and events for the ledger demo's final table and chart."""
 
     acknowledged: list[tuple[float, int]] = field(default_factory=list)
     """Samples of elapsed seconds and entries acknowledged so far."""
@@ -116,7 +116,7 @@ def default_input(directory: Path) -> Path:
 
 
 async def _write(runtime: Runtime, uri: str, source: Path) -> None:
-    """Append the input; report on stdout `ledger ID`, then `acked N P99_MS` now and then."""
+    """Run the demo's writer: append the input to a new ledger, printing `ledger ID`, then `acked N P99_MS` lines."""
     latency = Latencies()
     async with bookkeeper.connect(uri, runtime=runtime) as bk:
         writer = await bk.create_ledger(ensemble_size=3, write_quorum=3, ack_quorum=2, password=PASSWORD)

@@ -41,7 +41,7 @@ KILL_WORKER_AT, KILL_BOOKIE_AT, KILL_DRIVER_AT = 2, 4, 7
 
 @dataclass
 class PipelineRun:
-    """The progress samples, events and error counts for the final table and chart."""
+    """The progress samples, events and error counts for the pipeline demo's final table and chart."""
 
     began: float
     progress: list[tuple[float, int, int]] = field(default_factory=list)
@@ -51,7 +51,7 @@ class PipelineRun:
     lost: int = 0
 
     def compare(self, what: str, found: Counter[Hashable], expected: Counter[Hashable]) -> str:
-        """Count the duplicated and missing items, and return a summary."""
+        """Count the duplicated and missing rows in one of the pipeline's outputs, and return a summary line."""
         twice, missing = (found - expected).total(), (expected - found).total()
         self.duplicates += twice
         self.lost += missing
@@ -128,7 +128,7 @@ class _Demo:
     # --- progress ---
 
     async def poll_progress(self) -> bool:
-        """Sample the streams' record counts, and return whether they changed."""
+        """Sample the record counts of the demo's two streams, and return whether they changed."""
         counts = [await _records(self.namespace, name) for name in (LINES, COUNTS)]
         if self.run.progress and [*self.run.progress[-1][1:]] == counts:
             return False
@@ -213,7 +213,7 @@ class _Demo:
     # --- verification ---
 
     async def compare(self, made: PipelineInput) -> list[tuple[str, str]]:
-        """Compare both streams and the Parquet files with the expected rows, and return the result table."""
+        """Compare the demo's two streams and Parquet files with the expected rows, and return the result table."""
         records = Counter[Hashable]((row["number"], row["text"]) for row in await _contents(self.namespace, LINES))
         counted = Counter[Hashable](window_count(row) for row in await _contents(self.namespace, COUNTS))
         kept = Counter[Hashable](archived(self.directory))
@@ -258,7 +258,7 @@ def _workers(leader: int) -> list[int]:
 
 
 def _draw(run: PipelineRun, made: PipelineInput, name: str, target: Path) -> None:
-    """Save a chart of the progress, the kills and the window counts."""
+    """Save a chart of the pipeline's progress, the times of process kills, and the line counts per window."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 

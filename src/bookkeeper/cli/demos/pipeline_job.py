@@ -57,7 +57,7 @@ WindowCount = tuple[str, int, int, int]
 
 @dataclass
 class PipelineInput:
-    """The expected contents of the streams `lines` and `counts`."""
+    """The expected contents of the pipeline demo's streams: `lines` (its input) and `counts` (its aggregates)."""
 
     records: Counter[Line] = field(default_factory=Counter)
     windows: Counter[WindowCount] = field(default_factory=Counter)
@@ -93,7 +93,7 @@ def _windows(numbered: Iterable[Line], part: int) -> Counter[WindowCount]:
 
 
 def kind_of(line: str) -> str:
-    """Return a line's first word if it is one of the Python keywords in `KINDS`, or else `OTHER`."""
+    """Return a line's grouping key: its first word if that is one of the counted Python keywords, else `other`."""
     word = re.match(r"[ \t]*([A-Za-z_0-9]*)", line)
     assert word is not None
     found = word[1]
@@ -116,7 +116,7 @@ def _write_files(directory: Path, parts: Iterable[list[Line]]) -> None:
 
 
 def drive(uri: str, directory: Path) -> None:
-    """Run the pipeline on the namespace at `uri` until this process is killed."""
+    """Run the demo's Spark streaming queries on the namespace at `uri` until this process is killed."""
     plan = json.loads((directory / "plan.json").read_text())
     settings = {
         "spark.sql.shuffle.partitions": "2",
@@ -199,7 +199,7 @@ def _archive(spark: SparkSession, uri: str, directory: Path) -> Any:
 
 
 def archived(directory: Path) -> Counter[WindowCount]:
-    """Read the Parquet files that the file sink has committed, ignoring those of failed tasks."""
+    """Read the Parquet files that Spark's file sink has committed, ignoring those of failed tasks."""
     import pyarrow.parquet as pq
 
     names = set()
@@ -214,5 +214,5 @@ def archived(directory: Path) -> Counter[WindowCount]:
 
 
 def window_count(row: dict[str, Any]) -> WindowCount:
-    """Convert a row of the stream `counts` to a tuple."""
+    """Convert a row of the demo's aggregation to a tuple of keyword, window start, line count and byte count."""
     return row["kind"], row["start"], row["lines"], row["bytes"]

@@ -58,7 +58,7 @@ class DemoInput:
 
 @dataclass
 class SparkDemoRun:
-    """The timings and statistics for the final table and chart."""
+    """The timings and statistics for the Spark demo's final table and chart."""
 
     steps: list[tuple[str, float, str]] = field(default_factory=list)
     """The name, duration in seconds and result of each step."""
@@ -96,7 +96,7 @@ async def demo(runtime: Runtime, directory: Path, file: Path | None, chart: Path
 
 
 async def _ingest(runtime: Runtime, cluster: LocalCluster, source: DemoInput) -> tuple[int, list[BookieProcess]]:
-    """Append all lines. Returns the ledger, and its bookies, each of which has every entry."""
+    """Write the input's lines to a new ledger. Return its id and its bookies, once each has every entry."""
     async with bookkeeper.connect(cluster.uri, runtime=runtime) as bk:
         writer = await bk.create_ledger(
             ensemble_size=3, write_quorum=3, ack_quorum=2, password=PASSWORD.encode(), custom_metadata={"app": b"demo"}

@@ -112,7 +112,7 @@ def _lacks_cluster(error: BaseException | None) -> bool:
 
 
 async def _is_empty(cluster: ClusterOptions, runtime: Runtime) -> bool:
-    """Return whether the store exists, and holds no cluster."""
+    """Return whether the metadata store exists, and holds no cluster."""
     with suppress(BookKeeperError, OSError):
         async with open_session(runtime, cluster, Access.STORE) as session:
             return not await session.driver.admin.exists()

@@ -1,4 +1,4 @@
-"""Findings about ledgers that no stream references. Reads only."""
+"""The `doctor` command's check for ledgers that no stream references. Reads only."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Findings about the streams of a cluster. Reads only."""
+"""The `doctor` command's checks of the streams of a cluster. Reads only."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ TIMEOUT_SECONDS = 60.0
 
 
 async def stream_findings(client: BookKeeper, max_lag: int = MAX_LAG, *, open_ledgers: bool = True) -> list[Finding]:
-    """Check the namespaces in the cluster's own store: topics, and records that are lost or invisible to readers."""
+    """Check the namespaces in the cluster's metadata store for topic problems, and lost or invisible records."""
     found: list[Finding] = []
     try:
         async with asyncio.timeout(TIMEOUT_SECONDS):

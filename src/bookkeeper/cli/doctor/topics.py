@@ -1,4 +1,4 @@
-"""Findings about the topics and consumer groups of a namespace. Reads only."""
+"""The `doctor` command's checks of the topics and consumer groups of a namespace. Reads only."""
 
 from __future__ import annotations
 

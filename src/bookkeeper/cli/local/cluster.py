@@ -50,7 +50,7 @@ class ClusterError(BookKeeperError):
 
 @dataclass
 class BookieProcess:
-    """One bookie of the cluster."""
+    """A bookie of a local cluster: its id, port, directory and latest process."""
 
     name: str
     id: BookieId
@@ -74,7 +74,7 @@ class BookieProcess:
 
     @property
     def serves(self) -> bool:
-        """Whether the current process has logged that it is ready. A registration could be its predecessor's."""
+        """Whether the bookie's process has logged that it is ready. A registration could be an earlier process's."""
         return any(re.fullmatch(r"bookie \S+ serves", line) for line in self._log_lines())
 
     def describe_exit(self) -> str:
@@ -187,7 +187,7 @@ class LocalCluster:
             self._lock = -1
 
     def _member(self, number: int) -> BookieProcess:
-        """Describe the bookie with this number, reusing its port if it has run before."""
+        """Return the id, port and directory of the local bookie with this number. One that has run keeps its port."""
         directory = self.directory / f"b{number}"
         wanted = self.port_base + number - 1 if self.port_base else 0
         port = _known_port(directory / "bk_server.conf")
@@ -201,7 +201,7 @@ class LocalCluster:
         return BookieProcess(f"b{number}", BookieId(f"127.0.0.1:{port}"), port, directory)
 
     def _free_port(self) -> int:
-        """Choose a free port that no bookie in the directory is configured to use."""
+        """Choose a free port that no bookie of this local cluster is configured to use."""
         had = {_known_port(path) for path in self.directory.glob("b*/bk_server.conf")}
         return free_port(but=had)
 

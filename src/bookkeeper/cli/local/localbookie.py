@@ -92,7 +92,7 @@ def localbookie(
 
 
 def _broker(port: int | None) -> Service:
-    """Load the broker service. Raises `ConfigurationError` if its extra is not installed."""
+    """Import the Kafka broker for `localbookie`. Raises `ConfigurationError` without the `broker` extra."""
     from .broker import local_broker
 
     return partial(local_broker, port=port)

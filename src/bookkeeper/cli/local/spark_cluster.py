@@ -30,7 +30,7 @@ WORKER_MEMORY = "1g"
 
 @dataclass
 class LocalSpark:
-    """A master and `workers` workers, which share the machine's cores."""
+    """A local standalone Spark cluster: a master and `workers` workers, which share the machine's cores."""
 
     directory: Path
     workers: int
@@ -41,7 +41,7 @@ class LocalSpark:
     _processes: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
 
     async def start(self) -> None:
-        """Start the master and workers, and wait until all are registered. Raises `ClusterError`."""
+        """Start Spark's master and workers, and wait until all are registered. Raises `ClusterError`."""
         self.directory.mkdir(parents=True, exist_ok=True)
         port = free_port(2)
         page = port + 1
@@ -60,7 +60,7 @@ class LocalSpark:
             raise ClusterError(f"Spark did not start within {START_TIMEOUT_SECONDS:.0f} s: {self.directory}") from None
 
     async def stop(self) -> None:
-        """Stop the master and workers, and kill those that do not exit in time."""
+        """Stop Spark's master and workers, and kill those that do not exit in time."""
         loop = asyncio.get_running_loop()
         for process in reversed(self._processes.values()):
             process.terminate()
@@ -72,11 +72,11 @@ class LocalSpark:
                 await loop.run_in_executor(None, process.wait)
 
     def ended(self) -> list[str]:
-        """Return the names of the processes that have exited."""
+        """Return the names of Spark's master and worker processes that have exited."""
         return [name for name, process in self._processes.items() if process.poll() is not None]
 
     def log(self, name: str) -> Path:
-        """Return the path of a process's log file."""
+        """Return the path of the log file of Spark's master or of a worker."""
         return self.directory / f"{name}.log"
 
     def _spawn(self, name: str, kind: str, *arguments: str) -> None:
@@ -102,7 +102,7 @@ class LocalSpark:
             )
 
     async def _until_alive(self, workers: int) -> None:
-        """Wait until the master reports this many live workers."""
+        """Wait until Spark's master reports this many live workers."""
         loop = asyncio.get_running_loop()
         while await loop.run_in_executor(None, self._alive) < workers:
             if ended := self.ended():
@@ -110,7 +110,7 @@ class LocalSpark:
             await asyncio.sleep(POLL_SECONDS)
 
     def _alive(self) -> int:
-        """Return the master's count of live workers, or -1 if it does not respond yet."""
+        """Return the Spark master's count of live workers, or -1 if it does not respond yet."""
         with contextlib.suppress(OSError), urllib.request.urlopen(f"{self.page}/json/", timeout=5) as answer:
             return int(json.load(answer)["aliveworkers"])
         return -1

@@ -15,7 +15,7 @@ def enabled(directory: Path) -> bool:
 
 
 def bookie_settings(directory: Path) -> dict[str, str]:
-    """Generate the certificates if they are missing, and return the bookies' settings."""
+    """Generate a local cluster's certificates if they are missing, and return its bookies' TLS settings."""
     from ...security.certificates import generate, pem_settings
 
     certificates = directory.absolute() / "tls"

@@ -1,4 +1,4 @@
-"""Writes and verifies a backup file.
+"""Writes and verifies a backup file of a cluster's metadata store.
 
 The cluster may be running. Records are read before the records they refer to: streams, ledgers, cookies, and the id
 counter last. The file gets its name only after it was synced and read back.
@@ -147,7 +147,7 @@ async def write_backup(driver: MetadataDriver, header: Header, namespaces: Seque
 
 
 def _check_destination(path: Path, instance_id: str) -> None:
-    """Refuse to overwrite anything but this cluster's backup, so that a re-initialised one keeps its last good copy."""
+    """Refuse to overwrite any file but a backup with this instance id, so it survives re-initialising the cluster."""
     if not path.parent.is_dir():
         raise BackupError(f"directory {path.parent} does not exist")
     if not path.exists():
@@ -223,7 +223,7 @@ async def _export(driver: MetadataDriver, ids: Sequence[int]) -> list[Ledger]:
 
 
 async def _bookie_mapping(driver: MetadataDriver) -> dict[str, dict[str, Any]]:
-    """Read the bookies' groups and racks. Return none if another application uses or protects the record."""
+    """Read the bookies' groups and racks, or {} if another application uses or protects their metadata node."""
     try:
         path, node = await read_record(driver.tree)
         return json.loads(node.data) if node and parse_mapping(node.data, path).groups else {}

@@ -4,8 +4,9 @@ No store offers a snapshot through its driver, and a torn copy could lose a segm
 published ledger as still staged. So each stream is read until two reads agree, and the rest of the namespace must be
 the same before and after its streams were read.
 
-A restore rewrites what depends on the store: the address in the binding, and the stamp of a stream in the names of its
-retention and offload records. The binding is written last, so a bound namespace is always complete.
+A restore rewrites what depends on the store: the address in the binding (the record that links a namespace to its
+cluster), and the creation stamp of a stream in the names of its retention and offload records. The binding is written
+last, so a bound namespace is always complete.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ def is_bound(node: Node | None) -> bool:
 
 
 async def _children(tree: RecordTree, parents: Sequence[str]) -> list[str]:
-    """Return the paths below `parents`, without ZooKeeper's own nodes and those of a ledgers root."""
+    """Return the child paths of these metadata nodes, except ZooKeeper's own and BookKeeper's in a ledgers root."""
     paths = []
     for start in range(0, len(parents), AT_ONCE):
         batch = parents[start : start + AT_ONCE]
@@ -76,10 +77,10 @@ def _is_stream(path: str) -> bool:
 
 
 async def _read_below(tree: RecordTree, top: str, known: Nodes) -> Nodes:
-    """Return the persistent records below `top`, without other namespaces and the contents of streams further down.
+    """Return the persistent metadata nodes below `top`, without nested namespaces and nested streams' contents.
 
-    Writers' intents are left out too, because they change with every segment roll.
-    Records in `known` are not read again.
+    Writers' notes of the ledgers they are creating (intents) are left out too, because they change with every segment
+    roll. Nodes in `known` are not read again.
     """
     found: Nodes = {}
     level = [top]
@@ -109,7 +110,7 @@ async def _read_stream(tree: RecordTree, root: str) -> Nodes:
 
 
 async def read_namespace(tree: RecordTree, path: str) -> list[TreeNode]:
-    """Read a consistent copy of a namespace's records, parents first. Raises `BackupError`."""
+    """Read a consistent copy of a namespace's metadata nodes, parents first. Raises `BackupError`."""
     binding = await tree.get(path, fresh=True)
     if binding is None or not is_bound(binding):
         raise BackupError(f"no stream namespace is bound at {path}")
@@ -163,7 +164,7 @@ async def _create_all(tree: RecordTree, records: dict[str, bytes]) -> None:
 
 
 def rebound(binding: bytes, uri: str) -> bytes:
-    """Point a namespace's binding at the cluster at `uri`, keeping its other fields."""
+    """Rewrite the record that binds a namespace to its cluster so that it names `uri`. Other fields are kept."""
     target = Binding.to(uri)
     fields = json.loads(binding.removeprefix(HEAD))
     fields |= {number: {"str": target.servers} for number in ("1", "5", "6", "7") if number in fields}

@@ -1,8 +1,8 @@
-"""Loads a verified backup into a store that holds no data.
+"""Loads a verified backup into a metadata store that holds no data.
 
 The first step sets the instance id to a placeholder that names the backup, and the last one sets the real id. In
-between, drivers refuse the store, so nobody takes a record that is still missing for deleted. Every step may be
-repeated: running the command again completes an interrupted restore.
+between, metadata drivers refuse the store, so nobody takes a record that is still missing for deleted. Every step may
+be repeated: running the command again completes an interrupted restore.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from .namespaces import belongs_to, is_bound, rebound, write_namespace
 
 
 async def check_target(driver: MetadataDriver, uri: str, contents: Contents) -> str | None:
-    """Check that the store can take a restore, and return its instance id. Raises `BackupError` if it holds data."""
+    """Return the instance id in the metadata store to restore into. Raises `BackupError` if it holds other data."""
     found = await driver.admin.instance_id()
     if found == RESTORING + contents.sha256:
         return found
@@ -55,7 +55,7 @@ async def check_target(driver: MetadataDriver, uri: str, contents: Contents) -> 
 
 
 async def restore(runtime: Runtime, driver: MetadataDriver, uri: str, file: BinaryIO, contents: Contents) -> list[str]:
-    """Load a backup, and return the namespaces that the store still had and kept. Raises `MetadataError`, `OSError`."""
+    """Load a metadata backup. Return the namespaces skipped as already present. Raises `MetadataError`, `OSError`."""
     header, placeholder = contents.header, RESTORING + contents.sha256
     await driver.restores.set_instance_id(await check_target(driver, uri, contents), placeholder)
     await driver.restores.prepare(header.layout)
@@ -99,7 +99,7 @@ async def _apply(driver: MetadataDriver, line: Line, contents: Contents) -> None
 
 
 def _add_missing(saved: dict[str, dict[str, Any]], record: dict[str, Any]) -> None:
-    """Restore the groups of unlisted bookies only: a stored assignment may be newer, and Pulsar shares the record."""
+    """Restore groups only for bookies that have none: existing ones may be newer, and Pulsar shares the mapping."""
     listed = {bookie for members in record.values() for bookie in members}
     for group, members in saved.items():
         record.setdefault(group, {}).update({bookie: info for bookie, info in members.items() if bookie not in listed})
