@@ -49,7 +49,7 @@ def _overrides(key: str, long: str, short: str) -> Any:
 
 @dataclass(frozen=True)
 class StartOptions:
-    """Options that override settings, under the names of Java's bookie."""
+    """The options of `bookkeeper bookie` that override settings. They have the same names as in Java."""
 
     port: Annotated[int | None, _overrides("bookiePort", "bookieport", "p")] = None
     http_port: Annotated[int | None, _overrides("httpServerPort", "httpport", "hp")] = None
@@ -79,7 +79,7 @@ class StartOptions:
         }
 
     def _zookeeper(self, sources: Sources) -> str:
-        """Build the URI from --zkserver and --zkledgerpath. As in Java, the root defaults to /ledgers."""
+        """Build the metadata URI from --zkserver and --zkledgerpath. As in Java, the root defaults to /ledgers."""
         servers = self.zk_servers or sources.values.get("zkServers")
         if self.uri or not servers:
             fail("pass either --uri, or --zkserver with an optional --zkledgerpath", ExitCode.INVALID_CONF)
@@ -241,7 +241,7 @@ def _open_peers(runtime: Runtime, config: ServerConfiguration, own: BookieId) ->
 async def _http_server(
     runtime: Runtime, config: ServerConfiguration, server: Bookie | None
 ) -> AsyncIterator[OnAutoRecovery]:
-    """Serve the HTTP API or metrics if enabled. Yields the callback that registers autorecovery with them."""
+    """Serve the HTTP API or metrics if enabled. Yields a callback that exposes a started autorecovery service there."""
     if not config.httpServerEnabled and not (config.statsProviderClass and config.prometheusStatsHttpEnable):
         yield lambda _: None
         return

@@ -29,7 +29,7 @@ T = TypeVar("T")
 
 
 class Access(Enum):
-    """The kind of connection that a command needs."""
+    """The kind of connection to a cluster that a command needs."""
 
     METADATA = auto()
     """The metadata store, which must hold a cluster."""
@@ -80,7 +80,7 @@ def run_on_cluster(
     access: Access = Access.METADATA,
     **overrides: Any,
 ) -> T:
-    """Run `work` in a new session and return its result. An error ends the command with a one-line message."""
+    """Connect to a cluster, run `work` and return its result. An error ends the command with a one-line message."""
 
     async def main(runtime: Runtime) -> T:
         async with open_session(runtime, where, access, **overrides) as session:
@@ -93,7 +93,7 @@ def run_on_cluster(
 async def open_session(
     runtime: Runtime, where: ClusterOptions | Target, access: Access = Access.METADATA, **overrides: Any
 ) -> AsyncIterator[Session]:
-    """Connect with the settings and `overrides`. Raises `MetadataError` if the user-confirmed cluster was replaced."""
+    """Connect a command to its cluster. Raises `MetadataError` if the cluster the user confirmed was replaced."""
     cluster = where.cluster if isinstance(where, Target) else where
     uri, client = cluster.address(), None
     async with contextlib.AsyncExitStack() as stack:
@@ -118,7 +118,7 @@ async def open_session(
 
 
 async def require_cluster(driver: MetadataDriver, address: str) -> None:
-    """Raise `NotInitialized` if the store has no cluster."""
+    """Raise `NotInitialized` if the metadata store has no cluster."""
     if not await driver.admin.exists():
         raise NotInitialized(
             f"there is no cluster in the metadata store {address}: check the URI, or create one with "

@@ -69,20 +69,20 @@ class Sources:
         return self.path is None and not self.values
 
     def relocated(self) -> list[str]:
-        """Return the settings that identify the bookie and that an environment variable overrides in the file."""
+        """Return the keys for a bookie's cluster, address or directories where the environment overrides the file."""
         aliases = {"journalDirectories": "journalDirectory", "metadataServiceUri": "zkServers"}
         named = [key for key in BOOKIE_KEYS if key in self.file or aliases.get(key) in self.file]
         return [key for key in named if self.values.get(key) != self.file.get(key)]
 
     def load(self, **overrides: Any) -> ServerConfiguration:
-        """Return the settings, with the `overrides` that are not None on top."""
+        """Return the bookie settings with the non-None `overrides` applied. Ends the command if they are invalid."""
         try:
             return self.resolve(**overrides)
         except ConfigurationError as error:
             fail(str(error), self._exit_code)
 
     def resolve(self, **overrides: Any) -> ServerConfiguration:
-        """Return the settings, with the `overrides` that are not None on top. Raises `ConfigurationError`."""
+        """Return the bookie settings with the non-None `overrides` applied. Raises `ConfigurationError`."""
         values = self.values | {key: value for key, value in overrides.items() if value is not None}
         if not values.get("metadataServiceUri") and not values.get("zkServers"):
             overrides["metadataServiceUri"] = os.environ.get("BOOKKEEPER_URI", "")
@@ -108,7 +108,7 @@ class ClusterOptions:
         return bool(self.uri or (self.conf and _address_in(self.sources.file)))
 
     def settings(self, **overrides: Any) -> ServerConfiguration:
-        """Return all settings, with the `overrides` that are not None on top. An address is not required."""
+        """Return all settings with the non-None `overrides` applied. A metadata service URI is not required."""
         if self.uri == "":  # usually an unset shell variable: do not fall back to another cluster
             fail("--uri is empty: pass a metadata service URI, or omit the option", EXIT_USAGE)
         default = None if self.conf else os.environ.get("BOOKKEEPER_URI")
@@ -122,7 +122,7 @@ class ClusterOptions:
             fail(str(error), EXIT_USAGE)
 
     def client_values(self) -> dict[str, str]:
-        """The client settings that were given, as text for other processes: with secrets, without the address."""
+        """Return the user's client settings as text for other processes: with secrets, without the metadata URI."""
         self.client_settings()
         keys = ClientConfiguration.model_fields.keys() - set(ADDRESS_KEYS)
         values = {key: value for key, value in self.sources.values.items() if key in keys and value}
@@ -143,7 +143,7 @@ class ClusterOptions:
         return address
 
     def target(self) -> str:
-        """Return the URI for a destructive command. Fails if the environment selects another cluster than `--conf`."""
+        """Return a destructive command's metadata URI. Fails if the environment names another cluster than `--conf`."""
         address = self.address()
         if self._redirected() or (self.conf and not self.uri and not _address_in(self.sources.values)):
             fail(

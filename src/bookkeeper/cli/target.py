@@ -14,7 +14,7 @@ from .settings import ClusterOptions
 
 
 class LedgerTargets:
-    """Ledgers as they were found before the user confirmed their deletion."""
+    """The ledgers to delete, with their metadata from before the confirmation prompt, to detect reused ids."""
 
     def __init__(self, target: Target, ledger_ids: Sequence[int]) -> None:
         self._ledger_ids = ledger_ids
@@ -30,14 +30,14 @@ class LedgerTargets:
         return record.ledger_id in self._found and same_ledger(self._found[record.ledger_id], record)
 
     async def delete(self, session: Session) -> None:
-        """Delete the confirmed ledgers. Raises `MetadataError` if an id now belongs to another ledger."""
+        """Delete the ledgers that the user confirmed. Raises `MetadataError` if an id now belongs to another ledger."""
         for ledger_id in self._ledger_ids:
             if not await remove_ledger(session.driver.ledgers, ledger_id, self._was_found):
                 raise MetadataError(f"ledger {ledger_id} was created while this command ran, so it is kept")
 
 
 def announce(cluster: ClusterOptions, what: str, access: Access = Access.METADATA) -> Target:
-    """Find the cluster and print `what` the command is about to change in it, also with --force."""
+    """Print what a command is about to change in which cluster, even with --force. Return the cluster's identity."""
     cluster.target()
     target = run_on_cluster(cluster, lambda session: Target.read(cluster, session.driver), access)
     if target.exists:

@@ -133,7 +133,7 @@ def list_topics(at: NamespaceOptions, as_json: JsonOption = False) -> None:
 
 
 def _offline(topic: Topic, brokers: Mapping[int, Node]) -> list[int]:
-    """Return the partitions without a live leader. A plain stream needs none until a client first uses it."""
+    """Return a topic's partitions without a live leader. A plain stream needs none until a Kafka client uses it."""
     return topic.offline(brokers) if topic.id or not brokers else []
 
 

@@ -19,13 +19,13 @@ _HEX = re.compile("[0-9a-fA-F]{1,16}")
 
 
 def bookie_settings(conf: Path | None, **overrides: Any) -> ServerConfiguration:
-    """Load a bookie's settings with `overrides`, substituting failed directories as the bookie does."""
+    """Load a bookie's settings with `overrides`, replacing failed directories by those it uses in their place."""
     config = required(Sources(conf)).load(**overrides)
     return substitutes.applied(config, substitutes.on_disk(RealFiles(), config))
 
 
 def settings_for_removal(conf: Path | None) -> ServerConfiguration:
-    """Load the settings for a command that deletes files. Fails if variables select another bookie than `--conf`."""
+    """Load the settings for deleting a bookie's files. Fails if the environment names another bookie than `--conf`."""
     sources = required(Sources(conf))
     if conf is not None and (keys := sources.relocated()):
         fail(
@@ -54,7 +54,7 @@ def current_of(root: str | Path) -> Path:
 
 
 def as_file(named: str, suffix: str, base: int = 10) -> Path | None:
-    """Interpret an argument as a path. Return None for an id or a bare name that must be searched for."""
+    """Return a journal or entry log argument as a path, or None for an id or bare name that must be searched for."""
     path = Path(named)
     if path.name.endswith(suffix):
         return path if "/" in named or path.exists() else None

@@ -141,7 +141,7 @@ def update_bookie_in_ledger(
 
 
 def _rename(cluster: ClusterOptions, find: Callable[[Session], Awaitable[Ids]], pace: RenameOptions) -> None:
-    """Confirm and apply the id change that `find` returns. Exits with 1 if any ledger is skipped."""
+    """Confirm, then replace a bookie's id in all ledger metadata. Exits with 1 if any ledger is skipped."""
     pace.check()
     cluster.target()
     old, new = run_on_cluster(cluster, find)

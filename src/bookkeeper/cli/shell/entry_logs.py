@@ -119,7 +119,7 @@ def readlogmetadata(
 
 
 def _counted(scan: LogScan) -> dict[int, int]:
-    """Sum the bytes of each ledger's records, including their length prefixes."""
+    """Sum the bytes of each ledger's records in an entry log, including their length prefixes."""
     sizes: Counter[int] = Counter()
     for record in scan.records():
         sizes[record.ledger_id] += log_format.SIZE_WORD + record.size

@@ -79,7 +79,7 @@ def readjournal(
 
 
 def _next_journal(files: Files, path: Path, journal_id: int) -> tuple[int | None, bool]:
-    """Return a journal's end offset if its successor records it, and whether it is the last journal."""
+    """Return a journal's end offset if the next journal's header has it, and whether it is the last journal."""
     later = [found for found in journal_ids(files.listdir(str(path.parent))) if found > journal_id]
     for found in later:
         with files.open(str(path.parent / journal_name(found))) as file:

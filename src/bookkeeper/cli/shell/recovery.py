@@ -32,7 +32,7 @@ def _bookies(text: str) -> list[BookieId]:
 
 @dataclass(frozen=True)
 class RecoverOptions:
-    """The options of `recover`."""
+    """The options of `shell recover`, which re-replicates the ledgers of given bookies."""
 
     query: Annotated[bool, typer.Option("--query", "-query", "-q", help="Only list the affected ledgers.")] = False
     dry_run: Annotated[
@@ -123,7 +123,7 @@ def recover(
 
 
 async def _affected_ledgers(sources: list[BookieId], ledger_id: int | None, session: Session) -> list[LedgerMetadata]:
-    """Return the ledgers that name one of these bookies."""
+    """Return the metadata of the ledgers that have one of these bookies in an ensemble."""
     return [record async for record in ledgers_of(session.driver, sources) if ledger_id in (None, record.ledger_id)]
 
 
@@ -134,7 +134,7 @@ async def _recover(
     on_outcome: Callable[[LedgerOutcome], None],
     session: Session,
 ) -> list[LedgerOutcome]:
-    """Re-replicate the ledgers of `sources`, and report each outcome as soon as it is known."""
+    """Re-replicate the ledgers of the bookies in `sources`, and report each ledger's outcome once it is known."""
     driver, client = session.driver, session.client
     repair = repair_with(session.runtime, config, driver, client)
     if options.close and options.ledger_id is not None:

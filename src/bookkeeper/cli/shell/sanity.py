@@ -21,7 +21,7 @@ ENTRY = bytes(range(100))
 
 @dataclass(frozen=True)
 class QuorumOptions:
-    """The ensemble size and quorums of the test ledger."""
+    """The ensemble size and quorums of the ledger that `shell simpletest` writes."""
 
     ensemble: Annotated[int, typer.Option("--ensemble", "-ensemble", "-e", min=1, help="Ensemble size.")] = 3
     write_quorum: Annotated[int, typer.Option("--writeQuorum", "-writeQuorum", "-w", min=1, help="Write quorum.")] = 2

@@ -223,7 +223,7 @@ def ingest(
 
 
 def _follow(spark: SparkSession, plan: IngestPlan, interval: float) -> IngestReport:
-    """Print a line after each batch, until a signal or an error ends the ingest."""
+    """Ingest new files and lines continuously until a signal or an error, printing the row count as it grows."""
     from ...spark.jobs.ingest_continuous import ContinuousIngest
 
     stopping, batches = threading.Event(), 0

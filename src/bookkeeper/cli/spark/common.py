@@ -94,7 +94,7 @@ class SparkOptions:
 
 @dataclass(frozen=True)
 class JobOptions:
-    """The options of jobs that read a selection of ledgers."""
+    """The command line options of Spark jobs that read ledgers chosen by id or custom metadata."""
 
     store: SparkClusterOptions
     ledgers: LedgersOption = "all"
@@ -108,7 +108,7 @@ class JobOptions:
     as_json: JsonOption = False
 
     def reading(self, password: str = "") -> ReadOptions:
-        """Build the job's read options. Raises `BookKeeperError` if they are invalid or conflict."""
+        """Build a Spark job's options for reading ledgers. Raises `BookKeeperError` if they are invalid or conflict."""
         require_packages()
         from ...spark.options import ReadOptions
 
@@ -145,7 +145,7 @@ def with_settings(store: SparkClusterOptions, flag: str, typed: list[str] | None
 
 
 def announce(store: SparkClusterOptions, options: ReadOptions, action: str) -> None:
-    """Name the cluster that a job is about to change. Ends the command if the settings are ambiguous about it."""
+    """Print the cluster that a Spark job will change. Exits if settings file and environment disagree about it."""
     store.cluster.target()
     print_notice(f"{action} in {options.uri}")
 
@@ -185,7 +185,7 @@ def _uri_of_path(cluster_uri: str, path: str) -> str:
 
 
 def storage(conf: list[str] | None) -> AbstractContextManager[None]:
-    """Apply the S3 settings of `--conf` to the planning that precedes the Spark session."""
+    """Apply the S3 settings of `--conf` to file access while a job is planned, before its Spark session exists."""
     require_packages()
     from ...spark.files import storage_settings
 

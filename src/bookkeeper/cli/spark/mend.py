@@ -70,7 +70,7 @@ def _show_plan(plan: MendPlan, as_json: bool) -> None:
 
 
 def show_repair(report: MendReport | None) -> None:
-    """Print the outcome of a repair, if one ran."""
+    """Print the outcome of repairing the bad replicas that a scrub found, if a repair ran."""
     if report is None:
         return
     for each in report.problems:

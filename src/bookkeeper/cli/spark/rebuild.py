@@ -74,7 +74,7 @@ def rebuild(
 
 
 def _passwords(path: Path | None) -> tuple[bytes, ...]:
-    """Return the passwords to try: the lines of the file, and the empty password."""
+    """Return the ledger passwords to try: the lines of the `--passwords` file, and the empty password."""
     try:
         lines = path.read_bytes().splitlines() if path is not None else []
     except OSError as error:

@@ -35,7 +35,7 @@ Encoder = Callable[[bytes], bytes]
 
 @dataclass
 class _Appended:
-    """The number of stored records, and the position of the last."""
+    """The number of records that `stream append` has stored, and the position of the last."""
 
     records: int = 0
     last: DLSN | None = None
@@ -43,7 +43,7 @@ class _Appended:
 
 @dataclass(frozen=True)
 class KeyOptions:
-    """The options for record keys and headers. Any of them makes an empty stream keyed."""
+    """The `stream append` options for keys and headers. Any of them switches an empty stream to keyed records."""
 
     key: Annotated[str | None, typer.Option("--key", help="The key of every record.")] = None
     keys: Annotated[
@@ -54,7 +54,7 @@ class KeyOptions:
     ] = None
 
     def encoder(self, raw: bool) -> Encoder | None:
-        """Return a function that adds key and headers to a line, or None without these options. Fails on a conflict."""
+        """Return a function that adds key and headers to a line, or None if unneeded. Exits on conflicting options."""
         if self.keys and (raw or self.key is not None):
             fail("--keys takes each key from its line, and cannot be combined with --key or --raw", EXIT_USAGE)
         headers: Headers = tuple((name, os.fsencode(value)) for name, value in pairs("--header", self.header))
@@ -132,7 +132,7 @@ async def _append_all(
     stop: Stop,
     done: _Appended,
 ) -> None:
-    """Append all inputs until they end or a stop is requested. Raises `BookKeeperError`, `OSError`."""
+    """Append the input files or stdin to a stream until EOF or a stop signal. Raises `BookKeeperError`, `OSError`."""
     worker = runtime.workers("input")
     typed_in = inputs[0][0].path is None and os.isatty(0)  # a spinner would overwrite what is being typed
     with nullcontext(lambda _: None) if typed_in else activity("appending") as show:
@@ -152,7 +152,7 @@ async def _append_all(
 
 
 def _encoded(lines: list[bytes], encode: Encoder) -> tuple[list[bytes], BadInput | None]:
-    """Return the records before the first bad line, and its error."""
+    """Encode input lines as records up to the first invalid line. Return the records, and its error or None."""
     records: list[bytes] = []
     try:
         for line in lines:
@@ -163,7 +163,7 @@ def _encoded(lines: list[bytes], encode: Encoder) -> tuple[list[bytes], BadInput
 
 
 async def _read(worker: Workers, lines: Input | TextInput, stop: Stop) -> list[bytes]:
-    """Read the next lines. Return none at the end of the input or on a stop request."""
+    """Read the next input lines on a worker thread. Return [] at the end of the input or on a stop signal."""
     reading = await stop.race(worker.submit(lines.read))
     return [] if reading.cancelled() else reading.result()
 

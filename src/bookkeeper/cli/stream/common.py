@@ -1,4 +1,4 @@
-"""Opens the namespace and parses positions for the stream, topic and broker commands."""
+"""Opens a stream namespace and parses record positions for the stream, topic and broker commands."""
 
 from __future__ import annotations
 
@@ -32,7 +32,10 @@ class NamespaceOptions:
     namespace: NamespaceOption = DEFAULT_NAMESPACE
 
     def target(self) -> str:
-        """Name the namespace and its store. Destructive commands call this first: it refuses ambiguous settings."""
+        """Describe the namespace and its metadata store for a message to the user.
+
+        Destructive commands call this first: it exits if the environment selects another cluster than `--conf`.
+        """
         return f"{self.namespace} at {self.cluster.target()}" if self.namespace.startswith("/") else self.namespace
 
     def describe(self, name: str) -> str:
@@ -41,7 +44,7 @@ class NamespaceOptions:
     def run(
         self, work: Callable[[Namespace, Runtime], Awaitable[Any]], *, create: bool = False, doing: str = ""
     ) -> Any:
-        """Run `work` on the namespace and return its result.
+        """Open the stream namespace that the options select, run `work` on it and return the result.
 
         - `create`: create the namespace if it does not exist.
         - `doing`: shown with a spinner on a terminal meanwhile.
@@ -78,7 +81,7 @@ async def announce_wait(namespace: Namespace, name: str, seconds: float = 30.0) 
 
 
 def parse_position(text: str) -> DLSN:
-    """Parse any text form of a stream position. Ends the command if it is none."""
+    """Parse any text form of a stream position. Ends the command if the text is invalid."""
     try:
         return DLSN.parse(text)
     except SegmentFormatError:

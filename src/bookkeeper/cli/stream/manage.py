@@ -265,7 +265,7 @@ def delete(name: StreamName, at: NamespaceOptions, force: ForceOption = False) -
 
 
 async def _identity(namespace: Namespace, name: str) -> int:
-    """Identify a stream before a prompt, so that the answer never applies to a later stream of the same name."""
+    """Return a stream's creation stamp, so that a user's confirmation cannot apply to a later stream of that name."""
     return (await Stream.load(namespace.context, name)).records.life
 
 

@@ -37,7 +37,7 @@ class CompressionName(StrEnum):
 
 @dataclass(frozen=True)
 class Changes:
-    """The requested policy changes, named like the policy's fields. None leaves a field unchanged."""
+    """The options of `stream policy`, named like the policy fields they set. None leaves a field unchanged."""
 
     mode: Annotated[
         RetentionMode | None,
@@ -165,7 +165,7 @@ def policy(
 
 
 async def _with_topic_limits(namespace: Namespace, name: str | None, own: StreamPolicy) -> StreamPolicy:
-    """Give a partition the retention that its broker applies, which can include limits of the namespace."""
+    """If a stream is a topic partition, return its policy with the broker's retention, including namespace limits."""
     if name is None or own.retention is None:
         return own
     topics, stream = Topics(namespace), namespace.context.logs.paths(name).name
@@ -199,7 +199,10 @@ def _over(own: StreamPolicy, inherited: StreamPolicy) -> StreamPolicy:
 
 
 def _changed(own: StreamPolicy, inherited: StreamPolicy, values: Mapping[str, Any]) -> StreamPolicy:
-    """Apply changes to a policy, starting from the effective values: a stored group replaces the inherited one."""
+    """Apply changes to a stream policy.
+
+    A changed section, such as retention, starts from its effective values, as it replaces the inherited one whole.
+    """
     groups: dict[str, Any] = {"codec": values.get("codec", own.codec)}
     for group in ("retention", "replication", "write"):
         current = getattr(own, group) or getattr(inherited, group)

@@ -51,7 +51,7 @@ LostOption = Annotated[
 
 @dataclass(frozen=True)
 class ReadOptions:
-    """The options that `read` and `tail` share."""
+    """The options that `stream read` and `stream tail` share."""
 
     start: FromOption = ""
     count: CountOption = None
@@ -76,7 +76,7 @@ def tail(name: StreamName, at: NamespaceOptions, options: ReadOptions) -> None:
 
 
 def _start(text: str) -> StartAt | Last | None:
-    """Parse `--from`. Return None, which means the subscriber's position, if it is empty."""
+    """Parse the start position in `--from`. Return None if it is empty: reading resumes where the subscriber was."""
     try:
         return parse_start(text, time.time_ns() // 1_000_000) if text else None
     except IncorrectParameterError as error:

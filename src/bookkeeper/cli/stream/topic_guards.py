@@ -1,4 +1,4 @@
-"""Keeps stream commands from breaking a topic."""
+"""Keeps stream commands from taking a Kafka topic's name or removing one of its partitions."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ async def refuse_topic(namespace: Namespace, name: str) -> None:
 
 
 async def refuse_partition(namespace: Namespace, stream: str) -> None:
-    """Raise `TopicError` if a topic would lose one of its partitions."""
+    """Raise `TopicError` if a stream about to be deleted or renamed is a partition of a Kafka topic."""
     name = stream.removeprefix("/").partition("/")[0]
     topic = (await Topics(namespace).stored()).get(name)
     if topic and topic.origin is Origin.CREATED and stream.removeprefix("/") in topic.streams:

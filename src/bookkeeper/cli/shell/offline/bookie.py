@@ -58,7 +58,7 @@ class OfflineBookie:
                 _check_unlocked(Path(current(root), database))
 
     def check_directories(self, runtime: Runtime) -> None:
-        """Raise unless the ledger and index directories are those of the cookies, in order, and all are mounted."""
+        """Raise unless the ledger and index directories are mounted, and configured in the order that cookies list."""
         config = self.config
         expected = Cookie.build(
             self.identity.bookie_id,
@@ -77,7 +77,7 @@ class OfflineBookie:
         check_mounts(runtime, config)
 
     async def check_removal(self, runtime: Runtime, *, of_cookie: bool) -> None:
-        """Check that the bookie's files, and with `of_cookie` its stored cookie, can be removed safely.
+        """Check that a bookie's files, and with `of_cookie` its cookie in the metadata store, are safe to remove.
 
         Files of another cluster may be removed: that is the step after `metaformat`. A cookie under the same id in
         this store then belongs to another bookie, and stays.
@@ -87,7 +87,7 @@ class OfflineBookie:
             await check_cluster(runtime, self.config, self.driver)
 
     async def cookies(self) -> dict[BookieId, bytes]:
-        """Return the stored cookies under every id that this bookie may have used."""
+        """Return the cookies in the metadata store under every id that this bookie may have used."""
         found = {}
         for name in self.identity.candidates:
             with suppress(CookieNotFound):
@@ -95,7 +95,7 @@ class OfflineBookie:
         return found
 
     async def ledgers(self, *, with_fenced: bool = False) -> dict[int, LedgerMetadata]:
-        """Return the metadata of all ledgers that name the bookie.
+        """Return the metadata of all ledgers that have this bookie in an ensemble.
 
         `with_fenced` adds all that are not open: their old writer may still send to this bookie. Raises
         `MetadataError`, and `CorruptMetadata` for an unreadable record, which might name the bookie.
@@ -129,7 +129,7 @@ def _check_unlocked(database: Path) -> None:
 
 
 async def check_cluster(runtime: Runtime, config: ServerConfiguration, driver: MetadataDriver) -> None:
-    """Raise unless the store holds the cluster that the cookies in the bookie's directories name."""
+    """Raise unless the metadata store holds the cluster that the cookies in the bookie's directories name."""
     address = configured_service_uri(config)
     await require_cluster(driver, address)
     instance_id = await driver.admin.instance_id()
@@ -146,7 +146,7 @@ async def check_cluster(runtime: Runtime, config: ServerConfiguration, driver: M
 
 
 def announce_files(config: ServerConfiguration, what: str) -> None:
-    """Print `what` the command is about to change, also with --force."""
+    """Print what a command is about to change and in which of the bookie's directories, even with --force."""
     print_notice(f"target: {what} in {', '.join(Directories.of(config).all)}")
 
 
@@ -154,9 +154,10 @@ def announce_files(config: ServerConfiguration, what: str) -> None:
 async def open_bookie(
     runtime: Runtime, config: ServerConfiguration, *, any_cluster: bool = False
 ) -> AsyncIterator[OfflineBookie]:
-    """Identify a bookie and open its store. Raises `ConfigurationError`, `MetadataError`, `InvalidCookieError`.
+    """Determine a bookie's id, connect to its metadata store, and check that its cookies name that cluster.
 
-    `any_cluster`: skip `check_cluster`, for a command that concludes nothing about the files from the store.
+    `any_cluster`: skip the check, for a command that concludes nothing about the files from the store. Raises
+    `ConfigurationError`, `MetadataError`, `InvalidCookieError`.
     """
     identity = await identify(runtime, config)
     async with driver_of(configured_service_uri(config), runtime, config) as driver:
