@@ -55,7 +55,7 @@ async def is_unattended(tree: RecordTree, paths: LogPaths) -> bool:
 
 
 class Abandoned:
-    """Detects a dead writer's hidden records in one stream, and calls `recover` to complete their segment."""
+    """Detects records that a stream's dead writer left invisible, and calls `recover` to complete their segment."""
 
     def __init__(
         self,
@@ -72,7 +72,7 @@ class Abandoned:
         self._recover = recover
 
     async def hidden(self) -> Hidden | None:
-        """Return the hidden records of a stream without an owner, if any. Changes nothing."""
+        """Locate the first stored record that readers cannot see yet, if the write lock is free. Changes nothing."""
         if await is_unattended(self._tree, self._paths):
             for segment in await self._store.listed(NEWEST):
                 if not segment.completed and (found := await self._hidden_in(segment)) is not None:
@@ -80,7 +80,7 @@ class Abandoned:
         return None
 
     async def stuck(self) -> Hidden | None:
-        """Return the hidden records of a stream without a writer, if they are still hidden after the grace period."""
+        """Locate the first record that stays invisible to readers for `GRACE_SECONDS` with no lock holder, if any."""
         found = await self.hidden()
         return found if found is not None and await self._stays(found) else None
 
@@ -89,7 +89,7 @@ class Abandoned:
         return await self.hidden() == found
 
     async def recover(self) -> bool:
-        """Recover the stream if records are stuck; return whether this call did."""
+        """Recover the stream if a dead writer's last records stay invisible; return whether this call did."""
         found = await self.hidden()
         return found is not None and await self._recover_hidden(found)
 
@@ -104,7 +104,7 @@ class Abandoned:
         return True
 
     async def try_recover(self) -> bool:
-        """Recover a dead writer's hidden records and return whether there were any. A failure is only logged."""
+        """Recover records that a dead writer left invisible; return whether any were found. Only logs a failure."""
         try:
             if (found := await self.hidden()) is not None:
                 await self._recover_hidden(found)
@@ -114,11 +114,11 @@ class Abandoned:
         return False
 
     def start(self) -> asyncio.Task[None] | None:
-        """Recover the stream whenever a writer leaves records hidden, until the task is cancelled."""
+        """Start a task that, until cancelled, recovers the stream whenever a dead writer leaves records invisible."""
         return None if self._tasks.closed else self._tasks.spawn(self.follow(), name="abandoned segments")
 
     async def follow(self) -> None:
-        """Watch the lock, and recover the stream whenever a writer leaves records hidden."""
+        """Watch the write lock, and recover the stream whenever a dead writer leaves records invisible to readers."""
         for failures in count():
             try:
                 async with aclosing(self._tree.watch_children(self._paths.lock)) as listings:

@@ -134,7 +134,7 @@ class Action(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """Work for the sender, ordered with the records. Callers share and shield the future."""
+    """A flush, roll, seal or close, queued in order with a writer's records. Callers share and shield the future."""
 
     action: Action
     future: asyncio.Future[int]
@@ -142,7 +142,7 @@ class Command:
 
 
 class Accumulator:
-    """Holds every batch from its acceptance to its outcome."""
+    """A stream writer's queue of batches and commands, with a bound on the unacknowledged bytes."""
 
     def __init__(self, txids: TxidSequence, max_bytes: int, next_sequence_id: int = 0) -> None:
         self.txids = txids
@@ -162,14 +162,14 @@ class Accumulator:
 
     @property
     def unstored(self) -> int:
-        """The number of records in `ready` that are not known to be stored."""
+        """The number of queued records that are not known to be stored."""
         return sum(item.count - item.stored for item in self.ready if isinstance(item, Batch))
 
     def has_capacity(self, size: int) -> bool:
         return not self._waiting and (self._bytes + size <= self._max_bytes or not self._bytes)
 
     def add_record(self, payload: bytes, txid: int | None, *, bounded: bool = True) -> asyncio.Future[DLSN]:
-        """Accept one record now, or raise."""
+        """Queue one record without waiting, and return a future of its position. Raises if it is refused."""
         size = len(payload) or 1
         if bounded and not self.has_capacity(size):
             raise BackpressureError(
@@ -191,7 +191,7 @@ class Accumulator:
         return future
 
     async def add_batch(self, batch: Batch) -> None:
-        """Accept a batch, waiting for capacity. If this is cancelled, the batch is accepted whole or not at all."""
+        """Queue a batch, waiting for capacity. If this is cancelled, the batch is queued whole or not at all."""
         if self.has_capacity(batch.size):
             self.accept(batch)
             return
@@ -260,7 +260,7 @@ class Accumulator:
     # --- for the sender ---
 
     def pop(self) -> None:
-        """Remove the first item of `ready`."""
+        """Remove the oldest batch or command from the send queue."""
         if self.ready.popleft() is self._open:
             self._open = None
 
@@ -298,7 +298,7 @@ def _resolve_stored(batch: Batch) -> None:
 
 
 def fail_future(future: asyncio.Future[Any], error: Exception) -> None:
-    """Fail a future that nobody has to await."""
+    """Fail a pending future, without asyncio logging an error if nobody awaits it."""
     if not future.done():
         future.set_exception(error)
         future.exception()

@@ -46,7 +46,7 @@ class ClusterClock:
         self._asking = asyncio.Lock()
 
     async def read(self, *, fresh: bool = False) -> Reading | None:
-        """Return the current time, or None if no bookie responds. Java's report none, so the local clock decides."""
+        """Estimate the time; None if no bookie responds. Java bookies report no time, so the local clock decides."""
         async with self._asking:
             if self._runtime.now() >= self._expires or (fresh and self._offsets is None):
                 self._offsets = await self._ask_bookies()

@@ -42,7 +42,7 @@ async def check_cluster(client: BookKeeper, tree: RecordTree, path: str, binding
 
 
 async def _bound_id(client: BookKeeper, tree: RecordTree, binding: Binding, actual: str | None) -> str | None:
-    """Return the instance id of the cluster that the binding names."""
+    """Return the instance id of the cluster whose address is stored with the namespace."""
     has_address = "://" in client.service_uri  # not if the client was given a driver
     own = Binding.to(client.service_uri) if has_address else Binding("", binding.ledgers_path)
     if own.ledgers_path == binding.ledgers_path and set(own.servers.split(",")) & set(binding.servers.split(",")):

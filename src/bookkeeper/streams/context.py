@@ -46,7 +46,7 @@ class NamespaceContext:
             raise Unsupported(f"namespace {self.path} is federated: its streams are read-only for this client")
 
     async def locate(self, name: str) -> Logs:
-        """Return the subnamespace that holds a stream, or else the namespace itself."""
+        """Return the part of a federated namespace that holds a stream, or else the namespace itself."""
         found = None if self.federation is None else await self.federation.home(name)
         return found or self.logs
 

@@ -57,14 +57,14 @@ class DLSN(NamedTuple):
 
     @property
     def tag(self) -> int | None:
-        """Identifies the history that issued the position: a ledger id, or -1 for a stream's first history.
+        """Distinguishes equal positions after a restore or re-creation of the stream: the ledger id, or -1 before any.
 
         None for a position built from three numbers, which is never checked. Comparisons ignore the tag.
         """
         return None
 
     def tagged(self, tag: int | None) -> DLSN:
-        """Return the same position with this `tag`."""
+        """Return this position with another tag, the value that tells segments with a reused number apart."""
         return position_type(tag)(*self)
 
     def __bytes__(self) -> bytes:
@@ -117,7 +117,7 @@ class DLSN(NamedTuple):
 
 @lru_cache(maxsize=256)
 def position_type(tag: int | None) -> type[DLSN]:
-    """Return the class of the positions with this tag."""
+    """Return the `DLSN` class whose instances carry `tag`, which tells segments with a reused number apart."""
     if tag is None:
         return DLSN
     members = {
@@ -139,7 +139,7 @@ def position_text(position: DLSN) -> str:
 
 
 def stored_text(position: DLSN) -> str:
-    """Format a position for the metadata store. It needs no history tag: a restore rewinds it with the segments."""
+    """Format a position for the metadata store, without `@ledger`: a restore rewinds it along with the segments."""
     return str(position.tagged(None))
 
 

@@ -73,11 +73,11 @@ class StreamEmptyError(StreamError):
 
 
 class EpochConflictError(StreamError):
-    """A sink cannot publish this epoch: it has published a later one, or this one with other data."""
+    """A sink cannot publish this epoch (batch number): it has published a later one, or this one with other data."""
 
 
 class StagingLostError(StreamError):
-    """A run has ended: it was already published or abandoned."""
+    """A staging run (a set of ledgers written for one publish) was already published or abandoned."""
 
 
 class StreamClosedError(StreamError):

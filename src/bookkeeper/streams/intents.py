@@ -53,7 +53,7 @@ class Intent:
 
     @classmethod
     def decode(cls, data: bytes, path: str) -> Self:
-        """Parse an intent record. Raises `StreamMetadataError`."""
+        """Parse the record that names a ledger which no segment uses yet. Raises `StreamMetadataError`."""
         try:
             values = json.loads(data)
             if values["v"] != FORMAT:
@@ -68,7 +68,7 @@ class Intent:
 
 
 class RecordedLedgers:
-    """Creates a stream's ledgers, each with an intent record until a segment uses it, so that crashes leak none."""
+    """Creates a stream's ledgers. An *intent* record names each until a segment uses it, so that crashes leak none."""
 
     def __init__(self, tree: RecordTree, paths: LogPaths, ledgers: StreamLedgers) -> None:
         self._tree = tree
@@ -83,7 +83,7 @@ class RecordedLedgers:
         return Create(self._path(ledger_id), Intent(self._stream, mark, self._ledgers.wall_ms()).encode())
 
     async def create(self) -> LedgerWriter:
-        """Store an intent, then create its ledger. Raises `MetadataError` and the errors of `create_ledger`."""
+        """Record a new ledger id as unused, then create its ledger. Raises `MetadataError` and as `create_ledger`."""
         while True:  # ends at the first id that no client has chosen for itself
             ledger_id = await self._ledgers.reserve_id()
             try:
@@ -115,16 +115,16 @@ class RecordedLedgers:
         await self._ledgers.close(ledger)
 
     async def delete(self, ledger_id: int, check: LedgerCheck = is_unused) -> None:
-        """Delete a ledger if it exists, then its intent."""
+        """Delete a ledger if it exists, then the metadata record that lists it as unused."""
         if await self._ledgers.delete(ledger_id, check):
             await self._forget(ledger_id)
 
     def link(self, ledger_id: int) -> Operation:
-        """Return the operation that removes the intent when a segment starts. It fails if maintenance claimed it."""
+        """Return the operation that stops listing a ledger as unused. It fails if maintenance claimed the ledger."""
         return Delete(self._path(ledger_id))
 
     async def unlink(self, ledger_id: int) -> list[Operation]:
-        """Return the operations that restore the intent when a segment is removed; none for an unmarked ledger."""
+        """Return the operations that list a removed segment's ledger as unused again; none if it lacks `MARK`."""
         try:
             mark = (await self._ledgers.metadata(ledger_id)).custom_metadata.get(MARK)
         except NoSuchLedgerOnMetadataError:

@@ -35,14 +35,15 @@ LedgerCheck = Callable[[LedgerMetadata], bool]
 
 
 def marked_with(mark: bytes) -> LedgerCheck:
-    """Return a check that a ledger to delete has this random mark. An earlier release's empty one matches any."""
+    """Return a check that a ledger to delete has its creator's random mark. An old release's empty one matches any."""
     return lambda record: not mark or record.custom_metadata.get(MARK) == mark
 
 
 def stores(segment: SegmentMetadata) -> LedgerCheck:
     """Return a check that a ledger to delete is still this segment's, since the segment can outlive its ledger.
 
-    Stream writers never choose an id, so a mark suffices. Any other ledger must end where the segment does.
+    Stream writers never choose an id, so their `MARK` in the ledger's custom metadata suffices. Any other ledger must
+    end where the segment does.
     """
 
     def check(record: LedgerMetadata) -> bool:
@@ -56,7 +57,10 @@ def stores(segment: SegmentMetadata) -> LedgerCheck:
 
 
 def is_unused(record: LedgerMetadata) -> bool:
-    """Return whether an allocated ledger may be deleted. One closed with entries is newer than the namespace."""
+    """Return whether a ledger allocated for a future segment may be deleted: it is not closed with entries.
+
+    Entries would mean that the ledger is newer than the namespace's metadata.
+    """
     return record.last_entry_id < 0
 
 

@@ -48,7 +48,7 @@ class Maintained:
 
 
 async def maintain(context: NamespaceContext, streams: Sequence[str], orphan_grace: float) -> Maintained:
-    """Run one round over these streams. A failure in one stream does not affect the others."""
+    """Run one round of maintenance over these streams. A failure in one stream does not affect the others."""
     recovered: list[str] = []
     retained: dict[str, Retained] = {}
     failed: dict[str, BookKeeperError] = {}
@@ -104,7 +104,7 @@ async def _is_segment(context: NamespaceContext, name: str, ledger_id: int) -> b
 
 
 async def lead(context: NamespaceContext, round_: Callable[[], Awaitable[Maintained]], interval: float) -> None:
-    """Stand for election until cancelled, and run a round every `interval` seconds while elected."""
+    """Compete for the maintenance lock until cancelled, and call `round_` every `interval` seconds while holding it."""
     directory = f"{context.path}/{LEADER}"
     await context.tree.make(directory)
     while True:

@@ -1,7 +1,7 @@
-"""The `SegmentStore` of a stream in a namespace (spec streams §4.4, §8.2).
+"""Reads and changes the segment metadata and ledgers of a stream in a namespace (spec streams §4.4, §8.2).
 
-An owner reads the stream's counters and their versions once, after acquiring the lock. All its changes are conditional
-on them, so a change by any other client makes the owner's next one fail (`names.head`).
+An owner reads the stream's counters (highest segment number and txid) and their versions once, after locking it. All
+its changes are conditional on them, so a change by any other client makes the owner's next one fail (`names.head`).
 """
 
 from __future__ import annotations
@@ -75,13 +75,13 @@ class NamedSegments:
         """Whether the stream has a tagged segment. Other writers do not tag theirs, so it need not be the newest."""
 
     def owned(self, lock: LogLock, ledgers: StreamLedgers | None = None) -> NamedSegments:
-        """Return a new view through which the holder of `lock` changes the segments. Its `release` frees the lock."""
+        """Return a new store through which the holder of `lock` changes the segments. Its `release` frees the lock."""
         view = NamedSegments(self._tree, self._logs, self._records, ledgers or self._ledgers)
         view._lock, view._list = lock, self._list.for_writer()
         return view
 
     def read_only_newest(self, count: int) -> None:
-        """Let `load` omit all but the newest segments, unless one is in progress. Such a view can only `attach`."""
+        """Let `load` omit all but the newest segments, unless one is open. Only `attach` may then change the stream."""
         self._newest = count
 
     async def _segments(self, head: LogHead, allocator: LedgerAllocator[LedgerWriter]) -> list[SegmentMetadata]:
@@ -102,7 +102,7 @@ class NamedSegments:
         return await self._list.refresh()
 
     async def load(self) -> StreamState:
-        """Return the current segments, with the counters as this view last read or wrote them.
+        """Return the current segments, and the highest segment number and txid that this object last read or wrote.
 
         Raises `NotOwnerError` if the list shows that another owner has started a segment.
         """
@@ -122,7 +122,7 @@ class NamedSegments:
         return StreamState(segments, head.max_segment, head.max_txid)
 
     async def reload(self) -> None:
-        """Resynchronise after changes with unknown outcome. Raises `NotOwnerError` if another owner has taken over."""
+        """Reread the stream's metadata after a change with unknown outcome. Raises `NotOwnerError` after a takeover."""
         self._ledgers.check_open()
         self._reloaded = True
         if self._allocator is not None:
@@ -197,7 +197,10 @@ class NamedSegments:
         return [] if self._lock is None else await self._lock.guard()
 
     def check_capacity(self, added: int) -> None:
-        """Warn from half of a limit on; raise `SegmentLimitError` beyond the segment limit. Call after `load`."""
+        """Raise `SegmentLimitError` if `added` more segments would exceed the stream's limit. Call after `load`.
+
+        Warns from half of that limit on, and from half of the segment count that Java clients can use.
+        """
         count, limit, threshold = count_segments(self._list.names), segment_limit(), paging_threshold(self._tree)
         remedy = "truncate it with delete, offload it, or set a retention policy"
         if count + added > limit:
@@ -217,7 +220,7 @@ class NamedSegments:
             )
 
     async def _page(self, added: int) -> None:
-        """Combine old segment records into pages if the segment list is about to grow too long. Call after `load`."""
+        """Merge old segments' metadata into fewer nodes if the list is about to grow too long. Call after `load`."""
         if count_segments(self._list.names) + added > paging_threshold(self._tree):
             await page_oldest(self._tree, self._paths, self._list.names, added)
 
@@ -234,7 +237,7 @@ class NamedSegments:
         return self._head, self._allocator
 
     async def _owned(self) -> tuple[LogHead, LedgerAllocator[LedgerWriter]]:
-        """Check the lock, and return the state that changes build on. Raises as `LogLock.check`."""
+        """Check the write lock, and return the metadata writer and the ledger allocator. Raises as `LogLock.check`."""
         if self._lock is not None:
             self._lock.check()
         return await self._loaded()
@@ -267,7 +270,7 @@ class NamedSegments:
         await head.complete(segment.number, encode_segment(segment), last_txid=segment.last_txid)
 
     async def attach(self, segments: Sequence[SegmentMetadata]) -> list[Operation]:
-        """Return the operations that append completed segments. This view is outdated once they commit."""
+        """Return the metadata operations that append completed segments. This object is outdated once they commit."""
         head, _ = await self._owned()
         await self._page(len(segments))
         segments = await self._with_tags(await self._with_confirmed_times(segments))
@@ -305,11 +308,11 @@ class NamedSegments:
         return await self._ledgers.recover(segment.ledger_id)
 
     async def listed(self, focus: Focus) -> Sequence[SegmentMetadata]:
-        """Return all segments in order, or a `Window` around the focus."""
+        """Return the segments in order. Of a long stream, this may be only a `Window`: those near `focus`."""
         return await self._list.refresh(focus=focus)
 
     def watch(self, focus: Focus | None = None) -> AsyncGenerator[Sequence[SegmentMetadata], None]:
-        """Yield the segments in order, now and after each change. With a focus, a result may be a `Window`."""
+        """Yield the segments in order, now and after each change. Those far from `focus` may be left out."""
         return self._list.watch(focus)
 
     async def release(self) -> None:

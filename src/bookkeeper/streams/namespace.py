@@ -141,7 +141,7 @@ class Namespace:
         await self.close()
 
     async def close(self) -> None:
-        """Close the session, and the client unless it was passed in. Close writers first. Idempotent."""
+        """Close the metadata session, and the client unless it was passed in. Close writers first. Idempotent."""
         self._closed = True
         await self._opened.aclose()
 
@@ -271,7 +271,7 @@ class Namespace:
         """Make the last acknowledged records of a dead writer visible; return whether there were any.
 
         Readers and `maintain` do this automatically. Unlike `recover`, it never fences a live writer that has lost its
-        lock: it acts only if records stay hidden for two seconds. Raises as `recover`.
+        lock: it acts only if records stay invisible to readers for two seconds. Raises as `recover`.
         """
         return await recover_abandoned(self.context, name)
 
@@ -342,7 +342,7 @@ class Namespace:
     # --- publishing ---
 
     async def stage(self, sink: str, epoch: int, *, query: str | None = None, run: str | None = None) -> Staging:
-        """Start a run: a set of ledgers to be published together as one epoch of a sink.
+        """Start a run: a set of ledgers to be published together as one epoch (numbered batch) of a sink.
 
         - `query`: as in `PublishKey`.
         - `run`: a unique alphanumeric name; callers that pass the same name join the same run. Default: a random name.
@@ -360,18 +360,18 @@ class Namespace:
         await Collector(self.context).end_run(sink, path)
 
     async def last_published(self, sink: str) -> Marker | None:
-        """Return the marker of a sink's latest publish, finished or not, or None. Raises `StreamMetadataError`."""
+        """Return the record of a sink's latest publish, finished or not, or None. Raises `StreamMetadataError`."""
         marker, _ = await Publisher(self.context).load(sink)
         return marker
 
     async def sinks(self) -> AsyncGenerator[str, None]:
-        """Yield the names of the namespace's sinks in ascending order."""
+        """Yield in ascending order the names of the sinks: the identities under which jobs publish segments."""
         listing = await self.context.tree.children(f"{self.path}/{SINKS}", fresh=True)
         for name in sorted(map(unquote, listing.names)) if listing is not None else ():
             yield name
 
     async def join_staging(self, path: str) -> Staging:
-        """Join a run that another process started. Raises `StagingLostError` if it has ended."""
+        """Join another process's staging run, to write ledgers for it. Raises `StagingLostError` if it has ended."""
         await open_run(self.context.tree, path)
         return Staging(self.context.tree, self.context.runtime, path, self.context.ledgers_of)
 
@@ -443,7 +443,7 @@ class Namespace:
         await settings.set_policy(policy)
 
     async def codec(self, name: str) -> Codec:
-        """Return a stream's effective codec, `raw` by default.
+        """Return a stream's payload encoding, its own or the namespace's, `raw` by default.
 
         The stream need not exist. Raises `StreamMetadataError`.
         """
@@ -669,7 +669,7 @@ class Namespace:
                 yield segments
 
     async def unbind(self, *, force: bool = False) -> None:
-        """Remove the namespace's binding to its cluster. Policies and streams are kept.
+        """Remove the record that names the namespace's BookKeeper cluster. Policies and streams are kept.
 
         Raises `NamespaceNotEmptyError` if there are streams, unless `force` is set; they are then inaccessible until
         the namespace is created again.

@@ -1,4 +1,4 @@
-"""Opening a namespace: its address, its binding, and a client of the cluster that has its ledgers (spec streams §2)."""
+"""Opens a namespace: parses its address, then finds and connects to the cluster with its ledgers (spec streams §2)."""
 
 from __future__ import annotations
 

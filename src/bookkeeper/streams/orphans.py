@@ -61,7 +61,7 @@ class StoredIntent:
 
 
 async def read_intents(tree: RecordTree, namespace: str) -> list[StoredIntent] | None:
-    """Return the readable intent records by ledger id, or None if there never were any. Raises `MetadataError`."""
+    """Return the readable records of unused ledgers by id, or None if there never were any. Raises `MetadataError`."""
     directory = f"{namespace}/{INTENTS}"
     if (listing := await tree.children(directory, fresh=True)) is None:
         return None
@@ -93,7 +93,7 @@ class OrphanCollector:
         self._kept: list[int] = []
 
     async def collect(self, grace: float) -> Orphans:
-        """Delete the orphans whose intents were first seen at least `grace` seconds ago. Raises `MetadataError`."""
+        """Delete the empty, unreferenced ledgers first seen at least `grace` seconds ago. Raises `MetadataError`."""
         found = await read_intents(self._tree, self._namespace)
         if found is None:
             return Orphans()

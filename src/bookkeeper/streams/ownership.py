@@ -18,7 +18,7 @@ LossCallback = Callable[[Exception], object]
 
 
 class Ownership:
-    """The ownership state of one writer. Without a lock, it is certain until `end`."""
+    """Whether a writer still owns its stream: certain, in doubt or ended. Without a lock, it is certain until `end`."""
 
     def __init__(self, lock: LogLock | None) -> None:
         self._lock = lock

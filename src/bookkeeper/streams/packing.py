@@ -1,10 +1,10 @@
 """Packs records into entries and assigns their positions (spec streams §5.4, §8.3).
 
 A segment is one ledger with one writer, and entries get their ids in the order in which they are sent. So the position
-of a record is known when it is put into the buffer of the next entry: before anything was sent. The buffer is sealed
-into an entry when its records are larger than `buffer_bytes`, when a record would make the entry too large for readers,
-and when the caller says so. Control records and the end of the stream get entries of their own, except in
-`EncodedRecords`.
+of a record is known when it is added, before anything is sent. Records are buffered in memory, and are encoded as one
+entry when together they exceed the write policy's `buffer_bytes`, when a record would make the entry too large for
+readers, and when the caller says so. Control records (internal ones, which readers skip) and the end-of-stream marker
+get entries of their own, unless the caller lays out the entries itself (`EncodedRecords`).
 
 A batch is split by a binary search on its cumulative sizes, so no Python code runs per record.
 """
@@ -92,12 +92,12 @@ class EntryPacker:
 
     @property
     def records(self) -> int:
-        """User records so far."""
+        """The number of user records added to the segment, including those not yet encoded into an entry."""
         return self.sealed_records + len(self._payloads)
 
     @property
     def has_buffered(self) -> bool:
-        """Whether records wait for their entry to be sealed."""
+        """Whether some added records are not yet encoded into an entry."""
         return bool(self._payloads)
 
     def add(self, payloads: Sequence[bytes], txids: Sequence[int]) -> tuple[list[Entry], list[Run]]:
@@ -132,7 +132,7 @@ class EntryPacker:
         return stop if ends[stop - 1] + used <= LARGEST_BODY else stop - 1
 
     def add_sets(self, payloads: Sequence[bytes], txid: int) -> tuple[list[Entry], list[Run]]:
-        """Like `add`, but pack the records as record sets, one per entry, without buffering them."""
+        """Pack records at once into record sets (compact groups), one per entry; return the entries and positions."""
         check_size(payloads, LARGEST_SET - LENGTH_SIZE)
         entries, runs = self.seal(), []
         ends = list(accumulate(map(LENGTH_SIZE.__add__, map(len, payloads))))
@@ -150,13 +150,13 @@ class EntryPacker:
         return entries, runs
 
     def add_body(self, body: bytes | memoryview, count: int) -> list[Entry]:
-        """Return the buffered entry, if any, followed by an entry with these encoded records."""
+        """Return an entry with the pending records, if any, followed by an entry with these encoded records."""
         entries = self.seal()
         self.last = DLSN(self._segment, self.next_entry, count - 1)
         return [*entries, self._entry(body, count)]
 
     def add_encoded(self, records: EncodedRecords) -> tuple[list[Entry], list[Run]]:
-        """Flush the buffer, add records that encode their own entries, and return the entries and positions."""
+        """Add records that encode their own entries, after any pending ones; return the entries and positions."""
         entries, runs = self.seal(), []
         for body, count in records.encode(self.sealed_records, self.next_entry):
             assert len(body) <= (MAX_BODY_BYTES if count == 1 else LARGEST_BODY)
@@ -169,7 +169,7 @@ class EntryPacker:
         return entries, runs
 
     def seal(self) -> list[Entry]:
-        """Empty the buffer and return its records as an entry, if there are any."""
+        """Encode the records added since the last entry as a new entry, and return it, if there are any."""
         if not self._payloads:
             return []
         entry = self._entry(encode_records(self._payloads, self._txids, self.sealed_records + 1), len(self._payloads))
@@ -177,11 +177,11 @@ class EntryPacker:
         return [entry]
 
     def control(self, payload: bytes = CONTROL_PAYLOAD) -> list[Entry]:
-        """Return the buffered entry, if any, followed by an entry with a control record."""
+        """Return an entry with the pending records, if any, followed by an entry with a control record."""
         return [*self.seal(), self._entry(encode_record(payload, self.last_txid, self.sealed_records, CONTROL), 0)]
 
     def end(self) -> list[Entry]:
-        """Return the buffered entry, if any, followed by the end-of-stream marker."""
+        """Return an entry with the pending records, if any, followed by the end-of-stream marker."""
         entries = self.seal()
         self.last_txid = END_TXID
         self.last = DLSN(self._segment, self.next_entry, 0)

@@ -18,7 +18,7 @@ from .names.windows import Focus
 
 @dataclass(frozen=True, slots=True)
 class StreamState:
-    """A snapshot of a stream's segments and counters."""
+    """A snapshot of a stream's segments and of its highest segment number and transaction id."""
 
     segments: Sequence[SegmentMetadata]
     """In order, with distinct numbers. A writer may get only the newest ones."""
@@ -29,16 +29,16 @@ class StreamState:
 
 
 class SegmentStore(Protocol):
-    """Access to one stream's segment records and ledgers, for writers and readers.
+    """Access to the metadata and ledgers of one stream's segments, for writers and readers.
 
     Changes use compare-and-set: after another owner's change they raise `NotOwnerError` and have no effect.
     """
 
     async def load(self) -> StreamState:
-        """Return the segments and counters. May raise `NotOwnerError` if another owner has taken over."""
+        """Return the segments, highest segment number and highest txid. May raise `NotOwnerError` after a takeover."""
 
     async def reload(self) -> None:
-        """Resynchronise after changes with unknown outcome. Raises `NotOwnerError` if another owner has taken over."""
+        """Reread the stream's metadata after a change with unknown outcome. Raises `NotOwnerError` after a takeover."""
 
     async def start(self, number: int, first_txid: int) -> tuple[SegmentMetadata, LedgerWriter]:
         """Start a segment in a new ledger, and return it with the ledger's writer."""
@@ -56,10 +56,10 @@ class SegmentStore(Protocol):
         """Fence and close a segment's ledger, and open it for reading."""
 
     async def listed(self, focus: Focus) -> Sequence[SegmentMetadata]:
-        """Return all segments in order, or a `Window` around the focus."""
+        """Return the segments in order. Of a long stream, this may be only a `Window`: those near `focus`."""
 
     def watch(self, focus: Focus | None = None) -> AsyncGenerator[Sequence[SegmentMetadata], None]:
-        """Yield the segments in order, now and after each change. With a focus, a result may be a `Window`."""
+        """Yield the segments in order, now and after each change. Those far from `focus` may be left out."""
 
     async def release(self) -> None:
         """Give up ownership of the stream. Idempotent."""
@@ -72,7 +72,7 @@ def segments_from(segments: Sequence[SegmentMetadata], number: int) -> Iterator[
 
 
 def next_number(state: StreamState) -> int:
-    """Return the next segment's number. Raises `StreamStateError` if the list and the highest number disagree."""
+    """Return the next segment's number. Raises `StreamStateError` if the stored highest number contradicts it."""
     following = max((segment.number for segment in state.segments), default=0) + 1
     known = {state.max_segment, state.max_segment + 1} if state.max_segment else {1}
     if not state.segments and state.max_segment:

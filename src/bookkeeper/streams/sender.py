@@ -1,6 +1,6 @@
 """The task that does all of a stream writer's I/O (spec streams §8, §15.6).
 
-It takes batches and commands from the accumulator in order, packs and sends entries, rolls segments and releases the
+It takes batches and commands from the writer's queue in order, packs and sends entries, rolls segments and releases the
 stream at the end. Callers only await futures, so cancelling them cannot interrupt a step.
 
 A partly filled entry is sent at once if nothing is in flight, else with the next acknowledgement or after `linger`.
@@ -119,7 +119,7 @@ class Sender:
         self.task = runtime.spawn(self._run(), name="stream writer:sender")
 
     def abort(self, cause: Exception | None = None) -> None:
-        """Fail what is pending and let the task release the stream. Without a cause, the application asked for it."""
+        """Fail all pending appends and release the stream. No `cause` means that the application asked for it."""
         self._queue.fail(self._stop(cause or StreamClosedError("the writer was aborted"), voluntary=cause is None))
         if self._interruptible:
             self._interruptible = False
@@ -131,7 +131,7 @@ class Sender:
         return self._segment
 
     def set_policy(self, policy: WritePolicy) -> None:
-        """Apply another policy's rolling to the current segment, and all of it to later ones."""
+        """Change the write policy: its roll limits apply to the open segment, everything else from the next one on."""
         self._policy = policy
         if self._first_sent_at is not None and not self._roll_postponed:
             self._roll_timer.reset()
@@ -209,7 +209,7 @@ class Sender:
     # --- sending ---
 
     async def _serve(self) -> None:
-        """Run until the writer is closed. An item stays queued until it is in flight or done, to survive a reopen."""
+        """Process batches and commands until closed. Each stays queued until in flight or done, to survive a reopen."""
         queue, sent_bytes = self._queue, 0
         while self.failure is None:
             queue.wakeup.clear()
@@ -424,7 +424,7 @@ class Sender:
 
 
 def _is_transient(error: BookKeeperError) -> bool:
-    """Return whether reopening may help. `NotOwnerError` can come from autorecovery or from a delayed own change."""
+    """Return whether reopening the writer may help. Autorecovery or its own late change can cause `NotOwnerError`."""
     if isinstance(error, ClientClosedError | ClientError | AccessError):
         return False
     return isinstance(error, BKError | TransmitError | NotOwnerError | LockError | ServiceUnavailable | SessionLost)

@@ -37,12 +37,12 @@ class SettingsRecord:
         self._name = stream or namespace
 
     async def own(self) -> dict[str, Any]:
-        """Return the record's JSON object, without inherited values. It is empty if nothing is stored."""
+        """Return the stored settings as a JSON object, without inherited values. It is empty if nothing is stored."""
         found = await self._records.get(self._stream)
         return {} if found is None else found.value
 
     def watch(self) -> AsyncGenerator[dict[str, Any], None]:
-        """Yield the record's JSON object, now and after each change."""
+        """Yield the stored settings as a JSON object, now and after each change."""
         return self._records.watch(self._stream)
 
     async def own_policy(self) -> StreamPolicy:
@@ -50,11 +50,11 @@ class SettingsRecord:
         return decode_policy(await self.own(), self._name)
 
     async def guard(self) -> list[Operation]:
-        """Return the conditions that a transaction must include to change the record."""
+        """Return the conditions that a transaction must include to change these settings."""
         return []
 
     async def update(self, change: Callable[[Mapping[str, Any]], Mapping[str, Any]]) -> None:
-        """Change the JSON object by compare-and-set. Raises `StreamNotFoundError`, `StreamConflictError`."""
+        """Change the stored settings by compare-and-set. Raises `StreamNotFoundError`, `StreamConflictError`."""
         guard = await self.guard()
         found = await self._records.for_update(self._stream)
         if (changed := change(found.value)) != found.value:
@@ -63,7 +63,7 @@ class SettingsRecord:
     async def set_policy(self, policy: StreamPolicy, *, sets_retention: bool = True) -> None:
         """Replace the stored policy. Raises as `update`, and `StreamMetadataError` for an invalid policy.
 
-        With `sets_retention`, a topic's partition stops inheriting limits, even if its stored retention is the same.
+        With `sets_retention`, a topic's partition stops inheriting retention limits, even if its own are unchanged.
         """
         guard = await self.guard()
         found = await self._records.for_update(self._stream)
@@ -93,16 +93,16 @@ class StreamSettings(SettingsRecord):
         return decode_policy(await self._records.effective(self._name), self._name)
 
     async def policy_and_schema(self) -> tuple[StreamPolicy, StreamSchema | None]:
-        """Return the effective policy and the schema, reading each record once."""
+        """Return the effective policy and the schema, reading the namespace's and the stream's settings once."""
         defaults, own = await self._records.get(), await self.own()
         return decode_policy(own if defaults is None else defaults.value | own, self._name), _schema_in(own)
 
     async def keyed(self) -> bool:
-        """Return whether the codec is kv1, even if the rest of the policy is invalid."""
+        """Return whether the stream's records have keys (codec kv1), even if the rest of the policy is invalid."""
         return bool((await self._records.effective(self._name)).get(CODEC) == Codec.KV1)
 
     async def require_keyed(self) -> None:
-        """Make a stream without segments keyed. Raises `IncorrectParameterError` for any other that is not keyed."""
+        """Enable record keys (codec kv1) if they are off. Raises `IncorrectParameterError` if segments prevent that."""
         if await self.keyed():
             return
         listing = await self._tree.children(self._paths.segments, fresh=True)
@@ -118,11 +118,11 @@ class StreamSettings(SettingsRecord):
         return _schema_in(await self.own())
 
     async def schema_for(self, row: DataType, *, convert: bool = False) -> StreamSchema:
-        """Return the schema that the stream needs for such rows, without storing it. Raises `SchemaError`."""
+        """Return the stream's schema, evolved to fit rows of type `row`, without storing it. Raises `SchemaError`."""
         return await self._changed_schema(row, partial(StreamSchema.evolve, convert=convert))
 
     async def evolve_schema(self, row: DataType, *, convert: bool = False) -> StreamSchema:
-        """Store and return the schema that the stream needs for such rows. Raises as `change_schema`."""
+        """Store and return the schema that the stream needs for rows of type `row`. Raises as `change_schema`."""
         return await self.change_schema(row, partial(StreamSchema.evolve, convert=convert))
 
     async def change_schema(self, row: DataType, change: SchemaChange) -> StreamSchema:

@@ -22,13 +22,13 @@ _AGE = re.compile(r"(.+)[ _-]ago")
 
 @dataclass(frozen=True, slots=True)
 class Last:
-    """The last `count` records."""
+    """A start position that selects the last `count` records of a stream."""
 
     count: int
 
 
 def parse_start(text: str, now_ms: int) -> StartAt | Last:
-    """Parse one of `FORMS`. Raises `IncorrectParameterError`."""
+    """Parse a start position such as `earliest`, `last:10` or `1h ago`. Raises `IncorrectParameterError`."""
     if text in ("earliest", "latest"):
         return EARLIEST if text == "earliest" else LATEST
     if match := _NUMBERED.fullmatch(text):
@@ -50,7 +50,7 @@ def parse_start(text: str, now_ms: int) -> StartAt | Last:
 
 
 async def resolved(namespace: Namespace, name: str, start: StartAt | Last) -> StartAt:
-    """Turn `Last` into a start that readers know. Raises `IncorrectParameterError` if there are no sequence ids."""
+    """Turn "the last N records" into a reader's start. Raises `IncorrectParameterError` without sequence ids."""
     if not isinstance(start, Last):
         return start
     if not start.count:

@@ -137,7 +137,7 @@ class Stream:
             await store.release()
 
     def abandoned(self) -> Abandoned:
-        """Return a monitor that detects and recovers the hidden records of a dead writer."""
+        """Return a monitor that detects and recovers records that a dead writer left invisible to readers."""
         self.context.check_writable()
         tasks = self.context.client.context.tasks
         return Abandoned(tasks, self.context.tree, self.paths, self.segments, partial(self.recover, 0))
@@ -168,7 +168,7 @@ class Stream:
     # --- truncation and retention ---
 
     def truncation(self) -> Truncation:
-        """Return the individual steps of truncation. They delete data, so they do not trust the cached segments."""
+        """Return the object that truncates this stream. It deletes data, so it does not trust the cached segments."""
         self.context.check_writable()
         return Truncation(self.context.tree, self.paths, self.context.ledgers, self.records.life)
 
@@ -190,7 +190,7 @@ class Stream:
         return await self.retain(stored or RetentionPolicy(), in_force)
 
     async def retain(self, policy: RetentionPolicy, in_force: Callable[[], Awaitable[bool]] | None = None) -> Retained:
-        """Apply a retention policy once. Read the policy after loading the stream, so that it is not a predecessor's.
+        """Apply a retention policy once. Read it after loading the stream, or it may be that of a deleted namesake.
 
         - `in_force`: called once the expired segments are chosen. If it returns False, they are kept.
         """

@@ -43,7 +43,7 @@ def issued(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN:
 
 
 def is_from_other_history(segments: Sequence[SegmentMetadata], position: DLSN) -> bool:
-    """Return whether a position's tag contradicts the stream's segments.
+    """Return whether a position's tag shows that it is from segments lost to a restore or re-creation of the stream.
 
     An untagged position beyond the end passes until a tagged segment exists, so a waiting reader checks again.
     """
@@ -58,7 +58,7 @@ def is_from_other_history(segments: Sequence[SegmentMetadata], position: DLSN) -
 
 
 def _first_new_segment(segments: Sequence[SegmentMetadata], position: DLSN) -> int:
-    """Return the number of the first segment that is newer than a position's history. It may not exist yet."""
+    """Return the number of the first segment written after a position became stale. It may not exist yet."""
     tag = position.tag
     assert tag is not None
     newer = (each for each in segments if (each.tag is not None if tag == UNTAGGED else each.ledger_id > tag))
@@ -66,7 +66,7 @@ def _first_new_segment(segments: Sequence[SegmentMetadata], position: DLSN) -> i
 
 
 def first_unseen(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN | None:
-    """Return where the holder of a stale position must continue; None if the position is valid."""
+    """Return where to resume from a position that a restore or re-creation of the stream made stale; None if valid."""
     if not is_from_other_history(segments, position):
         return None
     first = _first_new_segment(segments, position)
@@ -80,7 +80,7 @@ def has_issuer(segments: Sequence[SegmentMetadata], position: DLSN) -> bool:
 
 
 def check_position(segments: Sequence[SegmentMetadata], position: DLSN) -> None:
-    """Raise `StalePositionError` if the position belongs to another history of the stream."""
+    """Raise `StalePositionError` if a metadata restore or a re-creation of the stream invalidated the position."""
     if (resume := first_unseen(segments, position)) is None:
         return
     present = issued(segments, position)
@@ -95,7 +95,7 @@ def check_position(segments: Sequence[SegmentMetadata], position: DLSN) -> None:
 
 
 def is_reached(segments: Sequence[SegmentMetadata], position: DLSN) -> bool:
-    """Whether the stream has, or had, the segment that a position depends on."""
+    """Whether the stream has, or had, the segment of the record just before a position."""
     return _anchor(position) <= (segments[-1].number if segments else 0) and first_unseen(segments, position) is None
 
 

@@ -63,7 +63,8 @@ class WriterCore:
     def checked_row(self, payload: Payload) -> bytes:
         """Return a payload's bytes. Raises `SchemaError` unless it is a row of a schema version known on opening.
 
-        Any other record would fail every typed read: readers rely on a segment's versions being stored before it.
+        Any other record would fail every typed read: readers rely on schema versions being stored before the segments
+        that use them.
         """
         assert self.schema is not None
         data = checked_payload(payload)
@@ -76,7 +77,7 @@ class WriterCore:
         return data
 
     def append_encoded(self, records: EncodedRecords) -> asyncio.Future[Positions]:
-        """Accept records at once. The caller has validated them, bounds their total size, and does not use `reopen`."""
+        """Queue self-encoding records at once. The caller validates them, bounds their size, and must not `reopen`."""
         self.check()
         return self.queue.add_encoded(records).future
 
@@ -142,9 +143,10 @@ class StreamWriter:
         return self._ownership.is_certain
 
     async def confirm_ownership(self) -> None:
-        """Prove that no other writer had opened the stream when this call began. Costs one metadata read.
+        """Check that this writer still owned the stream when the call began. Costs one metadata read.
 
-        Call it before answering from state in memory: that state then reflects every acknowledged record.
+        An application that keeps state derived from the stream in memory should call it before serving a read: success
+        proves that no other writer had opened the stream, so the state misses no acknowledged record.
 
         Raises `NotOwnerError`, or the error that ended the writer. During an outage of the metadata store it raises
         `LockError` or the store's error, and may be called again.
@@ -160,7 +162,7 @@ class StreamWriter:
         return await self._ownership.lost(in_doubt)
 
     def on_ownership_lost(self, callback: LossCallback, *, in_doubt: bool = False) -> None:
-        """Call `callback(error)` once, on the event loop, when `ownership_lost` would return.
+        """Call `callback(error)` once, on the event loop, when the writer loses the stream (`ownership_lost`).
 
         It is not called for `close` or `abort`.
         """

@@ -49,14 +49,14 @@ _Row = tuple[int, int, int, int, bytes]
 
 @contextmanager
 def opened(files: fs.FileSystem, path: str) -> Iterator[pq.ParquetFile]:
-    """Open a file so that page checksums are verified on reading."""
+    """Open a Parquet file so that page checksums are verified on reading."""
     with files.open_input_file(path) as stream:
         yield pq.ParquetFile(stream, page_checksum_verification=True)
 
 
 @contextmanager
 def open_copy(uri: str, rows: int, sums: str | None = None, setting: Setting | None = None) -> Iterator[pq.ParquetFile]:
-    """Open a file and compare its footer with the index. Read errors inside the block become `ArchiveError`."""
+    """Open an offloaded segment's file and check its footer. Read errors inside the block become `ArchiveError`."""
     try:
         files, path = Location.parse(uri, setting).open(setting)
         with opened(files, path) as parquet:
@@ -97,7 +97,7 @@ def first_from(
 
 
 def entries(copy: Offloaded, start: DLSN, *, keyed: bool) -> Iterator[list[tuple[int, StoredRecords]]]:
-    """Yield non-empty lists of entries from `start` on. No entry is split. Raises `ArchiveError`."""
+    """Yield an offloaded segment's entries from `start` on, unsplit and in non-empty lists. Raises `ArchiveError`."""
     if start.segment > copy.segment.number:
         return
     chunk: list[tuple[int, StoredRecords]] = []

@@ -13,8 +13,8 @@ if TYPE_CHECKING:
 def with_copies(live: Sequence[SegmentMetadata], copies: Mapping[int, Offloaded]) -> Sequence[SegmentMetadata]:
     """Return the segments that a reader can read from a ledger or a file, in order.
 
-    A copy's record replaces the live one, whose truncation status describes only the ledger. Load `copies` after
-    `live`: a segment is indexed before it is deleted, so it is then in at least one of the two.
+    The metadata of an offloaded copy replaces the live segment's, whose truncation status describes only the ledger.
+    Load `copies` after `live`: a segment is indexed before it is deleted, so it is then in at least one of the two.
     """
     if not copies:
         return live

@@ -40,7 +40,7 @@ class Binding:
 
     @classmethod
     def to(cls, service_uri: str) -> Binding:
-        """Return the binding for a cluster's metadata service URI. Raises `ConfigurationError`."""
+        """Return the cluster address that a namespace stores for a service URI. Raises `ConfigurationError`."""
         uri = parse_service_uri(service_uri)
         if uri.scheme == "zk":
             return cls(uri.connect_string, uri.path)
@@ -48,7 +48,7 @@ class Binding:
 
 
 def encode_binding(binding: Binding) -> bytes:
-    """Encode a binding as Java does with its default settings."""
+    """Encode the record that names a namespace's cluster, as Java does with its default settings."""
     servers = {"str": binding.servers}
     fields: dict[str, dict[str, Any]] = {"1": servers, "2": {"str": binding.ledgers_path}, "3": {"tf": 1}}
     fields |= {"4": {"tf": 0}, "5": servers, "6": servers, "7": servers, "9": {"i64": 1}}
@@ -56,7 +56,7 @@ def encode_binding(binding: Binding) -> bytes:
 
 
 def decode_binding(data: bytes) -> Binding:
-    """Parse a stored binding. Raises `StreamMetadataError`."""
+    """Parse the record that names a namespace's cluster. Raises `StreamMetadataError`."""
     if not data.startswith(HEAD):
         raise StreamMetadataError(f"{data[:20]!r} is not the start of a namespace binding")
     try:

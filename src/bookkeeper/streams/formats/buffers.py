@@ -40,7 +40,7 @@ def validity(array: pa.Array) -> Mask:
 
 
 def spread(values: pa.Array, valid: Mask) -> pa.Array:
-    """Put the values where `valid` is true, and nulls elsewhere."""
+    """Return an array as long as `valid`, with the values in order where it is true and nulls elsewhere."""
     if len(values) == len(valid):
         return values
     return values.take(wrap(np.maximum(np.cumsum(valid) - 1, 0), valid=valid))
@@ -75,7 +75,7 @@ def data_of(array: pa.Array) -> Bytes:
 
 
 def slices(data: Bytes, starts: Int64s, ends: Int64s) -> pa.Array:
-    """Copy ranges into a binary array. Raises `ValueError` unless they ascend within the buffer."""
+    """Copy each `data[start:end]` into an Arrow binary array. Raises `ValueError` unless ascending and in bounds."""
     bounds = np.zeros(2 * len(starts) + 1, np.int64)
     bounds[1::2], bounds[2::2] = starts, ends
     if bounds[-1] > len(data) or (bounds[1:] < bounds[:-1]).any():
@@ -127,7 +127,7 @@ def scalar(value: bytes) -> pa.Scalar:
 
 
 def join(parts: Sequence[pa.Array | bytes], count: int) -> pa.Array:
-    """Concatenate `count` values element by element. A null counts as empty, and bytes are repeated."""
+    """Concatenate binary arrays of `count` rows, row by row. A null counts as empty; plain bytes go into every row."""
     import pyarrow.compute as pc
 
     if all(isinstance(part, bytes) for part in parts):

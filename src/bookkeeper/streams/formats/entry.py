@@ -7,8 +7,8 @@
     9       4     bytes of the records, as stored
     13      ...   records, perhaps compressed
 
-Segments whose records have a version below 4 have no envelopes: there an entry is its records. Which kind it is cannot
-be seen in the entry.
+Segments with a metadata version below 4 have no envelopes: there an entry is its records. Which kind it is cannot be
+seen in the entry.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ LARGEST_ENTRY = 1_044_480
 
 
 def encode_entry(records: bytes | memoryview, compression: Compression = Compression.NONE) -> bytes:
-    """Wrap encoded records in an entry's envelope."""
+    """Return a ledger entry: a header, followed by the encoded records, optionally compressed."""
     stored = pack(records, compression)
     return b"".join((HEADER.pack(VERSION, compression, len(records), len(stored)), stored))
 

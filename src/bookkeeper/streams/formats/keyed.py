@@ -60,7 +60,7 @@ class KeyedRecord:
     """The timestamp in milliseconds since 1970, or None."""
 
     def encode(self) -> bytes:
-        """Return the payload. Raises `IncorrectParameterError` for a timestamp out of range."""
+        """Encode all fields as one payload. Raises `IncorrectParameterError` for a timestamp out of range."""
         return encode_keyed(self.value, self.key, self.headers, self.event_ms)
 
     @classmethod
@@ -77,7 +77,7 @@ class KeyedRecord:
 def encode_keyed(
     value: bytes | None, key: bytes | None = None, headers: Headers = (), event_ms: int | None = None
 ) -> bytes:
-    """Encode a kv1 payload without creating a `KeyedRecord`."""
+    """Encode a value, key, headers and timestamp as one payload, without creating a `KeyedRecord`."""
     flags = 0
     parts = [b""]
     if event_ms is not None:

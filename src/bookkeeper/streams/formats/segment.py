@@ -1,4 +1,4 @@
-"""The record of a segment in the metadata store (spec streams §4.2).
+"""The encoding of a segment's metadata in the metadata store (spec streams §4.2).
 
 Decimal numbers with `;` between them. The first one packs four fields:
 
@@ -114,7 +114,7 @@ class SegmentMetadata:
 
     @property
     def enveloped(self) -> bool:
-        """Whether its entries have envelopes."""
+        """Whether the segment's entries start with a header that gives their compression and size."""
         return self.version >= FIRST_ENVELOPED
 
     @property
@@ -231,7 +231,7 @@ def decode_segment(data: bytes) -> SegmentMetadata:
 
 
 def _numbers(data: bytes) -> list[int]:
-    """Split a segment record into integers. Raises `SegmentFormatError` with the offset of an invalid field."""
+    """Split segment metadata into integers. Raises `SegmentFormatError` with the offset of an invalid field."""
     text = data.decode("latin-1")
     if _NUMBERS.fullmatch(text):
         return list(map(int, text.split(";")))

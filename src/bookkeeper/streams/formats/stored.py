@@ -82,7 +82,7 @@ class StoredRecords(Sequence[StoredRecord]):
         )
 
     def after(self, first: StoredRecord) -> StoredRecords:
-        """Return these user records, preceded by another record in slot 0."""
+        """Return a copy of an entry's user records with `first`, its leading control record, prepended in slot 0."""
         assert self.flags is None
         return StoredRecords(
             range(len(self) + 1),

@@ -42,7 +42,7 @@ _BOMS = {
 
 
 class InputError(Exception):
-    """A file cannot be read exactly. The caller adds its name."""
+    """An input file cannot be read without losing or altering data. The caller adds the file's name."""
 
     def __init__(self, cause: str, line: int | None = None) -> None:
         super().__init__(cause, line)
@@ -131,7 +131,7 @@ def decoded(chunks: Iterable[bytes], encoding: str | None = None, *, verify: boo
 
 
 def utf8_offset(head: bytes, encoding: str | None) -> int | None:
-    """Return where the text starts in a file that `decoded` would neither decompress nor transcode."""
+    """Return the offset of a file's text after any BOM, or None if it must be decompressed or converted to UTF-8."""
     if compression_of(head) or _encoding_of(head, encoding) not in (None, "utf-8"):
         return None
     return len(codecs.BOM_UTF8) if head.startswith(codecs.BOM_UTF8) else 0

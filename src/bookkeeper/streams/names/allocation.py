@@ -40,7 +40,7 @@ class LedgerFactory(Protocol[L]):
 
 
 class Phase(Enum):
-    """The state of the next ledger's allocation."""
+    """The state of allocating the ledger for a stream's next segment."""
 
     EMPTY = "empty"
     """No ledger is allocated."""
@@ -54,7 +54,7 @@ class Phase(Enum):
 
 
 class Event(Enum):
-    """An input of the allocation's state machine."""
+    """An input of the state machine that allocates the ledger for a stream's next segment."""
 
     MAKE = "make"
     MADE = "made"
@@ -96,11 +96,11 @@ class LedgerAllocator(Generic[L]):
 
     @property
     def has_leftover(self) -> bool:
-        """Whether a former owner's ledger is still to be deleted."""
+        """Whether a ledger that the stream's previous writer allocated and never used is still to be deleted."""
         return self._left is not None
 
     def protect(self, ledger_ids: Iterable[int]) -> None:
-        """Never delete one of these as a leftover. Restored metadata can name a segment's ledger as allocated."""
+        """Never delete these ledgers as unused. Restored metadata can name a segment's ledger as merely allocated."""
         if self._left is not None and self._left in ledger_ids:
             self._left = None
 
@@ -108,7 +108,7 @@ class LedgerAllocator(Generic[L]):
         self.phase = ALLOCATION.after(self.phase, event)
 
     async def allocate(self) -> L:
-        """Return the next ledger, creating it if necessary. Calls must not overlap. Raises `NotOwnerError`."""
+        """Return the next segment's ledger, created if needed. Calls must not overlap. Raises `NotOwnerError`."""
         if self.phase is Phase.READY and self._ready is not None:
             return self._ready
         if self.phase is not Phase.EMPTY:
@@ -157,13 +157,13 @@ class LedgerAllocator(Generic[L]):
         return [Write(self._path, b"", self._version)]
 
     def taken(self, written: Written) -> None:
-        """Record that the handover transaction has committed."""
+        """Record that the transaction that gives the allocated ledger to a segment has committed."""
         self._step(Event.TAKEN)
         self._version = written[self._path]
         self._ready = None
 
     def refused(self, error: BaseException) -> None:
-        """Record that the handover failed. The ledger is reused unless a segment or another owner may have it."""
+        """Record that a segment failed to start. Its ledger is reused unless a segment or another owner may have it."""
         unknown = not isinstance(error, BookKeeperError) or getattr(error, "maybe_applied", False)
         if unknown or isinstance(error, NotOwnerError):
             self._step(Event.LOST)

@@ -36,7 +36,7 @@ class LogHead:
         return self._max_txid.value
 
     async def start(self, number: int, data: bytes, *, handover: Sequence[Operation]) -> Written:
-        """Create the record of an in-progress segment.
+        """Create the metadata record of an in-progress segment.
 
         `handover` removes its ledger from `allocation` in the same transaction, or the next owner would delete it.
 
