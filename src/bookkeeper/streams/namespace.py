@@ -356,7 +356,7 @@ class Namespace:
         return await self.join_staging(begun.path)
 
     async def give_up_staging(self, sink: str, path: str) -> None:
-        """Abandon a run unless it was published, and delete its unpublished ledgers. Idempotent."""
+        """Abandon a staging run unless it was published, and delete its unpublished ledgers. Idempotent."""
         await Collector(self.context).end_run(sink, path)
 
     async def last_published(self, sink: str) -> Marker | None:

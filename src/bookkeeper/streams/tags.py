@@ -20,7 +20,7 @@ from .segments import segments_from
 
 
 def needs_tag(previous: SegmentMetadata | None, ledger_id: int) -> bool:
-    """Whether a new segment's number may have been used before, because it follows a restore or a tagged segment."""
+    """Whether a new segment's number may have been used before: it follows a restore, or another such segment."""
     if previous is not None and previous.tag is not None:
         return True
     same_block = previous is not None and previous.ledger_id >> BLOCK_BITS == ledger_id >> BLOCK_BITS

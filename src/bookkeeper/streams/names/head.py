@@ -68,7 +68,7 @@ class LogHead:
         )
 
     def attach(self, segments: Sequence[tuple[int, bytes]], *, last_txid: int) -> list[Operation]:
-        """Return the operations that append completed segments, given as consecutive numbers with their records.
+        """Return the operations that append completed segments, given as consecutive numbers with their metadata.
 
         This object is outdated once they commit. Raises `StreamStateError` if the first number does not follow.
         """

@@ -163,7 +163,7 @@ class LogLock:
             raise
 
     async def _enter(self) -> Member:
-        """Create this client's member. A cancelled request is undone here, as the store's clean-up takes seconds."""
+        """Create this client's lock node. A cancelled request is undone here, as the store's clean-up takes seconds."""
         request = self._tree.enter(self._directory, partial(member_prefix, self._client), self._client.encode())
         entering = self._runtime.spawn(request, name="stream-lock:enter")
 
@@ -204,7 +204,7 @@ class LogLock:
             await self._until_gone(f"{self._directory}/{ahead[-1]}", member)
 
     async def _until_gone(self, path: str, member: Member) -> None:
-        """Wait until the node at `path` is deleted. Raises `LockError` if `member` expires first."""
+        """Wait until the node at `path` is deleted. Raises `LockError` if this client's lock node expires first."""
         async with asyncio.TaskGroup() as group:
             waiting = [group.create_task(self._gone(path)), group.create_task(member.lost.wait())]
             await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
@@ -230,7 +230,7 @@ class LogLock:
         return None
 
     async def _identity(self, name: str) -> Identity | None:
-        """Return a member's client id and session, or None if it no longer exists."""
+        """Return the client id and session of a contender's lock node, or None if it no longer exists."""
         if (said := identity(name)) is not None:
             return said
         node = await self._tree.get(f"{self._directory}/{name}")

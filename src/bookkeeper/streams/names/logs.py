@@ -1,9 +1,10 @@
 """Create, load, list, delete and rename streams (spec streams §3, §10).
 
-A stream exists once all its records do. One transaction creates those that are missing, which also completes a stream
-that an old client left half created. Loading returns the counters with the versions that an owner's changes need.
+A stream exists once all its metadata records do. One transaction creates those that are missing, which also completes a
+stream that an old client left half created. Loading returns the highest segment number and txid, with the versions that
+an owner's changes need.
 
-Deletion and renaming remove the stream's records in one transaction, together with the caller's lock member. That fails
+Deletion and renaming remove the stream's records in one transaction, together with the caller's lock node. That fails
 while any other client is in the lock, and leaves no moment between unlocking and removal in which a writer could start.
 Streams with longer names below it are not affected.
 
@@ -87,7 +88,7 @@ class Logs:
     # --- one stream ---
 
     async def create(self, name: str, *, exist_ok: bool = False) -> LogRecords:
-        """Create a stream's records and return them. Raises `StreamExistsError`, `NamespaceNotBoundError`."""
+        """Create a stream's metadata and return it. Raises `StreamExistsError`, `NamespaceNotBoundError`."""
         paths = self.paths(name)
         made = False
         while True:
@@ -108,7 +109,7 @@ class Logs:
                     raise NamespaceNotBoundError(f"there is no namespace at {self._namespace}") from None
 
     async def load(self, name: str) -> LogRecords:
-        """Read a stream's current counters and identity. Raises `StreamNotFoundError`, `StreamMetadataError`."""
+        """Read a stream's identity, highest segment and txid. Raises `StreamNotFoundError`, `StreamMetadataError`."""
         paths = self.paths(name)
         root = await self._tree.get(paths.root, fresh=True)
         wanted = (paths.segments, paths.max_txid, paths.allocation, paths.version, paths.lock, paths.read_lock)
@@ -240,7 +241,7 @@ class Logs:
     async def _start_rename(
         self, source: LogPaths, target: LogPaths, lock: Member, intent: bytes, also: Sequence[Operation]
     ) -> bool:
-        """Rename in one transaction if it fits and return True; otherwise commit the first step."""
+        """Rename a stream in one transaction if it fits and return True; else mark both names as being renamed."""
         loaded = await self.load(source.name)
         if await self._tree.get(target.root, fresh=True) is not None:
             raise StreamExistsError(f"stream {target.name} already exists")
@@ -284,7 +285,7 @@ class Logs:
         await self._tree.commit([*last, *also])
 
     async def _unused(self, paths: LogPaths, lock: Member) -> list[tuple[str, Node]]:
-        """Return all records of a stream. Raises `LockError` unless `lock` is held and is the only lock in it."""
+        """Return a stream's metadata nodes. Raises `LockError` unless `lock` is held and is the only lock in it."""
         records = await self._below(paths)
         if not records:
             raise StreamNotFoundError(f"there is no stream {paths.name} in {self._namespace}")
@@ -295,23 +296,23 @@ class Logs:
         return records
 
     async def _removal(self, paths: LogPaths, lock: Member) -> list[Operation]:
-        """Operations that remove a stream's records. Raises `LockError` if others than `lock` are in it."""
+        """Return operations that delete a stream's metadata. Raises `LockError` if it has lock nodes besides `lock`."""
         records = await self._unused(paths, lock)
         removal: list[Operation] = [Delete(path, node.version) for path, node in reversed(records)]
         return [*removal, await self._end_of_truncation(paths, records)]
 
     async def _end_of_truncation(self, paths: LogPaths, records: Sequence[tuple[str, Node]]) -> Operation:
-        """Return the operation that deletes the truncation mark, which makes truncations in progress fail.
+        """Return the operation that deletes a stream's stored truncation position, so that running truncations fail.
 
-        A missing mark is created first. Otherwise a client could create it just before the stream is deleted, and then
-        truncate the next stream of this name.
+        If that node is missing, it is created first. Otherwise a client could create it just before the stream is
+        deleted, and then truncate the next stream of this name.
         """
         mark = paths.truncation(records[0][1].stamp)
         await self._tree.make(mark)
         return Delete(mark)
 
     async def _below(self, paths: LogPaths) -> list[tuple[str, Node]]:
-        """Read all of a stream's records, parents first."""
+        """Read all of a stream's metadata nodes, parents first."""
         found: list[tuple[str, Node]] = []
         level = [paths.root]
         while level:
@@ -327,13 +328,13 @@ class Logs:
 
 
 def _oldest_first(paths: LogPaths, records: Sequence[tuple[str, Node]]) -> list[tuple[str, Node]]:
-    """The segment records in the order of removal, so that an active reader does not find an early end."""
+    """Return the segments' metadata nodes in the order of removal, so that an active reader finds no early end."""
     segments = [each for each in records if each[0].startswith(f"{paths.segments}/")]
     return sorted(segments, key=lambda each: each[0].startswith(paths.segment(INPROGRESS)))
 
 
 def _moves(source: LogPaths, target: LogPaths, records: Sequence[tuple[str, Node]]) -> list[Operation]:
-    """Operations that move records, given parents first. Ephemeral ones are only deleted."""
+    """Return operations that move metadata nodes, parents first, to another stream. Ephemeral ones are only deleted."""
     return [
         *(
             Create(target.root + path.removeprefix(source.root), node.data)

@@ -30,24 +30,24 @@ class Identity(NamedTuple):
 
 
 def member_prefix(client: str, session: int) -> str:
-    """Return a member's name without the sequence number, which the store appends."""
+    """Return the name of a contender's lock node without the sequence number, which the store appends."""
     name = quote_plus(client, safe="*-._").replace("~", "%7E")
     return f"{PREFIX}_{name}_s{session:10d}_"
 
 
 def sequence_number(name: str) -> int:
-    """Return a member's sequence number."""
+    """Return the sequence number in a lock node's name, which gives its place in the queue."""
     number = name.rpartition("_")[2]
     return int(number) if _NUMBER.fullmatch(number) else LAST
 
 
 def in_order(names: Iterable[str]) -> list[str]:
-    """Sort member names in queue order, the owner first."""
+    """Sort the names of a lock's nodes in queue order, the owner first."""
     return sorted(names, key=lambda name: (sequence_number(name), name))
 
 
 def identity(name: str) -> Identity | None:
-    """Parse a member's name. Returns None for an older form, or if the client id contains `_`."""
+    """Parse client id and session from a lock node's name; None for an older form, or a client id that contains `_`."""
     parts = name.split("_")
     if len(parts) != 4 or not (match := _SESSION.fullmatch(parts[2])):
         return None

@@ -61,7 +61,7 @@ async def bind(tree: RecordTree, path: str, binding: bytes, *, replace: bool = F
 
 
 async def resolve(tree: RecordTree, path: str) -> Bound:
-    """Return a namespace's own or inherited binding. Raises `NamespaceNotBoundError`."""
+    """Return the own or inherited record that names a namespace's cluster. Raises `NamespaceNotBoundError`."""
     at = path
     while at != "/":
         node = await tree.get(at, fresh=at == path)
@@ -72,7 +72,7 @@ async def resolve(tree: RecordTree, path: str) -> Bound:
 
 
 async def unbind(tree: RecordTree, path: str, *, force: bool = False) -> None:
-    """Remove a namespace's binding. Raises `NamespaceNotEmptyError` if there are streams, unless forced."""
+    """Remove a namespace's link to its cluster. Raises `NamespaceNotEmptyError` if there are streams, unless forced."""
     listing = await tree.children(path, fresh=True)
     if listing is None:
         raise NamespaceNotBoundError(f"there is no namespace at {path}")
@@ -137,7 +137,7 @@ class NamespaceSettings:
                     raise StreamConflictError(f"the settings at {path} were changed concurrently: {error}") from None
 
     async def for_update(self, stream: str | None = None) -> Versioned[dict[str, Any]]:
-        """Like `get`, but create an empty record if there is none, so that the first `put` can be conditional too."""
+        """Read settings with their version, creating an empty record if needed so that any write can be conditional."""
         path = self._path(stream)
         await self._tree.make(path)
         node = await self._tree.get(path, fresh=True)

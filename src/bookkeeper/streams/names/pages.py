@@ -1,4 +1,4 @@
-"""Pages: the records of consecutive completed segments, stored as one record (spec streams §4.5). No I/O.
+"""Pages: the metadata of consecutive completed segments, stored as one record (spec streams §4.5). No I/O.
 
     ledgers/logrecs_<first number>_<last number>_page    `HEADER`, then one segment record per line
 
@@ -29,7 +29,7 @@ def is_page(name: str) -> bool:
 
 
 def page_numbers(name: str) -> range:
-    """Return the segment numbers of a page, given its name or path. Raises `StreamMetadataError`."""
+    """Return the segment numbers in the name or path of a multi-segment metadata node. Raises `StreamMetadataError`."""
     match = _NAME.search(name)
     if match is None or match[1] > match[2]:
         raise StreamMetadataError(f"{name} is not a valid name for a segment page")
@@ -37,7 +37,7 @@ def page_numbers(name: str) -> range:
 
 
 def count_segments(names: Sequence[str]) -> int:
-    """Return how many segments a listing stands for."""
+    """Count the segments that these metadata node names stand for. A page node holds many."""
     pages = filter(is_page, names) if SUFFIX in "".join(names) else ()  # most lists have none
     return len(names) + sum(len(page_numbers(name)) - 1 for name in pages)
 
@@ -47,7 +47,7 @@ def encode_page(records: Sequence[bytes]) -> bytes:
 
 
 def segment_records(name: str, data: bytes) -> list[bytes]:
-    """Return the segment records in one child of the segment list. Raises `StreamMetadataError`."""
+    """Return the encoded metadata of each segment that one metadata node holds. Raises `StreamMetadataError`."""
     if not is_page(name):
         return [data]
     header, *records = data.split(b"\n")

@@ -1,4 +1,4 @@
-"""The paths of a stream's metadata records, and the encoding of its counters (spec streams §3, §4.1). No I/O.
+"""The paths of a stream's metadata records, and the encoding of their numbers (spec streams §3, §4.1). No I/O.
 
 <namespace>/<name>/<default>       the stream; below it
   maxtxid                          highest txid of completed segments, decimal
@@ -59,7 +59,7 @@ _NUMBERED = re.compile(r"logrecs_(\d+)|logrecs_[^_]*_[^_]*_(\d+)_[^_]*_[^_]*", r
 
 @dataclass(frozen=True, slots=True)
 class LogPaths:
-    """Paths of one stream's records."""
+    """The paths of one stream's nodes in the metadata store."""
 
     namespace: str
     name: str
@@ -124,7 +124,7 @@ class LogPaths:
         return f"{self.subscriber(name)}/readLock"
 
     def truncation(self, life: int) -> str:
-        """Return the path of the truncation mark. `life`, the stamp of `root`, differs for a recreated stream."""
+        """Return the path that stores how far the stream is truncated. `life` is an id that changes on re-creation."""
         return f"{self.namespace}/.retention/{quote(self.name, safe='')}.{life}"
 
     def offload(self, life: int) -> str:
@@ -135,7 +135,7 @@ class LogPaths:
         return f"{self.segments}/{name}"
 
     def records(self) -> dict[str, bytes]:
-        """Return the paths and data of a new stream's records, parents first."""
+        """Return the paths and data of a new stream's metadata nodes, parents first."""
         above = self.name.split("/")
         ancestors = [f"{self.namespace}/{'/'.join(above[:count])}" for count in range(1, len(above) + 1)]
         return {
@@ -160,7 +160,7 @@ def completed_name(number: int) -> str:
 
 
 def names_of_interest_to_a_writer(names: Iterable[str]) -> list[str]:
-    """Select the records that a writer builds on: those in progress, the newest completed, and any without a number."""
+    """Select the segment names that a writer needs: those in progress, the newest completed, and unnumbered ones."""
     kept, last, highest = set(), "", -1
     known = list(names)
     for name in known:
@@ -178,7 +178,7 @@ def names_of_interest_to_a_writer(names: Iterable[str]) -> list[str]:
 
 
 def check_layout(data: bytes, paths: LogPaths) -> None:
-    """Raise `StreamMetadataError` unless a stream with this version record may be used."""
+    """Raise `StreamMetadataError` if a stream's `version` node shows an unknown layout or an unfinished rename."""
     if data.startswith(RENAMING):
         names = data.removeprefix(RENAMING).decode(errors="replace").split(" ")
         raise StreamMetadataError(
@@ -207,7 +207,7 @@ def parse_max_txid(data: bytes) -> int:
 
 
 def parse_allocation(data: bytes, path: str) -> int | None:
-    """Parse the id of the allocated ledger; None if there is none. Raises `StreamMetadataError`."""
+    """Parse the id of the ledger allocated for the next segment, if any. Raises `StreamMetadataError`."""
     if not data:
         return None
     if not _NUMBER.fullmatch(data):

@@ -1,14 +1,14 @@
 """Reads and caches a stream's segment list (spec streams §9.2).
 
-A segment record is never updated in place: one transaction deletes it and creates another. So cached data stays valid
-while its name is listed, unless the record was replaced between two listings. A listing counts creations and deletions.
-If that count exceeds the names that came or went, or if the stream was recreated, the cache is dropped.
+A segment's metadata record is never updated in place: one transaction deletes it and creates another. So cached data
+stays valid while its name is listed, unless the record was replaced between two listings. A listing counts creations
+and deletions. If that count exceeds the names that came or went, or if the stream was recreated, the cache is dropped.
 
 A record can vanish between listing and reading, usually because its segment was completed under another name. The
 result would then be inconsistent, so the next listing is used instead.
 
-A record holds one segment, or many if it is a page (`pages`). With a focus, only the records near it are read
-(`windows`).
+A record holds one segment, or many if it is a page (`pages`). A caller may ask for only the records near one segment,
+the *focus* (`windows`).
 """
 
 from __future__ import annotations
@@ -46,13 +46,13 @@ def segment_limit() -> int:
 
 
 def paging_threshold(tree: RecordTree) -> int:
-    """Return the number of segments beyond which old ones are paged: about as many as Java's client can list."""
+    """Return the segment count beyond which old segments share metadata nodes: about what Java's client can list."""
     return max(ZOOKEEPER_SEGMENTS, (tree.limits.bytes or 0) // LISTED_BYTES)
 
 
 @dataclass(frozen=True, slots=True)
 class SegmentCodec(Generic[S]):
-    """The functions that decode, number and sort segment records."""
+    """The functions that decode, number and sort segment metadata."""
 
     decode: Callable[[bytes], S]
     number: Callable[[S], int]
@@ -65,11 +65,11 @@ CODEC = SegmentCodec(decode_segment, number=lambda segment: segment.number, orde
 
 
 class _Vanished(Exception):
-    """A listed record no longer exists."""
+    """A segment's metadata node was deleted between listing and reading it."""
 
 
 class SegmentList(Generic[S]):
-    """A cache of one stream's segment records, validated against each listing."""
+    """A cache of one stream's segment metadata, validated each time the segments are listed."""
 
     def __init__(self, tree: RecordTree, paths: LogPaths, codec: SegmentCodec[S]) -> None:
         self._tree = tree
@@ -88,7 +88,7 @@ class SegmentList(Generic[S]):
         """Records that were read so far."""
 
     def for_writer(self) -> SegmentList[S]:
-        """Return an independent list that starts with this one's cache, but reads the newest records again.
+        """Return an independent copy of this segment cache that reads the newest segments' metadata again.
 
         A writer builds on those, and a rollback of the store can replace them without showing in the listing.
         """
@@ -103,8 +103,8 @@ class SegmentList(Generic[S]):
     ) -> list[S]:
         """Return the current segments in order. Raises `StreamNotFoundError`; `StreamStateError` for a gap.
 
-        - `interest`: selects records by name. The result may have gaps, and is not cached.
-        - `focus`: the result may be a `Window`.
+        - `interest`: selects metadata nodes by name. The result may have gaps, and is not cached.
+        - `focus`: the result may be a `Window`: only the segments near this one.
         """
         for _ in range(LISTINGS):
             listing = await self._tree.children(self._paths.segments, fresh=True)
@@ -124,7 +124,7 @@ class SegmentList(Generic[S]):
         raise StreamStateError(f"the segments of stream {self._paths.name} change faster than they can be read")
 
     async def named(self) -> dict[str, list[S]]:
-        """Return the current segments in order, grouped by record name. Raises as `refresh`."""
+        """Return the current segments in order, grouped by the name of their metadata node. Raises as `refresh`."""
         await self.refresh()
         return self._in_order(self._known)
 
@@ -140,7 +140,7 @@ class SegmentList(Generic[S]):
                     yield found
 
     async def _update(self, listing: Listing, focus: Focus | None) -> list[S] | None:
-        """Return the segments of a listing, or None if a record vanished before it was read."""
+        """Return the listed segments, or None if one's metadata node vanished before it was read."""
         self._forget_changed(listing)
         self._listing = None  # until all is read
         try:

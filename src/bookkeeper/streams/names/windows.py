@@ -1,7 +1,7 @@
 """Windows: the few consecutive segments of a long stream that an operation needs (spec streams §9.2). No I/O.
 
-A record's name gives its segment numbers, so a listing alone shows the order and the absence of gaps. Streams that are
-short, or whose names do not show this, are always read whole.
+A metadata node's name gives its segment numbers, so a listing alone shows the order and the absence of gaps. Streams
+that are short, or whose names do not show this, are always read whole.
 """
 
 from __future__ import annotations
@@ -53,14 +53,14 @@ class Window(list[S]):
 
 
 def numbers_of(name: str) -> range:
-    """Return the segment numbers of a record, or an empty range if its name has an older form."""
+    """Return the segment numbers in a metadata node's name, or an empty range if the name has an older form."""
     if _NAME.fullmatch(name) is None:
         return range(0)
     return page_numbers(name) if is_page(name) else range(number := int(name[-18:]), number + 1)
 
 
 def by_number(names: Sequence[str]) -> list[str] | None:
-    """Order a sorted listing by segment number. Returns None if it has to be read whole."""
+    """Order sorted segment node names by number; None if they are few, or do not show a sequence without gaps."""
     in_progress = bisect_left(names, COMPLETED)
     completed = names[in_progress:]
     if len(completed) <= SHORT or in_progress >= MARGIN or not _LENGTHS.issuperset(map(len, completed)):
@@ -73,7 +73,7 @@ def by_number(names: Sequence[str]) -> list[str] | None:
 
 
 def index_of(ordered: Sequence[str], number: int) -> int:
-    """Return the index of the first record that has this segment or a later one, else the length."""
+    """Return the index of the first metadata node that has this segment or a later one, else the length."""
     return bisect_left(ordered, True, key=lambda name: numbers_of(name).stop > number)
 
 

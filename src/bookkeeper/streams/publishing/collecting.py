@@ -1,8 +1,9 @@
 """Deletes the unpublished ledgers of staging runs that have ended (spec streams §15.7).
 
-A token that remains in a published or abandoned run names a ledger that will never be a segment. The ledger is deleted
-first, then the token, then the run. An open run is abandoned once another run has published its epoch, or after a long
-time without a heartbeat.
+A run is a set of ledgers written for one publish, each registered by a metadata node, its *token*. A token that remains
+in a published or abandoned run names a ledger that will never be a segment. The ledger is deleted first, then the
+token, then the run. An open run is abandoned once another run has published its epoch, or after a long time without a
+heartbeat.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ class Collector:
         return Collected(self._finished, self._given_up, self._ledgers)
 
     async def collect_sink(self, sink: str, now_ms: int) -> None:
-        """Clean up one sink's staging runs. Reads its marker after each run, to see whether that run is published."""
+        """Clean up one sink's staging runs. Rereads its latest publish after each run, to see if that run is in it."""
         path = f"{sink_path(self._namespace, sink)}/{STAGING}"
         listing = await self._tree.children(path, fresh=True)
         for name in () if listing is None else listing.names:
@@ -78,7 +79,7 @@ class Collector:
             await self._clean_unless_publishing(run, marker)
 
     async def end_run(self, sink: str, path: str) -> None:
-        """Abandon a run unless it was published, and delete its unpublished ledgers. Idempotent."""
+        """Abandon a staging run unless it was published, and delete its unpublished ledgers. Idempotent."""
         for _ in range(MAX_ATTEMPTS):
             try:
                 run = await load_run(self._tree, path)
@@ -90,19 +91,19 @@ class Collector:
         raise StreamConflictError(f"run {path} has too many concurrent changes; try again")
 
     async def _clean_unless_publishing(self, run: Run, marker: Marker | None) -> None:
-        """Delete an ended run unless it is still being published. `marker` must have been read after the run."""
+        """Delete an ended staging run unless it is still being published. Read `marker` after the run."""
         if marker is not None and marker.state is State.PUBLISHING and run.name in (marker.run, marker.staged):
             return  # its ledgers are still becoming segments
         await self._clean(run.path)
 
     async def _give_up(self, run: Run, marker: Marker | None, now_ms: int) -> bool:
-        """Abandon an open run if it is superseded or has timed out; return whether this call did."""
+        """Abandon an open staging run if its epoch is published or it has timed out; return whether this call did."""
         same = marker is not None and run.query == marker.query
         late = same and marker is not None and run.epoch <= marker.epoch
         return (late or now_ms - run.time > self._lost_after_ms) and await self._sweep(run)
 
     async def _sweep(self, run: Run) -> bool:
-        """Mark a run as abandoned. Returns False if a heartbeat or another client has changed its record."""
+        """Mark a staging run as abandoned. Returns False if a heartbeat or another client has changed its record."""
         try:
             await self._tree.commit((run.becoming(RunState.SWEPT),))
         except (RecordChanged, NoSuchRecord):
@@ -111,7 +112,7 @@ class Collector:
         return True
 
     async def _clean(self, run: str) -> None:
-        """Delete an ended run's remaining ledgers, tokens and record."""
+        """Delete an ended staging run's unpublished ledgers and all its metadata."""
         listing = await self._tree.children(run, fresh=True)
         for name in () if listing is None else listing.names:
             token = None if name.startswith(PART) else await self._tree.get(f"{run}/{name}")

@@ -1,4 +1,4 @@
-"""Drafts of segments, and the numbers and transaction ids that publishing assigns (spec streams §15.7). No I/O.
+"""Drafts (closed ledgers awaiting publication) and the ids that they get as segments (spec streams §15.7). No I/O.
 
 Entries do not contain segment numbers or sequence ids, so any client can fill a ledger that becomes a segment later.
 They do contain transaction ids. A writer that cannot know these, because others may publish first, writes 0. The
@@ -57,7 +57,7 @@ class SegmentDraft:
 
     @property
     def stamped(self) -> bool:
-        """Whether its records have transaction ids of their own."""
+        """Whether the ledger's records have their own transaction ids, instead of getting one when published."""
         return self.first_txid is not None
 
     def to_json(self) -> dict[str, Any]:
@@ -66,7 +66,7 @@ class SegmentDraft:
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> Self:
-        """Restore a draft from `to_json`. Raises `StreamMetadataError`."""
+        """Restore the description of an unpublished segment from a dictionary. Raises `StreamMetadataError`."""
         try:
             return cls(**data)
         except (TypeError, IncorrectParameterError) as error:
@@ -74,7 +74,7 @@ class SegmentDraft:
 
 
 def check_drafts(drafts: Drafts) -> None:
-    """Raise `IncorrectParameterError` if a ledger occurs twice or a stream has no drafts."""
+    """Raise `IncorrectParameterError` if a publish names a ledger twice, or a stream without any ledger."""
     ledgers = [draft.ledger_id for some in drafts.values() for draft in some]
     if not all(drafts.values()):
         raise IncorrectParameterError("there is nothing to publish for one of the streams")
@@ -85,7 +85,7 @@ def check_drafts(drafts: Drafts) -> None:
 def place(
     state: StreamState, drafts: Sequence[SegmentDraft], now_ms: int, *, decided: bool = False
 ) -> list[SegmentMetadata]:
-    """Return the segments that drafts become at the end of a stream whose segments are all completed.
+    """Return the segments that unpublished ledgers become at the end of a stream whose segments are all completed.
 
     - `decided`: the publish is already committed, so transaction ids that have become too low are raised.
 
@@ -112,7 +112,7 @@ def place(
 
 
 def _stamp(draft: SegmentDraft, floor: int, now_ms: int, decided: bool) -> tuple[int, int]:
-    """Return a draft's first and last transaction id, given the stream's highest id `floor`."""
+    """Return an unpublished segment's first and last transaction id, given the stream's highest id `floor`."""
     if draft.first_txid is None or draft.last_txid is None:
         stamp = max(floor, now_ms)
         return stamp, stamp
@@ -125,7 +125,7 @@ def _stamp(draft: SegmentDraft, floor: int, now_ms: int, decided: bool) -> tuple
 
 
 def already_there(state: StreamState, drafts: Sequence[SegmentDraft]) -> tuple[int, int] | None:
-    """Return the first and last segment number if these drafts are already published, else None.
+    """Return the first and last segment number if these ledgers are already published, else None.
 
     Raises `IncorrectParameterError` if that is true of some of them only.
     """

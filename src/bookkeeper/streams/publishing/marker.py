@@ -74,7 +74,7 @@ class Decision(StrEnum):
 
 
 def decide(marker: Marker | None, key: PublishKey, *, reset: bool = False) -> Decision:
-    """Decide whether to publish an epoch. Raises `EpochConflictError` if that would lose or repeat records.
+    """Decide whether to publish a sink's batch. Raises `EpochConflictError` if that would lose or repeat records.
 
     - `reset`: another query takes the sink over, and its epochs start again. Without a query, anything but a repeat of
       the last publish is published.
@@ -107,13 +107,13 @@ def _differ(one: str | None, other: str | None) -> bool:
 
 
 def encode_marker(marker: Marker) -> bytes:
-    """Encode a marker as JSON."""
+    """Encode the record of a sink's latest publish as JSON."""
     values = {each.name: getattr(marker, each.name) for each in fields(marker)}
     return json.dumps({"v": FORMAT, **values}, sort_keys=True, separators=(",", ":")).encode()
 
 
 def decode_marker(data: bytes, path: str) -> Marker:
-    """Parse a stored marker. Raises `StreamMetadataError`."""
+    """Parse the stored record of a sink's latest publish. Raises `StreamMetadataError`."""
     try:
         found = json.loads(data)
         if found.pop("v") != FORMAT:

@@ -1,8 +1,9 @@
-"""Appends drafts to streams as segments, exactly once (spec streams §15.7).
+"""Appends closed ledgers (*drafts*) to streams as segments, exactly once (spec streams §15.7).
 
 The publisher locks and recovers the target streams. One transaction then creates the segments, and updates the streams'
-counters, the sink's marker and the run with its tokens. Any concurrent change fails the whole transaction, and the
-publisher starts again. So safety depends neither on the locks nor on when a client crashes.
+highest segment number and txid, the sink's *marker* (its latest publish) and the staging *run* that lists the ledgers.
+Any concurrent change fails the whole transaction, and the publisher starts again. So safety depends neither on the
+locks nor on when a client crashes.
 
 A publish too large for one transaction uses an *intent*. The drafts are stored in parts, and one transaction takes the
 run and points the marker to them: that is the commit point. Each part is then published by a transaction that also
@@ -96,12 +97,12 @@ class _Intent:
 
     @property
     def parts(self) -> str:
-        """The path of the run that stores the parts."""
+        """The metadata path below which the publish's segments are stored, in parts of one transaction each."""
         return run_path(self.path, self.marker.epoch, self.marker.run)
 
 
 class Publisher:
-    """Publishes into the streams of one namespace."""
+    """Appends closed ledgers as segments to the streams of one namespace, exactly once."""
 
     def __init__(self, context: NamespaceContext) -> None:
         self._tree = context.tree
@@ -120,7 +121,7 @@ class Publisher:
         lock_timeout: float | None,
         supersede: bool = False,
     ) -> Published:
-        """Publish drafts, retrying after conflicts. `Namespace.publish_segments` gives the arguments and errors."""
+        """Append ledgers to streams, retrying after conflicts. Arguments and errors: `Namespace.publish_segments`."""
         self._check_run(drafts, key, run)
         check_drafts(drafts)
         if not drafts and key is None:
@@ -155,7 +156,7 @@ class Publisher:
         raise StreamConflictError(f"{', '.join(drafts)}: too many concurrent changes: {refused}")
 
     def _check_run(self, drafts: Drafts, key: PublishKey | None, run: str | None) -> None:
-        """Raise `IncorrectParameterError` if staged drafts come without their run, or the run is not the key's."""
+        """Raise `IncorrectParameterError` if staged ledgers lack their staging run, or its sink or epoch is wrong."""
         if run is None:
             if any(draft.staged for some in drafts.values() for draft in some):
                 raise IncorrectParameterError("these drafts belong to a run: pass it as staging")
@@ -163,7 +164,7 @@ class Publisher:
             raise IncorrectParameterError(f"run {run} belongs to another sink or epoch")
 
     async def load(self, sink: str) -> tuple[Marker | None, Version | None]:
-        """Return a sink's marker and its version. Raises `StreamMetadataError`."""
+        """Return the record of a sink's latest publish, and its version. Raises `StreamMetadataError`."""
         path = sink_path(self._namespace, sink)
         node = await self._tree.get(path, fresh=True)
         if node is None:
@@ -184,7 +185,7 @@ class Publisher:
             yield locks
 
     async def _check_ledgers(self, drafts: Drafts) -> None:
-        """Check that each ledger exists and matches its draft. Raises `IncorrectParameterError`, `StagingLostError`."""
+        """Check that each ledger exists and ends as declared. Raises `IncorrectParameterError`, `StagingLostError`."""
 
         async def check(draft: SegmentDraft) -> None:
             try:
@@ -204,7 +205,7 @@ class Publisher:
     # --- one publish, by the owner of its streams ---
 
     async def _publish(self, order: _Attempt, locks: Locks) -> Published | None:
-        """Try once to publish, under the locks. Returns None to retry. Raises `RecordRefused` on a conflict."""
+        """Try once to publish into locked streams. Returns None to retry. Raises `RecordRefused` on a conflict."""
         now_ms = self._runtime.wall_ms()
         operations, streams = await self._attach(
             order.drafts, locks, now_ms, decided=False, keyed=order.key is not None
@@ -273,11 +274,11 @@ class Publisher:
         return Marker(key.epoch, self.new_run(), staged, key.fingerprint, key.query, streams=streams, time=now_ms)
 
     def new_run(self) -> str:
-        """Return a random name for a run."""
+        """Return a random name for a staging run or an attempt to publish."""
         return f"{self._runtime.random('publish').getrandbits(64):016x}"
 
     def _closing(self, order: _Attempt, marker: Marker | None, run: Run | None) -> list[Operation]:
-        """Return the operations that update the marker and end the run in the publishing transaction."""
+        """Return the operations by which a publishing transaction records the sink's epoch and ends the staging run."""
         closing: list[Operation] = []
         if order.key is not None and marker is not None and order.version is not None:
             closing.append(Write(sink_path(self._namespace, order.key.sink), encode_marker(marker), order.version))
@@ -289,7 +290,7 @@ class Publisher:
     # --- publishing in parts ---
 
     async def _intend(self, order: _Attempt, marker: Marker, run: Run | None) -> None:
-        """Store the drafts in parts and commit to publishing them. Raises `RecordRefused` on a concurrent change."""
+        """Store a large publish in transaction-sized parts and commit to it. Raises `RecordRefused` on a conflict."""
         assert order.key is not None
         assert order.version is not None
         sink = sink_path(self._namespace, order.key.sink)
@@ -302,7 +303,7 @@ class Publisher:
         await self._tree.commit([Write(sink, encode_marker(intent), order.version), *taken])
 
     def _parts(self, drafts: Drafts, run: str) -> list[bytes]:
-        """Split the drafts into encoded parts that each fit one transaction."""
+        """Split the segments to publish into encoded parts that each fit one transaction."""
         pairs = [(name, draft) for name, some in sorted(drafts.items()) for draft in some]
         size = next(
             size
@@ -313,7 +314,7 @@ class Publisher:
         return [json.dumps([[name, draft.to_json()] for name, draft in portion]).encode() for portion in portions]
 
     def _fits_transaction(self, pairs: Sequence[tuple[str, SegmentDraft]], run: str) -> bool:
-        """Return whether these drafts certainly fit one transaction."""
+        """Return whether publishing these segments certainly fits one metadata transaction."""
         longest = max(len(name) for name, _ in pairs)
         path = f"{self._namespace}/{'x' * longest}/<default>/ledgers/logrecs_{0:018d}"
         each: list[Operation] = [Create(path, bytes(200)), Delete(token_path(run, 0))]
@@ -321,7 +322,7 @@ class Publisher:
         return self._tree.limits.hold(each * len(pairs) + spare * len({name for name, _ in pairs}))
 
     async def finish(self, sink: str, lock_timeout: float | None, locks: Locks | None = None) -> bool:
-        """Publish the remaining parts of a sink's committed intent; return whether there was one.
+        """Finish a sink's committed publish that takes several transactions; return whether there was one.
 
         - `locks`: those of the streams, if the caller has them.
 
@@ -349,7 +350,7 @@ class Publisher:
         raise StreamConflictError(f"sink {sink}: too many concurrent changes, or a part of its publish is missing")
 
     async def _part(self, run: str, number: int) -> dict[str, list[SegmentDraft]] | None:
-        """Read the drafts of one part. Returns None if another client has finished the intent and deleted it."""
+        """Read the segments in one part of a large publish; None if another client has finished and deleted it."""
         path = part_path(run, number)
         node = await self._tree.get(path, fresh=True)
         if node is None:
@@ -363,7 +364,7 @@ class Publisher:
         return drafts
 
     async def _publish_part(self, intent: _Intent, drafts: Drafts, locks: Locks) -> bool:
-        """Publish one part, or return False if another client has. Raises `RecordRefused` on a concurrent change."""
+        """Commit one part of a large publish; False if another client has. Raises `RecordRefused` on a conflict."""
         operations, streams = await self._attach(drafts, locks, self._runtime.wall_ms(), decided=True)
         if operations is None:
             return False

@@ -41,7 +41,7 @@ class Staging:
         self._ledgers = ledgers
 
     async def open_segment(self, stream: str, policy: WritePolicy | None = None) -> StagedSegment:
-        """Start a draft segment for a stream, in a new ledger with the stream's replication.
+        """Start an unpublished segment for a stream, in a new ledger with the stream's replication.
 
         Only the entry size and compression of `policy` apply. Raises `StagingLostError` if the run has ended, and the
         errors of `create_ledger`.
@@ -74,7 +74,7 @@ class Staging:
     async def merge(
         self, stream: str, drafts: Sequence[SegmentDraft], policy: WritePolicy | None = None
     ) -> SegmentDraft:
-        """Copy several drafts of this run into one, in order.
+        """Copy several unpublished segments of this staging run into one, in order.
 
         Unpublished originals are deleted with the run. Raises as `open_segment` and `StagedSegment`,
         `CorruptEntryError`, and read errors.
@@ -94,12 +94,12 @@ class Staging:
             return await merged.finish()
 
     async def beat(self, after: float = 0.0) -> None:
-        """Send a heartbeat for a long run, unless one was sent within `after` seconds. Raises `StagingLostError`."""
+        """Renew the staging run's heartbeat, unless one was sent within `after` seconds. Raises `StagingLostError`."""
         await beat(self._tree, self.path, self._runtime.wall_ms(), after * 1000)
 
 
 class StagedSegment:
-    """The writer of a draft. Leaving its `async with` block without `finish` deletes the ledger.
+    """Writes a draft, an unpublished segment. Leaving its `async with` block without `finish` deletes the ledger.
 
     Make one call at a time. After a failure, start a new draft.
     """
@@ -115,7 +115,7 @@ class StagedSegment:
 
     @property
     def ledger_id(self) -> int:
-        """The id of the draft's ledger."""
+        """The id of the unpublished segment's ledger."""
         return self._ledger.id
 
     @property
@@ -183,7 +183,7 @@ class StagedSegment:
             self._last.add_done_callback(_retrieve)
 
     async def finish(self) -> SegmentDraft:
-        """Store all records, close the ledger and return the draft.
+        """Store all records, close the ledger and return its description for `publish_segments`.
 
         Raises `TransmitError`; `StreamClosedError` if it has no records.
         """

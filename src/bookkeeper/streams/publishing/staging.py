@@ -2,7 +2,7 @@
 
     <namespace>/.sinks/<sink>/staging/<epoch>-<run>      {"query": "...", "state": "open", "time": ms, "v": 1}
       <ledger, 18 digits>                                a token: the ledger belongs to the run if it has this mark
-      part-<6 digits>                                    drafts of an intent
+      part-<6 digits>                                    segments of a publish that takes several transactions
 
 The run's state applies to all its ledgers. Tokens can be added only while it is open. Publishing makes it *taken* and
 clean-up makes it *swept*, both by compare-and-set, so a late publisher and a collector never both succeed.
@@ -62,17 +62,17 @@ class Run:
         return self.path.rpartition("-")[2]
 
     def becoming(self, state: RunState) -> Write:
-        """Return the compare-and-set that changes the run's state."""
+        """Return the compare-and-set that changes the staging run's state."""
         return Write(self.path, encode_run(replace(self, state=state)), self.version)
 
 
 def sink_path(namespace: str, sink: str) -> str:
-    """Return the path of a sink's marker, below which its runs are stored."""
+    """Return the metadata path that records a sink's latest publish, and below which its staging runs are stored."""
     return f"{namespace}/{SINKS}/{quote(sink, safe='')}"
 
 
 def run_path(sink: str, epoch: int, name: str) -> str:
-    """Return the path of a run, given the path of its sink."""
+    """Return the path of a staging run, given the path of its sink."""
     return f"{sink}/{STAGING}/{epoch}-{name}"
 
 
@@ -90,7 +90,7 @@ def encode_run(run: Run) -> bytes:
 
 
 async def load_run(tree: RecordTree, path: str) -> Run:
-    """Read a run's record. Raises `StagingLostError` if there is none, `StreamMetadataError`."""
+    """Read a staging run's metadata. Raises `StagingLostError` if there is none, `StreamMetadataError`."""
     node = await tree.get(path, fresh=True)
     if node is None:
         raise StagingLostError(f"run {path} no longer exists: it was published or abandoned")
@@ -117,7 +117,7 @@ async def begin_run(tree: RecordTree, sink: str, epoch: int, name: str, query: s
 
 
 async def join_run(tree: RecordTree, sink: str, epoch: int, name: str, query: str | None, now_ms: int) -> Run:
-    """Return the run of this name, creating it if necessary. Raises `StagingLostError` if it has ended."""
+    """Return the staging run of this name, creating it if necessary. Raises `StagingLostError` if it has ended."""
     try:
         return await begin_run(tree, sink, epoch, name, query, now_ms)
     except StreamConflictError:
@@ -125,7 +125,7 @@ async def join_run(tree: RecordTree, sink: str, epoch: int, name: str, query: st
 
 
 async def open_run(tree: RecordTree, path: str) -> Run:
-    """Read the record of a run that must be open. Raises `StagingLostError` otherwise."""
+    """Read a staging run's metadata. Raises `StagingLostError` if the run was published or abandoned."""
     run = await load_run(tree, path)
     if run.state is not RunState.OPEN:
         raise StagingLostError(f"run {path} is {run.state}: it can no longer be extended or published")
@@ -133,7 +133,7 @@ async def open_run(tree: RecordTree, path: str) -> Run:
 
 
 async def add_token(tree: RecordTree, path: str, ledger_id: int, mark: bytes = b"") -> None:
-    """Register a ledger with a run, before the ledger is created. Raises `StagingLostError`."""
+    """Register a ledger with a staging run, before the ledger is created. Raises `StagingLostError`."""
     for _ in range(MAX_ATTEMPTS):
         run = await open_run(tree, path)
         try:
@@ -145,7 +145,7 @@ async def add_token(tree: RecordTree, path: str, ledger_id: int, mark: bytes = b
 
 
 async def beat(tree: RecordTree, path: str, now_ms: int, after_ms: float = 0.0) -> None:
-    """Record a run's heartbeat, unless the last one is within `after_ms`. Raises `StagingLostError`."""
+    """Record a staging run's heartbeat, unless the last one is within `after_ms`. Raises `StagingLostError`."""
     for _ in range(MAX_ATTEMPTS):
         run = await open_run(tree, path)
         if now_ms - run.time < after_ms:

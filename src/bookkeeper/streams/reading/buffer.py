@@ -71,7 +71,7 @@ class Cursor:
             return self._queued + length_hint(self._records)
 
     def reset(self, start: StartAt | None = None) -> None:
-        """Drop the buffer, and move to `start` if given."""
+        """Discard the prefetched records, and move the reader to `start` if given."""
         with self._lock:
             self._batches.clear()
             self._queued = 0
@@ -81,7 +81,7 @@ class Cursor:
             self.epoch += 1
 
     def resolved(self, start: StartAt, position: DLSN, min_txid: int) -> None:
-        """Replace `start` with an equivalent position, unless the cursor has moved."""
+        """Replace a start such as a time with the position that it resolved to, unless the reader has moved."""
         with self._lock:
             if self.position == start:
                 self.at, self.min_txid = position, min_txid
@@ -135,10 +135,10 @@ class Cursor:
 
 
 class Prefetcher:
-    """Fills a cursor's buffer on demand, in a task that outlives the callers' waits."""
+    """Fetches records ahead of a reader on demand, in a task that survives cancelled and timed-out reads."""
 
     def __init__(self, cursor: Cursor, scan: Callable[[int, Callable[[], None]], Batches]) -> None:
-        """Prepare a scan. `scan` gets the epoch, and a function to call before it waits for new records."""
+        """`scan` yields the batches. It gets the cursor's reset count, and a function to call before each wait."""
         self.epoch = cursor.epoch
         self.ended = False
         self.error: Exception | None = None
@@ -157,7 +157,7 @@ class Prefetcher:
         self._changed.set()
 
     async def more(self) -> None:
-        """Start prefetching if idle, and wait for progress. While `exhausted`, call only if the buffer is empty."""
+        """Start prefetching if idle, and wait for progress. While `exhausted`, take all fetched records first."""
         if self._task is None or self._task.done():
             self._task = asyncio.ensure_future(self._fill())
         self._changed.clear()

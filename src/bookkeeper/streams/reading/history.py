@@ -34,7 +34,7 @@ ARCHIVE_SEEK_ENTRIES = 32
 
 @dataclass(frozen=True, slots=True)
 class Catalog:
-    """Access to a stream's metadata other than its segments: offload index, truncation mark, codec and schema."""
+    """A stream's metadata other than its segment list: offloaded files, truncation position, codec and schema."""
 
     runtime: Runtime
     offloads: OffloadIndex
@@ -125,7 +125,7 @@ class History:
         raise error
 
     async def archived(self, segment: SegmentMetadata, start: DLSN, error: BKError) -> Entries:
-        """Yield entries from the file of a segment whose ledger failed with `error`."""
+        """Yield entries from the offloaded file of a segment whose ledger failed with `error`."""
         runtime, copy = await self._copy(segment, error)
         if start < copy.segment.first:
             raise error
@@ -221,9 +221,9 @@ class History:
 
 
 def _decides(window: Window[SegmentMetadata], position: DLSN) -> bool:
-    """Whether a partial list has a position's segment and the previous one, and shows it neither stale nor truncated.
+    """Whether a partial segment list has a position's segment and the one before, and shows it valid and retained.
 
-    A window at the start of the stream may have truncated segments, if it also has the first retained one.
+    A partial list at the start of the stream may have truncated segments, if it also has the first retained one.
     """
     newest = window[-1:] if window.at_start else window
     return (

@@ -79,7 +79,7 @@ class SegmentRange(NamedTuple):
 
 
 class Layout:
-    """The extents of all segments of a stream, in order."""
+    """A snapshot of each segment's readable entries and their ledger or file, in stream order."""
 
     def __init__(self, extents: Sequence[Extent]) -> None:
         self.extents = extents
@@ -89,7 +89,7 @@ class Layout:
         return bisect_left(self.segments, number, key=attrgetter("number"))
 
     def at(self, number: int) -> Extent | None:
-        """Return the extent of the segment with this number, if it is listed."""
+        """Return the readable entries and location of the segment with this number, if it is listed."""
         index = self._index(number)
         return self.extents[index] if index < len(self.extents) and self.segments[index].number == number else None
 
@@ -152,7 +152,7 @@ class Layout:
         return position._replace(slot=0)
 
     def is_stale(self, position: DLSN) -> bool:
-        """Return whether a restore or a recreation of the stream has replaced the history of a position."""
+        """Return whether a restore or a recreation of the stream has replaced the records before a position."""
         return is_from_other_history(self.segments, self.anchored(position))
 
     def resume(self, start: DLSN) -> tuple[DLSN, str | None]:
@@ -174,6 +174,6 @@ class Layout:
 
 
 def _before_entry(extent: Extent, entry: int) -> DLSN:
-    """Return the position of an entry. The end of a final segment is the start of the next, so it can be purged."""
+    """Return an entry's position. A finished segment ends at the start of the next, so that it can be purged."""
     number = extent.segment.number
     return DLSN(number + 1, 0, 0) if extent.final and entry == extent.entries else DLSN(number, entry, 0)

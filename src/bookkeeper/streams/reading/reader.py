@@ -1,7 +1,7 @@
 """The public stream reader (spec streams §9, §15.6).
 
-A `scan` produces batches, a task prefetches them into the cursor's `buffer`, and every way of reading is the same two
-steps: wait until the buffer has records, then take some.
+A background task reads batches of records (`scan`) into an in-memory queue (`buffer`), and every way of reading is the
+same two steps: wait until that queue has records, then take some.
 """
 
 from __future__ import annotations
@@ -146,7 +146,7 @@ class StreamReader:
         return self._skipped
 
     async def locate(self) -> DLSN:
-        """Resolve `position` to a `Position` in the stream as it is now, and return it."""
+        """Return the exact position where reading continues, resolving a start such as a time or `LATEST` now."""
         while not isinstance(start := self._cursor.position, DLSN):
             await self._resolve()
         return start
@@ -230,7 +230,10 @@ class StreamReader:
             return False
 
     async def _wait_for(self, most: int, closes: int, timeout: float | None) -> bool:
-        """Wait for records, then fetch until `most` are buffered or no more are visible. Returns False if none came."""
+        """Wait for the reader's next record, then prefetch more that are already readable, aiming at `most` in all.
+
+        Returns False if the timeout, `close` or the end of the stream came before any record.
+        """
         now = asyncio.get_running_loop().time
         if self._prefetcher is not None and self._prefetcher.ended and not self._cursor.has_records:
             self._prefetcher = None  # an earlier call reached the end, which may have moved since
@@ -314,7 +317,7 @@ class StreamReader:
             self._advance(epoch, scan.issued(until))
 
     def _advance(self, epoch: int, position: DLSN) -> bool:
-        """Move the cursor, whose buffer is empty, forward to a position; False after a seek."""
+        """Move a reader that has no prefetched records forward to a position; return False if a seek intervened."""
         cursor = self._cursor
         if not isinstance(at := cursor.position, DLSN) or cursor.epoch != epoch:
             return False
@@ -341,7 +344,7 @@ class StreamReader:
 
 
 def check_count(most: int) -> None:
-    """Validate the `most` argument of `read`."""
+    """Check that the maximum record count of a read is an integer of at least 1."""
     check_integer("most", most)
     if most < 1:
         raise IncorrectParameterError(f"most must be at least 1, not {most}")

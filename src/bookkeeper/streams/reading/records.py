@@ -111,7 +111,7 @@ class RecordBatch(NamedTuple):
         return self.segment.position_type(self.segment.number, self.entry, self.stored.slots[-1] + 1)
 
     def before(self, position: DLSN) -> RecordBatch | None:
-        """Return the part before a position, or None."""
+        """Return the batch's records before a position, or None."""
         if self.next_position <= position:
             return self
         if (self.segment.number, self.entry) != position[:2]:
@@ -155,7 +155,7 @@ class KeyedBatch(RecordBatch):
 
 @lru_cache(maxsize=256)
 def batch_type(keyed: bool, schema: StreamSchema | None, tag: int | None = None) -> type[RecordBatch]:
-    """Return the class of a segment's batches. Schema and tag belong to the class, since records have fixed fields."""
+    """Return the class of a segment's batches. It holds the schema and position tag, as records have fixed fields."""
     batch, record = (KeyedBatch, DecodedRecord) if keyed else (RecordBatch, Record)
     if schema is None and tag is None:
         return batch
@@ -178,13 +178,13 @@ def _typed_batch(keyed: bool, schema: StreamSchema | None, segment: SegmentMetad
 
 
 def _typed_record(keyed: bool, schema: StreamSchema | None, *fields: Any) -> Record:
-    """Rebuild a pickled record. Its position tag follows its fields, except in pickles of earlier releases."""
+    """Rebuild a pickled record from its fields and its position's `DLSN.tag`, which earlier releases did not pickle."""
     count = len(Record._fields)
     return batch_type(keyed, schema, *fields[count:])._record_type()(*fields[:count])
 
 
 class Origin:
-    """Recognises the records of one reader.
+    """Marks the records that one reader returns, so that `ack` can refuse those of another reader.
 
     A record is a tuple with fixed fields, and two streams can hold equal ones. The mark is therefore a private
     subclass, which costs nothing per record. Copies and pickles are unmarked.

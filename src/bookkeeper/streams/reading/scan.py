@@ -32,7 +32,7 @@ RELIST_DIVISOR = 100
 
 
 class Scan:
-    """Reads from `position` on, omitting records with a transaction id below `min_txid`.
+    """Reads a stream from `position` on, omitting records with a transaction id below `min_txid`.
 
     `on_wait` is called before each wait for records that are not visible yet.
     """
@@ -180,7 +180,7 @@ class Scan:
             raise missing_ledger(segments, segment)
 
     async def _next_segment(self) -> Start | None:
-        """Return where to continue, waiting for it when tailing."""
+        """Return the segment and position to read next. A tailing reader waits until there is one."""
         if self._reuses:
             self._reuses -= 1
             if (start := await self._start_in(self._segments)) is not None and start.segment.completed:

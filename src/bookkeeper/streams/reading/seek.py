@@ -67,7 +67,10 @@ class ScanOptions:
 
 
 def continued(segments: Sequence[SegmentMetadata], position: DLSN, options: ScanOptions) -> DLSN:
-    """Return the position if it is valid. Otherwise raise `StalePositionError`, or skip to the first new record."""
+    """Return a position unless a metadata restore or a re-creation of the stream has invalidated it.
+
+    In that case raise `StalePositionError`, or with `skip_truncated` return the position of the first new record.
+    """
     if not options.skip_truncated:
         check_position(segments, position)
     elif (resume := first_unseen(segments, position)) is not None:
@@ -104,7 +107,7 @@ async def check_retained(
 
 
 async def _purged_anchor_tag(history: History, segments: Sequence[SegmentMetadata], position: DLSN) -> int | None:
-    """Return the tag of the purged segment just before a position, if the truncation mark still records it."""
+    """Return the `DLSN.tag` of the purged segment just before a position, if the truncation metadata still has it."""
     if history.catalog is None or not follows_purged_anchor(segments, position):
         return None
     mark = await history.catalog.mark()
@@ -152,7 +155,7 @@ def missing_ledger(segments: Sequence[SegmentMetadata], segment: SegmentMetadata
 
 
 async def resolve(history: History, start: StartAt, options: ScanOptions) -> tuple[DLSN, int]:
-    """Return the position of a start, and the lowest transaction id to read from there. Raises `TruncatedError`."""
+    """Return the position for a start such as a time, and the lowest txid to read there. Raises `TruncatedError`."""
     segments = await _segments_for(history, start)
     if isinstance(start, DLSN):
         start = continued(segments, start, options)
@@ -247,7 +250,7 @@ async def _at_sequence_id(
 
 
 async def position_of(history: History, segments: Sequence[SegmentMetadata], offset: int) -> DLSN:
-    """Return the position of a retained record or of the stream's end. All segments must have sequence ids."""
+    """Convert a retained or end offset of a partition to a stream position. All segments must have sequence ids."""
     segment = segments[bisect_right(segments, offset, key=lambda each: each.sequence_id) - 1]
     if segment.completed and offset >= segment.sequence_id + segment.records:
         return DLSN(segment.number + 1, 0, 0)
@@ -346,7 +349,7 @@ async def find_offset_at_latest_time(
 ) -> tuple[int, int] | None:
     """Return the sequence id and time of a partition's first visible record with the highest time.
 
-    That time is the last transaction id, unless its record was deleted or written natively. Then this scans.
+    That time is the last transaction id, unless its record was deleted or not written by a broker. Then this scans.
     """
     written = all(each.status & PRODUCER_STATE for each in segments[-1:])
     if written and (found := await find_offset_at_time(history, segments, last_txid)) is not None:
@@ -403,7 +406,7 @@ async def _records(
 
 
 class RangePlanner:
-    """Plans the reads of one stream name, also across a restore or a recreation. Caches what cannot change."""
+    """Splits a stream into entry ranges for Spark, also across a restore or recreation. Caches what cannot change."""
 
     def __init__(
         self,
@@ -429,7 +432,7 @@ class RangePlanner:
         self._read_from = read_from
 
     async def load(self, since: DLSN = EARLIEST) -> None:
-        """Refresh `layout`, measuring the segments from `since` on. Raises `StreamNotFoundError`."""
+        """Reload the segment list, and the sizes of the segments from `since` on. Raises `StreamNotFoundError`."""
         try:
             live, copies = await self._list()
         except StreamNotFoundError:
@@ -472,7 +475,7 @@ class RangePlanner:
         return Extent(segment, ledger.last + 1, final, ledger.bytes, segment.records, ledger)
 
     async def locate(self, start: DLSN | SequenceId) -> DLSN:
-        """Resolve a user's start to a position in `layout`. A stale or truncated one is reported as data loss.
+        """Resolve a user's start to a position for a checkpoint. A stale or truncated one is reported as data loss.
 
         Raises `IncorrectParameterError` for a sequence id that is not written yet.
         """
@@ -487,7 +490,7 @@ class RangePlanner:
         return self.layout.position(*start)
 
     def file_to_search(self, txid: int) -> Offloaded | None:
-        """Return the offloaded file that `find_txid` would have to open, if any."""
+        """Return the offloaded file that a search for this transaction id would have to open, if any."""
         extent = self.layout.at(find_txid(self.layout.segments, txid).segment)
         source = extent.source if extent is not None and txid > extent.segment.first_txid else None
         return source if isinstance(source, Offloaded) else None
@@ -499,7 +502,7 @@ class RangePlanner:
         return await _at_txid(self.history, self.layout.segments, txid)
 
     async def resume(self, start: DLSN) -> DLSN:
-        """Return where a reader at a position of an earlier layout continues, and report what it has lost."""
+        """Return where to continue from a checkpointed position, and report any lost records to `on_loss`."""
         layout, anchored = self.layout, self.layout.anchored(start)
         position, why = layout.resume(start)
         if position > start and not layout.is_stale(start):
@@ -519,7 +522,7 @@ class RangePlanner:
         return position
 
     def ranges(self, start: DLSN, end: DLSN) -> list[SegmentRange]:
-        """Return the ranges from a result of `resume` to before `end`, and report those that are missing."""
+        """Return the entry ranges from `start`, as `resume` returned it, to before `end`; report gaps to `on_loss`."""
         layout = self.layout
         if layout.is_stale(end):  # a replayed batch; the next one continues with the new records
             end, why = layout.resume(end)

@@ -89,7 +89,7 @@ def marks(segments: Sequence[SegmentMetadata], before: DLSN) -> list[tuple[Segme
 
 
 def _marked(segment: SegmentMetadata, before: DLSN) -> SegmentMetadata:
-    """Return a segment's metadata after truncation before a position. Earlier truncation is never undone."""
+    """Return a segment's metadata with its records before `before` flagged as truncated. No flag is ever undone."""
     if segment.truncation is Truncation.TRUNCATED or segment.version < FIRST_NUMBERED:
         return segment
     if DLSN(segment.number, segment.last_entry, segment.last_slot) < before:

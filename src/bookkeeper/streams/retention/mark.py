@@ -37,7 +37,7 @@ NOWHERE = DLSN(0, 0, 0)
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """A snapshot of a stream's truncation mark."""
+    """A snapshot of the metadata record that says how far a stream is truncated: its truncation mark."""
 
     path: str
     before: DLSN
@@ -51,7 +51,7 @@ class Mark:
 
     @property
     def unchanged(self) -> Check:
-        """An operation that fails its transaction if the mark has changed since it was read."""
+        """An operation that fails its transaction if the stream's truncation state has changed since it was read."""
         return Check(self.path, self.version)
 
     def advanced(self, before: DLSN, *, discard: bool = False) -> Mark:
@@ -60,16 +60,16 @@ class Mark:
         return replace(self, before=max(before, self.before), discarded=discarded)
 
     def write(self) -> Write:
-        """Return the compare-and-set that stores this mark."""
+        """Return the compare-and-set that stores this truncation state."""
         return Write(self.path, _encode(self), self.version)
 
     def overwritten(self, first: int) -> Write:
-        """Return the compare-and-set that supersedes everything before segment `first`, including offloaded copies."""
+        """Return the compare-and-set that truncates everything before segment `first`, including offloaded copies."""
         return replace(self, superseded=first).advanced(DLSN(first, 0, 0)).write()
 
 
 async def load_mark(tree: RecordTree, paths: LogPaths) -> Mark:
-    """Read a stream's mark, creating it if necessary. Raises `StreamNotFoundError`, `StreamMetadataError`."""
+    """Read or create the record of a stream's truncation state. Raises `StreamNotFoundError`, `StreamMetadataError`."""
     while True:
         root = await tree.get(paths.root, fresh=True)
         if root is None:
@@ -92,7 +92,7 @@ async def load_mark(tree: RecordTree, paths: LogPaths) -> Mark:
 
 
 async def read_mark(tree: RecordTree, paths: LogPaths) -> Mark | None:
-    """Read a stream's mark; None if there is none. Raises `StreamNotFoundError`, `StreamMetadataError`."""
+    """Read a stream's truncation state; None if none is stored. Raises `StreamNotFoundError`, `StreamMetadataError`."""
     root = await tree.get(paths.root)
     if root is None:
         raise StreamNotFoundError(f"there is no stream {paths.name} in {paths.namespace}")

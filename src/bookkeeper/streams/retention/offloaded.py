@@ -66,7 +66,7 @@ class OffloadIndex:
         return root.stamp
 
     async def load(self) -> Mapping[int, Offloaded]:
-        """Return the retained copies by ascending segment number.
+        """Return the offloaded segments that are not fully truncated, by ascending segment number.
 
         Raises `StreamNotFoundError`, `StreamMetadataError`.
         """
@@ -83,7 +83,7 @@ class OffloadIndex:
         return await self._retained([self._known[name] for name in names if name in self._known])
 
     async def get(self, number: int) -> Offloaded | None:
-        """Return one segment's copy without listing all of them. Raises as `load`."""
+        """Return the description of one segment's offloaded file, without listing all of them. Raises as `load`."""
         path = f"{self._paths.offload(await self.life())}/{number:018d}"
         node = await self._tree.get(path)
         return None if node is None else (await self._retained([_parse(node.data, path)])).get(number)
@@ -100,7 +100,7 @@ class OffloadIndex:
         return {copy.segment.number: copy for copy in found if copy.segment.truncation is not Truncation.TRUNCATED}
 
     async def add(self, copy: Offloaded, life: int | None = None) -> None:
-        """Record a segment's copy. Idempotent.
+        """Record the file that a segment was offloaded to. Idempotent.
 
         - `life`: identifies the copied stream; the copy must not enter a later stream of the same name.
 

@@ -1,4 +1,4 @@
-"""Keeps the segment list short by moving the oldest segment records into pages (spec streams §4.5).
+"""Keeps the segment list short by merging old segments' metadata records into larger *pages* (spec streams §4.5).
 
 One transaction deletes the records and creates their page, so each segment is listed exactly once at any time.
 Numbers, ledgers and positions do not change.
@@ -43,7 +43,7 @@ def create_page(paths: LogPaths, segments: Sequence[SegmentMetadata]) -> Create:
 
 
 async def page_oldest(tree: RecordTree, paths: LogPaths, names: Sequence[str], added: int) -> None:
-    """Page the oldest segments of a listing. If truncation interferes, the rest is left for the next call."""
+    """Merge the oldest segments' metadata into fewer nodes. If truncation interferes, the next call does the rest."""
     single = [name for name in names if name.removeprefix(COMPLETED).isdecimal()][:-UNPAGED]
     del single[added + BACKLOG_PER_CALL :]
     while len(single) >= PAGE_SEGMENTS:

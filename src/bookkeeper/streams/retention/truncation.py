@@ -80,7 +80,7 @@ class Truncation:
         self._mark_path = None if life is None else paths.truncation(life)
 
     async def _mark(self) -> Mark:
-        """Load the mark. A plan made for one stream is never applied to a later stream of the same name."""
+        """Load the stream's truncation state. Raises if a later stream has the name, so no plan is applied to it."""
         mark = await load_mark(self._tree, self._paths)
         if self._mark_path not in (None, mark.path):
             raise StreamNotFoundError(f"stream {self._paths.name} was deleted and created again during truncation")
@@ -88,7 +88,7 @@ class Truncation:
         return mark
 
     async def _update_mark(self, change: Callable[[Mark], Awaitable[Mark]]) -> Mark:
-        """Change the mark by compare-and-set. Returns its new content, with the version from before the change."""
+        """Change the stream's truncation state by compare-and-set. Returns the new state with the old version."""
         for _ in range(MAX_ATTEMPTS):
             changed = await change(mark := await self._mark())
             with suppress(RecordChanged, NoSuchRecord):
@@ -152,7 +152,7 @@ class Truncation:
         return batch
 
     def _marked_records(self, named: Mapping[str, list[SegmentMetadata]], before: DLSN) -> Iterator[Create]:
-        """Yield the replacement of each record that truncation before this position changes, oldest first."""
+        """Yield a replacement for each metadata node that truncation before this position changes, oldest first."""
         for name, old in named.items():
             if not old[0].completed or old[0].number > before.segment:
                 return
@@ -163,7 +163,7 @@ class Truncation:
                 yield Create(self._paths.segment(name), encode_segment(new[0]))
 
     async def finish(self) -> DLSN:
-        """Mark the segments before the stored truncation position, and return where the stream now starts."""
+        """Flag the segments before the stored truncation position as truncated; return where the stream now starts."""
         for _ in range(MAX_ATTEMPTS):
             mark = await self._mark()
             named = await self._list.named()
@@ -176,7 +176,7 @@ class Truncation:
         raise self._too_busy()
 
     async def _replace(self, mark: Mark, changes: Sequence[Create]) -> None:
-        """Replace segment records oldest first, so that the retained records are contiguous at all times."""
+        """Replace segments' metadata nodes oldest first, so that the stream's retained records stay contiguous."""
         batch: list[Operation] = [mark.unchanged]
         for record in changes:
             both: list[Operation] = [Delete(record.path), record]
@@ -215,7 +215,7 @@ class Truncation:
         raise self._too_busy()
 
     async def delete_ledger_of(self, newest: SegmentMetadata) -> None:
-        """Delete a truncated segment's ledger, but keep its record, which numbers the next segment."""
+        """Delete a truncated segment's ledger, but keep its metadata, which numbers the next segment."""
         for segment in await self._list.refresh():
             if segment.ledger_id == newest.ledger_id and segment.truncation is TRUNCATED:
                 await self._mark()
@@ -224,7 +224,7 @@ class Truncation:
     async def _delete_oldest(
         self, mark: Mark, named: Mapping[str, list[SegmentMetadata]], count: int, gone: list[SegmentMetadata]
     ) -> None:
-        """Delete the `count` oldest segments, and add each to `gone` once its record is removed."""
+        """Delete the `count` oldest segments, and add each to `gone` once its metadata is removed."""
         for name, segments in named.items():
             deleted, kept = segments[:count], segments[count:]
             if not deleted:
@@ -242,7 +242,7 @@ class Truncation:
     async def _dated(
         self, segments: Sequence[SegmentMetadata], max_age: float, seen_ms: int
     ) -> Sequence[SegmentMetadata]:
-        """Record which segments are completed by now, and return them with safe completion times."""
+        """Record which segments are completed by now, and return them with completion times that are not too early."""
 
         async def change(mark: Mark) -> Mark:
             return replace(mark, seen=with_sighting(mark.seen, segments, seen_ms, max_age))

@@ -22,7 +22,7 @@ def arrow_schema(schema: StreamSchema) -> pa.Schema:
 
 
 def encode_rows(batch: pa.RecordBatch, row: DataType) -> pa.Array:
-    """Return one binary value per row, of the columns that `row` names, in its types. Raises `SchemaError`."""
+    """Encode each Arrow row as one Avro value, with the columns and types of `row`. Raises `SchemaError`."""
     batch = batch.select([name for name, _ in row.fields])
     for name, column in zip(batch.schema.names, batch.columns, strict=True):
         try:
@@ -48,7 +48,7 @@ def decode_rows(
     strict: bool = True,
     partial: bool = False,
 ) -> pa.RecordBatch:
-    """Decode binary values. A null value gives null in every column. Raises `SchemaError`.
+    """Decode Avro-encoded rows into an Arrow batch. A null value gives null in every column. Raises `SchemaError`.
 
     - `wanted`: the columns to return, by default all. Those that a row was written without are null.
     - `strict`: if false, a value that cannot be decoded counts as null.

@@ -20,7 +20,7 @@ _HELD_BY = {"float": ("tinyint", "smallint", "float"), "double": ("tinyint", "sm
 
 
 def merge(stored: DataType, new: DataType, path: str = "", *, convert: bool = False) -> DataType:
-    """Return the narrowest type that holds the values of both. Raises `SchemaError`."""
+    """Return the narrowest type that holds the values of a stored and a new column type. Raises `SchemaError`."""
     if "void" in (stored.name, new.name):
         return new if stored.name == "void" else stored
     if stored.name == new.name and stored.name in ("struct", "array", "map"):

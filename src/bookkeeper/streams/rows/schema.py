@@ -1,4 +1,4 @@
-"""The schema versions of a stream, and single rows. No I/O.
+"""The schema versions of a stream, and the Avro encoding and decoding of single rows. No I/O.
 
 A row starts with `c3 01` and the CRC-64-AVRO fingerprint of its writer's schema, so writers need not agree on version
 numbers. A version is stored before any of its rows is visible, and is never removed.
@@ -28,7 +28,7 @@ HEADER_SIZE = 10
 
 @lru_cache(maxsize=256)
 def header_of(row: DataType) -> bytes:
-    """Return the first bytes of every row of this type."""
+    """Return the prefix of every encoded row of this type: Avro's magic bytes and the schema's fingerprint."""
     from fastavro.schema import fingerprint, to_parsing_canonical_form
 
     return MAGIC + bytes.fromhex(fingerprint(to_parsing_canonical_form(to_avro(row)), "CRC-64-AVRO"))
@@ -49,7 +49,7 @@ class StreamSchema:
 
     @cached_property
     def row(self) -> DataType:
-        """The type that holds the rows of all versions."""
+        """The type that holds the rows of all schema versions."""
         return reduce(partial(merge, convert=True), self.versions)
 
     @property
@@ -87,7 +87,7 @@ class StreamSchema:
         return row
 
     def primitives(self, value: bytes, wanted: DataType | None = None) -> Any:
-        """Decode a value without applying logical types, and convert it to `wanted`. Raises `SchemaError`."""
+        """Decode a row without Avro's logical types, and convert it to the type `wanted`. Raises `SchemaError`."""
         from fastavro import schemaless_reader
 
         parsed, body = self._parsed.get(value[:HEADER_SIZE]), BytesIO(value[HEADER_SIZE:])
@@ -116,20 +116,20 @@ class StreamSchema:
         return {header: parse_schema(to_avro(version, primitive=True)) for header, version in self.by_header.items()}
 
     def recognises(self, value: bytes) -> bool:
-        """Return whether a value starts like a row of one of the versions."""
+        """Return whether a record's value starts with the fingerprint of one of the stream's schema versions."""
         return value[:HEADER_SIZE] in self._parsed
 
     def __reduce__(self) -> tuple[Any, ...]:
         return StreamSchema, (self.versions,)
 
     def conform(self, row: DataType) -> DataType:
-        """Return the type in which to write such rows: narrower columns take the stored type. Raises `SchemaError`."""
+        """Return the type in which to write rows of type `row`, widened to the stored columns. Raises `SchemaError`."""
         return conform(self.row, row)
 
     def evolve(self, row: DataType, *, convert: bool = False) -> StreamSchema:
         """Return the schema after a write of rows in exactly this type. Raises `SchemaError`.
 
-        - `convert`: also allow bigint to become double, and an integer string. The caller has checked that a double
+        - `convert`: also allow bigint to become double, and an integer a string. The caller has checked that a double
           holds the stored values; a reader refuses one that it would round.
         """
         check_not_renamed(self.versions, row)
@@ -151,12 +151,12 @@ class StreamSchema:
         return self.evolve(merge(self.row, self.conform(row)))
 
     def to_json(self) -> dict[str, Any]:
-        """Return the stored form."""
+        """Return all schema versions as the JSON object that is stored in the stream's settings."""
         return {"v": WIDENED_FORMAT if self._widened else FORMAT, "avro": [to_avro(each) for each in self.versions]}
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> StreamSchema:
-        """Invert `to_json`. Raises `StreamMetadataError`."""
+        """Parse the schema stored in a stream's settings. Raises `StreamMetadataError`."""
         try:
             schema = cls(tuple(map(from_avro, stored["avro"])))
             if schema.to_json() != stored or schema.row not in schema.versions:

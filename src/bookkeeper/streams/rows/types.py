@@ -136,7 +136,7 @@ def _avro(kind: DataType, own: str, primitive: bool, earlier: Sequence[DataType]
 
 
 def _unpromoted(kind: DataType, earlier: Sequence[DataType]) -> list[DataType]:
-    """The earlier types that Avro's schema resolution cannot read as `kind`, one for each union branch."""
+    """A column's earlier types that Avro's schema resolution cannot read as `kind`, one for each union branch."""
     if kind.name not in ("decimal", "string"):
         return []
 
@@ -152,7 +152,7 @@ def _unpromoted(kind: DataType, earlier: Sequence[DataType]) -> list[DataType]:
 
 
 def from_avro(schema: Any) -> DataType:
-    """Invert `to_avro`. Raises `ValueError`, `LookupError` or `TypeError` for other schemas."""
+    """Parse an Avro schema that `to_avro` wrote. Raises `ValueError`, `LookupError` or `TypeError` for any other."""
     if isinstance(schema, list):
         return from_avro(schema[-1])
     if isinstance(schema, str):

@@ -30,7 +30,7 @@ _NUMBERS: dict[str, Callable[[Any], Any]] = {"float": float, "double": float, "d
 
 
 def to_python(kind: DataType, value: Any) -> Any:
-    """Convert a decoded value. A time outside Python's years 1 to 9999 stays a number of days or microseconds."""
+    """Convert a raw Avro value to Python. A time outside the years 1 to 9999 stays a number of days or microseconds."""
     if value is None:
         return None
     match kind.name:
@@ -55,7 +55,7 @@ def to_python(kind: DataType, value: Any) -> Any:
 
 
 def from_python(kind: DataType, value: Any, path: str = "") -> Any:
-    """Invert `to_python`. Raises `SchemaError` for a value that the type cannot hold."""
+    """Convert a Python value to a raw Avro value. Raises `SchemaError` for a value that the type cannot hold."""
     try:
         return None if value is None else _convert(kind, value, path)
     except (TypeError, ValueError, OverflowError):

@@ -70,7 +70,7 @@ def decimals(kind: DataType, stored: Bytes) -> pa.Array:
 
 
 def exact_cast(array: pa.Array, kind: DataType) -> pa.Array:
-    """Convert scalars. Raises `ValueError` where a value would change."""
+    """Cast an Arrow array of scalars to a column type. Raises `ValueError` where a value would change."""
     target = arrow_type(kind)
     if array.type == target:
         return array
@@ -83,7 +83,7 @@ def exact_cast(array: pa.Array, kind: DataType) -> pa.Array:
 
 
 def write(kind: DataType, array: pa.Array) -> Parts:
-    """Encode values without nulls. Each encoding is the concatenation of the parts."""
+    """Avro-encode a column without nulls. Joining the returned parts row by row gives each value's bytes."""
     if not len(array):
         return []
     match kind.name:
@@ -217,7 +217,7 @@ class Reader:
         return buffers.wrap(narrow, arrow), at
 
     def _collections(self, kind: DataType, wanted: DataType, at: Int64s) -> tuple[pa.Array, Int64s]:
-        """Read the first element of every row, then the second, and so on; then sort them by row."""
+        """Decode arrays or maps: read every row's first element, then the second, and so on; then sort them by row."""
         counts, at = self._longs(at)
         if counts.min() < 0 or counts.max() > self._steps:
             raise ValueError("a sized or long block")

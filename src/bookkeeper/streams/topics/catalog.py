@@ -1,4 +1,4 @@
-"""Creates, changes, adopts and deletes topics (spec broker §2).
+"""Creates, changes and deletes topics, and *adopts* existing streams as topics (spec broker §2).
 
 One record lists all topics and changes by compare-and-set. An operation first records its intent there, then changes
 the streams, then marks the topic ready. Anyone may finish an interrupted operation by calling `finish`.
@@ -167,7 +167,7 @@ class Topics:
     # --- changing the record ---
 
     async def update(self, change: Change, *, dry_run: bool = False) -> Mapping[str, Topic]:
-        """Apply a change by compare-and-set and return the result. `change` may be called several times.
+        """Change the topic list by compare-and-set and return the result. `change` may be called several times.
 
         Raises what `change` raises, `TopicLimitError` and `StreamConflictError`.
         """
@@ -202,7 +202,7 @@ class Topics:
         raise StreamConflictError("the topic list has too many concurrent changes; try again")
 
     async def adopt(self, names: Sequence[str], limit: int = MAX_PARTITIONS) -> None:
-        """Add existing streams with these names to the record, and remove adopted topics whose stream is gone.
+        """Add existing streams with these names to the topic list, and remove adopted topics whose stream is gone.
 
         - `limit`: add none while the record has this many adopted topics.
         """
@@ -311,7 +311,7 @@ class Topics:
         await self.factors.update(change, guard)
 
     async def configure(self, name: str, changes: Callable[[Configs], Configs], *, dry_run: bool = False) -> Topic:
-        """Set configurations. `changes` gets the topic's own and returns those to set or, with None, to reset.
+        """Set a topic's configurations. `changes` maps its current ones to those to set or, with None, to reset.
 
         Raises `TopicNotFoundError`, `InvalidTopicConfigError`, `TopicLimitError`.
         """
@@ -330,7 +330,7 @@ class Topics:
         return not all(node.level for node in (await read_brokers(self._namespace)).values())
 
     async def delete(self, name: str, *, topic_id: str | None = None) -> None:
-        """Delete a topic with its streams, also if it was adopted. Raises `TopicNotFoundError`.
+        """Delete a topic with its streams, even if they existed before the topic. Raises `TopicNotFoundError`.
 
         - `topic_id`: delete only the topic with this id, not a later one of the same name.
 
@@ -359,7 +359,7 @@ class Topics:
     # --- changing the streams ---
 
     async def finish(self, name: str) -> None:
-        """Make a topic's streams match its record. Raises as `delete` and `create`, and `StreamConflictError`."""
+        """Complete a topic's pending change or deletion. Raises as `delete` and `create`, and `StreamConflictError`."""
         for _ in range(MAX_ATTEMPTS):
             topic = (await self.stored()).get(name)
             if topic is None or topic.state is State.READY:
@@ -443,7 +443,7 @@ class Topics:
 
 
 def _adopted_id(name: str, marker: bytes) -> str:
-    """Derive an adopted topic's id from its marker and its name, because a renamed stream keeps its marker."""
+    """Hash a topic's name with the random id stored in its stream, so that renaming the stream changes the topic id."""
     return hashlib.sha256(name.encode() + marker).hexdigest()[:32]
 
 
@@ -470,7 +470,7 @@ def _has_id(topics: Mapping[str, Topic], topic: Topic) -> bool:
 
 
 def _same_intent(current: Topic | None, topic: Topic) -> bool:
-    """Return whether the two differ at most in the choice of leaders."""
+    """Return whether two versions of a topic differ at most in the choice of leaders."""
     if current is None or len(current.leaders) != len(topic.leaders):
         return False
     return replace(current, leaders=topic.leaders) == topic

@@ -194,7 +194,7 @@ def _limited(policy: RetentionPolicy, age: float | None, most: int | None, least
 
 
 def upgraded_settings(topic: Topic, own: Settings) -> Settings:
-    """Add `keep_bytes` where release 0.2.0 stored only the sum of `retention.bytes` and `segment.bytes`."""
+    """Add the exact size limit to a partition's settings if release 0.2.0 stored `retention.bytes + segment.bytes`."""
     retention, size = decode_policy(own, topic.name).retention, number(topic.configs, "retention.bytes")
     if retention is None or size in (-1, retention.keep_bytes) or topic.compacted:
         return own

@@ -109,7 +109,7 @@ def partition_of_group(group_id: str, partitions: int) -> int:
 
 
 def generation_change(group_id: str, group: StoredGroup) -> Change:
-    """Return the change that stores everything about a group except its offsets."""
+    """Return the offsets topic entry that stores everything about a group except its offsets."""
     members = [[*each[:6], *(b64encode(data).decode() for data in each[6:])] for each in group.members]
     return {"g": group_id, "state": [group.protocol_type, group.protocol, group.generation, group.time_ms, members]}
 
@@ -122,7 +122,7 @@ def commit_change(
 
 
 def removal_change(group_id: str, partitions: Iterable[TopicPartition] | None = None) -> Change:
-    """Return the change that deletes these offsets, or without them the whole group."""
+    """Return the offsets topic entry that deletes a group's offsets in these partitions, or with None the group."""
     return {"g": group_id, "remove": None if partitions is None else list(partitions)}
 
 
@@ -156,7 +156,7 @@ def apply_change(groups: dict[str, StoredGroup], change: Change) -> None:
 
 
 def encode_change(change: Change) -> list[bytes]:
-    """Return the records that store a change."""
+    """Encode a change to consumer groups as one or more records of the offsets topic."""
     data = json.dumps(change, separators=(",", ":")).encode()
     starts = range(0, len(data), RECORD_BYTES)
     return [
@@ -175,7 +175,7 @@ class Replayed(NamedTuple):
 
 
 async def replay(namespace: Namespace, stream: str) -> Replayed:
-    """Read the visible changes. Raises `StreamMetadataError` and the errors of a stream reader."""
+    """Rebuild the groups in one partition of the offsets topic. Raises `StreamMetadataError` and a reader's errors."""
     groups: dict[str, StoredGroup] = {}
     parts: list[bytes] | None = None
     size, first_segment = 0, None

@@ -44,7 +44,7 @@ class Node(NamedTuple):
 
 
 def age_rank(path: str) -> str:
-    """Return a sort key that puts older registrations first."""
+    """Return a sort key that puts older broker registrations first."""
     return path[-SEQUENCE_DIGITS:]
 
 

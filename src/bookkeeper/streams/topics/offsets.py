@@ -56,7 +56,7 @@ def with_offsets(segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
 
 
 async def start_offset(history: History, segments: Sequence[SegmentMetadata]) -> int:
-    """Return the log start offset, given the result of `with_offsets`. Reads at most one entry."""
+    """Return a partition's log start offset, given its segments with known offsets. Reads at most one entry."""
     for segment in segments:
         if segment.truncation is not Truncation.TRUNCATED:
             return segment.sequence_id + await history.records_before(segment, segment.first)
@@ -64,7 +64,7 @@ async def start_offset(history: History, segments: Sequence[SegmentMetadata]) ->
 
 
 async def end_offset(history: History, segments: Sequence[SegmentMetadata]) -> int:
-    """Return the offset after the last visible record, given the result of `with_offsets`."""
+    """Return the offset after a partition's last visible record, given its segments with known offsets."""
     if not segments:
         return 0
     last = segments[-1]
@@ -77,7 +77,7 @@ def epoch_of(ledger_id: int) -> int:
 
 
 def end_of_epoch(segments: Sequence[SegmentMetadata], epoch: int, current: int) -> int | None:
-    """Return the offset of the first record of a later epoch, or None if there is none."""
+    """Return the offset of the first record of a later leader epoch, or None if there is none."""
     later = (segment for segment in segments if epoch < min(epoch_of(segment.ledger_id), current))
     return next((segment.sequence_id for segment in later), None)
 
@@ -93,14 +93,14 @@ async def resume_offset(namespace: Namespace, stream: str, committed: CommittedO
 
 
 async def stream_offsets(namespace: Namespace, stream: str) -> Offsets:
-    """Return the offsets of one partition's stream. Raises `StreamNotFoundError` and the errors of reading."""
+    """Return the start and end offset of a partition's stream. Raises `StreamNotFoundError` and read errors."""
     history = (await Stream.load(namespace.context, stream)).history
     segments = with_offsets(await history.segments())
     return Offsets(await start_offset(history, segments), await end_offset(history, segments))
 
 
 async def partition_offsets(namespace: Namespace, topic: Topic) -> list[Offsets]:
-    """Return the offsets of each partition, in order. Raises as `stream_offsets`."""
+    """Return the start and end offset of each partition, in order. Raises as `stream_offsets`."""
     return await gather_bounded(lambda stream: stream_offsets(namespace, stream), topic.streams, CONCURRENT_STREAMS)
 
 
@@ -110,7 +110,7 @@ async def group_lag(namespace: Namespace, group: StoredGroup) -> dict[TopicParti
 
 
 async def groups_lag(namespace: Namespace, groups: Mapping[str, StoredGroup]) -> dict[str, dict[TopicPartition, Lag]]:
-    """Like `group_lag` for several groups. Each partition is read once."""
+    """Return each consumer group's lag in the existing partitions it has committed to. Each partition is read once."""
     topics = await Topics(namespace).stored()
     commits: dict[TopicPartition, dict[str, CommittedOffset]] = {}
     for group_id, group in groups.items():

@@ -15,7 +15,7 @@ Rows = Mapping[str, int]
 
 
 class Table:
-    """A record that maps names to integers, in order. Calls raise `StreamMetadataError` and `MetadataError`."""
+    """A stored, ordered map of names to integers. Calls raise `StreamMetadataError` and `MetadataError`."""
 
     def __init__(self, tree: RecordTree, path: str) -> None:
         self.path = path

@@ -36,7 +36,7 @@ class Origin(StrEnum):
 
 
 class State(StrEnum):
-    """Whether a topic's streams match its record."""
+    """Whether a topic's streams match its entry in the stored topic list."""
 
     READY = "ready"
     CHANGING = "changing"
@@ -83,7 +83,7 @@ class Topic:
 
 
 def is_topic_name(name: str) -> bool:
-    """Return whether clients may use this name."""
+    """Return whether Kafka clients may use this topic name."""
     return _NAME.fullmatch(name) is not None and name != OFFSETS_TOPIC
 
 
