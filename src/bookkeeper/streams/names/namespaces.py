@@ -45,7 +45,7 @@ class Bound(NamedTuple):
 
 
 async def bind(tree: RecordTree, path: str, binding: bytes, *, replace: bool = False) -> None:
-    """Create a namespace and its ancestors. Raises `NamespaceExistsError` for another binding, unless `replace`."""
+    """Create a namespace and its ancestors. Raises `NamespaceExistsError` for another cluster, unless `replace`."""
     while True:
         await tree.make(path)
         node = await tree.get(path, fresh=True)

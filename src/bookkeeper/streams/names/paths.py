@@ -128,7 +128,7 @@ class LogPaths:
         return f"{self.namespace}/.retention/{quote(self.name, safe='')}.{life}"
 
     def offload(self, life: int) -> str:
-        """Return the directory of the offload index. `life` is as for `truncation`."""
+        """Return the directory that lists the offloaded segments. `life` is an id that a recreated stream changes."""
         return f"{self.namespace}/.offload/{quote(self.name, safe='')}.{life}"
 
     def segment(self, name: str) -> str:

@@ -55,7 +55,7 @@ class Collector:
         self._ledgers: list[int] = []
 
     async def collect(self, now_ms: int, lock_timeout: float | None) -> Collected:
-        """Clean up all sinks. Raises `NotOwnerError` if a writer holds a stream that a publish still needs."""
+        """Finish or clean up all publishes. Raises `NotOwnerError` if a writer holds a stream that one still needs."""
         sinks = await self._tree.children(f"{self._namespace}/{SINKS}", fresh=True)
         for quoted in () if sinks is None else sinks.names:
             sink = unquote(quoted)

@@ -242,7 +242,7 @@ class Publisher:
     async def _attach(
         self, drafts: Drafts, locks: Locks, now_ms: int, *, decided: bool, keyed: bool = False
     ) -> tuple[list[Operation] | None, dict[str, tuple[int, int]]]:
-        """Return the operations that append the drafts, or None if they are there, and each stream's segment range."""
+        """Return operations that add ledgers as segments (None if already done), and each stream's segment range."""
         operations: list[Operation] = []
         placed: dict[str, tuple[int, int]] = {}
         before: dict[str, tuple[int, int]] = {}

@@ -107,7 +107,7 @@ async def load_run(tree: RecordTree, path: str) -> Run:
 
 
 async def begin_run(tree: RecordTree, sink: str, epoch: int, name: str, query: str | None, now_ms: int) -> Run:
-    """Create a run below the path `sink`. Raises `StreamConflictError` if it exists."""
+    """Create a staging run below the path `sink`. Raises `StreamConflictError` if it exists."""
     run = Run(run_path(sink, epoch, name), RunState.OPEN, now_ms, query, 0)
     await tree.make(parent_of(run.path))
     try:

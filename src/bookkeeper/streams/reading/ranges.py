@@ -146,7 +146,7 @@ class Layout:
         return found
 
     def anchored(self, position: DLSN) -> DLSN:
-        """Adjust a position for the staleness check: within a segment's first entry, its tag is the previous one's."""
+        """Move a position in a segment's first entry to slot 0, to check its ledger id against the segment before."""
         if position.entry or position.segment == 1 or self.at(position.segment) is None:
             return position
         return position._replace(slot=0)

@@ -263,7 +263,7 @@ class StreamReader:
             self._waiters -= 1
 
     async def _wait(self, closes: int, timeout: float | None) -> bool:
-        """Wait until the cursor has records. Returns False on timeout, on `close` and at the end."""
+        """Wait until the reader has prefetched records. Returns False on timeout, `close` or the stream's end."""
         now = asyncio.get_running_loop().time
         deadline = None if timeout is None else now() + timeout
         while not self._ready(closes):

@@ -71,7 +71,7 @@ class Scan:
         return issued(self._segments, position)
 
     async def batches(self) -> AsyncGenerator[RecordBatch | LostRecords | None, None]:
-        """Yield the batches and skipped losses, and None after each segment: a consumer does not prefetch beyond it."""
+        """Yield record batches, any skipped lost records, and after each segment None to pause prefetching."""
         try:
             while not self.reached_until and (start := await self._next_segment()) is not None:
                 if self._options.until is not None and start.position >= self._options.until:

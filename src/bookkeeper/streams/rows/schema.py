@@ -66,7 +66,7 @@ class StreamSchema:
 
     @cached_property
     def by_header(self) -> dict[bytes, DataType]:
-        """The row type for each header. Versions that differ only in a logical type's range share a header."""
+        """The row type by Avro fingerprint prefix. Versions that differ only in a logical type's range share one."""
         found: dict[bytes, DataType] = {}
         for version in self.versions:
             header = header_of(version)

@@ -132,7 +132,7 @@ def adapt(kind: DataType, wanted: DataType, value: Any, path: str = "") -> Any:
 
 
 def to_json(value: Any) -> Any:
-    """Convert a result of `to_python`. Values that JSON parsers would round or refuse become strings."""
+    """Make a decoded row or column value fit for JSON. What JSON parsers would round or refuse becomes a string."""
     match value:
         case dict():
             return {to_json(key): to_json(item) for key, item in value.items()}

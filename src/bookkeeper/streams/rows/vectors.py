@@ -136,7 +136,7 @@ def _write_collections(kind: DataType, array: pa.Array) -> Parts:
 
 
 class Reader:
-    """Decodes the values at given offsets of a buffer. Raises `ValueError`, `IndexError`."""
+    """Decodes the Avro values at given byte offsets into Arrow arrays. Raises `ValueError`, `IndexError`."""
 
     def __init__(self, data: Bytes, steps: int) -> None:
         """`steps`: give up after reading this many fields and element positions."""

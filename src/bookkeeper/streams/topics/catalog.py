@@ -102,7 +102,7 @@ class Topics:
         return await self.find(await self.names())
 
     async def names(self) -> builtins.list[str]:
-        """Return the names that may be topics: those in the record, and the top-level names of the namespace."""
+        """Return the names that may be topics: those in the stored topic list, and the namespace's top-level names."""
         listing = await self._tree.children(self._namespace.path)
         return sorted(filter(is_topic_name, {*await self.stored(), *(listing.names if listing else ())}))
 
@@ -131,7 +131,7 @@ class Topics:
     async def _survey(
         self, stored: Mapping[str, Topic], names: Sequence[str]
     ) -> tuple[dict[str, Topic], dict[str, Topic]]:
-        """Return the adopted topics whose stream is gone or was replaced, and the streams that are not yet adopted."""
+        """Return the topics made from a stream that is gone or replaced, and the streams not yet listed as topics."""
         stale: dict[str, Topic] = {}
         found: dict[str, Topic] = {}
         for start in range(0, len(names), NAMES_PER_TURN):
@@ -202,7 +202,7 @@ class Topics:
         raise StreamConflictError("the topic list has too many concurrent changes; try again")
 
     async def adopt(self, names: Sequence[str], limit: int = MAX_PARTITIONS) -> None:
-        """Add existing streams with these names to the topic list, and remove adopted topics whose stream is gone.
+        """Register existing streams with these names as topics, and remove such adopted topics whose stream is gone.
 
         - `limit`: add none while the record has this many adopted topics.
         """
@@ -216,7 +216,7 @@ class Topics:
             await self.update(lambda topics: {name: topic for name, topic in new.items() if name not in topics})
 
     async def _identified(self, topic: Topic) -> Topic | None:
-        """Give an adopted topic an id that is stored in its first stream, and so is deleted and restored with it."""
+        """Give a topic made from existing streams an id, kept in the first to be deleted and restored with it."""
         path = self._context.logs.paths(topic.stream(0)).topic
         with suppress(RecordExists, NoSuchRecord):
             await self._tree.create(path, self._runtime.uuid().encode())

@@ -151,7 +151,7 @@ class Progress(NamedTuple):
 
 
 async def group_progress(namespace: Namespace, group: StoredGroup) -> list[Progress]:
-    """Describe the assigned partitions, and all those of topics with a commit. Raises as `stream_offsets`."""
+    """Return a group's progress in assigned partitions and in topics it committed to. Raises as `stream_offsets`."""
     lags, owners, topics = await group_lag(namespace, group), group.owners, await Topics(namespace).stored()
     rows = [Progress(*key, lag.committed, lag.start, lag.end, lag.lag, owners.get(key)) for key, lag in lags.items()]
 
