@@ -46,7 +46,7 @@ __all__ = [
 
 
 def enable(spark: SparkSession, *, pushdown: bool | None = None) -> None:
-    """Register the data source with a session.
+    """Register the `bookkeeper` data source with a Spark session.
 
     Needed only where Spark does not discover it, such as a Spark Connect server started without this package.
 
@@ -411,7 +411,8 @@ def rebuild(
     - `apply`: fence the ledgers and write their metadata as closed. By default it is only proposed.
     - `options`: read options.
 
-    Keep garbage collection off (`gcWaitTime`) until no ledger is undecided. Raises `OptionError`, `JobError`.
+    Keep garbage collection off (`gcWaitTime`) on the bookies until the report lists no ledger as undecided. Raises
+    `OptionError`, `JobError`.
     """
     parsed = replace(_parse(uri, ledgers, options), as_admin=True)
     from .jobs import rebuild as job
@@ -436,7 +437,7 @@ def scrub(
     """Verify every replica of every entry. Passwords are taken from the metadata.
 
     - `sample`: a fraction (`5%`, `0.05`) or a count of the ledgers.
-    - `sample_entries`: the same for each ledger's entries. Entry lists are still compared in full.
+    - `sample_entries`: the same for each ledger's entries. The bookies' lists of entry ids are still checked fully.
     - `seed`: the seed for sampling; random by default.
     - `since`: only ledgers that are open or were created since then (`7d`, `2026-05-01`). `last` selects those not yet
       verified according to `state`.

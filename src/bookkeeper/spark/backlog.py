@@ -1,4 +1,4 @@
-"""The backlog of streaming queries as a metric. Spark lets a Python source add no metrics to a query's progress."""
+"""The unread records of streaming queries as a metric. A Python source can add no metrics to a query's progress."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ class BacklogListener(listener.StreamingQueryListener):
         return f"# HELP {METRIC} Records that a query has not read yet.\n# TYPE {METRIC} gauge\n{''.join(samples)}"
 
     def close(self) -> None:
-        """Remove the listener and close the endpoint."""
+        """Remove this listener from the Spark session, and stop its metrics server."""
         self._spark.streams.removeListener(self)
         if self._server is not None:
             self._server.shutdown()

@@ -1,4 +1,4 @@
-"""Sets of ids that result from the conditions of `where`."""
+"""The sets of integers, such as ledger or entry ids, that the conditions of the read option `where` allow."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ class Bounds:
         return Bounds(self.least, self.greatest, among if self.among is None else among & self.among)
 
     def pieces(self, first: int, last: int) -> list[tuple[int, int]]:
-        """Return the maximal runs of members between `first` and `last`, in order."""
+        """Return the members from `first` to `last` as ascending, inclusive ranges of consecutive integers."""
         first, last = max(first, self.least), min(last, self.greatest)
         if self.among is None:
             return [(first, last)] if first <= last else []

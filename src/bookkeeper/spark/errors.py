@@ -72,7 +72,7 @@ class JobError(BookKeeperError):
     """A Spark job failed."""
 
     _outage = False
-    """Spark reported one of `_OUTAGES`, of which only the text reaches the driver."""
+    """Whether the metadata store was unreachable, judging by the error text, which is all that Spark passes on."""
 
 
 _OUTAGES = (ServiceUnavailable, SessionLost, ZKError)
@@ -108,7 +108,7 @@ def plain_errors() -> Iterator[None]:
 _RAISED = re.compile(r"(?!org\.|java\.)[\w.]*(Error|Exception): ")
 _JAVA_CAUSE = re.compile(r"^(?:Caused by)?: ([\w.$]+.*(?:\n(?!\tat |Caused by).+)*)", re.MULTILINE)
 _DETAILS = re.compile(r";\n|\n\n|\n\tat |\n== ")
-"""What follows a message: a query plan or a stack trace."""
+"""Matches the start of the query plan or stack trace that follows the message in a Spark exception."""
 _OURS = re.compile(r"\bbookkeeper(?:\.\w+)*\.(\w+): (.*)")
 
 

@@ -27,7 +27,7 @@ _SETTINGS: ContextVar[Mapping[str, str]] = ContextVar("storage settings")
 
 @contextmanager
 def storage_settings(settings: Mapping[str, str]) -> Iterator[None]:
-    """On the driver: open locations with these `spark.hadoop.*` settings."""
+    """Use these `spark.hadoop.*` settings for the file systems that Spark's driver opens within the block."""
     token = _SETTINGS.set(settings)
     try:
         yield
@@ -36,13 +36,13 @@ def storage_settings(settings: Mapping[str, str]) -> Iterator[None]:
 
 
 def setting(key: str) -> str | None:
-    """Look up a Hadoop setting of the session. Tasks receive the session's settings as local properties."""
+    """Look up a Hadoop setting of the Spark session. Tasks receive the session's settings as local properties."""
     task = TaskContext.get()
     return task.getLocalProperty(HADOOP + key) if task is not None else _SETTINGS.get({}).get(HADOOP + key)
 
 
 def locate(place: str) -> Location:
-    """Parse an address with the session's settings. Raises `OptionError`."""
+    """Parse a path or storage URI, using the Spark session's Hadoop settings. Raises `OptionError`."""
     try:
         return Location.parse(os.fspath(place), setting)
     except LocationError as error:
@@ -50,12 +50,12 @@ def locate(place: str) -> Location:
 
 
 def location_of(place: str) -> str:
-    """Return an absolute path or a URI, which means the same in every process. Raises `OptionError`."""
+    """Convert a path or URI to an absolute one, which means the same in every process. Raises `OptionError`."""
     return str(locate(place))
 
 
 def open_files(place: str) -> tuple[fs.FileSystem, str]:
-    """Return the file system of a location and the path in it. Raises `OptionError`."""
+    """Return the Arrow file system for a path or storage URI, and the path within it. Raises `OptionError`."""
     try:
         return locate(place).open(setting)
     except LocationError as error:
@@ -63,7 +63,7 @@ def open_files(place: str) -> tuple[fs.FileSystem, str]:
 
 
 def reach(place: str) -> tuple[fs.FileSystem, str]:
-    """Return a location's file system and path, after checking that an S3 server accepts the credentials."""
+    """Return the Arrow file system and path for a path or URI. For S3, raises `OptionError` if a test request fails."""
     location, (files, path) = locate(place), open_files(place)
     if location.is_s3:
         try:
@@ -74,12 +74,12 @@ def reach(place: str) -> tuple[fs.FileSystem, str]:
 
 
 def join(location: str, name: str) -> str:
-    """Append a name to the path of a location, keeping the options in a URI's query."""
+    """Append a file or directory name to a path or storage URI, keeping the options in a URI's query."""
     return str(locate(location).join(name))
 
 
 def for_spark(location: str) -> str:
-    """Return a location for Spark's own readers. A plain path stays a path."""
+    """Convert a storage URI to the Hadoop form that Spark's own readers take. A plain path stays a path."""
     found = locate(location)
     return found.hadoop if found.scheme else found.path
 

@@ -38,7 +38,7 @@ class Operation(Flag):
 
 
 class ValueType(NamedTuple):
-    """The type of an option: its name in the reference, and its parser from `values`."""
+    """The type of an option: its label in docs/spark-options.md, and the function that parses its value."""
 
     label: str
     parse: Callable[[Mapping[str, str], str], Any]
@@ -63,12 +63,12 @@ CLIENT, METADATA = "bk.<setting>", "ledgerMetadata.<key>"
 
 
 class Section(NamedTuple):
-    """A group of options that the same operations accept."""
+    """A group of options that the same kinds of read or write accept."""
 
     title: str
     operations: Operation
     refusal: str
-    """The error message for other operations."""
+    """The error message when one of these options is given to a read or write that does not accept it."""
     options: Mapping[str, tuple[ValueType, str | None, str]]
     """The type, default and description of each option."""
 
@@ -236,7 +236,7 @@ class OptionValues:
         return {key.partition(".")[2]: value for key, value in self._options.items() if _matches(key, name)}
 
     def validate(self, operation: Operation, refusal: str = "") -> None:
-        """Raise `OptionError` for an option that is unknown or not for this operation. `refusal` overrides why."""
+        """Raise `OptionError` for an option that is unknown or not for `operation`; `refusal` words the latter."""
         for key in self._options:
             section = next((each for name, each in self._sections.items() if _matches(key, name)), None)
             if section is None:
@@ -265,7 +265,7 @@ def _matches(key: str, name: str) -> bool:
 
 
 def suggestion(key: str, names: Iterable[str]) -> str:
-    """Return a hint at the intended name for an error message, or an empty string."""
+    """Return an error message's hint at what an unknown option name was meant to be, or an empty string."""
     if key.lower() in _KAFKA_EQUIVALENTS:
         return f"; the equivalent of this Kafka option is {_KAFKA_EQUIVALENTS[key.lower()]}"
     known = {name.lower(): name for name in names}
@@ -281,7 +281,7 @@ units such as `64m` and `12h`."""
 
 
 def reference_page() -> str:
-    """Render the table as docs/spark-options.md."""
+    """Return the text of docs/spark-options.md, which lists every option."""
     lines = [_REFERENCE_INTRO]
     for section in SECTIONS:
         lines.append(f"\n## {section.title}\n\n| Option | Value | Default | Meaning |\n|---|---|---|---|")

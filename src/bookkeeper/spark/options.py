@@ -41,7 +41,7 @@ class Selection:
         return not (self.everything or self.ids or self.ranges or self.custom)
 
     def names(self, ledger_id: int) -> bool:
-        """Return whether an id is selected, ignoring the filter on custom metadata."""
+        """Return whether a ledger id is in this set, ignoring the filter on custom metadata."""
         named = ledger_id in self.ids or any(first <= ledger_id <= last for first, last in self.ranges)
         return self.everything or named
 
@@ -88,7 +88,7 @@ class ReadOptions:
     entries_to: int | None
     password: bytes = field(repr=False)
     password_file: str | None = field(repr=False)
-    """Replaces `password`. Each process reads it when needed, so that the secret is in no plan or task."""
+    """A file with the ledger password. Each process reads it when needed, so that the secret is in no plan or task."""
     passwords: tuple[tuple[Selection, bytes], ...] = field(repr=False)
     """Passwords for specific ledgers. The first match wins, and `password` covers the rest."""
     as_admin: bool
@@ -132,7 +132,7 @@ class ReadOptions:
 
     @classmethod
     def common(cls, given: OptionValues, default: Selection = ALL_LEDGERS) -> ReadOptions:
-        """Parse all but `columns` and `where`, which differ for ledgers, streams and tables. Raises `OptionError`."""
+        """Parse the read options except `columns` and `where`, which depend on what is read. Raises `OptionError`."""
         if not given["uri"].strip():
             raise OptionError(
                 "the option uri is missing: set it to the metadata service URI, such as "
@@ -176,11 +176,11 @@ class ReadOptions:
         return replace(self, columns=columns, columns_given=True)
 
     def without_recovery(self) -> ReadOptions:
-        """Return a copy for a dry run, which must not fence a writer."""
+        """Return these options with `openLedgers=recover` turned into `lac`, so that a dry run fences no writer."""
         return replace(self, open_ledgers="lac") if self.open_ledgers == "recover" else self
 
     def password_for(self, stored: bytes | None, ledger_id: int) -> bytes:
-        """Return a ledger's password. Raises `UnauthorizedError` if it differs from the `stored` one."""
+        """Return the password to read a ledger with. Raises `UnauthorizedError` if its metadata `stored` another."""
         if self.as_admin and stored is not None:
             return stored
         given = next((password for some, password in self.passwords if some.names(ledger_id)), None)

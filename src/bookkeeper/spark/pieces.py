@@ -1,4 +1,4 @@
-"""The runs of entries that a task's reader passes on for conversion to rows."""
+"""Consecutive ledger entries that a Spark task has read and not yet converted to rows."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Copies = dict[int, dict[BookieId, None]]
 
 @dataclass(frozen=True)
 class EntryRun:
-    """Consecutive entries of a ledger, with its metadata and the bad copies that were found."""
+    """Consecutive entries of a ledger, with its metadata and the damaged or missing replicas found in reading them."""
 
     metadata: LedgerMetadata
     run: PackedRun

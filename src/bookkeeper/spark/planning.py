@@ -1,4 +1,4 @@
-"""Splits a selection of ledgers into partitions of about equal size.
+"""Splits the ledgers that a read selects into Spark partitions of about equal size.
 
 1. The selection becomes ledger ids: those named, those found in ranges, those whose custom metadata fits.
 2. Each ledger gets a *snapshot*: how far it is read, and how many bytes that is. A closed ledger says so itself. For
@@ -31,16 +31,16 @@ from .options import ReadOptions, Selection
 log = logging.getLogger(__name__)
 
 AT_ONCE = 32
-"""Ledgers looked up at the same time."""
+"""The maximum number of concurrent look-ups while a read is planned."""
 
 LOOKUP_BATCH = 4096
 """The number of ledgers whose metadata is held in memory at a time."""
 
 PROBE_BELOW = 256
-"""Ranges of up to so many ids are looked up id by id; for others all ids of the cluster are listed."""
+"""A range of up to this many ledger ids is looked up id by id; for a larger one, all ledgers are listed."""
 
 PIECE_COST = 64 << 10
-"""The fixed cost of starting a range, as the bytes that could be read in that time."""
+"""The fixed cost of starting to read a range of entries, as the bytes that could be read in that time."""
 
 NOTHING: Mapping[int, int | None] = {}
 
@@ -81,7 +81,7 @@ class Plan:
 async def plan_read(
     bk: BookKeeper, options: ReadOptions, already: Mapping[int, int | None] = NOTHING, *, keep_snapshots: bool = True
 ) -> Plan:
-    """Fix the entries of the selected ledgers, and split them into partitions.
+    """Determine which entries of which ledgers a read covers, and split them into Spark partitions.
 
     - `already`: ledgers that were read up to an entry before, or (None) to their end.
     - `keep_snapshots`: pass False to save memory with very many ledgers.
@@ -112,7 +112,7 @@ def _next(last: int | None) -> int:
 async def take_snapshots(
     bk: BookKeeper, options: ReadOptions, already: Mapping[int, int | None] = NOTHING
 ) -> AsyncIterator[Snapshot]:
-    """Yield a snapshot of each selected ledger by ascending id, except those `already` read to their end."""
+    """Yield the readable part of each ledger that the options select, by id, except those `already` read to the end."""
     named = frozenset(options.selection.ids)
     within = options.where.ledgers
 
@@ -145,7 +145,7 @@ async def take_snapshots(
 
 
 async def selected_ids(bk: BookKeeper, selection: Selection) -> AsyncIterator[int]:
-    """Yield the candidate ledger ids in order, without checking their existence or custom metadata."""
+    """Yield in order the ledger ids that a read may cover, without checking their existence or custom metadata."""
     ids = dict.fromkeys(selection.ids)
     wide = [(first, last) for first, last in selection.ranges if last - first >= PROBE_BELOW]
     for first, last in selection.ranges:
@@ -161,7 +161,7 @@ async def selected_ids(bk: BookKeeper, selection: Selection) -> AsyncIterator[in
 
 
 def fits(metadata: LedgerMetadata, selection: Selection) -> bool:
-    """Return whether a ledger's custom metadata matches the selection."""
+    """Return whether a ledger's custom metadata has every value that the `ledgerMetadata.<key>` options require."""
     if not selection.custom:
         return True
     has = {key.lower(): value for key, value in metadata.custom_metadata.items()}
@@ -199,7 +199,7 @@ async def snapshot_by_id(bk: BookKeeper, ledger_id: int, options: ReadOptions, *
 
 
 def cut(snapshot: Snapshot, entries: Bounds) -> list[EntryRange]:
-    """Return a ledger's entries within the bounds, as ranges that do not cross fragments."""
+    """Return a ledger's readable entries whose ids are in `entries`, as ranges that do not cross fragments."""
     if snapshot.last < 0:
         return []
     average = snapshot.bytes / (snapshot.last + 1)
@@ -220,7 +220,7 @@ def fragments(metadata: LedgerMetadata, last: int) -> list[tuple[int, int]]:
 def partitioned(
     ranges: Sequence[EntryRange], options: ReadOptions, entry_records: Mapping[int, float] | None = None
 ) -> list[tuple[EntryRange, ...]]:
-    """Group ranges into tasks as the options ask. `entry_records`: the average records per entry, by ledger id."""
+    """Group entry ranges into tasks of the configured size. `entry_records`: average records per entry, by ledger."""
     if (most := options.max_partition_records) is not None:
         averages = entry_records or {}
         ranges = [part for piece in ranges for part in counted(piece, averages.get(piece.ledger_id, 1.0), most)]
@@ -228,7 +228,7 @@ def partitioned(
 
 
 def counted(piece: EntryRange, each: float, most: int) -> list[EntryRange]:
-    """Split a range with `each` records per entry into equal parts of at most `most` records, or of one entry."""
+    """Split a range of entries with `each` records apiece into equal parts of at most `most` records, or one entry."""
     parts = min(piece.entries, -(-piece.entries // max(1, int(most / each))))
     cut_up = split(piece, max(1, piece.bytes), None, parts)
     return [part._replace(records=math.ceil(part.entries * each)) for part in cut_up]
@@ -237,9 +237,9 @@ def counted(piece: EntryRange, each: float, most: int) -> list[EntryRange]:
 def into_partitions(
     ranges: Sequence[EntryRange], target: int, at_least: int, most: int | None = None
 ) -> list[tuple[EntryRange, ...]]:
-    """Split and pack ranges into `at_least` partitions or more, of about `target` bytes and at most `most` records.
+    """Arrange entry ranges in `at_least` partitions or more, of about `target` bytes and at most `most` records.
 
-    `at_least` divides the total cost including `PIECE_COST`, so thousands of small ledgers still make few tasks.
+    `at_least` divides the bytes plus a fixed cost per range, so thousands of small ledgers still make few tasks.
     """
     if at_least == 1:
         return pack([part for piece in ranges for part in split(piece, target)], target, 1, most)
@@ -255,7 +255,10 @@ def into_partitions(
 
 
 def split(piece: EntryRange, target: int, share: int | None = None, least: int = 1) -> list[EntryRange]:
-    """Split a range into `least` or more equal parts of about `target` bytes. Only one entry may exceed `share`."""
+    """Split an entry range into `least` or more equal parts of about `target` bytes.
+
+    Only a part that is a single entry may exceed `share` bytes.
+    """
     count = piece.entries
     parts = max(least, round(piece.bytes / target))
     if share is not None:
@@ -277,7 +280,7 @@ def split(piece: EntryRange, target: int, share: int | None = None, least: int =
 def pack(
     ranges: Sequence[EntryRange], target: int, at_least: int = 1, most: int | None = None
 ) -> list[tuple[EntryRange, ...]]:
-    """Group adjacent ranges, up to `target` bytes and `most` records, into `at_least` partitions if possible."""
+    """Group adjacent entry ranges, up to `target` bytes and `most` records, into `at_least` partitions if possible."""
     partitions: list[tuple[EntryRange, ...]] = []
     current: list[EntryRange] = []
     size = records = 0

@@ -41,12 +41,12 @@ PAUSES = (0.0, 0.5, 2.0)
 """Seconds before each retry of a read that failed on all replicas."""
 
 SLACK = 2
-"""The size limit of a response, as a multiple of the expected size."""
+"""The size limit of a bookie's response to a batch read, as a multiple of the expected size."""
 
 
 @dataclass
 class ReadStats:
-    """The entries that a task has read, and the damage that it found."""
+    """Counts of the entries and bytes that a task has read, and the damaged replicas and lost entries it found."""
 
     entries: int = 0
     bytes: int = 0
@@ -71,7 +71,7 @@ class ReadStats:
 
 
 class _Ledger:
-    """The metadata, digest and known damage of a ledger that a task reads."""
+    """The metadata, digest algorithm and known damaged replicas of a ledger that a task reads."""
 
     def __init__(self, bk: BookKeeper, metadata: LedgerMetadata, options: ReadOptions, tally: ReadStats) -> None:
         self.metadata = metadata
@@ -92,7 +92,7 @@ class _Ledger:
 
 
 def digest_of(metadata: LedgerMetadata, options: ReadOptions) -> Digest:
-    """Return the digest of a ledger's entries. The oldest metadata names none, and means CRC32."""
+    """Return the digest algorithm for a ledger's entries. The oldest metadata format names none, and means CRC32."""
     password = options.password_for(metadata.password, metadata.ledger_id)
     return digest_for(metadata.digest_type or DigestType.CRC32, password)
 
@@ -111,7 +111,7 @@ class RangeReader:
     ) -> None:
         """Prepare a read. With `stop_at_deleted`, a deleted ledger ends `pieces()` and sets `unread`."""
         self.unread: list[EntryRange] = []
-        """What is left after such a stop, starting in the deleted ledger."""
+        """The entry ranges left when reading stopped at a deleted ledger, starting in that ledger."""
         self._stop_at_deleted = stop_at_deleted
         self._bk = bk
         self._ranges = ranges
@@ -153,7 +153,7 @@ class RangeReader:
                 await asyncio.wait(left)
 
     def _from(self, chunk: EntryRange) -> list[EntryRange]:
-        """Return the remaining ranges from the start of a chunk on."""
+        """Return the partition's entry ranges from the first entry of `chunk` on."""
         own, *later = dropwhile(lambda each: each.ledger_id != chunk.ledger_id or each.last < chunk.first, self._ranges)
         return [own._replace(first=chunk.first), *later]
 
@@ -166,7 +166,7 @@ class RangeReader:
             self._forget(piece.ledger_id)
 
     def _forget(self, ledger_id: int) -> None:
-        """Evict the cached ledgers that no chunk in flight needs."""
+        """Evict the cached metadata of the ledgers that no read in flight needs."""
         for known in list(self._ledgers)[: -self._options.read_concurrency - 1]:
             if known != ledger_id and self._ledgers[known].done():
                 del self._ledgers[known]
@@ -181,7 +181,7 @@ class RangeReader:
         return _Ledger(self._bk, await self._bk.get_ledger_metadata(ledger_id), self._options, self._tally)
 
     async def _read(self, chunk: EntryRange) -> tuple[int, EntryRun | None]:
-        """Read a prefix of a chunk. Return its last entry id, and its entries unless they were skipped as lost."""
+        """Read a prefix of an entry range. Return its last entry id, and its entries unless skipped as lost."""
         try:
             ledger, run = await self._patiently(chunk)
         except DataLossError:
@@ -201,7 +201,7 @@ class RangeReader:
         return run.last, EntryRun(ledger.metadata, run, bad)
 
     async def _patiently(self, chunk: EntryRange) -> tuple[_Ledger, PackedRun]:
-        """Read a chunk, retrying with reloaded metadata. Raises a `ReplicaError` that names the bookies."""
+        """Read an entry range, retrying with reloaded metadata. Raises a `ReplicaError` that names the bookies."""
         pauses = iter(PAUSES)
         while True:
             ledger = await self._ledger(chunk.ledger_id)

@@ -33,7 +33,7 @@ from ..quorum.distribution import Distribution
 from ..types import BookieId
 
 LIST_STEP = 1 << 20
-"""Entries compared with a bookie's list at a time."""
+"""The number of entry ids that are compared at a time with the list of those that a bookie stores."""
 
 
 @dataclass
@@ -93,9 +93,9 @@ async def check_copies(
 
 
 async def unlisted_copies(replicas: Replicas, pieces: Sequence[tuple[int, int]]) -> list[tuple[str, int, int]]:
-    """Return the (bookie, first entry, last entry) ranges that are missing from the bookies' entry lists.
+    """Return the (bookie, first entry, last entry) ranges that bookies should store but do not list as stored.
 
-    Unreachable bookies are skipped; the later read reports them. Gaps are checked twice, because a write to the slowest
+    Unreachable bookies are skipped; `check_copies` reports them. Gaps are checked twice, because a write to the slowest
     bookie may still be in flight.
     """
     found = await _unlisted_now(replicas, pieces)
@@ -124,7 +124,7 @@ async def _unlisted_now(replicas: Replicas, pieces: Sequence[tuple[int, int]]) -
 
 
 def listed_mask(listed: Availability, first: int, last: int) -> npt.NDArray[np.bool_]:
-    """Return a mask of the entries `first` to `last` that are in a bookie's entry list."""
+    """Return a mask of the entries `first` to `last` that a bookie lists as stored."""
     mask = np.zeros(last - first + 1, np.bool_)
     for start, end, size, period in listed.groups:
         if start > last or end + size <= first:
@@ -247,7 +247,7 @@ class _Copies:
             self.marks[rows] = np.array(sums, ">u4").view(np.uint8).reshape(-1, 4)
 
     async def _skip_missing(self, at: int, last: int, detail: str) -> int:
-        """Record entry `at` and the missing entries that follow it, and return the next entry id to read."""
+        """Mark entry `at` and the absent ones right after it as missing, and return the next entry id to read."""
         self.problem(at, CopyStatus.MISSING, detail)
         at += 1
         if at > last:
@@ -284,7 +284,7 @@ class _Copies:
 
 
 async def _compare(replicas: Replicas, readers: Sequence[_Copies]) -> None:
-    """Find good copies that differ from each other."""
+    """Record a problem for replicas that pass their digest check but differ from other replicas of the entry."""
     marks = np.zeros_like(readers[0].marks)
     lengths = np.zeros_like(readers[0].lengths)
     known = np.zeros_like(readers[0].good)

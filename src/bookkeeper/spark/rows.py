@@ -49,7 +49,7 @@ ARROW_TYPES: dict[str, pa.DataType] = {
 
 SMALL_BYTES = 128 << 10
 SMALL_ROWS = 4096
-"""Batches below both sizes are concatenated."""
+"""Arrow batches are concatenated until they reach `SMALL_BYTES` or this many rows."""
 
 
 def spark_schema(columns: Iterable[str]) -> StructType:
@@ -90,7 +90,7 @@ class EntryBatches:
         self._max_rows = options.max_batch_rows
 
     def batches(self, pieces: Iterable[EntryRun]) -> Iterator[pa.RecordBatch]:
-        """Yield the entries in order, in batches within the size limits."""
+        """Yield ledger entries in order, as Arrow batches limited by `maxBatchBytes` and `maxBatchRows`."""
         made = ((self._batch(part), part.run.payload_bytes) for piece in pieces for part in self._parts(piece))
         return gathered(made, self._max_bytes, self._max_rows)
 

@@ -31,7 +31,7 @@ T = TypeVar("T")
 
 
 class Client(Protocol):
-    """A ledger client or namespace that the cache can close."""
+    """A ledger client or stream namespace, which the per-process connection cache closes when it is idle."""
 
     async def close(self) -> None: ...
 
@@ -53,7 +53,7 @@ class Connected(Generic[C]):
             raise
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Run a coroutine on the loop and wait for it."""
+        """Run a coroutine on the client's event loop thread, and wait for its result."""
         future = self._thread.submit(work)
         try:
             return future.result()
@@ -94,7 +94,7 @@ async def _next(items: AsyncGenerator[T, None]) -> T | None:
 
 @contextmanager
 def session_once(uri: str, config: ClientConfiguration, timeout: float) -> Iterator[Session]:
-    """Connect an uncached client and close it on exit. Drivers use this, because they are mostly idle."""
+    """Connect an uncached client and close it on exit. Spark drivers use this, because they are mostly idle."""
     once = Connected(uri, aio.connect(uri, config=config), timeout)
     try:
         yield once
@@ -103,7 +103,7 @@ def session_once(uri: str, config: ClientConfiguration, timeout: float) -> Itera
 
 
 class _CachedSession:
-    """A cached session with its reference count and idle timer."""
+    """A cached ledger client or namespace, with its reference count and idle timer."""
 
     def __init__(self, session: Connected[Any]) -> None:
         self.session = session
@@ -112,7 +112,7 @@ class _CachedSession:
 
 
 class _Cache:
-    """A thread-safe cache of this process's sessions."""
+    """A thread-safe cache of this process's connected ledger clients and namespaces."""
 
     def __init__(self) -> None:
         self._owner = os.getpid()
@@ -158,7 +158,7 @@ class _Cache:
         cached.session.close()
 
     def close(self) -> None:
-        """Close the sessions that are not in use."""
+        """Close the cached clients and namespaces that are not in use."""
         with self._lock:
             idle = [key for key, cached in self._sessions.items() if not cached.users]
             sessions = [self._sessions.pop(key) for key in idle]

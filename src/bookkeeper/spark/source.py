@@ -42,7 +42,7 @@ class BatchReader(DataSourceReader):
         self._options = options
 
     def partitions(self) -> list[InputPartition]:
-        """Fix the entries to read, and split them into tasks."""
+        """Determine which entries the read covers, and split them into tasks."""
         from .planning import plan_read
         from .session import session
 
@@ -63,7 +63,7 @@ class BookKeeperDataSource(DataSource):
     """The Spark source and sink, with one row per ledger entry or stream record. docs/spark.md lists the options."""
 
     _schemas: Schemas | None = None
-    """The stored schemas that `schema` found. Spark pickles this object and calls `reader` on a copy."""
+    """The streams' schemas, as `schema()` looked them up. Spark pickles this object and calls `reader` on a copy."""
 
     @classmethod
     def name(cls) -> str:

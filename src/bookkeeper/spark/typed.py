@@ -10,7 +10,7 @@ from ..streams.rows.types import DataType, array_of, map_of, struct_of
 from .errors import OptionError
 
 SOURCE_COLUMN = "bookkeeper.source"
-"""Metadata key on the source's columns that tell where a record was read. Spark drops it from a computed column."""
+"""Field metadata key of the columns that tell where a record was read. Spark drops it from a computed column."""
 
 _SCALARS = {
     kind().simpleString(): kind
@@ -23,7 +23,7 @@ _SCALARS = {
 
 
 def stored_type(kind: sql.DataType, path: str = "") -> DataType:
-    """Convert a Spark type to a stream's type. Raises `OptionError` if unsupported, `SchemaError` if ambiguous."""
+    """Convert a Spark type to a stream's. Raises `OptionError` if unsupported, `SchemaError` if field names clash."""
     match kind:
         case sql.StructType():
             return struct_of((each.name, stored_type(each.dataType, f"{path}{each.name}.")) for each in kind.fields)

@@ -19,7 +19,7 @@ from .streaming.stream_options import StreamOptions
 def register_views(
     spark: SparkSession, uri: str, pattern: str, prefix: str, given: Mapping[str, str]
 ) -> dict[str, str]:
-    """Create a temporary view of each matching stream and topic, and return the source of each view.
+    """Create a temporary view of each stream and topic that matches `pattern`, and return their names by view.
 
     The session's settings record the views, so that a later call can drop stale ones.
     """

@@ -40,7 +40,7 @@ Read = Callable[[str], int]
 
 
 class Condition(NamedTuple):
-    """One condition as it was written, with its operator in lower case."""
+    """One condition of the read option `where` as it was written, with its operator in lower case."""
 
     column: str
     operator: str
@@ -49,7 +49,7 @@ class Condition(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Where:
-    """The ledger ids and entry ids that `where` allows."""
+    """The ledger ids and entry ids that the read option `where` allows."""
 
     ledgers: Bounds = ALL
     entries: Bounds = ALL
@@ -64,7 +64,7 @@ class Where:
 def parse_conditions(
     text: str, columns: Mapping[str, Read], others: list[Condition] | None = None
 ) -> dict[str, Bounds]:
-    """Parse conditions into the allowed values of each column. Raises `OptionError` for a syntax error.
+    """Parse the option `where` into the allowed values of each column. Raises `OptionError` for a syntax error.
 
     - `columns`: those that may be named, in lower case, and how their values are read.
     - `others`: receives the conditions on any other column, which are otherwise refused.

@@ -24,7 +24,7 @@ _FIRST, _LAST = ((each - _EPOCH) // _MICROSECOND for each in (datetime.min, date
 
 
 def zone_named(name: str | None) -> tzinfo:
-    """Return a region or an offset. None means the machine's zone, which is Spark's default. Raises `OptionError`."""
+    """Parse a time zone's region or offset. None means the machine's zone, Spark's default. Raises `OptionError`."""
     if name is None:
         with suppress(OptionError, KeyError):
             return zone_named(os.environ["TZ"].removeprefix(":"))
@@ -42,7 +42,7 @@ def zone_named(name: str | None) -> tzinfo:
 
 
 def instants(local: pa.Array, zone: tzinfo) -> tuple[pa.Array, buffers.Mask]:
-    """Convert dates or times without a zone as Spark does. Also return which of them a clock change skips.
+    """Convert local dates or times in `zone` to instants as Spark does. Also return which ones a clock change skips.
 
     Arrow's own conversion ignores the rules that apply after the last transition listed in a zone's file.
     """

@@ -29,7 +29,7 @@ class Backlog(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The maximum size of a micro-batch, over all sources. None means no limit."""
+    """The maximum size of a micro-batch, over all streams or ledgers of a query. None means no limit."""
 
     entries: int | None = None
     bytes: int | None = None
@@ -53,17 +53,17 @@ class MinBatch:
     """The minimum size of a micro-batch, and the longest wait for it."""
 
     entries: int = 0
-    """The option `minEntriesPerTrigger`."""
+    """The number of unread entries to wait for: the option `minEntriesPerTrigger`."""
     delay: float = 900.0
-    """The option `maxTriggerDelay`, in seconds."""
+    """The longest wait for enough entries, in seconds: the option `maxTriggerDelay`."""
 
     def is_due(self, entries: int, waited: float | None) -> bool:
-        """Return whether to run a batch now. `waited`: seconds since this driver's last batch, if it had one."""
+        """Return whether to run a batch now. `waited`: seconds since this Spark driver's last batch, if it had one."""
         return waited is None or waited >= self.delay or entries >= self.entries
 
 
 def entry_shares(backlogs: Mapping[str, Sequence[Backlog]], limits: Limits) -> dict[str, int]:
-    """Return how many entries a batch takes from each source, given its unread entries in each ledger."""
+    """Return how many entries a micro-batch takes from each stream or raw ledger, given its unread ones per ledger."""
     counts = {name: sum(part.entries for part in parts) for name, parts in backlogs.items()}
     loads = {name: sum(limits.load(part.cost(part.entries)) for part in parts) for name, parts in backlogs.items()}
     if (total := sum(loads.values())) <= 1:
@@ -81,7 +81,7 @@ def entry_shares(backlogs: Mapping[str, Sequence[Backlog]], limits: Limits) -> d
 
 
 def record_shares(backlogs: Mapping[str, Sequence[Cost]], limits: Limits) -> dict[str, int]:
-    """Return how many records a batch takes from each stream, given the cost of each of its unread segments."""
+    """Return how many records a micro-batch takes from each stream, given the size of each of its unread segments."""
     counts = {name: sum(int(records) for _, _, records in parts) for name, parts in backlogs.items()}
 
     def load(records: int) -> float:
@@ -112,7 +112,7 @@ def _apportion(counts: Mapping[str, int], records: int) -> dict[str, int]:
 
 
 def _prefix(parts: Sequence[Cost], records: float) -> tuple[float, float]:
-    """Estimate the entries and bytes that the first records of a backlog occupy."""
+    """Estimate the entries and bytes that a stream's first `records` unread records occupy."""
     entries = size = 0.0
     for part in parts:
         if records <= 0:
@@ -123,7 +123,7 @@ def _prefix(parts: Sequence[Cost], records: float) -> tuple[float, float]:
 
 
 def _fill(parts: Sequence[Backlog], limits: Limits, room: float) -> int:
-    """Count the first entry of a backlog, plus the following ones that fit into the fraction `room` of the limits."""
+    """Count the first unread entry, plus the next ones that fit into the fraction `room` of a micro-batch's limits."""
     taken = 1
     for number, part in enumerate(parts):
         count = part.entries - (number == 0)

@@ -1,4 +1,4 @@
-"""Reads ranges of offloaded files as the rows of a stream."""
+"""Reads a stream's rows from the Parquet files of its offloaded segments."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from .subscription import topic_partition
 _RENAMED = {
     "topic": "stream", "value": "payload", "offset": "sequence_id",
 }  # fmt: skip
-"""Columns that have another name in the file."""
+"""The output columns that have another name in an offloaded segment's Parquet file."""
 
 Compute = Callable[[pa.RecordBatch, int | None], pa.Array]
 _COMPUTED: dict[str, tuple[tuple[str, ...], Compute]] = {
@@ -26,7 +26,7 @@ _COMPUTED: dict[str, tuple[tuple[str, ...], Compute]] = {
     "partition": ((), lambda batch, _: pa.array([0] * batch.num_rows, pa.int32())),
     "timestampType": ((), lambda batch, _: pa.array([0] * batch.num_rows, pa.int32())),
 }
-"""The columns that files lack, each with its input columns and the function that computes it."""
+"""The columns that offloaded Parquet files lack, each with its input columns and the function that computes it."""
 
 
 def _dlsns(batch: pa.RecordBatch, tag: int | None) -> pa.Array:
@@ -45,7 +45,7 @@ class ArchiveReader:
         self.schema = pa.schema([pa.field(name, TYPES[name][1]) for name in self._columns])
 
     def batches(self, ranges: Sequence[ArchivedRange]) -> Iterator[pa.RecordBatch]:
-        """Yield the rows of the ranges in order. Raises `ArchiveError` for a missing, damaged or replaced file."""
+        """Yield the rows in ranges of offloaded files. Raises `ArchiveError` for a missing, damaged or replaced one."""
         for piece in ranges:
             yield from self._read(piece)
 
@@ -60,7 +60,7 @@ class ArchiveReader:
                     )
 
     def _file_columns(self, piece: ArchivedRange) -> list[str]:
-        """Return the columns to read from the file."""
+        """Return the columns of an offloaded Parquet file that are needed to filter its rows and build the output."""
         wanted = {"entry_id": None, "slot": None}
         if piece.first_txid is not None or piece.stop_txid is not None:
             wanted["txid"] = None
@@ -78,7 +78,7 @@ class ArchiveReader:
 
 
 def _within(batch: pa.RecordBatch, piece: ArchivedRange) -> pa.Array:
-    """Return the mask of the rows that lie in a range."""
+    """Return the mask of an offloaded file's rows that lie within the positions and transaction ids of `piece`."""
     entry, slot = batch.column("entry_id"), batch.column("slot")
     begun = pc.or_(
         pc.greater(entry, piece.first),

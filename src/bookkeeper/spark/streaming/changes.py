@@ -23,7 +23,7 @@ def report_loss(options: StreamOptions, source: str, why: str) -> None:
 
 
 class SourceChanges:
-    """Detects changed columns and overwrites. Raises with `failOnSourceChange`, and otherwise logs each once."""
+    """Detects schema changes and overwrites of a query's streams. Raises with `failOnSourceChange`, else logs once."""
 
     def __init__(self, options: StreamOptions) -> None:
         self._options = options
@@ -40,7 +40,7 @@ class SourceChanges:
             )
 
     async def check_overwrite(self, reached: Offset, name: str, stream: RangePlanner) -> None:
-        """Report an overwrite at or after the query's position, unless the query has only just started there."""
+        """Report that a stream was overwritten at or after the query's position, unless it has just started there."""
         at, first, catalog = reached.positions.get(name), stream.layout.earliest, stream.history.catalog
         if (
             at is None

@@ -1,7 +1,7 @@
 """The option `where` on streams, such as `txid between 100 and 200 and segment >= 3` (spec streams §17.2).
 
-The driver prunes segments by their metadata, and tasks filter the remaining rows. Offsets, limits and checkpoints are
-those of the unfiltered stream. A condition on `timestamp` cannot prune a keyed stream, whose records have their own
+Spark's driver prunes segments by their metadata, and tasks filter the remaining rows. Offsets, limits and checkpoints
+are those of the unfiltered stream. A condition on `timestamp` cannot prune a keyed stream, whose records have their own
 times.
 """
 
@@ -21,7 +21,7 @@ from ..where import Condition, Read, parse_conditions
 
 @dataclass(frozen=True, slots=True)
 class Conditions:
-    """The values that `where` allows in each column."""
+    """The values that the read option `where` allows in each column of a stream."""
 
     segment: Bounds = ALL
     txid: Bounds = ALL
@@ -41,11 +41,11 @@ class Conditions:
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """The record's columns that are compared."""
+        """Those of the columns `segment`, `txid`, `sequence_id` and `timestamp` that the option `where` restricts."""
         return tuple(name for name in self.__slots__ if name != "stored" and getattr(self, name) != ALL)
 
     def may_hold(self, segment: SegmentMetadata, *, keyed: bool, by_txid: bool) -> bool:
-        """Return whether a segment may have matching records. `by_txid`: transaction ids are times."""
+        """Return whether a segment may have records that match `where`. `by_txid`: transaction ids are times."""
         last_txid = segment.last_txid if segment.completed else MAX_LEDGER_ID
         first = segment.sequence_id
         last = first + segment.records - 1 if segment.completed else MAX_LEDGER_ID
@@ -59,7 +59,7 @@ class Conditions:
         return all(bounds.pieces(least, greatest) for bounds, least, greatest in known)
 
     def filtered(self, batches: Iterable[pa.RecordBatch], columns: list[str]) -> Iterator[pa.RecordBatch]:
-        """Yield the matching rows, projected to `columns`. The input must include the compared columns."""
+        """Yield the rows that match `where`, projected to `columns`. The input must have the columns it compares."""
         for batch in batches:
             rows = batch
             for name in self.columns:
@@ -72,7 +72,7 @@ EVERY = Conditions()
 
 
 def within_times(batches: Iterable[pa.RecordBatch], times: Mapping[str, Bounds]) -> Iterator[pa.RecordBatch]:
-    """Drop the rows whose `timestamp` is outside the range of their stream, if it has one."""
+    """Drop the rows whose `timestamp` is outside the range that `times` gives for their stream, if any."""
     import pyarrow.compute as pc
 
     for batch in batches:

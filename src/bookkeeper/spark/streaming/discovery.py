@@ -19,7 +19,7 @@ log = logging.getLogger(__name__)
 async def selected_streams(
     namespace: Namespace, topics: Topics, options: StreamOptions, *, required: bool = False
 ) -> list[str]:
-    """Return the names of the selected streams. With `required`, a missing topic raises `TopicNotFoundError`."""
+    """List the streams that read options select. With `required`, a missing topic raises `TopicNotFoundError`."""
     names, wanted = list(options.logs), options.topics
     if wanted is not None:
         found = await topics.find(wanted.names or list(filter(wanted.has_topic, await topics.names())))
@@ -49,7 +49,7 @@ async def wait_until_created(namespace: Namespace, topics: Topics, options: Stre
 async def schemas_of(
     namespace: Namespace, options: StreamOptions, *, unused: bool = False
 ) -> dict[str, StreamSchema | None]:
-    """Return the schema of each selected stream. `unused`: include those with neither a schema nor records."""
+    """Return the schema of each stream that read options select. `unused`: also those without schema and records."""
     names = await selected_streams(namespace, Topics(namespace), options)
     used = await gather_bounded(namespace.context.logs.max_segment, names, AT_ONCE)
     schemas = await gather_bounded(namespace.schema, names, AT_ONCE)

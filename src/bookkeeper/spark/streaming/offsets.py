@@ -27,15 +27,15 @@ class Offset:
     """The next position to read in each stream or ledger of a query."""
 
     kind: str
-    """`STREAMS` or `LEDGERS`."""
+    """Whether the query reads streams (`STREAMS`) or raw ledgers (`LEDGERS`)."""
     positions: Positions
     initial: Positions | None = None
-    """The start of each source that the batch ending here reads for the first time, if there are any."""
+    """The start of each stream or ledger that the batch ending here reads for the first time, if there are any."""
     first: bool = False
-    """Whether this is the start of a query: nothing is stored yet."""
+    """Whether this is the initial offset of a query, which Spark does not store in the checkpoint."""
 
     def __eq__(self, other: object) -> bool:
-        """Compare as Spark does, including the tags that positions ignore."""
+        """Compare by JSON as Spark does, so that a position in a recreated stream differs from the old one."""
         return isinstance(other, Offset) and self.to_json() == other.to_json()
 
     def to_json(self) -> dict[str, Any]:
@@ -60,7 +60,7 @@ class Offset:
     def to(self, positions: Positions, added: Positions | None = None) -> Offset:
         """Return the end offset of a batch that starts here; this very object for an empty batch after the first.
 
-        `added` has the start of each source that this offset lacks.
+        `added` has the start of each stream or ledger that this offset lacks.
         """
         if not self.first and positions == self.positions:
             ledgers = ((position.tag, self.positions[name].tag) for name, position in positions.items())

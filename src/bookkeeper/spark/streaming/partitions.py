@@ -1,4 +1,4 @@
-"""The input partitions that the driver sends to tasks."""
+"""The input partitions that Spark's driver sends to the tasks that read streams or ledgers."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ class SegmentSlice:
     stop: tuple[int, int] | None = None
     """The entry and slot of the first record to omit, if the slice ends within an entry."""
     keyed: bool = False
-    """Whether the stream's codec is kv1."""
+    """Whether the stream's codec is kv1, which gives records a key, headers and an event time."""
     tag: int | None = None
-    """The segment's `tag`, which is part of its positions."""
+    """The ledger id that the segment's positions carry if a restored or recreated stream may reuse its number."""
 
 
 @dataclass(frozen=True)
@@ -48,4 +48,4 @@ class Partition(InputPartition):
     schemas: Mapping[str, StreamSchema] = field(default_factory=dict)
     """For a typed read: the schemas of the streams that the batch reads."""
     times: Mapping[str, Bounds] = field(default_factory=dict)
-    """For keyed streams: the range of times that a batch read returns."""
+    """By keyed stream: the range of record timestamps, in epoch milliseconds, that a batch read returns."""

@@ -17,7 +17,7 @@ from .stream_options import StreamOptions
 
 
 class Planner(ABC):
-    """The trigger logic that queries on streams and on raw ledgers share."""
+    """Chooses where each micro-batch ends. The base class for queries on streams and on raw ledgers."""
 
     def __init__(self, client: BookKeeper, options: StreamOptions) -> None:
         self.target: Positions | None = None
@@ -26,43 +26,43 @@ class Planner(ABC):
         self._options = options
         self._now = client.context.runtime.now
         self._ends: Positions | None = None
-        """The end of each source at the last poll."""
+        """The end of each stream or ledger when the cluster was last polled for new data."""
         self._next_poll = 0.0
         self._last_batch: float | None = None
 
     @abstractmethod
     async def positions(self, wanted: RequestedOffsets) -> Positions:
-        """Resolve the starting or ending options to a position in each source. Raises if one does not exist."""
+        """Resolve starting or ending options to a position in each stream or ledger. Raises if one does not exist."""
 
     @abstractmethod
     async def _poll(self, start: Offset) -> tuple[Positions, Positions]:
-        """Return where each source resumes after an offset, and where it ends now."""
+        """Return where reading of each stream or ledger resumes after an offset, and where each ends now."""
 
     @abstractmethod
     def _count_entries(self, starts: Positions, ends: Positions) -> int:
-        """Count the entries between two positions of each source."""
+        """Count the entries between two positions of each stream or ledger."""
 
     @abstractmethod
     async def _limit(self, starts: Positions, ends: Positions) -> Positions:
-        """Return the furthest ends that the trigger's limits allow."""
+        """Return how far a micro-batch may read in each stream or ledger under the `max...PerTrigger` options."""
 
     @abstractmethod
     async def _partitions(self, starts: Positions, ends: Positions) -> list[Partition]:
-        """Split the data between two positions of each source into tasks."""
+        """Split the data between two positions of each stream or ledger into tasks."""
 
     async def commit(self, reached: Offset) -> None:  # noqa: B027
-        """Record the query's progress in the cluster, if the sources have subscribers."""
+        """Store the query's position in each stream as that of the subscriber in the option `sourceId`, if set."""
 
     async def initial_offset(self) -> Offset:
         """Return where a new query starts."""
         return Offset(self._options.kind, await self.positions(self._options.starting), first=True)
 
     async def fix_target(self) -> None:
-        """Make the query stop at the present end of each source."""
+        """Make the query stop at the present end of each stream or ledger, for the trigger AvailableNow."""
         self.target = await self.positions(RequestedOffsets(LATEST))
 
     async def available_offset(self) -> Offset:
-        """Return the end of each source, as of the last poll if there was one."""
+        """Return the end of each stream or ledger, as of the last poll for new data if there was one."""
         return Offset(
             self._options.kind, await self.positions(RequestedOffsets(LATEST)) if self._ends is None else self._ends
         )
@@ -95,7 +95,7 @@ class Planner(ABC):
         return await self._partitions({name: starts[name] for name in end.positions}, end.positions)
 
     def _check(self, offset: Offset) -> None:
-        """Raise `OptionError` if an offset belongs to a query on other sources."""
+        """Raise `OptionError` if an offset belongs to a query on other streams or ledgers."""
         options, names = self._options, set(offset.positions)
         same = all(map(options.reads_stream, names)) if options.discovers else names == set(options.logs)
         retiring = options.topics is not None and any(map(options.reads_stream, names))

@@ -32,7 +32,7 @@ T = TypeVar("T")
 
 
 class _Driver:
-    """Runs the coroutines of a planner for Spark's synchronous calls."""
+    """Runs a query's asynchronous micro-batch planning for the synchronous calls of Spark's driver."""
 
     def __init__(self, options: StreamOptions) -> None:
         self._options = options
@@ -76,7 +76,7 @@ class RecordReader(DataSourceReader):
         self._options = options
 
     def partitions(self) -> list[InputPartition]:
-        """Fix the records to read, and split them into tasks."""
+        """Determine which records the read covers, and split them into tasks."""
         from .stream_planner import StreamPlanner
 
         with plain_errors(), _connected(self._options) as connected:
@@ -100,7 +100,7 @@ class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         return self._driver.run(lambda planner: planner.initial_offset()).to_json()
 
     def getDefaultReadLimit(self) -> ReadLimit:  # noqa: N802
-        """Return one of the trigger's limits, to signal that there are any. The planner applies all of them."""
+        """Return one of the limits on a micro-batch's size, to signal that there are any. All of them are applied."""
         from pyspark.sql.streaming.datasource import ReadAllAvailable, ReadMaxBytes, ReadMaxRows, ReadMinRows
 
         limits = self._options.limits
@@ -127,7 +127,7 @@ class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         return end.to_json()
 
     def reportLatestOffset(self) -> dict[str, Any] | None:  # noqa: N802
-        """Return the last known end of each source, for the query's progress report."""
+        """Return the last known end of each stream or ledger, for the query's progress report."""
         return self._driver.run(lambda planner: planner.available_offset()).to_json()
 
     def partitions(self, start: dict[str, Any], end: dict[str, Any]) -> list[InputPartition]:
@@ -152,7 +152,7 @@ class QueryReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         return _read(self._options, partition)
 
     def __getstate__(self) -> dict[str, Any]:
-        """Pickle only the options: the planner and its connection stay on the driver."""
+        """Pickle only the options: the planning state and the cluster connection stay on Spark's driver."""
         return {"_options": self._options}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
@@ -177,7 +177,7 @@ class RefusedQuery(DataSourceStreamReader):
         return []
 
     def read(self, partition: InputPartition) -> Iterator[pa.RecordBatch]:  # noqa: ARG002
-        """Raise the option error in a task. Spark builds the tasks' reader separately, so only that may fail."""
+        """Raise the query's option error in a task. Spark builds the tasks' reader separately, so it alone may fail."""
         with plain_errors():
             raise self._error
 

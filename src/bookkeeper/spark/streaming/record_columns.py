@@ -1,4 +1,4 @@
-"""Computes the source's columns from the decoded records of one segment."""
+"""Computes the DataFrame columns of a stream read from the decoded records of one segment."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from .partitions import SegmentSlice
 from .subscription import topic_partition
 
 LATEST_MS = 253_402_300_799_999
-"""The end of the year 9999."""
+"""The greatest valid timestamp, in epoch milliseconds: the end of the year 9999."""
 
 _DLSN = np.dtype([("version", "u1"), ("segment", ">i8"), ("entry", ">i8"), ("slot", ">i8"), ("fill", "V2")])
-"""Padded to a multiple of three bytes, so that one base64 call encodes many positions."""
+"""The binary form of a DLSN, padded to a multiple of three bytes so that one base64 call encodes many."""
 
 
 class Columns:
@@ -44,7 +44,7 @@ class Columns:
         self.rows = len(self._records.slots)
 
     def column(self, name: str, kind: pa.DataType) -> pa.Array:
-        """Return the column with this name in `records.TYPES`. Raises `CorruptEntryError`."""
+        """Build one column of the records, such as `payload` or `txid`, as an array. Raises `CorruptEntryError`."""
         records, segment = self._records, self._segment
         match name:
             case "payload" | "value":
@@ -81,7 +81,7 @@ class Columns:
         return split_keyed(self._records.payloads)
 
     def _txids(self) -> buffers.Int64s:
-        """Return the transaction ids. Records written before their segment was published take its first one."""
+        """Return the records' transaction ids, raised to the segment's first if written before it was published."""
         return np.maximum(self._records.txids, self._segment.first_txid)
 
     def _times(self, kind: pa.DataType, *, by_txid: bool) -> pa.Array:
@@ -102,6 +102,6 @@ class Columns:
 
 
 def _unless_restorable(payload: bytes) -> bytes | None:
-    """Return a kv1 payload for an offloaded file, or None if the other columns reproduce it."""
+    """Return a keyed record's bytes, or None if an offloaded file's key, value, headers and time reproduce them."""
     record = KeyedRecord.decode(payload)
     return None if 0 <= (record.event_ms or 0) <= LATEST_MS and record.encode() == payload else payload

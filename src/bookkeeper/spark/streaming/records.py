@@ -32,7 +32,7 @@ from .record_columns import Columns
 from .stream_options import StreamOptions
 
 DECODE_BYTES = 2 << 20
-"""Each decoding step has a fixed cost, which exceeds that of joining entries up to this size."""
+"""The bytes of entries to decode in one call. Up to this size, joining entries costs less than another call."""
 
 _TIMESTAMP = pa.timestamp("us", tz="UTC")
 _HEADER = StructType([StructField("key", StringType()), StructField("value", BinaryType())])
@@ -93,11 +93,11 @@ class RecordBatches:
         self.schema = pa.schema([pa.field(name, TYPES[name][1]) for name in self._columns])
 
     def batches(self, pieces: Iterable[EntryRun]) -> Iterator[pa.RecordBatch]:
-        """Yield the records in order. A batch may exceed `maxBatchBytes` by one entry."""
+        """Yield the records in ledger entries as Arrow batches, in order. One entry may overshoot `maxBatchBytes`."""
         return gathered(self._parts(pieces), self._max_bytes, self._max_rows)
 
     def _parts(self, pieces: Iterable[EntryRun]) -> Iterator[tuple[pa.RecordBatch, int]]:
-        """Yield records and their size. Entries are decoded together."""
+        """Decode several entries at a time, and yield each Arrow batch of records with the size of its entries."""
         for piece in pieces:
             run, size = piece.run, 0
             entries: list[memoryview] = []

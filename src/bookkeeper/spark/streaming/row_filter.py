@@ -40,14 +40,14 @@ _LITERALS: dict[str, tuple[str, Callable[[str], Any], str]] = {
 
 @dataclass(frozen=True, slots=True)
 class RowCondition:
-    """A condition on a stored column or struct field, with values of its type."""
+    """A condition of the option `where` on a typed stream's column or struct field, with literals of that type."""
 
     path: tuple[str, ...]
     kind: DataType
     operator: str
     values: tuple[Any, ...]
     on_driver: tuple[Any, ...]
-    """The values with times in the driver's zone, for a session that sets no zone."""
+    """The condition's literals with times in the Spark driver's time zone, for a session that sets no zone."""
 
     @classmethod
     def bind(cls, condition: Condition, row: DataType) -> RowCondition:
@@ -141,7 +141,7 @@ def _localized(time: datetime | None) -> datetime | None:
 
 
 def _nearest(value: Fraction, kind: DataType) -> int | Decimal:
-    """Return the greatest value of the type that does not exceed this one, or else the type's least."""
+    """Return the greatest value of an integer or decimal type that is at most `value`, or else the type's least."""
     if kind.name in _BITS:
         limit = 1 << _BITS[kind.name]
         return min(max(floor(value), -limit), limit - 1)

@@ -30,7 +30,7 @@ class _Unread(NamedTuple):
     range: SegmentRange
     records: int
     before: int | None = None
-    """The number of the segment's records before the range; None if the counts are estimated."""
+    """The number of the segment's records before the unread ones; None if the counts are estimated."""
 
     @property
     def cost(self) -> Cost:

@@ -56,14 +56,14 @@ class RequestedOffsets:
     must_exist: bool = False
     """Whether a time or transaction id after the last record is an error. Otherwise it means the end."""
     by_time: bool = False
-    """Whether the transaction ids are times, so that a record's own time takes the place of its id."""
+    """Whether times were requested, so that a record's event time, if any, is compared in place of its txid."""
 
     def of(self, log: str) -> Begin:
         """Return the requested offset of one stream or ledger."""
         return self.places.get(log, self.default)
 
     def for_partitions(self, streams: Collection[str]) -> RequestedOffsets:
-        """Resolve the keys `TOPIC` and `TOPIC/PARTITION` to the streams of topics. Raises `OptionError`."""
+        """Map offsets given by `TOPIC` or `TOPIC/PARTITION` to each partition's stream. Raises `OptionError`."""
         if not self.places:
             return self
         keys = {name: ("{}/{}".format(*topic_partition(name)), topic_partition(name)[0]) for name in streams}

@@ -45,14 +45,14 @@ class TypedRead:
     names: tuple[str, ...]
     """The output columns in order, including record columns such as `_txid`."""
     loaded: DataType | None = None
-    """The stored columns at load time, widened to those of `row`."""
+    """The streams' columns when the DataFrame was loaded, merged with the columns to decode."""
     selected: bool = False
-    """Whether the option `columns` leaves out the columns that it does not name."""
+    """Whether the option `columns` is set and has no `*`, so that only the columns it names are read."""
     conditions: tuple[RowCondition, ...] = ()
-    """The filters on stored columns, which are in `row` but need not be in `names`."""
+    """The conditions of `where` on the streams' own columns, which are decoded even if they are not output."""
 
     def check(self, stream: str, schema: StreamSchema | None) -> StreamSchema:
-        """Return a stream's schema. Raises `SchemaError` unless its rows can be read as these columns."""
+        """Return a stream's schema. Raises `SchemaError` unless its rows convert to the columns of this read."""
         if schema is None:
             raise SchemaError(f"stream {stream} has no schema; read it separately, with rowMode=native")
         try:
@@ -74,7 +74,7 @@ class TypedRead:
             )
 
     def check_names(self, stored: DataType) -> None:
-        """Raise `OptionError` for a column that no stream has."""
+        """Raise `OptionError` if this read asks for a column that none of its streams has."""
         check_columns([name for name, _ in self.row.fields], tuple(name for name, _ in stored.fields))
 
 
@@ -107,7 +107,7 @@ class StreamOptions:
     """Whether a record that is not a valid row fails a typed read."""
     fail_on_source_change: bool
     typed: TypedRead | None = None
-    """The output of a typed read. If it is set, `columns` are the input of the row decoder."""
+    """The output columns of a read of typed streams. If set, `columns` are the record columns they are decoded from."""
 
     @classmethod
     def parse(cls, options: Mapping[str, str], *, streaming: bool | None, typed: bool = False) -> StreamOptions:

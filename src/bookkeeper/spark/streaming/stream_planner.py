@@ -36,22 +36,22 @@ from .stream_options import StreamOptions
 log = logging.getLogger(__name__)
 
 RECOVERY_INTERVAL = 5.0
-"""Seconds between two checks of a stream for the hidden records of a dead writer."""
+"""Seconds between two checks of a stream for records that a dead writer stored but never made visible to readers."""
 
 
 @dataclass(frozen=True, slots=True)
 class TaskBounds:
-    """The lower or upper bounds of a batch read that the tasks must apply, because the driver cannot."""
+    """The lower or upper bounds of a batch read that tasks apply as filters, as Spark's driver cannot seek to them."""
 
     upper: bool
     txids: dict[str, int] = field(default_factory=dict)
-    """A transaction id for each file on S3, since only tasks get the session's credentials."""
+    """The bounding transaction id for each offloaded file on S3, since only tasks get the session's credentials."""
     times: dict[str, int] = field(default_factory=dict)
-    """A time for each keyed stream, since its records' times are unordered."""
+    """The bounding time for each keyed stream, since its records' event times are unordered."""
 
 
 class StreamPlanner(Planner):
-    """Follows the streams that the options select."""
+    """Chooses the offsets and tasks of a batch read or streaming query on streams."""
 
     def __init__(self, namespace: Namespace, options: StreamOptions) -> None:
         super().__init__(namespace.client, options)
@@ -60,11 +60,11 @@ class StreamPlanner(Planner):
         self._changes = SourceChanges(options)
         self._streams: dict[str, RangePlanner] = {}
         self._resumed: Positions = {}
-        """The positions that were checked against the loaded layouts."""
+        """Where reading continues in each stream, as checked against the segment lists that are loaded now."""
         self._next_recovery: dict[str, float] = {}
 
     async def _load(self, name: str, since: DLSN = EARLIEST) -> RangePlanner:
-        """Refresh a stream's layout. Raises `StreamNotFoundError`."""
+        """Reload the list and sizes of a stream's segments, and return its planner. Raises `StreamNotFoundError`."""
 
         async def history() -> History:
             return (await Stream.load(self._namespace.context, name)).history
@@ -162,9 +162,9 @@ class StreamPlanner(Planner):
         return found
 
     async def _resume(self, positions: Positions, reached: Offset | None = None) -> Positions:
-        """Reload the streams, forget all others, and return where reading continues in each.
+        """Reload the streams in `positions`, forget all others, and return where reading continues in each.
 
-        - `reached`: the offset of a running query, for which an overwrite is a change of the source.
+        - `reached`: the offset of a running query, to report the streams that were overwritten since.
         """
         starts = {}
         for name, position in positions.items():
@@ -191,7 +191,7 @@ class StreamPlanner(Planner):
         return sum(each.entries for name, stream in unread for each in stream.layout.between(starts[name], ends[name]))
 
     async def _limit(self, starts: Positions, ends: Positions) -> Positions:
-        """Apply the trigger's limits. Records are counted only where whole entries would not do."""
+        """Return a micro-batch's ends under its size limits. Records are counted only if entries are too coarse."""
         limits, unread = self._options.limits, self._unread(starts, ends)
         layouts = {name: stream.layout for name, stream in unread.items()}
         admitted = share_entries(layouts, starts, ends, replace(limits, records=None))
@@ -202,7 +202,7 @@ class StreamPlanner(Planner):
         return await share_records(unread, starts, admitted, Limits(records=limits.records))
 
     async def commit(self, reached: Offset) -> None:
-        """Move the subscriber `sourceId`. A failure is only logged, because the checkpoint decides where to resume."""
+        """Store progress as subscriber `sourceId`. A failure is only logged, as queries resume from the checkpoint."""
         if (subscriber := self._options.source_id) is None:
             return
         for name, position in reached.positions.items():
@@ -229,7 +229,7 @@ class StreamPlanner(Planner):
         return [replace(each, archived=tuple(map(bounded, each.archived)), times=times) for each in partitions]
 
     def _is_loaded(self, name: str, start: DLSN, end: DLSN) -> bool:
-        """Return whether the last poll began at `start` and covers `end`, so that the stream need not be reloaded."""
+        """Return whether a stream's segments were last loaded from `start` and cover `end`, so they need no reload."""
         resumed, stream = self._resumed.get(name), self._streams.get(name)
         return resumed == start and resumed.tag == start.tag and end <= (stream.layout.end(start) if stream else start)
 
@@ -250,7 +250,7 @@ class StreamPlanner(Planner):
         return [replace(each, schemas=schemas) for each in partitions]
 
     async def _split(self, ranges: Mapping[str, Sequence[SegmentRange]]) -> list[Partition]:
-        """Group the ranges that `where` does not exclude into tasks, those of offloaded files first."""
+        """Group the segment ranges that the option `where` does not exclude into tasks, offloaded ones first."""
         options, cluster = self._options, self._client.service_uri
         entries: list[EntryRange] = []
         archived, slices, entry_records = [], {}, {}

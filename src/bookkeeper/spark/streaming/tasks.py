@@ -36,7 +36,7 @@ def read_ledgers(options: ReadOptions, partition: Partition) -> Iterator[pa.Reco
 
 
 def read_streams(options: StreamOptions, partition: Partition) -> Iterator[pa.RecordBatch]:
-    """Yield a row for each record of a partition that meets the conditions."""
+    """Yield a row for each record of an input partition that is within the read's time range and matches `where`."""
     with plain_errors():
         batches, typed = _filtered(options, partition), options.typed
         if typed is not None:
@@ -80,7 +80,7 @@ class _Fallback:
         self._indexes: dict[str, Mapping[int, Offloaded]] = {}
 
     def ranges(self, deleted: EntryRange, part: SegmentSlice) -> list[ArchivedRange]:
-        """Return the part of a range that a file has, and report the rest as lost."""
+        """Return the part of a deleted ledger's entry range that was offloaded, and report the rest as lost."""
         copy = self._copy(part.stream, part.number)
         if copy is None or copy.segment.ledger_id != deleted.ledger_id:
             why = f"ledger {deleted.ledger_id} of segment {part.number} was deleted before it was read"

@@ -40,13 +40,13 @@ from .stream_options import (
 from .subscription import topic_partition
 
 METADATA = {f"_{name}": name for name in (*NATIVE_COLUMNS, "topic", "partition", "offset")}
-"""The record's columns in a typed read. A stored column of the same name takes precedence."""
+"""The record columns, such as `txid`, by their name in a typed read. A stream's own column of that name wins."""
 GATHERED_BYTES, GATHERED_ROWS = 256 << 10, 8192
 """The rows that a filter leaves are decoded together, because each step of decoding has a fixed cost."""
 _NEEDED = ("payload", "stream", "segment", "entry_id", "slot")
 
 Schemas = Mapping[str, StreamSchema | None]
-"""By stream. Streams with neither a schema nor records are left out: they can still become typed."""
+"""Each stream's schema, None if untyped. Those with neither schema nor records are left out: they can become typed."""
 
 
 def stored_schemas(given: Mapping[str, str], *, wait: bool = False) -> Schemas:
@@ -117,7 +117,7 @@ def default_schema(given: Mapping[str, str], schemas: Schemas) -> StructType:
 
 
 def read_options(given: Mapping[str, str], schema: StructType, schemas: Schemas, *, streaming: bool) -> StreamOptions:
-    """Return the options of a read with these columns. Raises `OptionError`, `SchemaError`."""
+    """Validate the options of a stream read that outputs the columns `schema`. Raises `OptionError`, `SchemaError`."""
     mode, row, names = row_mode(given), _common_row(schemas), set(schema.names)
     stored = dict(row.fields) if row is not None else {}
     untyped = {*KAFKA_COLUMNS, "headers"} if selects_topics(given) else set(NATIVE_COLUMNS)
@@ -161,7 +161,7 @@ def typed_batches(
     strict: bool,
     zone: tzinfo | None = None,
 ) -> Iterator[pa.RecordBatch]:
-    """Turn batches of records into batches of rows. Raises `SchemaError`."""
+    """Decode batches of records into batches of typed rows, keeping those that match `where`. Raises `SchemaError`."""
     stored = dict(typed.row.fields)
     if typed.conditions:
         batches = gathered(_matching(batches, typed, schemas, strict, zone), GATHERED_BYTES, GATHERED_ROWS)
@@ -178,7 +178,7 @@ def _matching(
     strict: bool,
     zone: tzinfo | None,
 ) -> Iterator[tuple[pa.RecordBatch, int]]:
-    """Yield the records that meet the conditions, and their size. Decodes only the compared columns."""
+    """Yield the records whose typed rows match `where`, and their size. Decodes only the columns that it compares."""
     compared = struct_of(field for field in typed.row.fields if any(at.path[0] == field[0] for at in typed.conditions))
     for batch, schema in _by_schema(batches, schemas):
         # Unless it fails the read, a malformed row must count as null here too.
