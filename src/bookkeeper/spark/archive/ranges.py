@@ -1,4 +1,4 @@
-"""The ranges of offloaded files that tasks read. Pure."""
+"""The entry ranges that Spark tasks read from the Parquet files of offloaded segments. Pure."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ class ArchivedRange:
     """The checksums that the file's footer must have."""
     first_txid: int | None = None
     stop_txid: int | None = None
-    """Bounds that the planner has left to the task. The stop is exclusive."""
+    """The range of transaction ids to keep, where Spark's driver could not seek to it. The stop is exclusive."""
     tag: int | None = None
-    """The segment's `tag`, which is part of its positions."""
+    """The ledger id that the segment's positions carry if a restored or recreated stream may reuse its number."""
     stream: str = ""
     """The stream's current name. The file has the name at the time of the offload."""
 
@@ -55,7 +55,7 @@ class ArchivedRange:
 
 
 def pack_archived(ranges: Sequence[ArchivedRange], target: int) -> Iterator[tuple[ArchivedRange, ...]]:
-    """Yield partitions of about `target` bytes, in order. Large ranges are split, and small ones share a partition."""
+    """Group ranges of offloaded files, in order, into partitions of about `target` bytes, splitting large ones."""
     current: list[ArchivedRange] = []
     size = 0
     for piece in (part for each in ranges for part in each.parts(target)):

@@ -43,7 +43,7 @@ TEMPORARY = ".parquet.tmp"
 
 @dataclass(frozen=True)
 class Archived:
-    """The row count, checksums and size of a verified file."""
+    """The row count, checksums and size of a segment's Parquet file, verified by reading it back."""
 
     rows: int
     sums: str
@@ -51,14 +51,14 @@ class Archived:
 
 
 def file_name(stream: str, number: int, ledger_id: int) -> str:
-    """Return the path of a segment's file, relative to the archive."""
+    """Return the path of a segment's Parquet file, relative to the archive directory."""
     return f"{quote(stream, safe='')}/{number:018d}-{ledger_id}.parquet"
 
 
 def with_rows(
     schema: pa.Schema, batches: Iterable[pa.RecordBatch], typed: StreamSchema | None
 ) -> tuple[pa.Schema, Iterable[pa.RecordBatch]]:
-    """Add the decoded rows of a typed stream. An undecodable payload is kept, and its row has only nulls."""
+    """Add a typed stream's decoded payloads to its record batches as a struct column, all null where undecodable."""
     wanted = struct_of(each for each in typed.row.fields if _fits_parquet(each[1])) if typed is not None else None
     if typed is None or wanted is None or not wanted.fields:
         return schema, batches
@@ -81,7 +81,7 @@ def _fits_parquet(column: DataType) -> bool:
 def archive(
     files: fs.FileSystem, path: str, identity: str, schema: pa.Schema, batches: Iterable[pa.RecordBatch], rows: int
 ) -> Archived:
-    """Write a segment's file, or reuse an intact one from an earlier attempt.
+    """Write a segment's Parquet file, or reuse an intact one from an earlier attempt.
 
     - `identity`: names the segment uniquely, even across recreations of its stream.
     - `rows`: the expected number of rows; negative for a partly truncated segment.
@@ -115,7 +115,7 @@ def archive(
 
 
 def _existing(files: fs.FileSystem, path: str, identity: str) -> Archived | None:
-    """Verify an existing file of this segment; return None if it is missing or damaged."""
+    """Verify the Parquet file that an earlier attempt wrote for a segment; return None if it is missing or damaged."""
     try:
         with opened(files, path) as parquet:
             footer = parquet.metadata.metadata or {}
@@ -140,7 +140,7 @@ def _starts_by(files: fs.FileSystem, path: str, sequence_id: int) -> bool:
 
 
 def verify(copy: Offloaded) -> None:
-    """Sync an indexed file, read all of it and compare it with the index. Raises `ArchiveError`."""
+    """Sync and read all of a segment's file, and compare it with the stream's offload index. Raises `ArchiveError`."""
     sums = RowSums()
     with open_copy(copy.uri, copy.rows, copy.sums, setting) as parquet:
         make_durable(*open_files(copy.uri))

@@ -24,7 +24,7 @@ class RowSums:
         self._crcs: dict[str, int] = {}
 
     def add(self, batch: pa.RecordBatch) -> None:
-        """Add the next rows. The result does not depend on the batch boundaries."""
+        """Extend the checksums by the segment's next rows. The result does not depend on the batch boundaries."""
         if not batch.num_rows:
             return
         for name in NUMBERS:

@@ -28,11 +28,11 @@ MAX_BOOKIES = 62
 
 @dataclass(frozen=True)
 class Inferred:
-    """Quorums and ensembles that are consistent with the bookies' entry lists."""
+    """A ledger's quorums and ensembles, inferred from which entries each bookie stores."""
 
     quorums: Quorums
     ensembles: dict[int, tuple[int, ...]]
-    """The bookie numbers of each ensemble, by its first entry."""
+    """Each ensemble by its first entry, as indexes into the list of the bookies that store the ledger."""
     exact: bool
     """Every entry is listed by as many bookies as should have it."""
 
@@ -43,7 +43,7 @@ def infer(
     """Infer a ledger's quorums and ensembles. Return None if none fit, or if no bookie has some entry.
 
     - `held`: for each entry from 0 on, the mask of the bookies that list it. `bookies`: how many there are.
-    - `ensemble`, `quorum`: E and W, where they are known.
+    - `ensemble`, `quorum`: the ensemble size and the write quorum, where they are known.
     """
     if not held or not all(held):
         return None
@@ -63,7 +63,7 @@ def infer(
 def _fragments(
     held: Sequence[int], bookies: int, size: int, write: int, most: int
 ) -> dict[int, tuple[int, ...]] | None:
-    """Split the entries into fragments. Return their ensembles by first entry, or None if more than `most`."""
+    """Split a ledger's entries into fragments. Return their ensembles by first entry, or None if more than `most`."""
     if write > size or size > bookies:
         return None
     ensembles: dict[int, tuple[int, ...]] = {}
@@ -88,7 +88,7 @@ class _Fragment:
         self._size = size
         self._write = write
         self._possible = [all_bookies] * size
-        """For each index, the mask of the bookies that can be there."""
+        """For each ensemble index, the bit mask of the bookies that can be there."""
         self._required = 0
         """The mask of the bookies that must be in the ensemble, because they hold an under-replicated entry."""
         self.chosen: tuple[int, ...] = tuple(range(size))

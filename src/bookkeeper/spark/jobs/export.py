@@ -4,7 +4,7 @@
     OUTPUT/_manifest/...         see `export_manifest`
 
 - Each task writes one file, which may hold entries of many ledgers.
-- The driver checks that every planned entry is in exactly one file, and that a fully exported closed ledger has the
+- Spark's driver checks that every planned entry is in exactly one file, and that a fully exported closed ledger has the
   length in its metadata. It then removes the temporary files of failed tasks, and commits by writing the manifest.
 - `append` adds new ledgers, and new entries of ledgers that were open, as the manifest's next generation.
 - Files in a manifest are never changed. An output with other files is refused, unless `resume` continues their export.
@@ -70,7 +70,7 @@ class Output:
     """The output directory of an export, with its manifest and existing files."""
 
     def __init__(self, output: str) -> None:
-        """Open and list the output. Raises `OptionError` for an invalid location, and `ExportError` for a file."""
+        """Open and list an export's directory. Raises `OptionError` if invalid, and `ExportError` if it is a file."""
         self.files, self.root = reach(output)
         self.location = location_of(output)
         """The absolute path or URI that executors open."""
@@ -93,7 +93,7 @@ class Output:
         return self.manifest.ledgers()
 
     def unlisted(self, resume: bool) -> set[str]:
-        """Return the visible files that no manifest lists. Without `resume`, any such file raises `ExportError`."""
+        """Return the non-hidden files that the export's manifest lacks. Without `resume`, any raises `ExportError`."""
         left = {
             name
             for name in self._names - set(self.manifest.paths())
@@ -107,7 +107,7 @@ class Output:
         return left
 
     def check(self, plan: Plan, append: bool, resume: bool) -> list[str]:
-        """Return the files of an interrupted export that this one cannot reuse. Raises `ExportError` for others."""
+        """Return an interrupted export's files that this one cannot reuse. Raises `ExportError` for unrelated files."""
         foreign = sorted(self.unlisted(resume) - {part_name(ranges) for ranges in plan.partitions})
         # Ledgers may have grown since, so that the interrupted export had other file names.
         outdated = [name for name in foreign if append and PART.fullmatch(name)]
@@ -119,7 +119,7 @@ class Output:
         return outdated
 
     def set_aside(self, names: Sequence[str]) -> None:
-        """Hide files from readers. They are kept, because their ledgers may have been deleted since."""
+        """Move files to `_interrupted/`, which readers ignore. They are kept, as their ledgers may be gone by now."""
         if not names:
             return
         directory = f"{self.root}/{SET_ASIDE}/{uuid.uuid4()}"
@@ -129,7 +129,7 @@ class Output:
         log.warning("moved %d files of an interrupted export to %s; delete them if not needed", len(names), directory)
 
     def check_visible(self, files: Sequence[Mapping[str, Any]]) -> None:
-        """Raise `ExportError` unless the driver sees the files that the tasks wrote."""
+        """Raise `ExportError` unless Spark's driver sees the files that the tasks wrote."""
         for info in self.files.get_file_info([f"{self.root}/{file['path']}" for file in files]):
             if not info.size:
                 raise ExportError(f"{info.path} is missing: the driver and all executors must share the output")
@@ -142,7 +142,7 @@ class Output:
 
 
 def _fixed_options(options: ReadOptions) -> dict[str, Any]:
-    """Return the columns and entry filters, which must be the same in all generations of an export."""
+    """Return the columns and entry filters of an export, which every run that appends to it must repeat."""
     entries = [options.entries_from, options.entries_to, repr(options.where.entries)]
     return {"columns": list(_columns(options)), "entries": entries}
 
@@ -219,7 +219,7 @@ def _written(
     resume: bool,
     on_progress: OnProgress | None,
 ) -> list[Any]:
-    """Write the files of a plan on Spark. Returns a row of `SCHEMA` for each."""
+    """Write an export's Parquet files in Spark tasks, and return a row with the name, sizes and checksums of each."""
     counter = Counter(spark)
 
     def work(worker: Session, ranges: tuple[EntryRange, ...]) -> Iterator[tuple[Any, ...]]:
@@ -252,7 +252,7 @@ def _files(plan: Plan, rows: Iterable[Any]) -> list[dict[str, Any]]:
 
 
 def _totals(ledgers: Sequence[Any], files: Sequence[Mapping[str, Any]]) -> dict[str, int]:
-    """Return this run's totals for the manifest and the report."""
+    """Sum up the ledgers, files, rows, bytes and damage of one export run, for its manifest and report."""
 
     def total(of: str) -> int:
         return sum(int(file[of]) for file in files)
@@ -280,7 +280,7 @@ def _run_summary(run_id: str, options: ReadOptions) -> dict[str, Any]:
 
 
 def exported_paths(output: str) -> list[str]:
-    """Return the files of all finished exports, which `spark.read.parquet` can read even while another one runs."""
+    """Return the files of the finished export runs in `output`, which Spark can read even during another run."""
     target = Output(output)
     return [for_spark(join(target.location, name)) for name in target.manifest.paths()]
 

@@ -40,7 +40,7 @@ ROW_GROUP_BYTES = 64 << 20
 TEMPORARY = ".parquet.tmp"
 PART = re.compile(r"part-\d{19}-\d{18,19}-\d{19}-\d{18,19}\.parquet")
 SUMS = b"bookkeeper.sums"
-"""Key of a file's sums in its footer."""
+"""The key under which a Parquet file's footer stores the checksums of its entries."""
 
 
 class Sums:
@@ -95,7 +95,7 @@ def write_part(
     compression: str,
     resume: bool,
 ) -> Part:
-    """Write one file, or with `resume` reuse a valid one. Raises `ExportError` if verification fails."""
+    """Export entry ranges to one file; `resume` reuses a valid one. Raises `ExportError` if verification fails."""
     name = part_name(ranges)
     path = f"{root}/{name}"
     wanted = sum(piece.entries for piece in ranges)
@@ -127,7 +127,7 @@ def write_part(
 
 
 def verified_sums(files: fs.FileSystem, path: str) -> Sums | None:
-    """Verify a file against its footer and return its checksums, or None if it is missing or damaged."""
+    """Verify an exported file against the checksums in its footer. Return them, or None if it is missing or damaged."""
     try:
         with files.open_input_file(path) as stream:
             metadata = pq.ParquetFile(stream).metadata.metadata or {}

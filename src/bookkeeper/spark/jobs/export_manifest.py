@@ -55,7 +55,7 @@ FILES = pa.schema(
 
 @dataclass(frozen=True, slots=True)
 class Exported:
-    """The totals of one ledger over all finished generations of an export."""
+    """The totals of one ledger over all finished runs of an export."""
 
     last_entry: int
     entries: int
@@ -79,7 +79,7 @@ class Manifest:
         self.generations = sorted(int(name[:-5]) for name in names if re.fullmatch(r"\d{8}\.json", name))
 
     def summary(self) -> dict[str, Any]:
-        """Read the JSON summary of the newest generation. Raises `ExportError` for an unsupported format."""
+        """Read the JSON summary of the last finished export run. Raises `ExportError` for an unsupported format."""
         with self._files.open_input_stream(self._path(self.generations[-1], "json")) as stream:
             summary: dict[str, Any] = json.loads(stream.read())
         if summary.get("format") != FORMAT:
@@ -99,7 +99,7 @@ class Manifest:
         return exported
 
     def paths(self) -> list[str]:
-        """Return the names of the data files of all generations."""
+        """Return the names of the data files of all finished export runs."""
         names: list[str] = []
         for generation in self.generations:
             with self._files.open_input_file(self._path(generation, "files.parquet")) as stream:
@@ -109,7 +109,7 @@ class Manifest:
     def add(
         self, summary: Mapping[str, Any], ledgers: Iterable[Mapping[str, Any]], files: Iterable[Mapping[str, Any]]
     ) -> str:
-        """Write the next generation; returns the path of its JSON."""
+        """Commit an export run by adding its ledgers, files and summary to the manifest. Return the summary's path."""
         generation = self.generations[-1] + 1 if self.generations else 0
         if self._files.get_file_info(self._path(generation, "json")).type is not fs.FileType.NotFound:
             raise ExportError(f"{self._root}: another export to the same output finished meanwhile: run this one again")

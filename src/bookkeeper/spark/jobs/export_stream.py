@@ -34,7 +34,7 @@ _RECORD = ("sequence_id", "timestamp", "key", "headers")
 
 
 class StreamExport:
-    """The plan of an export. Changes nothing. Raises `OptionError`, `ExportError`, `StreamNotFoundError`."""
+    """The plan of a stream's export. Changes nothing. Raises `OptionError`, `ExportError`, `StreamNotFoundError`."""
 
     def __init__(self, options: Mapping[str, str], output: str, *, append: bool = False, resume: bool = False) -> None:
         given = {key.lower(): value for key, value in options.items()}
@@ -98,7 +98,7 @@ class StreamExport:
 def export_stream(
     spark: SparkSession, options: Mapping[str, str], output: str, *, resume: bool, append: bool, compression: str
 ) -> ExportReport:
-    """Write the files and then the manifest. Raises `ExportError` and `JobError`."""
+    """Export a stream to Parquet files, and then write their manifest. Raises `ExportError` and `JobError`."""
     return _export(spark, StreamExport(options, output, append=append, resume=resume), compression)
 
 

@@ -54,14 +54,14 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 FORMATS = ("text", "json", "csv", "parquet", "orc", "jdbc")
-"""The first is the default."""
+"""The input formats of ingest. The first is the default."""
 GROWN_SETTLE_SECONDS = 60.0
 """How long the unterminated last line of a growing file is held back."""
 
 
 @dataclass(frozen=True)
 class IngestPlan:
-    """The arguments of `bookkeeper.spark.ingest`. Raises `OptionError` for those that conflict."""
+    """The source, target stream and options of an ingest. Raises `OptionError` for arguments that conflict."""
 
     uri: str
     stream: str
@@ -101,7 +101,7 @@ class IngestPlan:
 
 @dataclass(frozen=True)
 class IngestReport:
-    """The counts and notices of one ingest run."""
+    """The row and file counts of one ingest run, with its skipped files and warnings."""
 
     rows: int
     """Rows added to the stream."""
@@ -111,11 +111,11 @@ class IngestReport:
     dead_letters: int = 0
     """Bad rows added to the dead-letter stream."""
     known_files: int = 0
-    """Files that earlier runs stored."""
+    """The number of source files that earlier runs ingested."""
     skipped: Mapping[str, str] = field(default_factory=dict)
     """The reason for each file, directory or table that was left out."""
     changed: Sequence[str] = ()
-    """Stored files that were edited, not just extended. They were not read again."""
+    """Files that were edited, not just extended, after they were ingested. They were not read again."""
     warnings: Sequence[str] = ()
     schema_changes: Sequence[str] = ()
     """Each column that the run added to an existing typed stream, or widened."""
@@ -141,7 +141,7 @@ class IngestPreview:
     """The result of a dry run: the columns, first records and counts that ingest would store."""
 
     columns: str
-    """Names and SQL types."""
+    """The names and SQL types of the source's columns, comma-separated."""
     records: Sequence[bytes]
     """The first records; typed rows as JSON."""
     report: IngestReport = IngestReport(0, 0, 0)
@@ -154,7 +154,7 @@ class IngestPreview:
 
 @dataframe_job
 def preview(spark: SparkSession, plan: IngestPlan, count: int = 5) -> IngestPreview:
-    """Check all new rows and return the first ones. Writes nothing. Raises `JobError`."""
+    """Dry-run an ingest: validate all new rows and return the first `count`, writing nothing. Raises `JobError`."""
     columns, records = "", list[bytes]()
     with job_errors():
         run = Run(spark, plan)
@@ -174,7 +174,7 @@ def preview(spark: SparkSession, plan: IngestPlan, count: int = 5) -> IngestPrev
 
 @dataframe_job
 def ingest(spark: SparkSession, plan: IngestPlan, on_progress: OnProgress | None = None) -> IngestReport:
-    """Append the source's new rows to the stream. Raises `OptionError` and `JobError`."""
+    """Append the new rows of files or a JDBC table to a stream. Raises `OptionError` and `JobError`."""
     with job_errors():
         run = Run(spark, plan)
         if plan.format == "jdbc":
@@ -221,7 +221,7 @@ def job_errors() -> Iterator[None]:
 
 
 class Run:
-    """One run of a plan, and its report so far. `settle`: the seconds for which a new file may still be written to."""
+    """One ingest run, and its report so far. `settle`: the seconds for which a new file may still be written to."""
 
     def __init__(self, spark: SparkSession, plan: IngestPlan, settle: float = 0) -> None:
         self._spark, self._plan, self._settle, self._started = spark, plan, settle, time.monotonic()
@@ -251,7 +251,7 @@ class Run:
         return checkpoint
 
     def open(self, checkpoint: Checkpoint) -> Checkpoint:
-        """Load a locked checkpoint for writing."""
+        """Load a locked ingest checkpoint for writing, and complete a batch that was published only in part."""
         self._finish_publishing(self.load(checkpoint).state.sink)
         checkpoint.save()
         return checkpoint
@@ -271,7 +271,7 @@ class Run:
         return self.shape.checked(self.shape.evaluate(native.padded(rows, stored), verbatim=False), "row")
 
     def batches(self, checkpoint: Checkpoint) -> Iterator[tuple[list[Delivery], DataFrame, Decisions]]:
-        """Yield the files of each batch, their validated rows, and the decisions to record with them."""
+        """Yield the files of each batch, their validated rows, and the dialect and columns to checkpoint with them."""
         state, shape = checkpoint.state, self.shape
         scanner = self._classify(checkpoint)
         if not self._found.deliveries:
@@ -294,7 +294,7 @@ class Run:
         return SchemaChange.of(self._plan.stream, self._stored if self.shape.typed else None, rows)
 
     def count(self, files: int, rows: int, bad: int, change: SchemaChange) -> None:
-        """Add a batch to the report."""
+        """Add a batch's file and row counts, warnings and schema changes to the run's report."""
         report = self.report
         self.report = replace(
             report,
@@ -323,7 +323,10 @@ class Run:
             log.warning("%s", notice)
 
     def store_files(self, checkpoint: Checkpoint, on_progress: OnProgress | None, stop: Event | None = None) -> None:
-        """Store the new rows. `checkpoint` is locked and open. `stop` ends the run after the current batch."""
+        """Append the source files' new rows to the stream, batch by batch.
+
+        `checkpoint` must be locked and open. `stop` ends the run after the current batch.
+        """
         done = 0
         for files, rows, decisions in self.batches(checkpoint):
             assert self._frames is not None
@@ -352,7 +355,7 @@ class Run:
             self._clean_leftovers(checkpoint)
 
     def _clean_leftovers(self, checkpoint: Checkpoint) -> None:
-        """Apply `cleanSource` to stored files that were too recently modified then, or whose run failed first.
+        """Delete or archive the ingested files that `cleanSource` left as too recent, or because their run failed.
 
         Name, size and time do not prove that a file is still the stored one, so each is read again. One that differs
         or cannot be cleaned only causes a warning, so that it does not fail every later run.
@@ -376,7 +379,7 @@ class Run:
     def _clean(
         self, checkpoint: Checkpoint, files: Mapping[str, SourceFile], clean: Callable[[SourceFile, FileRecord], bool]
     ) -> None:
-        """Apply `clean` to the files that are fully stored and no longer being written, and record their removal."""
+        """Remove, with `clean`, the source files that are fully ingested and no longer written, and checkpoint that."""
         removed: dict[str, FileRecord] = {}
         try:
             for key, file in files.items():
@@ -416,7 +419,10 @@ class Run:
         return scanner.with_delimiter(self._listing.files) if options.format == "csv" else scanner
 
     def _classify(self, checkpoint: Checkpoint) -> Scanner:
-        """Find the new rows. Empty files are not recorded, so they are read once they have content."""
+        """Find the source's rows that are not yet ingested, and return a scanner to read them.
+
+        Empty files are not recorded in the checkpoint, so they are read once they have content.
+        """
         listing, options, known = self._listing, self._options, checkpoint.state.files
         files, scanner = [file for file in listing.files if file.size], self._scanner(checkpoint.state.decisions)
         inventory = Inventory(known, listing, scanner, self._is_unsettled)
@@ -479,7 +485,7 @@ class Run:
         raise OptionError(f"the schema must be like 'id bigint, price decimal(10,2)': {cause}")
 
     def _finish_publishing(self, sink: str) -> None:
-        """Complete a batch that a killed driver published in part. Any publish of the sink does so first."""
+        """Complete a batch that a killed Spark driver published in part. Any publish with its sink id does so first."""
         marker = self._marker(sink)
         if marker is not None and marker.state is State.PUBLISHING:
             key = PublishKey(sink, marker.epoch, marker.fingerprint, marker.query)

@@ -34,7 +34,7 @@ class ContinuousIngest:
         self._plan, self._interval, self._started = plan, interval, time.monotonic()
         self._stop, self._error = threading.Event(), list[Exception]()
         self.report = IngestReport(0, 0, 0)
-        """The totals since the start, with the notices of the last poll."""
+        """The totals since the ingest started, with the skipped files and warnings of its last poll for new files."""
         self._thread = threading.Thread(target=self._main, args=(spark,), name="bookkeeper-ingest", daemon=True)
         self._thread.start()
 
@@ -50,7 +50,7 @@ class ContinuousIngest:
         return not self.is_active
 
     def stop(self) -> IngestReport:
-        """Finish the current batch, and return the totals. Raises as `wait`."""
+        """Stop the ingest after its current batch, and return its totals. Raises the error that ended it, if any."""
         self._stop.set()
         self.wait()
         return self.report

@@ -16,13 +16,13 @@ class Deletion(NamedTuple):
 
     segments: list[SegmentMetadata]
     reason: str | None
-    """Why the segment after them is kept; None if there is none."""
+    """Why the stream's next segment keeps its ledger; None if there is no further segment."""
 
 
 def wanted(
     segments: Sequence[SegmentMetadata], done: Iterable[int], completed_before: int, keep: int
 ) -> list[SegmentMetadata]:
-    """Return the segments to copy: completed, old enough, not among the newest, not truncated, not copied yet."""
+    """Return the segments to offload: completed, old enough, not among the `keep` newest, not truncated, not `done`."""
     skipped = {*done, *_newest(segments, keep)}
     return [
         segment
@@ -42,7 +42,7 @@ def deletion(
     keep: int,
     unread: DLSN | None,
 ) -> Deletion:
-    """Return what may be deleted once the `wanted` segments are copied. Truncated segments need no copy.
+    """Return the oldest segments whose ledgers may be deleted after the offload. Truncated segments need no copy.
 
     - `unread`: the position of the slowest subscriber; None without subscribers.
     """

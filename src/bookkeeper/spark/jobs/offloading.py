@@ -1,6 +1,6 @@
 """Offloads completed stream segments to Parquet files, and optionally deletes their ledgers (spec streams §18).
 
-- The driver makes one plan (`offload_plan`). A dry run reports it; a real run executes it and never deletes more.
+- Spark's driver makes one plan (`offload_plan`). A dry run reports it; a real run executes it and never deletes more.
 - A task writes a durable, verified file (`segment_file`) and then adds it to the stream's index. A killed job loses
   only what is not indexed yet.
 - Before any ledger is deleted, the driver opens its file, which catches a directory that only an executor can see.
@@ -96,7 +96,7 @@ class Unit:
     uri: str
     ranges: tuple[EntryRange, ...]
     indexed: Offloaded | None = None
-    """The index record of a file that is to be repaired."""
+    """For a repair: what the stream's offload index says about the segment's existing file."""
     schema: StreamSchema | None = None
 
     def identity(self, namespace: str) -> str:
@@ -123,7 +123,7 @@ class StreamPlan:
     doomed: list[SegmentMetadata] = field(default_factory=list)
     """Segments whose ledgers are to be deleted."""
     relied_on: list[Offloaded] = field(default_factory=list)
-    """The files from earlier runs that must be verified before those ledgers are deleted."""
+    """The files from earlier offloads that must be verified before their segments' ledgers are deleted."""
     kept: dict[str, Any] | None = None
 
 
@@ -326,7 +326,7 @@ def _offload_one(here: Connected[Namespace], job: OffloadJob, unit: Unit) -> Off
 
 
 def _problems(copies: Iterable[Offloaded], *, full: bool) -> Iterator[str]:
-    """Yield a message for each missing or damaged file. Checks only footers unless `full` is set."""
+    """Yield a message for each missing or damaged offloaded file. Checks only Parquet footers unless `full` is set."""
     for copy in copies:
         try:
             if full:
@@ -347,7 +347,7 @@ def _refuse(problems: Iterable[str]) -> None:
 
 
 async def _delete(namespace: Namespace, plan: StreamPlan) -> Sequence[SegmentMetadata]:
-    """Delete the planned ledgers, except those that a subscriber has come to need during the job."""
+    """Delete the ledgers that an offload planned to, except those that a subscriber has come to need during the job."""
     unread = await _unread(namespace, plan.name)
     read = [segment for segment in plan.doomed if unread is None or segment.number < unread.segment]
     if len(read) < len(plan.doomed):

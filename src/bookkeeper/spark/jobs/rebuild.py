@@ -87,20 +87,20 @@ class RebuildHints:
 
 @dataclass(frozen=True)
 class RebuildReport:
-    """The outcome for each ledger found. Spark caches `rows` until `rows.unpersist()`."""
+    """The outcome of rebuilding the metadata of each ledger found. Spark caches `rows` until `rows.unpersist()`."""
 
     run_id: str
     statuses: dict[str, int]
     """Ledgers by status."""
     inferred: int
-    """Number of ledgers whose layout is ambiguous because of missing or surplus replicas."""
+    """The number of ledgers whose quorums and ensembles are ambiguous because of missing or surplus replicas."""
     undecided: list[dict[str, Any]]
-    """The first `SHOWN` undecided ledgers, each with the reason."""
+    """The first `SHOWN` ledgers whose metadata could not be inferred, each with the reason."""
     rows: DataFrame
 
     @property
     def done(self) -> bool:
-        """Whether no ledger is undecided."""
+        """Whether every ledger found has metadata, or its metadata could be inferred."""
         return "undecided" not in self.statuses
 
     def as_dict(self) -> dict[str, Any]:
@@ -123,7 +123,7 @@ def rebuild(
     apply: bool = False,
     on_progress: OnProgress | None = None,
 ) -> RebuildReport:
-    """Search the selected ids for ledgers without metadata, and with `apply` write it.
+    """Search the bookies for ledgers with the given ids that lack metadata, infer it, and with `apply` write it.
 
     Raises `OptionError` for an unbounded range, and `JobError` if bookies are missing.
     """
@@ -191,7 +191,7 @@ class _LedgerRebuild:
         self._replicas = Replicas(self._context, probe, digest_for(DigestType.DUMMY, b""))
 
     async def row(self) -> Row | None:
-        """Rebuild the ledger and return its result row without the run id, or None if no bookie has it."""
+        """Rebuild the ledger's metadata and return its report row without the run id, or None if no bookie has it."""
         nothing = (None,) * 8
         try:
             await self._repairs.driver.ledgers.read(self._ledger_id)
@@ -239,7 +239,10 @@ class _LedgerRebuild:
         return [bookie for bookie, _ in some], held.tolist()
 
     async def _without_tail(self, holders: Sequence[BookieId], held: list[int], digest: Digest) -> list[int]:
-        """Drop the entries from the first gap on. Raises `_UndecidedError` if that is unsafe or was not requested."""
+        """End a ledger before the first entry that no bookie has.
+
+        Raises `_UndecidedError` if that entry was confirmed, or `end_at_gaps` is not set.
+        """
         if 0 not in held:
             return held
         gap = held.index(0)
@@ -252,7 +255,7 @@ class _LedgerRebuild:
     # --- digest and password ---
 
     async def _digest(self, holders: Sequence[BookieId], held: Sequence[int]) -> tuple[DigestType, Digest, bytes]:
-        """Find the digest that verifies the first entry. Only a MAC also identifies the password."""
+        """Find the digest type that verifies the ledger's first entry. Only a MAC also identifies the password."""
         candidates = [
             (kind, digest_for(kind, password), password)
             for kind in (DigestType.CRC32C, DigestType.CRC32, DigestType.MAC, DigestType.DUMMY)

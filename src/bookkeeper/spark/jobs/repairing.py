@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class RepairContext:
-    """The metadata driver, client and `Repair` with which a task repairs ledgers."""
+    """The metadata store connection, ledger client and autorecovery code with which a Spark task repairs ledgers."""
 
     driver: MetadataDriver
     client: BookKeeper
@@ -43,7 +43,7 @@ async def repair_context(session: Session, options: ReadOptions, rate: int = -1)
 
 
 def run_repair(session: Session, options: ReadOptions, work: Callable[[RepairContext], Awaitable[T]]) -> T:
-    """Run `work` with a temporary repair context, and wait for its result."""
+    """Run `work` with temporary connections for repairing ledgers, and wait for its result."""
 
     async def run() -> T:
         async with repair_context(session, options) as context:
@@ -53,6 +53,6 @@ def run_repair(session: Session, options: ReadOptions, work: Callable[[RepairCon
 
 
 def assign_to_tasks(units: Sequence[T], at_once: int | None) -> list[list[T]]:
-    """Assign units to tasks: one each, or round-robin to at most `at_once` tasks."""
+    """Assign units of work to Spark tasks: one each, or round-robin to at most `at_once` tasks."""
     count = min(len(units), at_once) if at_once else len(units)
     return [list(units[start::count]) for start in range(count)]

@@ -52,7 +52,7 @@ RESOLVED = frozenset({"mended", "moved", "superseded"})
 """The outcomes that need no further repair."""
 
 FINDINGS_AT_ONCE = 10_000
-"""The maximum number of findings that a task holds in memory."""
+"""The maximum number of a scrub's findings (ranges of bad replicas) that a task holds in memory."""
 
 PARTS_PER_CORE = 4
 
@@ -79,21 +79,21 @@ Row = tuple[Any, ...]
 
 @dataclass(frozen=True)
 class MendReport:
-    """The outcome for each finding of a scrub. Spark caches `rows` until `rows.unpersist()`."""
+    """The outcome of repairing the bad replicas that a scrub found. Spark caches `rows` until `rows.unpersist()`."""
 
     statuses: dict[str, int]
     """The number of findings with each outcome. A finding covers consecutive entries on one bookie."""
     copies: int
     """The number of replicas written and acknowledged."""
     bytes: int
-    """Stored size of these replicas."""
+    """The stored size of the replicas that were written."""
     problems: list[dict[str, Any]]
-    """The first `SHOWN` unrepaired findings."""
+    """The first `SHOWN` ranges of bad replicas that were not repaired."""
     rows: DataFrame
 
     @property
     def done(self) -> bool:
-        """Whether no finding needs further repair."""
+        """Whether none of the bad replicas that the scrub found needs further repair."""
         return not self.statuses.keys() - RESOLVED
 
     def as_dict(self) -> dict[str, Any]:
@@ -184,7 +184,7 @@ def mend(
 async def _repair_findings(
     session: Session, options: ReadOptions, findings: Iterable[Any], rate: int
 ) -> AsyncGenerator[Row, None]:
-    """Repair findings, which must be sorted by ledger, and yield a result row for each. Runs in a task."""
+    """In a task, repair ranges of bad replicas, which must be sorted by ledger, and yield a result row for each."""
     async with repair_context(session, options, rate) as context:
         for ledger_id, group in groupby(findings, attrgetter("ledger_id")):
             while some := [Finding(*row) for row in islice(group, FINDINGS_AT_ONCE)]:
@@ -197,17 +197,17 @@ def _row(finding: Finding, status: str, copies: int = 0, size: int = 0, detail: 
 
 
 class _LedgerRepair:
-    """Repairs the findings of one ledger in turn, under its replication lock."""
+    """Repairs the bad replicas that a scrub found in one ledger, range by range, under its replication lock."""
 
     def __init__(self, context: RepairContext, findings: list[Finding]) -> None:
         self._repairs = context
         self._findings = findings
         self.rows: list[Row] = []
-        """The result rows of the findings handled so far."""
+        """The result rows of the ranges of bad replicas handled so far."""
         self._copies = self._bytes = 0  # for the current finding
 
     async def run(self, ledger_id: int) -> list[Row]:
-        """Lock and repair the ledger, and return a result row for each finding."""
+        """Lock and repair the ledger, and return a result row for each range of bad replicas."""
         try:
             await self._repairs.repair.locked(ledger_id, self._repair_all)
         except (LockHeld, LockLostError):
@@ -219,7 +219,10 @@ class _LedgerRepair:
         return self.rows
 
     def _unfinished(self, status: str, detail: str) -> list[Row]:
-        """Give this status to the findings that were not reached, and to moves, which are unconfirmed."""
+        """Return the result rows of a ledger's interrupted repair.
+
+        `status` goes to the bad replicas that were not reached, and to moves to other bookies, which are unconfirmed.
+        """
         return [
             _row(finding, status, detail=detail) if row is None or row[5] == "moved" else row
             for finding, row in zip_longest(self._findings, self.rows)
@@ -232,7 +235,7 @@ class _LedgerRepair:
             self.rows.append(_row(finding, status, self._copies, self._bytes, detail))
 
     async def _repair_finding(self, mover: Mover, finding: Finding) -> tuple[str, str | None]:
-        """Repair one finding, and return its outcome and the reason for a failure."""
+        """Repair one range of bad replicas, and return its outcome and the reason for a failure."""
         try:
             return await self._rewrite(mover, finding), None
         except NoSuchLedgerOnMetadataError:
@@ -268,7 +271,7 @@ class _LedgerRepair:
         return "mended"
 
     async def _copy_readable(self, finding: Finding, copy_range: Callable[[int, int], Awaitable[None]]) -> None:
-        """Copy all readable entries of a finding to its bookie. Then raise `ReadError` for the first unreadable one."""
+        """Rewrite a bookie's bad replicas from good ones. Then raise `ReadError` for the first unreadable entry."""
         first: int = finding.first_entry
         first_error: ReadError | None = None
         while first <= finding.last_entry:
@@ -286,7 +289,7 @@ class _LedgerRepair:
             raise first_error
 
     async def _counted(self, copy: Awaitable[object]) -> None:
-        """Await a copy and count its replicas only if it succeeds, because those of a failed one are written again."""
+        """Await the copying of entries. Count the replicas only on success, as after a failure they are rewritten."""
         stats = self._repairs.repair.stats
         copies, size = stats.NUM_ENTRIES_WRITTEN, stats.NUM_BYTES_WRITTEN.total
         await copy

@@ -1,6 +1,6 @@
 """Re-replicates the data of lost bookies in parallel Spark tasks (spec streams §18).
 
-- The driver scans all ledger metadata once, and keeps 24 bytes for each affected ledger, up to `MAX_LEDGERS`. A
+- Spark's driver scans all ledger metadata once, and keeps 24 bytes for each affected ledger, up to `MAX_LEDGERS`. A
   repaired ledger no longer names a lost bookie, so a rerun continues after that limit or after a crash.
 - Ledgers are grouped into units of about `targetPartitionBytes`, largest first, to avoid stragglers. A ledger is never
   split, because only the holder of its lock may change its metadata (`repairing`).
@@ -116,7 +116,7 @@ class RereplicatePlan:
 
 @dataclass(frozen=True)
 class RereplicateReport:
-    """The outcome for each fragment. Spark caches `rows` until `rows.unpersist()`."""
+    """The outcome of re-replicating each fragment of lost bookies. Spark caches `rows` until `rows.unpersist()`."""
 
     run_id: str
     plan: RereplicatePlan
@@ -125,14 +125,14 @@ class RereplicateReport:
     copies: int
     """The number of replicas written and acknowledged."""
     bytes: int
-    """Stored size of these replicas."""
+    """The stored size of the replicas that were written."""
     problems: list[dict[str, Any]]
     """The first `SHOWN` fragments that were not moved."""
     rows: DataFrame
 
     @property
     def done(self) -> bool:
-        """Whether everything that was planned was moved, and nothing was left out of the plan."""
+        """Whether all planned fragments have new bookies, and the limit on ledgers per run left none out."""
         return not self.plan.more and not self.statuses.keys() - {"moved"}
 
     def as_dict(self) -> dict[str, Any]:
@@ -177,7 +177,7 @@ def plan_rereplicate(
 
 
 def selected(record: LedgerMetadata, selection: Selection) -> bool:
-    """Return whether a ledger matches the selection's ids and custom metadata."""
+    """Return whether a ledger has one of the ids, and the custom metadata, that the job's options ask for."""
     return (selection.names(record.ledger_id) or not (selection.ids or selection.ranges)) and fits(record, selection)
 
 
@@ -230,7 +230,7 @@ async def _recover_ledgers(
 
 
 def _rows(outcome: LedgerOutcome, lost: Sequence[BookieId]) -> Iterator[Row]:
-    """Yield a ledger's rows, without the run's id."""
+    """Convert the outcome of re-replicating one ledger to rows of the job's report, without the run's id."""
     ledger_id, seconds = outcome.ledger_id, outcome.seconds
     if outcome.locked or (outcome.error and not outcome.moves):
         yield ledger_id, None, None, None, None, 0, 0, "locked" if outcome.locked else "failed", seconds, outcome.error

@@ -60,7 +60,7 @@ OnProgress = Callable[[JobProgress], None]
 
 
 def spark_job(job: Job) -> Job:
-    """Decorate a job whose first argument is the session, or None to run without Spark.
+    """Decorate a job whose first argument is the Spark session, or None to run without Spark.
 
     Refuses Spark Connect before the job changes anything, activates the session in the calling thread, and gives the
     session's S3 settings to the driver and the tasks.
@@ -79,7 +79,7 @@ def spark_job(job: Job) -> Job:
 
 
 def dataframe_job(job: Job) -> Job:
-    """Like `spark_job`, for a job that uses only DataFrames and so also runs on Spark Connect."""
+    """Decorate a job that uses only DataFrames, so also runs on Spark Connect, to get the session's S3 settings."""
 
     @wraps(job)
     def run(spark: SparkSession, *arguments: Any, **options: Any) -> Any:
@@ -103,7 +103,7 @@ def parallelism(spark: SparkSession) -> int:
 def task_rows(
     spark: SparkSession, units: Sequence[T], work: Callable[[T], Iterable[pa.RecordBatch]], schema: StructType | str
 ) -> DataFrame:
-    """Return the rows of `work` for each unit, in order and in a task each. Needs no RDD."""
+    """Run `work` on each item of `units` in its own task, and return the rows in order as a DataFrame. Needs no RDD."""
     packed = list(map(pickle.dumps, units))  # every task receives all units, and unpacks only its own
 
     def run(numbers: Iterable[pa.RecordBatch]) -> Iterator[pa.RecordBatch]:
@@ -115,7 +115,7 @@ def task_rows(
 
 
 def map_tasks(spark: SparkSession, units: Sequence[T], work: Callable[[T], R]) -> list[R]:
-    """Run `work` for each unit in a task of its own, and return the results in order."""
+    """Run `work` on each item of `units` in a Spark task of its own, and return the results in order."""
     rows = task_rows(spark, units, lambda unit: [pa.record_batch({"r": [pickle.dumps(work(unit))]})], "r binary")
     return [pickle.loads(row[0]) for row in rows.collect()]
 
@@ -145,7 +145,7 @@ def _activated(spark: SparkSession) -> Iterator[None]:
 
 
 def _s3_settings(session: Any) -> dict[str, str]:
-    """Collect the S3 settings of core-site.xml, the context and the session, under `spark.hadoop.` keys."""
+    """Collect the S3 settings of core-site.xml and of Spark's context and session, under `spark.hadoop.` keys."""
     found = dict(session.sessionState().newHadoopConf().getValByRegex(_S3_KEYS))
     # Spark's own readers use the unprefixed key, so it wins.
     return {HADOOP + key.removeprefix(HADOOP): found[key] for key in sorted(found, reverse=True)}
@@ -166,17 +166,17 @@ class Counter:
 
     @property
     def rows(self) -> int:
-        """The rows processed so far. Readable only on the driver."""
+        """The rows processed so far. Readable only on Spark's driver."""
         return int(self._rows.value)
 
     @property
     def bytes(self) -> int:
-        """The bytes processed so far. Readable only on the driver."""
+        """The bytes processed so far. Readable only on Spark's driver."""
         return int(self._bytes.value)
 
 
 def connected(options: ReadOptions) -> AbstractContextManager[Session]:
-    """Connect a client on the driver for the duration of a `with` block."""
+    """Connect a ledger client on Spark's driver for the duration of a `with` block."""
     return session_once(options.uri, options.configuration(), options.metadata_timeout)
 
 

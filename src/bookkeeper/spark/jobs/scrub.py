@@ -52,7 +52,7 @@ CHECK_ENTRIES = 50_000
 """The maximum number of entries that a task verifies in one step."""
 
 LEDGERS_PER_LIST = 50
-"""The number of ledgers whose entry lists one task fetches."""
+"""The number of ledgers for which one task asks the bookies which entries they store."""
 
 LISTS_AT_ONCE = 4
 
@@ -82,7 +82,7 @@ STORED_SCHEMA = pa.schema(
 """The Arrow schema of the result rows in a state directory."""
 
 _Unit = tuple[int, Sequence[ScrubRange], Unlisted]
-"""A task's input: the unit's number, its entry ranges, and their replicas that bookies do not list."""
+"""A scrub task's input: its number, its entry ranges, and their replicas that bookies do not list as stored."""
 
 Row = tuple[Any, ...]
 
@@ -142,11 +142,11 @@ class ScrubRun:
     options: ReadOptions
     plan: ScrubPlan
     kept: Scrub | None = None
-    """The directory that stores the results of finished units."""
+    """The directory that stores the results of finished tasks, so that the scrub can resume."""
     before: VerifiedLedgers = NONE_VERIFIED
     """The ledgers that earlier scrubs verified."""
     done: frozenset[int] = frozenset()
-    """The numbers of the units that are already finished."""
+    """The numbers of the tasks that finished before the scrub was interrupted."""
     run_id: str = field(default_factory=lambda: str(uuid.uuid4()))
 
 
@@ -208,7 +208,7 @@ def scrub(
 
 
 def _task_function(work: ScrubRun, counter: Counter) -> Callable[[Session, _Unit], Iterator[Row]]:
-    """Return the task function, which verifies a unit or yields its stored results."""
+    """Return the function of a scrub task: it verifies its entry ranges, or yields the results stored earlier."""
     options, run_id, seed, kept = work.options, work.run_id, work.plan.seed, work.kept
 
     def verify(session: Session, pieces: Sequence[ScrubRange], unlisted: Unlisted) -> Iterator[Row]:
@@ -237,7 +237,7 @@ def _task_function(work: ScrubRun, counter: Counter) -> Callable[[Session, _Unit
 
 
 def _find_unlisted(spark: SparkSession, work: ScrubRun) -> Unlisted:
-    """Run a Spark job that finds the replicas missing from the bookies' entry lists, for all unfinished units."""
+    """Run a Spark job that finds the replicas that bookies should store but do not list, in ledgers yet to scrub."""
     options = work.options
     left = {piece.ledger_id for n, unit in enumerate(work.plan.units) if n not in work.done for piece in unit}
     ledgers = [(one.ledger_id, one.last) for one in work.plan.ledgers if one.ledger_id in left]
@@ -263,7 +263,7 @@ def _find_unlisted(spark: SparkSession, work: ScrubRun) -> Unlisted:
 
 
 def _unlisted_in(unlisted: Unlisted, unit: Sequence[ScrubRange]) -> Unlisted:
-    """Select the unlisted replicas that lie within a unit's entry ranges."""
+    """Of the replicas that bookies do not list as stored, return those within one task's entry ranges."""
     mine: Unlisted = {}
     for piece in unit:
         if found := piece.within(unlisted):

@@ -51,7 +51,7 @@ def start_query(
 
 
 def _query_id(spark: SparkSession, checkpoint: str) -> str:
-    """Read the id from the checkpoint, because a batch on Spark Connect has no access to its query."""
+    """Read a streaming query's id from its checkpoint, because a batch on Spark Connect has no access to its query."""
     path = re.sub(r"([*?\[\]{}\\])", r"\\\1", checkpoint)
     ((found,),) = spark.read.json(f"{path}/metadata", "id string", mode="FAILFAST").collect()
     assert isinstance(found, str)

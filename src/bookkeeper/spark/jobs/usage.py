@@ -65,7 +65,7 @@ async def _plan(bk: BookKeeper, selection: Selection) -> list[int]:
 
 
 def plan_usage(options: ReadOptions) -> list[int]:
-    """Return the ids of the selected ledgers. Tasks apply the filter on custom metadata later."""
+    """Return the ids of the ledgers to report storage use for. Tasks apply the filter on custom metadata later."""
     with connected(options) as session:
         return session.run(_plan(session.client, options.selection))
 

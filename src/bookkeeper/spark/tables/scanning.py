@@ -1,4 +1,4 @@
-"""Reads metadata tables: the driver lists ledgers or streams, and tasks fetch their metadata (spec streams §17.2).
+"""Reads metadata tables: Spark's driver lists ledgers or streams, and tasks fetch their metadata (spec streams §17.2).
 
 The driver holds only eight bytes per ledger, or the streams' names. Objects deleted after the listing are omitted.
 """

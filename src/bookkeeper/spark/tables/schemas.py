@@ -101,7 +101,7 @@ class TableOptions:
 
     table: str
     reads: ReadOptions
-    """The URI, the ledger selection and the client settings."""
+    """The URI, the ledgers to list and the client settings."""
     columns: tuple[str, ...]
 
     @classmethod

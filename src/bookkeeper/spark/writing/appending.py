@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 
 class TaskAppender:
-    """Appends one task's rows directly to their streams. Has the same methods as `TaskWriter`."""
+    """Appends a task's rows directly to their streams. Call `begin`, `add` per batch, then `finish` or `abort`."""
 
     def __init__(
         self,
@@ -68,7 +68,7 @@ class TaskAppender:
                 await self._append(stream, payloads, txids)
 
     async def finish(self, partition: int) -> TaskResult:
-        """Close the writers and return the task's commit message. Raises the errors of `add`."""
+        """Close the task's stream writers and return the task's commit message. Raises the errors of `add`."""
         await self._close_writers()
         return TaskResult(self._batch, partition, rows=self._rows, invalid_times=self._framing.invalid_times)
 

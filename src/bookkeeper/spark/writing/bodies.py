@@ -22,7 +22,7 @@ MIN_BULK_BYTES = 64 << 10
 """The minimum size of a column that is encoded in bulk. Smaller ones are buffered record by record."""
 
 _STEP = 1 << 16
-"""The increment of a record header's first field from one position to the next."""
+"""The increment of a record header's first field, which holds its position in the segment, from record to record."""
 
 
 def lengths_of(values: pa.BinaryArray) -> Int64s:
@@ -37,7 +37,7 @@ def can_encode_in_bulk(values: pa.BinaryArray) -> bool:
 
 
 def bodies(values: pa.BinaryArray, first_position: int, wanted: int) -> Iterator[tuple[memoryview, int]]:
-    """Yield entry bodies of about `wanted` bytes, each with its record count.
+    """Encode payloads as records, and yield them as entry bodies of about `wanted` bytes, each with its record count.
 
     No payload may be null or too large. Positions count from `first_position`; transaction ids are left unset.
     """

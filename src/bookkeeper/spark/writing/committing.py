@@ -1,4 +1,4 @@
-"""The driver side of the sink: atomically publishes the draft segments that tasks wrote (spec streams §17.6).
+"""The sink on Spark's driver: atomically publishes the draft segments that tasks wrote (spec streams §17.6).
 
 `Namespace.publish_segments` stores the segments with the sink's commit marker, in one transaction or through an intent.
 After a driver crash, the marker therefore shows whether the repeated batch is already published. Empty batches are
@@ -70,7 +70,7 @@ def check(messages: Sequence[TaskResult | None], epoch: int) -> Batch | None:
 
 
 def check_order(drafts: Drafts) -> None:
-    """Raise `TxidOrderError` if transaction ids decrease from one partition to the next."""
+    """Raise `TxidOrderError` if transaction ids decrease from one Spark partition to the next."""
     for name, some in drafts.items():
         for before, after in pairwise(some):
             if before.last_txid is not None and after.first_txid is not None and after.first_txid < before.last_txid:
@@ -81,7 +81,7 @@ def check_order(drafts: Drafts) -> None:
 
 
 def drafts_of(messages: Sequence[TaskResult | None]) -> dict[str, list[SegmentDraft]]:
-    """Group the tasks' draft segments by stream, in partition order."""
+    """Group the unpublished segments that tasks wrote by stream, in the order of their Spark partitions."""
     found: dict[str, list[SegmentDraft]] = {}
     for message in sorted((each for each in messages if each is not None), key=lambda each: each.partition):
         for stream, draft in message.drafts:
@@ -103,10 +103,10 @@ async def commit(
     skip: bool = False,
     target: tuple[str, DataType | None] | None = None,
 ) -> None:
-    """Publish the draft segments of a batch, unless the batch is already published.
+    """Make the segments that a batch's tasks wrote visible in their streams, unless the batch is already published.
 
     - `overwrite`: in the same transaction, truncate the streams that receive rows.
-    - `merge`: limits for merging small drafts.
+    - `merge`: limits for merging small segments first.
     - `skip`: if this epoch is published, treat this batch as its replay without comparing them.
     - `target`: the write's only stream and its row type, which apply even if there are no rows.
 
@@ -143,7 +143,7 @@ async def commit(
 
 
 class _Attempt(NamedTuple):
-    """The settings of one attempt to commit."""
+    """The settings of one attempt to commit a batch to its streams."""
 
     reset: bool
     create: bool
@@ -160,7 +160,11 @@ async def _publish_key(
     messages: Sequence[TaskResult | None],
     attempt: _Attempt,
 ) -> PublishKey:
-    """Return the batch's publish key, which for a replay is the stored one. Raises `EpochConflictError`."""
+    """Return the sink id, epoch and fingerprint that make publishing a batch idempotent.
+
+    A replayed batch gets the stored fingerprint. Raises `EpochConflictError` if its epoch was published with other
+    data.
+    """
     sums: Counter[str] = Counter()
     counts: Counter[str] = Counter()
     origin = None
@@ -223,7 +227,7 @@ async def _publish(
 async def _prepare_streams(
     namespace: Namespace, drafts: Drafts, messages: Sequence[TaskResult | None], attempt: _Attempt
 ) -> None:
-    """Create the streams, and store their schemas and codecs before any row is visible."""
+    """Create a batch's target streams, and store their schemas and codecs before any row is visible."""
     # Tasks differ in their types if the schema changed while they ran.
     types = list(dict.fromkeys(pair for each in filter(None, messages) for pair in each.types.items()))
     topics = {name: topic for each in filter(None, messages) for name, topic in each.topics.items()}
@@ -248,10 +252,10 @@ async def _prepare_streams(
 
 
 async def _empty_stale_streams(namespace: Namespace, drafts: Drafts, key: PublishKey, attempt: _Attempt) -> None:
-    """In complete mode, truncate the streams whose part of the result has become empty.
+    """In output mode `complete`, truncate the streams whose part of the query's result has become empty.
 
-    This precedes the publish, so a crash in between repeats it. The ends are read before the marker is checked, so a
-    stale driver cannot truncate a later batch.
+    This precedes the publish, so a crash in between repeats it. The streams' ends are read before the sink's last
+    commit is checked, so a stale driver cannot truncate a later batch.
     """
     marker = await namespace.last_published(key.sink)
     names = set(marker.streams if marker is not None and marker.query == key.query else ())
@@ -269,7 +273,7 @@ async def _empty_stale_streams(namespace: Namespace, drafts: Drafts, key: Publis
 
 
 def _staging_path(messages: Sequence[TaskResult | None]) -> str | None:
-    """Return the path of the batch's staging run, or None if no task wrote or any skipped its rows as a replay."""
+    """Return the metadata path of a batch's unpublished segments; None if no task wrote or any skipped a replay."""
     written = [message for message in messages if message is not None]
     if any(message.skipped for message in written):
         return None
@@ -277,7 +281,7 @@ def _staging_path(messages: Sequence[TaskResult | None]) -> str | None:
 
 
 async def end_runs(namespace: Namespace, messages: Sequence[TaskResult | None], batch: Batch | None = None) -> None:
-    """Delete the tasks' unpublished ledgers. `batch` identifies their staging run even without messages."""
+    """Delete the unpublished ledgers that tasks wrote. With `batch`, they are found even without commit messages."""
     runs = {(each.batch.sink, each.run) for each in messages if each is not None and each.run is not None}
     if batch is not None:
         sink = sink_path(namespace.path, batch.sink)

@@ -29,12 +29,12 @@ MAX_CONCURRENT_MERGES = 4
 
 
 class Merge(NamedTuple):
-    """A range of one stream's draft segments to merge into one."""
+    """A range of the unpublished segments that tasks wrote for one stream, to merge into one."""
 
     stream: str
     first: int
     end: int
-    """The index after the last draft."""
+    """The index after the last segment to merge."""
     size: int
     """Bytes to be copied."""
 
@@ -43,7 +43,7 @@ Drafts = Mapping[str, Sequence[SegmentDraft]]
 
 
 def plan(drafts: Drafts, policy: MergePolicy) -> list[Merge]:
-    """Choose merges within the copy budget, preferring those that copy the fewest bytes per segment saved."""
+    """Choose the unpublished segments to merge within `mergeMaxBytes`, fewest bytes copied per segment saved first."""
     found = [merge for stream, some in drafts.items() for merge in _adjacent_groups(stream, some, policy.target)]
     chosen, room = [], policy.most
     for merge in sorted(found, key=lambda each: each.size / (each.end - each.first - 1)):
@@ -54,7 +54,7 @@ def plan(drafts: Drafts, policy: MergePolicy) -> list[Merge]:
 
 
 def _adjacent_groups(stream: str, drafts: Sequence[SegmentDraft], target: int) -> list[Merge]:
-    """Group adjacent small drafts until each group reaches `target` bytes."""
+    """Group adjacent small unpublished segments until each group reaches `target` bytes."""
     found: list[Merge] = []
     first, size, records = 0, 0, 0
     for number, draft in enumerate(drafts):
@@ -72,7 +72,7 @@ def _adjacent_groups(stream: str, drafts: Sequence[SegmentDraft], target: int) -
 
 
 async def merge_small(namespace: Namespace, run: str, drafts: Drafts, policy: MergePolicy) -> Drafts:
-    """Merge small draft segments, and return all drafts in their original order."""
+    """Merge the small segments that tasks wrote, and return all segments to publish, in their original order."""
     merges = plan(drafts, policy)
     made: list[SegmentDraft | None] = []
     for start in range(0, len(merges), MAX_CONCURRENT_MERGES):
@@ -88,7 +88,7 @@ async def merge_small(namespace: Namespace, run: str, drafts: Drafts, policy: Me
 async def _merge(
     namespace: Namespace, run: str, drafts: Drafts, merge: Merge, policy: MergePolicy
 ) -> SegmentDraft | None:
-    """Copy a range of drafts into a new one. Logs a warning and returns None if that fails."""
+    """Copy a range of unpublished segments into a new one. Logs a warning and returns None if that fails."""
     writing = WritePolicy(buffer_bytes=ENTRY_BYTES, compression=policy.compression)
     try:
         staging = await namespace.join_staging(run)

@@ -74,7 +74,7 @@ async def listed_topic(namespace: Namespace, name: str) -> Topic | None:
 
 
 class Partitioner:
-    """Resolves the targets of one task's rows. `only_topics`: every target is a topic, as with the option `topic`."""
+    """Routes a task's rows to topic partitions. `only_topics`: every target is a topic, as with the option `topic`."""
 
     def __init__(self, namespace: Namespace, *, only_topics: bool, create: bool) -> None:
         self._namespace = namespace
@@ -82,10 +82,10 @@ class Partitioner:
         self._create = create
         self._targets: dict[str, Topic | None] = {}
         self.partitions: dict[str, str] = {}
-        """The topic of each stream that belongs to a target. The sink never creates such a stream by itself."""
+        """The topic of each partition's stream, for the target topics. The sink never creates such a stream alone."""
 
     async def split(self, rows: list[tuple[str, Fields]]) -> list[tuple[str, Fields]]:
-        """Replace topics with their streams, keeping the order of the rows. Raises `TopicError` and `OptionError`."""
+        """Split each topic's rows among its partitions' streams, in order. Raises `TopicError` and `OptionError`."""
         result = []
         for name, fields in rows:
             topic = await self._topic(name) if fields.values else None

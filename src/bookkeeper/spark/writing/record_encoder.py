@@ -39,14 +39,14 @@ class RecordEncoder:
         self._namespace = namespace
         self._codecs: dict[str, Codec] = {}
         self.newly_keyed: set[str] = set()
-        """New streams whose codec must be stored before they are read."""
+        """New streams that got keyed records, and whose codec must be set to kv1 before they are read."""
         self.types: dict[str, DataType | None] = {}
         """The row type written to each stream; None for untyped records."""
         self.invalid_times: Counter[str] = Counter()
         """The number of records in each stream whose event time Spark will read as null."""
 
     async def records(self, stream: str, given: Records) -> tuple[Sequence[bytes], Sequence[int] | None]:
-        """Return the encoded payloads and their transaction ids. Raises `OptionError` and `SchemaError`."""
+        """Encode records for a stream; return payloads and transaction ids. Raises `OptionError` and `SchemaError`."""
         return (await self.payloads(stream, given), given.txids) if isinstance(given, Fields) else (given, None)
 
     async def payloads(self, stream: str, fields: Fields) -> Sequence[bytes]:
@@ -114,7 +114,7 @@ def _convert_hint(stream: str) -> str:
 
 
 async def check_schema(namespace: Namespace, stream: str, row: DataType | None) -> DataType | None:
-    """Return the type in which a stream stores such rows; None stands for untyped records. Raises `SchemaError`."""
+    """Return the type in which a stream stores rows of type `row`; None means untyped records. Raises `SchemaError`."""
     schema = await namespace.schema(stream)
     if row is not None:
         try:
@@ -131,6 +131,9 @@ async def check_schema(namespace: Namespace, stream: str, row: DataType | None) 
 
 
 async def make_keyed(namespace: Namespace, stream: str) -> None:
-    """Set a stream's codec to kv1. Raises `StreamNotFoundError`, or `StreamConflictError` on a concurrent change."""
+    """Set a stream's codec to kv1, which stores keys, headers and event times.
+
+    Raises `StreamNotFoundError`, or `StreamConflictError` on a concurrent change.
+    """
     if await namespace.codec(stream) is not Codec.KV1:
         await namespace.set_policy(replace(await namespace.policy(stream), codec=Codec.KV1), stream)

@@ -56,7 +56,7 @@ class Fields:
     """The partitions that the rows name, which count only if they go to a topic."""
 
     def encoded(self, row: DataType) -> Fields:
-        """Return typed rows as records of the given type. Raises `SchemaError`."""
+        """Return a copy whose typed rows are encoded as payloads of the type `row`. Raises `SchemaError`."""
         assert isinstance(self.values, Column)
         return replace(
             self, values=Column(encode_rows(pa.RecordBatch.from_struct_array(self.values.array), row)), row=row
@@ -80,7 +80,10 @@ class Fields:
 
 
 def rows_of(batch: pa.RecordBatch, columns: Layout, stream: str | None, zone: tzinfo = UTC) -> list[tuple[str, Fields]]:
-    """Return the records by stream. `zone` applies to local times. Raises `OptionError` for rows without a stream."""
+    """Convert an Arrow batch of rows to record fields, grouped by target stream.
+
+    `zone` applies to local times. Raises `OptionError` for rows without a stream.
+    """
     if columns.row is not None and columns.payload is not None:
         raw = batch.column(columns.payload)
         return [

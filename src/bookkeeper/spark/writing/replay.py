@@ -1,8 +1,8 @@
 """Decides whether a batch is the one that its sink has already published under the same number (spec streams §17.6).
 
-The marker's fingerprint is `INPUT rows=DIGEST`. If both batches have a known input, that decides, so a query may
-compute random values or times. Otherwise the digest of the rows decides. For a marker without a digest, it is computed
-from the published segments. In all cases the streams must be the same ones.
+The fingerprint in the sink's commit marker is `INPUT rows=DIGEST`. If both batches have a known input, that decides, so
+a query may compute random values or times. Otherwise the digest of the rows decides. For a marker without a digest, it
+is computed from the published segments. In all cases the streams must be the same ones.
 
 A restarted query may repeat a micro-batch with other random values while its input is unknown, as in `foreachBatch`.
 With `strictReplay=false`, ` counts=DIGEST run=DIGEST` follows, and equal row counts are accepted as a replay. That is
@@ -43,7 +43,7 @@ class MicroBatch(NamedTuple):
     query: str
     number: str
     run: str
-    """Changes with every start of the query."""
+    """Spark's run id, which changes with every start of the query."""
 
 
 def row_sum(payloads: Iterable[bytes], txids: Sequence[int | None] | None = None) -> int:
@@ -71,7 +71,7 @@ class Identity:
 
     input: str | None
     sums: Mapping[str, int]
-    """The `row_sum` of each stream."""
+    """The sum of the hashes of the batch's records, by stream."""
     explicit: bool = False
     """The input is the user's `fingerprint` option, which is stored as it is."""
     counts: Mapping[str, int] = field(default_factory=dict)
@@ -90,7 +90,7 @@ class Identity:
 
 
 async def difference(namespace: Namespace, marker: Marker, batch: Identity) -> str | None:
-    """Describe how the published batch differs from this one, or return None if it is the same."""
+    """Describe how a sink's last published batch differs from `batch`, or return None if `batch` is its replay."""
     if marker.state is State.DONE:
         if others := sorted(set(batch.sums) - set(marker.streams)):
             return f"it had no rows for stream {others[0]}"
@@ -135,7 +135,7 @@ async def _still_exists(namespace: Namespace, marker: Marker, name: str) -> bool
 
 
 async def _published(namespace: Namespace, marker: Marker) -> tuple[list[str], Mapping[str, int]]:
-    """Read the published batch, and return its digests without and with transaction ids, and its row counts."""
+    """Read a sink's last published batch. Return its digests without and with transaction ids, and its row counts."""
     counts: Counter[str] = Counter()
     plain: Counter[str] = Counter()
     stamped: Counter[str] = Counter()

@@ -53,10 +53,10 @@ _DEFAULTS = OptionValues({}, write=True)
 
 @dataclass(frozen=True, slots=True)
 class MergePolicy:
-    """The limits for merging a batch's small draft segments, in stored bytes."""
+    """The limits, in stored bytes, for merging the small segments that a batch's tasks wrote before publishing them."""
 
     target: int = _DEFAULTS["mergeTargetBytes"]
-    """Smaller drafts are merged until they reach this size. 0 disables merging."""
+    """Smaller segments are merged until they reach this size. 0 disables merging."""
     most: int = _DEFAULTS["mergeMaxBytes"]
     """The maximum number of bytes that one commit copies."""
     compression: Compression = Compression.NONE

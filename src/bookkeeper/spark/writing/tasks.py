@@ -41,57 +41,57 @@ from .replay import MicroBatch, row_sum
 log = logging.getLogger(__name__)
 
 ENTRY_BYTES = 480 << 10
-"""The target size of a draft's entries. Latency does not matter here, and four of them fill one batch read."""
+"""The target size of the entries that tasks write. Latency does not matter here, and four fill one batch read."""
 
 MIN_ENTRY_BYTES = 32 << 10
-"""The partitions of a wide topic share the buffers of `maxLedgersPerTask` streams, down to this size."""
+"""The least entry size when a topic's many partitions share the write buffers of `maxLedgersPerTask` streams."""
 
 BEAT_SECONDS = 600.0
-"""The interval between heartbeats of a staging run."""
+"""The interval between the heartbeats that keep a batch's unpublished segments from expiring."""
 
 Rows = Sequence[tuple[str, Records]]
 """Pairs of a target stream and its records."""
 
 UNCOUNTED = "spark-batch"
-"""The sink id under which batch writes without an epoch are staged. It has no commit marker."""
+"""The sink id that holds the unpublished segments of batch writes without an epoch. Its commits are not recorded."""
 
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """The identity of a batch, shared by all its tasks."""
+    """The identity of one batch write or micro-batch of the sink, shared by all its tasks."""
 
     sink: str
     epoch: int
     run: str
-    """The name of the staging run."""
+    """The name of the staging run, which groups the unpublished segments of all the batch's tasks."""
     query: str | None
     counted: bool
-    """Whether the sink's marker records the epoch, so that it is published only once."""
+    """Whether the commit records the epoch under the sink id, so that the batch is published only once."""
     reset: bool = False
-    """The option `sinkIdReset`."""
+    """Whether this write may take over the sink id from another: the option `sinkIdReset`."""
 
 
 @dataclass(frozen=True, slots=True)
 class TaskResult:
-    """The content of a task's commit message to the driver."""
+    """The content of a task's commit message to Spark's driver."""
 
     batch: Batch
     partition: int
     run: str | None = None
-    """The path of the run, if anything was written."""
+    """The metadata path of the batch's unpublished segments, if the task wrote any."""
     drafts: Sequence[tuple[str, Mapping[str, Any]]] = ()
-    """Pairs of a stream and its draft segment, in the form of `SegmentDraft.to_json`."""
+    """Pairs of a stream and the unpublished segment written for it, in the form of `SegmentDraft.to_json`."""
     rows: int = 0
     keyed: Sequence[str] = ()
-    """New streams, whose codec is to be kv1."""
+    """New streams that got keyed records, and whose codec the commit must set to kv1."""
     skipped: bool = False
-    """Nothing was written, because the epoch is published."""
+    """Whether the task wrote nothing because the batch's epoch is already published."""
     sums: Mapping[str, int] = field(default_factory=dict)
-    """For a counted batch, the `row_sum` of each stream."""
+    """For a batch with an epoch: the sum of the record hashes of each stream, by which a replay is recognised."""
     types: Mapping[str, DataType | None] = field(default_factory=dict)
     """The row type of each stream; None for untyped records."""
     counts: Mapping[str, int] = field(default_factory=dict)
-    """For a counted batch, the number of rows of each stream."""
+    """For a batch with an epoch: the number of rows of each stream."""
     origin: MicroBatch | None = None
     topics: Mapping[str, str] = field(default_factory=dict)
     """The topic of each partition's stream, for all partitions of the topics that got rows."""
@@ -141,7 +141,7 @@ def check_txids(stream: str, txids: Sequence[int | None], last: int, before: int
 
 
 class TaskWriter:
-    """Writes one task's rows to draft segments. Call `begin`, `add` for each batch, then `finish` or `abort`."""
+    """Writes a task's rows to unpublished segments. Call `begin`, `add` for each batch, then `finish` or `abort`."""
 
     def __init__(
         self,
@@ -154,7 +154,7 @@ class TaskWriter:
         beat_seconds: float = BEAT_SECONDS,
         partitions: Collection[str] = (),
     ) -> None:
-        """Create a writer for at most `max_ledgers` streams, besides the topic `partitions`, which may grow."""
+        """Create a writer for at most `max_ledgers` streams besides `partitions`, a growing set of topics' streams."""
         self._partitions = partitions
         self._namespace = namespace
         self._batch = batch
@@ -174,13 +174,16 @@ class TaskWriter:
         """Whether the batch is published already: its rows are not written then."""
 
     async def begin(self) -> None:
-        """Check for a replay and start the heartbeat. The caller must end the task with `finish` or `abort`."""
+        """Check if the batch is already published; if not, start the heartbeats that keep its segments from expiring.
+
+        The caller must end the task with `finish` or `abort`.
+        """
         self.skips = is_published(await self._namespace.last_published(self._batch.sink), self._batch)
         if not self.skips:
             self._tasks.spawn(self._keep_alive(), name="heartbeat")
 
     async def add(self, rows: Rows) -> None:
-        """Append rows to the draft segments of their streams.
+        """Append rows to the unpublished segment that this task writes for each of their streams.
 
         Raises `RecordTooLargeError`, `TxidOrderError`, `OptionError` for too many streams, `StreamNotFoundError`,
         `StagingLostError` if the batch has ended, and client errors. Call `abort` after any error.
@@ -196,7 +199,7 @@ class TaskWriter:
                 await self._append(stream, payloads, txids)
 
     async def finish(self, partition: int) -> TaskResult:
-        """Close the draft segments and return the task's commit message. Raises the errors of `add`."""
+        """Close the task's unpublished segments and return its commit message. Raises the errors of `add`."""
         drafts = [(name, (await segment.finish()).to_json()) for name, segment in self._open.items()]
         await self._tasks.close()
         path = self._staging.path if self._staging is not None else None
@@ -207,7 +210,7 @@ class TaskWriter:
         return replace(result, invalid_times=self._framing.invalid_times)
 
     async def abort(self) -> None:
-        """Delete the unfinished draft segments. Finished ones are deleted with the staging run."""
+        """Delete the task's unfinished segments. Finished ones are deleted with the batch's other unpublished ones."""
         await self._tasks.close()
         for segment in self._open.values():
             await segment.abort()
@@ -253,7 +256,10 @@ class TaskWriter:
         return await self._staging.open_segment(stream, policy)
 
     async def _keep_alive(self) -> None:
-        """Send heartbeats until the task or its staging run ends. Before the first write, the run may not exist."""
+        """Send heartbeats that keep the batch's unpublished segments from expiring, until the task or the batch ends.
+
+        The staging run that groups those segments may not exist before the first write.
+        """
         path = run_path(sink_path(self._namespace.path, self._batch.sink), self._batch.epoch, self._batch.run)
         while True:
             joined = self._staging

@@ -130,7 +130,7 @@ def _results(messages: Sequence[WriterCommitMessage | None]) -> list[TaskResult 
 
 
 def _log_results(options: SinkOptions, columns: Layout, results: Sequence[TaskResult | None]) -> None:
-    """Log, on the driver, what the user should know about the rows that the tasks wrote."""
+    """On Spark's driver, warn of invalid event times and unintended Avro rows, and log an at-least-once row count."""
     _warn_of_avro(options, columns, results)
     invalid: Counter[str] = Counter()
     for result in filter(None, results):
@@ -214,7 +214,7 @@ class RecordWriter(DataSourceArrowWriter):
         return _write(self._options, self._columns, self._batch, iterator)
 
     def commit(self, messages: list[WriterCommitMessage | None]) -> None:
-        """Publish the segments that the tasks wrote, on the driver."""
+        """On Spark's driver, make the segments that the tasks wrote visible in their streams."""
         options, results = self._options, _results(messages)
         _log_results(options, self._columns, results)
         if options.delivery is Delivery.AT_LEAST_ONCE:
@@ -267,5 +267,5 @@ class QueryWriter(DataSourceStreamArrowWriter):
             )
 
     def abort(self, messages: list[WriterCommitMessage | None], batchId: int) -> None:  # noqa: ARG002, N803
-        """Delete the unpublished ledgers of a failed batch. The next batch deletes those that no message names."""
+        """Delete a failed batch's unpublished ledgers. The next batch deletes those that no commit message names."""
         _abort(self._options, _results(messages))

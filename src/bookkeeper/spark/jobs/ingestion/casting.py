@@ -32,9 +32,9 @@ _LOCAL = pa.timestamp("us")
 
 
 def convert(values: pa.Array, kind: pa.DataType, zone: tzinfo, *, declared: bool = False) -> tuple[pa.Array, Problems]:
-    """Return the converted column, with null for each refused value. Raises `ValueError` if no value could fit.
+    """Convert a column to the type `kind`. Return it with null for each refused value, and the errors by row.
 
-    `zone` and `declared` are as for `conversion.converter`.
+    Raises `ValueError` if no value could fit. `zone` and `declared` are as for `conversion.converter`.
     """
     source = values.type
     if source == kind:

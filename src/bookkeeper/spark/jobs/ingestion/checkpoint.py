@@ -1,4 +1,4 @@
-"""Records which files are stored in the stream.
+"""The checkpoint of an ingest, which records the source files whose rows are stored in the stream.
 
     CHECKPOINT/ingest/state.json              format, sink, stream, and all batches up to its epoch
     CHECKPOINT/ingest/<epoch>.json            a later batch that is stored
@@ -6,7 +6,7 @@
     CHECKPOINT/ingest/<epoch>-notes.json      files that were renamed, removed or left out after that batch
 
 An attempt lists its files and is durable before they are read. The sink publishes the rows and the attempt's random
-token (as the marker's fingerprint) in one transaction. So the marker says which attempt is stored, even after a crash
+token (in the sink's commit marker) in one transaction. So the marker says which attempt is stored, even after a crash
 or a late commit, and a marker that matches no attempt shows that the checkpoint and the stream have diverged.
 """
 
@@ -38,7 +38,7 @@ MAX_REMOVED = 100_000
 
 @dataclass(frozen=True)
 class Decisions:
-    """The dialect and columns that earlier runs found in the source. Except in `names`, names are in lower case."""
+    """The dialect and columns that earlier ingest runs found. Column names are in lower case, except in `names`."""
 
     header: str | None = None
     escape: str | None = None
@@ -56,21 +56,21 @@ class Decisions:
 
 @dataclass(frozen=True)
 class State:
-    """The checkpoint's content up to an epoch. A batch is saved in the same form, with only its own files."""
+    """An ingest checkpoint's content up to batch number `epoch`. One batch is saved alike, with only its own files."""
 
     sink: str
     stream: str
     epoch: int = -1
     token: str | None = None
     files: dict[str, FileRecord] = field(default_factory=dict)
-    """By an id that stays when a file is renamed, the most recently changed last."""
+    """What is known of each source file, by an id that stays when it is renamed; the most recently changed last."""
     columns: str = ""
     """The columns seen so far, as an Arrow schema in Base64."""
     decisions: Decisions = field(default_factory=Decisions)
 
 
 class Checkpoint:
-    """The durable list of stored files. Call `load` and `save`, then `begin` and `commit` for each batch."""
+    """The durable list of ingested files. Call `load` and `save`, then `begin` and `commit` for each batch."""
 
     state: State
 
@@ -82,7 +82,10 @@ class Checkpoint:
 
     @contextmanager
     def locked(self) -> Iterator[None]:
-        """Exclude other runs where the file system has locks. Elsewhere the sink refuses one of two rival batches."""
+        """Lock the checkpoint against other ingest runs, where the file system has locks.
+
+        Elsewhere the sink refuses one of two rival batches.
+        """
         make_directory(self._files, self._directory)
         if not isinstance(self._files, fs.LocalFileSystem):
             yield
@@ -96,7 +99,10 @@ class Checkpoint:
             yield
 
     def load(self, stream: str, sink: str | None, exists: Callable[[str], bool], *, reset: bool = False) -> None:
-        """Read the checkpoint and compare it with the namespace, without writing. Raises `JobError`."""
+        """Read the checkpoint, and check it against the stream and the sink's last commit. Raises `JobError`.
+
+        Writes nothing.
+        """
         try:
             if any(name.endswith(".json") for name in self._names()):
                 self._replay()
@@ -116,14 +122,14 @@ class Checkpoint:
         self.state = replace(state, stream=stream)
 
     def note(self, records: Mapping[str, FileRecord | None]) -> None:
-        """Save changes to file records that involve no new rows. None deletes a record."""
+        """Checkpoint changes to source files that add no rows, such as renames. None forgets a file."""
         if records:
             self._notes |= records
             self._store(f"{self.state.epoch}-notes.json", {"files": self._notes})
             self._update(records)
 
     def save(self) -> None:
-        """Write the state if it is new or due for compaction, and delete the files that it replaces."""
+        """Write `state.json` if the checkpoint is new or due for compaction, and delete the batch files it replaces."""
         if not self._unsaved:
             return
         removed = [key for key, each in self.state.files.items() if each.state == FileState.REMOVED]
@@ -135,14 +141,14 @@ class Checkpoint:
                 self._files.delete_file(f"{self._directory}/{name}")
 
     def begin(self, files: Mapping[str, FileRecord], columns: str = "", decisions: Decisions | None = None) -> State:
-        """Record an attempt at the next batch."""
+        """Durably list the files of the next batch before it is written, with a token that identifies this attempt."""
         state, token, decisions = self.state, uuid.uuid4().hex, decisions or self.state.decisions
         batch = State(state.sink, state.stream, state.epoch + 1, token, dict(files), columns, decisions)
         self._store(f"{batch.epoch}-{batch.token}.json", vars(batch))
         return batch
 
     def commit(self, batch: State) -> None:
-        """Mark a batch as stored. Raises `JobError` unless the sink's last commit is this attempt."""
+        """Checkpoint a batch as stored. Raises `JobError` unless the sink's last commit has its number and token."""
         if _position(self._markers(batch.sink)) != (batch.epoch, batch.token):
             raise JobError(f"another job is writing as the sink {batch.sink}; stop it and run the ingest again")
         stem = f"{self._directory}/{batch.epoch}"

@@ -21,7 +21,7 @@ class Columns:
     """The column names, types and value summaries of a set of files, from which their schema is derived."""
 
     observed: defaultdict[str, ValueSummary] = field(default_factory=lambda: defaultdict(ValueSummary))
-    """Every column, in order of appearance."""
+    """A summary of the values of each column, in the order in which the columns appear."""
     typed: dict[tuple[str, pa.DataType], str] = field(default_factory=dict)
     """The names and types that Parquet files declare, each with the first such file."""
     needs_spark: str | None = None

@@ -24,7 +24,7 @@ Converter = Callable[[Any], Any]
 NUMBER = re.compile(r"[-+]?(\d+\.?\d*|\.\d+)([eE][-+]?\d{1,4})?", re.ASCII)
 NON_FINITE = re.compile(r"[-+]?(nan|inf|infinity)", re.IGNORECASE)
 CODE = re.compile(r"\+|-?0\d")
-"""Postal codes and phone numbers would lose their prefix as numbers."""
+"""Matches a leading plus sign or zero, which postal codes and phone numbers would lose as numbers."""
 _TIME = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d(:\d\d([.,]\d{1,6}0*)?)? ?(Z|[-+]\d\d(:?\d\d)?)?)?", re.ASCII)
 _WIDEN = "; to widen the column, name its new type in the schema"
 _FLOAT_OVERFLOW = 2.0**128 - 2.0**103
@@ -39,10 +39,11 @@ def skipped_time(text: str, zone: tzinfo) -> str:
 
 
 def converter(kind: pa.DataType, zone: tzinfo, *, declared: bool = False) -> Converter:
-    """Return a function that converts a non-null value or raises `ValueError`. Raises `OptionError`.
+    """Return a function that converts a non-null CSV or JSON value to the type `kind`, or raises `ValueError`.
 
     `zone` applies to times without an offset. `declared`: the user chose the type, so a floating-point type takes the
-    nearest value, and a number may be padded with zeros or have a plus sign.
+    nearest value, and a number may be padded with zeros or have a plus sign. Raises `OptionError` for an unsupported
+    type.
     """
     nested = partial(converter, zone=zone, declared=declared)
     if pa.types.is_string(kind):
@@ -80,7 +81,7 @@ def is_numeric(kind: pa.DataType) -> bool:
 
 
 def convert_object(fields: dict[str, Converter], value: Any) -> dict[str, Any] | None:
-    """Convert each member of an object. Raises `ValueError`."""
+    """Convert each member of a JSON object with its function in `fields`. Raises `ValueError`."""
     if value is None:
         return None
     converted = {}
@@ -97,7 +98,7 @@ def convert_object(fields: dict[str, Converter], value: Any) -> dict[str, Any] |
 
 
 def fits_double(text: str) -> bool:
-    """Return whether the nearest double prints as the same number."""
+    """Return whether a number's text keeps its value when it is parsed as a double and printed again."""
     if len(text) <= 15 and "e" not in text and "E" not in text:
         return True
     return Decimal(text) in (Decimal(repr(float(text))), Decimal(f"{float(text):.17g}"))

@@ -23,7 +23,7 @@ class Split(NamedTuple):
     """The complete, non-empty rows of a CSV block: their positions, and their fields as columns."""
 
     size: int
-    """The bytes that they take. The rest is the start of a row with a quoted line break."""
+    """The bytes that the complete rows take. The rest of the block starts a row with a quoted line break."""
     line_count: int
     lines: buffers.Int64s
     """The first line of each row within the block, counted from 0."""
@@ -33,7 +33,7 @@ class Split(NamedTuple):
 
 
 def regular_quotes(block: bytes, dialect: Dialect, *, inside: bool = False) -> buffers.Int64s | None:
-    """Return the offsets of the quotes in whole lines, or None unless they alternately open and close fields.
+    """Return the offsets of the quotes in whole CSV lines, or None unless they alternately open and close fields.
 
     `inside`: the block starts within a quoted field.
     """
@@ -53,7 +53,7 @@ def regular_quotes(block: bytes, dialect: Dialect, *, inside: bool = False) -> b
 
 
 def split(block: bytes, dialect: Dialect, width: int) -> Split | None:
-    """Parse a block into columns. Return None unless it is UTF-8 and all its rows have `width` fields."""
+    """Parse a block of CSV lines into columns. Return None unless it is UTF-8 and all its rows have `width` fields."""
     if not width or not _is_plain(block, dialect) or (quotes := regular_quotes(block, dialect)) is None:
         return None
     data = np.frombuffer(block, np.uint8)

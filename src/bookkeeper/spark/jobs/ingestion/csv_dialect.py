@@ -21,7 +21,7 @@ from .reader_options import ReaderOptions
 DELIMITERS = ",\t;|"
 MAX_TITLE_ROWS = 30
 MAX_COLUMNS, MAX_ROW_LINES = 20_480, 1 << 20
-"""They bound memory, because each field and line is a Python object."""
+"""The most fields and lines in one CSV row. They bound memory, because each field and line is a Python object."""
 _TOO_WIDE = f"the row has more than {MAX_COLUMNS:,} fields; check the line ends, or ingest the file as text"
 _MALFORMED = "malformed quoting ({}); correct the row, or set the option sep, quote or escape"
 _NUMERIC = re.compile(r"\s*[-+$€£]?\d[\d\s.,:/TZeE+%-]*")
@@ -50,7 +50,7 @@ class Dialect:
     comment: str | None = None
 
     def rows(self, lines: Iterable[str], first_line: int, more: Callable[[], Iterable[str]] = tuple) -> Iterator[Row]:
-        """Yield the rows that have any content. `more` gives further lines if the last row is open.
+        """Parse CSV lines, and yield the non-blank rows. `more` gives further lines if the last ends within quotes.
 
         Raises `InputError` for a row that is too long.
         """
@@ -78,7 +78,7 @@ class Dialect:
                 yield Row(line, text, fields, error)
 
     def warn_of_backslashes(self, blocks: Iterable[bytes], warn: Callable[[str], None]) -> Iterator[bytes]:
-        """Pass the blocks through, and warn once if their values depend on the escape character."""
+        """Yield blocks of CSV text unchanged, and warn once if their values depend on the escape character."""
         warned, count = False, "one, as Spark writes it" if self.backslash else "two"
         for block in blocks:
             fields = re.findall(_quoted(self.quote).encode(), block) if not warned and b"\\" in block else ()
@@ -88,7 +88,7 @@ class Dialect:
             yield block
 
     def unescaped(self, line: str) -> str:
-        """Rewrite escapes in standard form. The `csv` module's `escapechar` would drop every other backslash too."""
+        """Convert a CSV line's backslash escapes to standard form. `csv`'s `escapechar` would drop all backslashes."""
         quote, delimiter = re.escape(self.quote), re.escape(self.delimiter)
         quoted = rf"(?:^|(?<={delimiter})){' *' * self.skip_spaces}{quote}(?:[^{quote}\\]|\\.|{quote}{quote})*{quote}?"
 
@@ -126,7 +126,7 @@ class _Feed:
         return line
 
     def take(self) -> tuple[int, str]:
-        """Return the line and text of the current row, and start the next."""
+        """Return the line number and text of the current row, and start the next."""
         row = self._line, "".join(self._taken).rstrip("\r\n")
         self._line += len(self._taken)
         self._taken, self._size, self._fields = [], 0, 0
@@ -149,10 +149,10 @@ class Table:
     dialect: Dialect
     titles: Sequence[Row]
     rows: Sequence[Row]
-    """The sample after the titles, including any header."""
+    """The file's first rows below any title rows, including any header."""
 
     def escape(self, options: ReaderOptions) -> str | None:
-        """Return the escape character if an option names it or the sample proves it."""
+        """Return the CSV escape character if an option names it or the file's first rows prove it."""
         quote = self.dialect.quote
         if options.get("escape") is not None or self.dialect.backslash or not quote:
             return "\\" if self.dialect.backslash else quote
@@ -176,7 +176,10 @@ class Table:
 def detect(
     sample: Sequence[str], first_line: int, options: ReaderOptions, declared: str | None, usual: str | None
 ) -> Table:
-    """Choose a sample's dialect, given the delimiters of a `sep=` line and of the source. Raises `InputError`."""
+    """Detect the dialect of a CSV file from its first lines. Raises `InputError`.
+
+    `declared` is the delimiter in the file's `sep=` line, and `usual` that of the source's other files.
+    """
     text, candidates = "".join(sample), options.delimiter or declared or DELIMITERS
     found = {each: _table(sample, first_line, options, each) for each in candidates if each in text}
     tables = list(found.values())
@@ -235,7 +238,7 @@ def has_only_names(row: Row) -> bool:
 
 
 def _rank(table: Table) -> tuple[bool, float, bool]:
-    """Score a candidate. The best is nearly regular, and skips no rows or only those above an evident header."""
+    """Score a CSV dialect. The best gives rows of mostly one width, and skips rows only above an evident header."""
     plausible = table.regularity >= 0.9 and (not table.titles or looks_like_header(table.rows))
     return plausible, table.regularity, not table.titles
 
@@ -276,7 +279,7 @@ def _spaced(rows: Sequence[Row], delimiter: str) -> bool:
 
 
 def _count_titles(rows: Sequence[Row], header: bool, spaced: bool) -> int:
-    """Count the rows above the header. They must be sparse, and the row after them must look like a header."""
+    """Count the title rows above a CSV header. They must have few values, and the next row must look like a header."""
     widths = Counter(width for row in reversed(rows) if (width := row.width) > 1)
     if not widths:
         return 0

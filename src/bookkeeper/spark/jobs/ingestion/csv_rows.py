@@ -31,22 +31,22 @@ class CsvLayout:
 
     dialect: Dialect
     escape: str | None
-    """The escape character, if an option names it or the head proves it."""
+    """The escape character, if an option names it or the file's first lines prove it."""
     first: Row
     """The header, or else the first row."""
     names: list[str]
-    """One for each field of `first`. Unnamed and repeated columns are named as Spark names them."""
+    """The column names, one for each field of the first row. Unnamed and repeated columns are named as Spark does."""
     used: int
-    """The columns after these are unnamed, and empty in the head. Trailing delimiters leave such columns."""
+    """The number of columns, less trailing ones without a name or a value in the first lines (trailing delimiters)."""
     offset: int
     line: int
-    """Where the data rows start."""
+    """The byte offset and line number at which the data rows start."""
     has_preamble: bool
     warnings: list[str] = field(default_factory=list)
 
     @classmethod
     def read(cls, text: Iterable[bytes], options: ReaderOptions, delimiter: str | None = None) -> CsvLayout:
-        """Detect the layout of a file's text. `delimiter` is that of the source. Raises `InputError`."""
+        """Detect a CSV file's dialect and columns. `delimiter`: that of other source files. Raises `InputError`."""
         rest = (line for block in blocks(text) for line in block.splitlines(keepends=True))
         offset, first = sum(map(len, islice(rest, options.skip_rows or 0))), 1 + (options.skip_rows or 0)
         head = _sample(rest)
@@ -75,7 +75,7 @@ class CsvBatch(NamedTuple):
     problems: dict[int, str]
     """The error of each bad row, by index. Such a row has only nulls."""
     columns: list[pa.Array]
-    """Strings, one column for each of the layout's names."""
+    """The rows' fields as strings, one array for each column of the file."""
 
 
 class CsvReader:

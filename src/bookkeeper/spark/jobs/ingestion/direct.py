@@ -1,4 +1,4 @@
-"""Writes scanned rows in the task that scans them, for a batch that needs no SQL.
+"""Writes ingested rows to the stream from the task that parses their files, for a batch that needs no SQL.
 
 A DataFrame would pass each row from Python to the JVM and back, which costs more than parsing it. The sink's writer,
 and so its exactly-once commit, is the same in both cases.
@@ -36,7 +36,7 @@ _KEY_TYPES = (pa.string(), pa.int8(), pa.int16(), pa.int32(), pa.int64())
 
 
 def supports(format: str, schema: pa.Schema, shape: RecordShape) -> bool:
-    """Return whether the records need no SQL: they are lines, or typed rows whose key and time are plain columns."""
+    """Return whether an ingest needs no SQL: it stores lines, or typed rows whose key and time are plain columns."""
     if shape.payload or (shape.dead_letters and format == "parquet"):  # SQL renders the rows that have no text
         return False
     if not shape.typed:
@@ -54,7 +54,7 @@ def write(
     shape: RecordShape,
     given: Mapping[str, str],
 ) -> tuple[int, int, set[str]]:
-    """Store the rows in one commit. Return the counts of all and of bad rows, and the warnings."""
+    """Store the rows in parts of files in one commit. Return the counts of all and of bad rows, and the warnings."""
     roles = {"rowMode": "typed", "keyColumn": shape.key, "timestampColumn": shape.event_time} if shape.typed else {}
     schema = columns if shape.typed else pa.schema({"payload": pa.binary()})
     if shape.dead_letters:

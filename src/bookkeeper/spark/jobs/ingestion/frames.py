@@ -38,7 +38,7 @@ S = TypeVar("S", bound=SourceFile | Delivery | Part)
 
 
 def native_reasons(options: ReaderOptions, shape: RecordShape, files: Iterable[SourceFile]) -> list[str]:
-    """Return the options, expressions and first file that need Spark's own reader."""
+    """Return the options, SQL functions and one of the files that make ingest use Spark's file reader, not its own."""
     packed = [file.name for file in files if options.format != "parquet" and file.name.endswith(HADOOP_CODECS)]
     return [*options.spark_only(), *_FILE_FUNCTIONS.findall(" ".join(shape.expressions)), *packed[-1:]]
 
@@ -55,7 +55,7 @@ def survey_files(spark: SparkSession, scanner: Scanner, inventory: Inventory) ->
 
 
 class FileFrames:
-    """Splits the new rows of a run into batches with one schema, and reads each. Raises `JobError`.
+    """Splits an ingest run's new rows into batches with one schema, and reads each as a DataFrame. Raises `JobError`.
 
     `stored` is the schema of a typed stream. Without one, `earlier` has the columns of earlier runs.
     """
@@ -86,7 +86,7 @@ class FileFrames:
         limit = min(options.batch_files, native.MAX_FILES) if self._native else options.batch_files
         batches = _grouped(deliveries, limit, options.batch_bytes)
         self.batches = [(batch, self._compare(batch, found.warnings)) for batch in batches]
-        """The files of each batch, and the decisions to record with it."""
+        """The files of each batch, and the dialect and columns to checkpoint with it."""
         found.warnings += [
             f"the option {key} does not apply to the format {options.format}" for key in options.ignored()
         ]
@@ -112,7 +112,10 @@ class FileFrames:
         return rows, bad
 
     def _compare(self, batch: Sequence[Delivery], warnings: list[str]) -> Decisions:
-        """Refuse a renamed column or an unrelated file. Untyped records name their own columns, so this only warns."""
+        """Check the columns of a batch's files, and return the dialect and columns to checkpoint with it.
+
+        A renamed column or an unrelated file is refused. Untyped records name their own columns, so they only warn.
+        """
         scanner, before, stored = self._scanner, self._before, self._stored
         options, declared = scanner.options, {name.lower() for name in scanner.declared}
         positional = options.format == "csv" and not options.flag("header")
@@ -172,7 +175,7 @@ class FileFrames:
         return reduce(Columns.merge, _in_tasks(self._spark, parts, self._scanner.inspect))
 
     def _scan(self, parts: Sequence[Part], schema: pa.Schema) -> DataFrame:
-        """Read the parts as a DataFrame. Warnings travel as extra rows, because Spark Connect has no accumulators."""
+        """Read parts of files as a DataFrame. Warnings travel as extra rows, as Spark Connect has no accumulators."""
         scanner, result = self._scanner, pa.schema([*schema, *ORIGIN, (WARNING, pa.string())])
 
         def scan(some: Sequence[Part]) -> Iterator[pa.RecordBatch]:
@@ -211,6 +214,6 @@ def _tasks(spark: SparkSession, items: Sequence[S]) -> list[list[S]]:
 
 
 def _in_tasks(spark: SparkSession, items: Sequence[S], work: Callable[[list[S]], T]) -> list[T]:
-    """Run `work` on groups of files or parts, a task each. A single group runs on the driver."""
+    """Run `work` on groups of files or of their parts, a task each. A single group runs on Spark's driver."""
     tasks = _tasks(spark, items)
     return map_tasks(spark, tasks, work) if len(tasks) > 1 else list(map(work, tasks))

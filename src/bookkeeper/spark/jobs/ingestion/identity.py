@@ -1,4 +1,4 @@
-"""Decides which rows of the listed files are new. No I/O of its own.
+"""Decides which rows of an ingest's source files are new, from its checkpoint's file records. No I/O of its own.
 
 A file with the name, size and time of a record is unchanged. Any other gets its state from the first rule that applies:
 
@@ -55,7 +55,7 @@ _STORED, _COPIES = (FileState.STORED, FileState.PARTIAL), (FileState.COPY, FileS
 
 
 class FileRecord(NamedTuple):
-    """The checkpoint's record of one file. Format 1 has three of the fields, and format 2 lacks the last three."""
+    """What an ingest checkpoint knows of a source file. Its format 1 has three fields, and 2 lacks the last three."""
 
     name: str
     size: int | None
@@ -78,7 +78,7 @@ class FileRecord(NamedTuple):
 
 @dataclass(frozen=True)
 class Delivery:
-    """The range of a file's rows that a run must store, and the file's record once they are stored."""
+    """The range of a file's rows that an ingest run must store, and what to checkpoint for the file afterwards."""
 
     id: str
     known: FileRecord
@@ -86,7 +86,7 @@ class Delivery:
     start: Mark
     end: Mark
     copies: dict[str, FileRecord] = field(default_factory=dict)
-    """Records of the file's copies, committed with its rows. Until then, a copy can replace a truncated original."""
+    """The file's copies, checkpointed along with its rows. Until then, a copy can replace a truncated original."""
 
     @property
     def file(self) -> SourceFile:
@@ -99,18 +99,18 @@ class Delivery:
 
 @dataclass
 class Classification:
-    """The result of comparing a listing with the checkpoint: the rows to store, and the notices to report."""
+    """The result of comparing source files with the ingest checkpoint: rows to store, skipped files and warnings."""
 
     deliveries: list[Delivery] = field(default_factory=list)
     notes: dict[str, FileRecord | None] = field(default_factory=dict)
-    """Records that change without any rows being stored. None deletes one."""
+    """The checkpoint's file records that change without any rows being stored, as after a rename. None deletes one."""
     skipped: dict[str, str] = field(default_factory=dict)
     changed: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
 
 class Inventory:
-    """Compares one listing with the checkpoint: survey the `unrecognised` files, then call `classify`."""
+    """Compares source files with the ingest checkpoint: fingerprint the `unrecognised` ones, then call `classify`."""
 
     def __init__(
         self, known: Mapping[str, FileRecord], listing: Listing, scanner: Scanner, is_unsettled: Callable[..., bool]
@@ -145,7 +145,7 @@ class Inventory:
                 }
 
     def probes(self) -> Probes:
-        """Return the lengths of the newest stored files that a file of another name may extend."""
+        """Return the lengths of the newest ingested files that a file of another name may extend, by first line."""
         found: dict[int, set[int]] = defaultdict(set)
         for key, each in reversed(self._known.items()) if self.unrecognised else ():
             free = key not in self._claimed or self._identity == "content"
@@ -154,11 +154,11 @@ class Inventory:
         return dict(found)
 
     def lengths(self, file: SourceFile) -> list[int]:
-        """Return the lengths of the stored files with this path."""
+        """Return the lengths of the content that was ingested earlier from a file's path."""
         return [length for each in self._history(file)[-PROBES_PER_LINE:] for length in (each.length, each.inherited)]
 
     def classify(self, surveys: Sequence[Survey], *, tails: bool = True) -> Classification:
-        """Decide which rows are new, those of grown files first. `tails`: the reader can start within a file."""
+        """Decide which rows of the files are new, grown files first. `tails`: reading can start within a file."""
         self._tails, names = tails, {each.name for each in self._known.values() if each.state in _STORED}
         ranked = sorted(surveys, key=lambda at: (-at.whole.end.offset, at.file.name not in names, at.file.modified))
         self._unmatched = {each.file.name: each for each in ranked}  # an original precedes its copies
@@ -183,7 +183,7 @@ class Inventory:
         return found
 
     def _still_applies(self, known: FileRecord) -> bool:
-        """Return whether a record is valid. A skipped file is classified again once the options or rules change."""
+        """Return whether a checkpoint record holds. A skipped file is judged again once options or rules change."""
         if known.state in _COPIES:
             return self._skip_copies and (self._identity != "path" or known.original == known.name)
         return known.state != FileState.CHANGED or (self._on_change != "store" and known.head is not None)
@@ -192,7 +192,7 @@ class Inventory:
         return basename(path) if self._name_only else path
 
     def _history(self, file: SourceFile) -> list[FileRecord]:
-        """Return the records with the path of a file, oldest first."""
+        """Return the checkpoint's records of the files that have had this file's path, oldest first."""
         return [self._known[key] for key in self._by_path.get(self._path(file.path), ())]
 
     def _scope(self, path: str) -> str:
@@ -211,7 +211,7 @@ class Inventory:
         return True
 
     def _claim(self, key: str, file: SourceFile, now: FileRecord) -> None:
-        """Mark a record as belonging to a listed file, so that no other file matches it. `now` is its content."""
+        """Assign the checkpoint record `key`, with the content `now`, to a source file, so that no other matches it."""
         self._claimed.add(key)
         if now.state in _COPIES:
             part = "the beginning of " if now.state == FileState.FRAGMENT else ""
@@ -224,7 +224,7 @@ class Inventory:
                 self._originals[now.lines[0]].append((key, file, now.head or ""))
 
     def _match_format_1(self, survey: Survey, moved: bool) -> None:
-        """Match a file with a record of format 1 by size and time, and add the file's fingerprint to it."""
+        """Find a file by size and time among the records of a format 1 checkpoint, and add its fingerprint there."""
         file = survey.file
         for key in self._by_digest.get(str(file.modified), ()):
             name, size = self._known[key][:2]
@@ -274,7 +274,7 @@ class Inventory:
         return (in_place and self._identity != "content") or self._original(survey) is None
 
     def _is_backup(self, file: SourceFile, old: FileRecord) -> bool:
-        """Return whether a file with the content of a record was copied from it before an edit, rather than renamed."""
+        """Return whether a file equal to the ingested file `old` is a copy made before an edit, not a rename."""
         edited = self._unmatched.get(old.name) if self._skip_copies and old.lines and old.state in _STORED else None
         return edited is not None and not 0 < old.inode == file.inode and self._is_edit(old, edited, file)
 
@@ -343,7 +343,7 @@ class Inventory:
         return complete if part else None
 
     def _original(self, survey: Survey) -> tuple[FileState, str, str] | None:
-        """Return the kind of copy that a file is, with the id and name of its original."""
+        """If a file copies all or the start of another, return which, with the original's checkpoint id and name."""
         file, whole = survey.file, survey.whole
         if not self._skip_copies or (_record(survey).may_be_banner and self._rotation(file)):
             return None
@@ -371,7 +371,7 @@ class Inventory:
         return found if found and all(found.modified >= each.modified for each in self._history(file)[-1:]) else None
 
     def _is_rotated_log(self, file: SourceFile) -> bool:
-        """Return whether a file is the log after a rotation, or a rotated one that is no newer than the current log."""
+        """Return whether a file is the new log that a log rotation began, or a rotated one no newer than that."""
         log = ROTATED.sub("", file.name)
         return bool(self._rotation(file)) if log == file.name else file.modified <= self._times.get(log, 0)
 
@@ -407,7 +407,7 @@ class Inventory:
         return True
 
     def _is_edit(self, old: FileRecord, survey: Survey, backup: SourceFile | None) -> bool:
-        """Return whether a file is an edit of a record. `backup` may hold the old content, or be a rotated log."""
+        """Return whether a file is an edit of the ingested file `old`. `backup` may be its copy, or a rotated log."""
         if self._on_change == "store" or self._name_only or not old.digest:
             return self._on_change != "store"
         if _REUSED.search(old.name) or not self._keeps_lines(old, survey):
@@ -430,7 +430,7 @@ class Inventory:
         return len(missing) <= 1 and (old.lines[-1] not in missing or len(head) >= SHORT_LINES * HEAD_DIGITS)
 
     def _report_overlaps(self) -> None:
-        """Report new files with the first line of another. It may be a banner, or the start of repeated rows."""
+        """Warn of new files with another file's first line. It may be a fixed banner, or the start of repeated rows."""
 
         def start(known: FileRecord) -> tuple[object, ...]:
             partition = (part for part in dirname(known.path).split("/") if "=" in part)
@@ -450,7 +450,7 @@ class Inventory:
 
 
 def _repeats(new: FileRecord, old: FileRecord) -> bool:
-    """Return whether a log has most of the first lines of another, and neither is just the other's banner."""
+    """Return whether a log file has most of another's first lines, and neither is just the other's opening banner."""
     ours, theirs = (re.findall("." * HEAD_DIGITS, each.head or "") for each in (new, old))
     quiet = (new.may_be_banner or old.may_be_banner) and ours[: len(theirs)] == theirs[: len(ours)]
     return not quiet and 2 * len(set(ours) & set(theirs)) > len(theirs)

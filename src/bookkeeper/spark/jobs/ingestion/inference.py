@@ -19,7 +19,7 @@ from .json_rows import Number
 
 MAX_PRECISION = 38
 MAX_FIELDS = 10_000
-"""Bounds memory where keys are data. Such an object is kept as JSON text."""
+"""The most distinct keys of a JSON object column; with more it stays JSON text. Bounds memory where keys are data."""
 
 _TYPES = {"boolean": pa.bool_(), "date": pa.date32(), "time": pa.timestamp("us", "UTC"), "text": pa.string()}
 _PLAIN = (
@@ -30,11 +30,11 @@ _PLAIN = (
 )
 
 Origin = tuple[str, int]
-"""File and line."""
+"""The file name and line number at which a value occurred."""
 
 
 class ValueSummary:
-    """A summary of the values of one column or nested field."""
+    """The kinds and precision of the values seen in one column or nested field, from which its type is inferred."""
 
     def __init__(self) -> None:
         self.kinds: dict[str, Origin] = {}
@@ -46,7 +46,7 @@ class ValueSummary:
 
     @property
     def is_empty(self) -> bool:
-        """Whether there were only nulls, and arrays and objects without other values. They determine no type."""
+        """Whether the values seen determine no type: only nulls, and arrays and objects without other values."""
         nested = self.kinds.keys() <= {"array", "object"} and len(self.fields) <= MAX_FIELDS
         return nested and all(each.is_empty for each in self.fields.values())
 
@@ -92,7 +92,7 @@ class ValueSummary:
         self.kinds.setdefault(kind, origin)
 
     def add_texts(self, texts: pa.Array, origin: Origin) -> None:
-        """Add a column of strings to the summary. Arrow checks the common spellings, and `add_text` the rest."""
+        """Observe a column of strings for type inference. Arrow checks the common spellings, `add_text` the rest."""
         texts = texts.drop_null()
         for text in texts[:1].to_pylist():
             self.add_text(text, origin)
@@ -120,7 +120,7 @@ class ValueSummary:
     def type(
         self, path: str, stored: pa.DataType | None = None, *, strict: bool = False, widen: bool = False
     ) -> pa.DataType:
-        """Return a type that holds all values. A `stored` type only gains fields, or with `widen`, also fractions.
+        """Return a type for all values seen. A stream's `stored` type only gains fields, or with `widen` fractions.
 
         Mixed kinds become text; with `strict` they raise `ValueError`, and empty fields are left out.
         """
@@ -162,7 +162,7 @@ class ValueSummary:
         return "number"
 
     def _add_numbers(self, texts: pa.Array, plain: buffers.Mask) -> buffers.Mask:
-        """Add the plain numbers that need no exact arithmetic, and return which those are."""
+        """Note the precision of the `plain` decimal texts with at most 18 integer digits, and return their mask."""
         bounds, points = buffers.bounds_of(texts), buffers.unwrap(pc.find_substring(texts, "."), np.int32)
         lengths = np.diff(bounds)
         digits = np.where(points < 0, lengths, points) - casting.mask(pc.starts_with(texts, "-"))

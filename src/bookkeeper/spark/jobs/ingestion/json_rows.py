@@ -14,11 +14,11 @@ from ....streams.formats.text import MAX_ROW_BYTES, NOT_UTF8, InputError, lines,
 from .reader_options import ReaderOptions
 
 JsonRow = tuple[int, bytes, Any, str | None]
-"""Line, text, value and problem."""
+"""A row of a JSON file: its line number, its text, its parsed value, and an error message if it is bad."""
 
 HEAD_BYTES = 2 << 20
 MAX_VALUES = 1 << 21
-"""In one row. It bounds memory, because each is a Python object."""
+"""The maximum number of JSON values in one row. It bounds memory, because each is a Python object."""
 _TOO_MANY = f"the row has more than {MAX_VALUES:,} values"
 _NEXT_VALUE = re.compile(r'(?:[^",\[{]++|"(?:[^"\\]++|\\.)*+"?)*+(?:[,\[{]|\Z)', re.DOTALL)
 _SPACE = re.compile(r"[ \t\r\n]*")
@@ -38,15 +38,15 @@ class RepeatedKeys(dict[str, Any]):
 class JsonLayout(Enum):
     LINES = auto()
     ARRAY_LINES = auto()
-    """Lines, the first of which is an array."""
+    """One JSON value per line, the first of which is an array."""
     DOCUMENT = auto()
     OBJECT_ARRAY = auto()
     VALUE_ARRAY = auto()
-    """One line with an array of objects, or of other values. It is a document unless similar files have more lines."""
+    """One line with an array of objects or other values, which are the rows unless similar files have more lines."""
 
 
 def json_layout(text: Iterable[bytes], options: ReaderOptions, name: str) -> JsonLayout:
-    """Find out from its head whether a file is one array, or starts with a value that spans lines."""
+    """Detect from its first bytes whether a JSON file has a value per line, one array, or values that span lines."""
     if options.get("multiLine") is not None or options.line_separator is not None:
         return JsonLayout.DOCUMENT if options.flag("multiLine") else JsonLayout.LINES
     head = peek(text, HEAD_BYTES)[0].decode(errors="replace").strip()
@@ -130,7 +130,7 @@ def _has_too_many_values(text: str) -> bool:
 
 
 class _Document:
-    """Parses one value at a time from a window of the text."""
+    """Parses a JSON file whose values may span lines, one value at a time from a sliding window of its text."""
 
     def __init__(self, text: Iterator[bytes], decoder: json.JSONDecoder) -> None:
         self._chunks, self._decoder = codecs.iterdecode(text, "utf-8", "surrogateescape"), decoder
@@ -188,7 +188,7 @@ class _Document:
         self._at = to
 
     def _extend(self) -> bool:
-        """Double the unread part of the window, which keeps repeated parsing linear."""
+        """Read on to double the buffered, unparsed text, which keeps repeated parsing linear. False at the end."""
         rest, more = self._window[self._at :], ""
         if len(rest) > MAX_ROW_BYTES:
             raise long_row(self._line)

@@ -1,4 +1,4 @@
-"""Lists the files of a source in natural order, and names those that it leaves out."""
+"""Lists the source files of an ingest in natural sort order, and names those that it leaves out."""
 
 from __future__ import annotations
 
@@ -27,21 +27,21 @@ _UPLOAD = re.compile(r"\.(filepart|part|partial|(cr|op)?download|te?mp|uploading
 _NULL = "__HIVE_DEFAULT_PARTITION__"
 _GLOB = re.compile(r"[*?\[{\\]")
 _METADATA = re.compile(r"_SUCCESS|_spark_metadata|_(common_)?metadata|\..*\.crc")
-"""Written by Spark and Hadoop beside the data, and not worth reporting."""
+"""Matches the files that Spark and Hadoop write beside the data, which are skipped without a report."""
 
 
 @dataclass(frozen=True)
 class SourceFile:
     name: str
-    """Absolute, and the same for all spellings of the address."""
+    """The file's absolute path or URI, which is the same for all spellings of its address."""
     address: str
     size: int
     modified: int
-    """Epoch milliseconds."""
+    """The modification time, in epoch milliseconds."""
     partition: tuple[tuple[str, str | None], ...] = ()
     """The values of its `name=value` directories."""
     path: str = ""
-    """Relative to the source."""
+    """The file's path relative to the ingest's source directory."""
     inode: int = 0
 
     def has_changed(self) -> bool:
@@ -62,7 +62,7 @@ def natural_key(name: str) -> tuple[Any, ...]:
 
 
 def spark_log(files: fs.FileSystem, directory: str) -> Iterator[dict[str, Any]]:
-    """Yield the entries in the log of a streaming file source or file sink."""
+    """Yield the entries in the metadata log of Spark's streaming file source or file sink."""
     names = [info.base_name for info in files.get_file_info(fs.FileSelector(directory, allow_not_found=True))]
     batches = {int(name.partition(".")[0]): name for name in names if re.fullmatch(r"\d+(\.compact)?", name)}
     first = max((number for number, name in batches.items() if name.endswith(".compact")), default=0)
@@ -80,7 +80,7 @@ class Listing:
     def __init__(self, source: str, options: ReaderOptions, checkpoint: str, texts: Collection[str] = ()) -> None:
         self.files: list[SourceFile] = []
         self.skipped: dict[str, str] = {}
-        """The reason for each entry that is left out, by name."""
+        """The reason for each file or directory that is left out, by name."""
         self._rotations: dict[str, dict[str, fs.FileInfo]] = {}
         self._options, self._location = options, locate(source)
         self._own = {locate(each).name.rstrip("/") for each in (checkpoint, options.get("sourceArchiveDir")) if each}
@@ -97,7 +97,7 @@ class Listing:
         self._normalize_numbers(texts)
 
     def last_rotation(self, file: SourceFile) -> SourceFile | None:
-        """Return the newest rotated file of this name, also outside the source's pattern."""
+        """Return a log file's newest rotation, such as `app.log.1`, even if the source's glob pattern excludes it."""
         path = open_files(file.address)[1]
         if (directory := dirname(path)) not in self._rotations:
             found = self._rotations[directory] = {}
@@ -107,7 +107,7 @@ class Listing:
         return self._file(info, info.path) if (info := self._rotations[directory].get(path)) else None
 
     def clean(self, file: SourceFile) -> bool:
-        """Apply `cleanSource` to a stored file unless it has changed since it was listed. Return whether it is gone."""
+        """Delete or archive an ingested file per `cleanSource`, unless changed since listed. True if it is gone."""
         if self._options.clean_source == "off" or file.has_changed():
             return False
         path = open_files(file.address)[1]
@@ -209,7 +209,7 @@ class Listing:
 
 
 def is_number(value: str) -> bool:
-    """Return whether a partition value is an integer that prints as the same text."""
+    """Return whether the value of a `name=value` directory is an integer that prints as the same text."""
     return value.isdecimal() and str(int(value)) == value
 
 

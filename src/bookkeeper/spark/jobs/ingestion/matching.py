@@ -38,7 +38,7 @@ class Matcher:
     previous: str = "the stream"
 
     def compare(self, files: Mapping[str, FileColumns]) -> Iterator[str]:
-        """Yield the reason for each file that looks renamed or unrelated."""
+        """Yield an error message for each file that seems to rename a column, or to be unrelated to earlier files."""
         declared = set(self.declared)
         if not self.known and any(name.lower() in declared for each in files.values() for name in each.names):
             self.known, self.previous = set(declared), "the schema"
@@ -81,7 +81,7 @@ class Matcher:
 
 
 def positional_names(declared: Sequence[str], earlier: Sequence[str], width: int) -> list[str]:
-    """Return the names for a file of `width` fields without a header. Any further field is named `_c` and its index.
+    """Name the columns of a CSV file of `width` fields without a header. Any further one is `_c` and its index.
 
     A schema names the fields in order. One that has only some of the earlier names, or names such as `_c2`, just
     gives types.

@@ -1,4 +1,4 @@
-"""Reads with Spark's own readers: ORC, JDBC, and files or options that `scanning` does not implement."""
+"""Ingests with Spark's own readers: ORC, JDBC, and files or options that ingest's parsers do not support."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from .records import RecordShape, column, data_columns
 from .scanning import FILE, HADOOP_CODECS, LINE, PROBLEM, TEXT, Scanner, file_errors, opened
 
 MAX_FILES = 100
-"""Per batch. Each file is a branch of the query plan, because one scan of all files would order them by size."""
+"""The most files per batch. Each is a branch of the query plan, because one scan of all would order them by size."""
 
 _STRICT = {
     "csv": {"mode": "FAILFAST", "multiline": "true", "escape": '"'},
@@ -38,7 +38,10 @@ _STRICT = {
 
 
 def converted(rows: DataFrame, name: str, scanner: Scanner, stored: pa.Schema) -> DataFrame:
-    """Add the `ORIGIN` columns, and convert to the declared types or else the stream's, as for scanned rows."""
+    """Convert rows from Spark's reader to the declared types, or else the stream's, as ingest's own parsers do.
+
+    Adds the `ORIGIN` columns, which hold a row's file, line, text and error.
+    """
     unknown = {LINE: "bigint", TEXT: "binary", PROBLEM: "string"}
     rows = rows.withColumns({FILE: F.lit(name)} | {key: F.lit(None).cast(kind) for key, kind in unknown.items()})
     present = {each.lower(): each for each in data_columns(rows)}
@@ -115,7 +118,7 @@ def read_files(
 
 
 def padded(rows: DataFrame, stored: pa.Schema) -> DataFrame:
-    """Add the stream's columns that the rows lack."""
+    """Add null columns for those of the target stream's columns that the rows lack."""
     present = {each.lower() for each in rows.columns}
     missing = (each for each in stored if each.name.lower() not in present)
     return rows.select("*", *(F.lit(None).cast(from_arrow_type(each.type, True)).alias(each.name) for each in missing))

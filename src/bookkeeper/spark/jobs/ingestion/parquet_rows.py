@@ -33,7 +33,7 @@ _WIDER = {
 
 
 def needs_spark(stream: pa.NativeFile) -> bool:
-    """Return whether the file uses Spark's legacy calendar, or a type that only Spark can decode."""
+    """Return whether a Parquet file uses Spark's legacy calendar, or a type that only Spark can decode."""
     footer = pq.read_metadata(stream).metadata or {}
     schema = footer.get(b"org.apache.spark.sql.parquet.row.metadata", b"")
     special = re.search(rb'[tT]ype":"(variant|udt|interval|geo)', schema)
@@ -41,7 +41,7 @@ def needs_spark(stream: pa.NativeFile) -> bool:
 
 
 def row_group_starts(stream: pa.NativeFile, size: int) -> list[tuple[int, int]]:
-    """Return the row group and row at which each run of about `size` bytes starts, and then the end."""
+    """Split a Parquet file about every `size` bytes. Return the (row group, row) of each split, then of the end."""
     metadata, starts, row, waiting = pq.read_metadata(stream), [], 1, 0
     for number in range(metadata.num_row_groups):
         if waiting >= size:
@@ -59,13 +59,13 @@ def spark_types(stream: pa.NativeFile) -> dict[str, pa.DataType]:
 
 
 def in_spark_type(values: pa.Array, own: pa.DataType, wanted: pa.DataType) -> pa.Array:
-    """Cast a column to its type of `spark_types`, except times that are wanted as text. Raises `pa.ArrowException`."""
+    """Cast a Parquet column to its Spark type `own`, except times `wanted` as text. Raises `pa.ArrowException`."""
     textual = pa.types.is_timestamp(own) and pa.string() in (wanted, values.type)
     return values if textual else values.cast(own)
 
 
 def parquet_columns(stream: pa.NativeFile, warn: Callable[[str], None]) -> dict[str, pa.DataType]:
-    """Return the column types. Times that use their nanoseconds become text. Raises `ValueError`."""
+    """Return a Parquet file's column types. Times that use their nanoseconds become text. Raises `ValueError`."""
     file, columns = pq.ParquetFile(stream), spark_types(stream)
     if len(columns) < len(file.schema_arrow):
         raise ValueError("two columns have the same name")
@@ -84,7 +84,7 @@ def parquet_columns(stream: pa.NativeFile, warn: Callable[[str], None]) -> dict[
 def parquet_batches(
     stream: pa.NativeFile, columns: list[str] | None = None, groups: range | None = None
 ) -> Iterator[pa.RecordBatch]:
-    """Yield the rows in file order. Raises `ValueError`.
+    """Yield a Parquet file's rows in order. Raises `ValueError`.
 
     INT96 is read twice: microseconds lack the last digits, and nanoseconds wrap around after the year 2262. Where a
     batch uses those digits, the column is text.
@@ -125,7 +125,7 @@ def _any_nanos(micros: pa.Array, nanos: pa.Array) -> bool:
 
 
 def _remainder(micros: pa.Array, nanos: pa.Array) -> pa.Array:
-    """Return the nanoseconds beyond each microsecond. The product overflows just as the nanoseconds did."""
+    """Return the nanoseconds beyond each microsecond. `micros` times 1000 overflows just as `nanos` did."""
     return pc.subtract(nanos.cast(pa.int64()), pc.multiply(micros.cast(pa.int64()), 1000))
 
 

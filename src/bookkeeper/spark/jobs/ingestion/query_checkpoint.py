@@ -13,7 +13,7 @@ from .listing import spark_log
 
 
 def query_id(files: fs.FileSystem, root: str) -> str | None:
-    """Return the id of the query that owns the directory, if any."""
+    """Return the id of the streaming query whose checkpoint is in the directory `root`, if any."""
     if not files.get_file_info(f"{root}/metadata").is_file:
         return None
     with files.open_input_stream(f"{root}/metadata") as stream:
@@ -21,7 +21,7 @@ def query_id(files: fs.FileSystem, root: str) -> str | None:
 
 
 def stored_files(files: fs.FileSystem, root: str, marker: Marker | None) -> dict[str, int]:
-    """Return the modification time of the files in published batches. `marker` is the query's own.
+    """Return the modification time of each file that a streaming query ingested. `marker` is its sink's last commit.
 
     The last batch may be published without a commit in the checkpoint. Raises `JobError`.
     """

@@ -29,7 +29,7 @@ PARSING = {
     "parquet": ("mergeSchema",),
     "orc": ("mergeSchema",),
 }  # fmt: skip
-"""The options that ingest implements."""
+"""The reader options that ingest's own parsers implement, by input format."""
 _NAMES = {name.lower(): name for names in (LISTING, *PARSING.values()) for name in names}
 
 
@@ -59,7 +59,7 @@ class ReaderOptions:
         self.batch_bytes = size(given, "maxBytesPerTrigger", 16 << 30)
         self.max_age = seconds(given, "maxFileAge", inf, zero=True, integer_unit="ms")
         self.settle_time = seconds(given, "settleTime", 0, zero=True) if "settletime" in given else None
-        """The seconds for which a file must be unchanged before its unterminated last line counts."""
+        """The seconds for which a file must be unchanged before its unterminated last line is ingested."""
 
     def get(self, name: str) -> str | None:
         return self.given.get(name.lower())
@@ -68,7 +68,7 @@ class ReaderOptions:
         return flag(self.given, name, default)
 
     def ignored(self) -> list[str]:
-        """Return the given options that belong to another format."""
+        """Return the user's reader options that do not apply to the chosen input format, but to another."""
         return [key for key in self.given if key in _NAMES and _NAMES[key] not in (*LISTING, *PARSING[self.format])]
 
     def spark_only(self) -> list[str]:

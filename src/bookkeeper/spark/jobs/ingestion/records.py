@@ -1,4 +1,4 @@
-"""Turns rows into the sink's columns. A bad row fails the write, or goes to the dead-letter stream within it."""
+"""Turns ingested rows into the sink's columns. A bad row fails the write, or becomes a dead letter in its commit."""
 
 from __future__ import annotations
 
@@ -40,12 +40,12 @@ def data_columns(rows: DataFrame) -> list[str]:
 
 
 def as_json(rows: DataFrame) -> Column:
-    """Return an expression that renders the data columns as JSON, with microseconds."""
+    """Return an expression that renders a row as JSON, without ingest's internal columns. Times keep microseconds."""
     return F.to_json(F.struct(*map(column, data_columns(rows))), _JSON_OPTIONS)
 
 
 def mark_bad(rows: DataFrame, condition: Column, cause: str, value: Column | None = None) -> DataFrame:
-    """Mark the rows that meet a condition as bad. A row keeps its first cause."""
+    """Give the rows that meet a condition the error message `cause`, which makes them bad. A row keeps its first."""
     text = F.lit(cause) if value is None else F.concat(F.lit(f"{cause}: "), F.substring(value.cast("string"), 1, 60))
     return rows.withColumn(PROBLEM, F.coalesce(F.col(PROBLEM), F.when(condition, text)))
 
@@ -79,7 +79,7 @@ class RecordShape:
         return [each for each in (self.payload, self.key, self.event_time) if each]
 
     def evaluate(self, rows: DataFrame, *, verbatim: bool, hidden: Sequence[str] = ()) -> DataFrame:
-        """Add payload, key and time to scanned rows.
+        """Add columns with each record's payload, key and event time to the rows read from the source.
 
         - `verbatim`: the default payload is the row's text.
         - `hidden`: columns that serve only expressions, and are dropped.
@@ -111,7 +111,7 @@ class RecordShape:
         return rows.withColumn(name, F.when(F.isnull(PROBLEM), column(name)).otherwise(F.raise_error(message)))
 
     def for_sink(self, rows: DataFrame, stream: str, counts: Observation) -> tuple[DataFrame, dict[str, str]]:
-        """Return checked rows as the sink takes them, and its options. `counts` receives `rows` and `bad`."""
+        """Return validated rows as the sink takes them, and its options. `counts` gets the totals `rows` and `bad`."""
         rows = rows.observe(counts, F.count(F.lit(1)).alias("rows"), F.count(PROBLEM).alias("bad"))
         bad = F.isnotnull(PROBLEM)
         if self.dead_letters:

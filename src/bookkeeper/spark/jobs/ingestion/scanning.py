@@ -1,7 +1,7 @@
 """Reads source files into Arrow batches, without Spark.
 
-Each batch has the data columns and the `ORIGIN` columns. A bad row has a problem. A fault that hides the rest of a file
-raises `JobError`.
+Each batch has the data columns and the `ORIGIN` columns: a row's file, line, text and, if it is bad, error message. A
+fault that hides the rest of a file raises `JobError`.
 """
 
 from __future__ import annotations
@@ -90,23 +90,23 @@ def chunks_of(stream: pa.NativeFile, start: int, end: int) -> Iterator[bytes]:
 
 @dataclass(frozen=True)
 class Scanner:
-    """Fingerprints, inspects and reads source files with the options and dialect of one run."""
+    """Fingerprints source files, finds their columns and reads them, with the options and dialect of one ingest run."""
 
     options: ReaderOptions
     declared: Types = field(default_factory=dict)
     zone: tzinfo = UTC
     parse_json: bool = False
-    """Whether JSON is needed as columns."""
+    """Whether JSON rows are parsed into columns, and not only validated."""
     require_utf8: bool = False
     """Whether a line of the text format is bad unless it is UTF-8."""
     keep_text: bool = True
-    """Whether CSV rows need their text."""
+    """Whether to keep the original text of each CSV row, which dead letters need."""
     declared_before: Collection[str] = ()
     """The lower-case names of the columns whose types earlier runs declared."""
     inferred: Collection[str] = ()
     """The lower-case names of the columns that may widen, because no run declared their types."""
     names: Sequence[str] = ()
-    """The earlier names of the fields of CSV files without a header."""
+    """The column names for CSV files without a header, from earlier runs or the stream's schema."""
     escape: str | None = None
     """The escape character that other CSV files of the source have proved."""
     array_lines: bool = False
@@ -116,11 +116,11 @@ class Scanner:
 
     @property
     def has_spark_dialect(self) -> bool:
-        """Whether only Spark's own reader can split the rows."""
+        """Whether the options set a CSV delimiter, quote or line separator that only Spark's own reader supports."""
         return bool({"sep", "delimiter", "quote", "linesep"} & set(self.options.spark_only()))
 
     def with_delimiter(self, files: Sequence[SourceFile]) -> Scanner:
-        """Return a scanner with the delimiter of the first unambiguous CSV file, unless the source has one."""
+        """Return a scanner with the delimiter of the first unambiguous CSV file, unless one is already known."""
         for file in () if self.delimiter or self.has_spark_dialect else files[:DELIMITER_FILES]:
             with suppress(JobError):  # the survey reports errors
                 if not file.name.endswith(HADOOP_CODECS) and (layout := self.csv_layout(file)).used > 1:
@@ -151,7 +151,10 @@ class Scanner:
         return found
 
     def with_dialect(self, surveys: Sequence[Survey]) -> Scanner:
-        """Return a scanner with the escape and JSON layout that the files prove. Marks JSON documents unsplittable."""
+        """Return a scanner with the CSV escape character and JSON layout that the files' first lines prove.
+
+        Marks the JSON files that are not parsed line by line as unsplittable.
+        """
         escapes = {each.layout.escape for each in surveys if isinstance(each.layout, CsvLayout)} | {self.escape}
         proved = escapes - {None}
         arrays = self.array_lines or any(each.layout is JsonLayout.ARRAY_LINES for each in surveys)
@@ -193,13 +196,13 @@ class Scanner:
             yield from decoded(chunks_of(stream, 0, file.size), self.options.encoding)
 
     def must_read(self, part: Part) -> bool:
-        """Return whether finding the columns of a part requires reading its rows."""
+        """Return whether finding the columns of a part of a file requires reading its rows."""
         if isinstance(part.layout, CsvLayout):
             return self.options.flag("inferSchema") or part.layout.used < len(part.layout.names)
         return self.options.format == "parquet" or (self.options.format == "json" and self.parse_json)
 
     def inspect(self, parts: Iterable[Part]) -> Columns:
-        """Find the column names of the parts, and summarise their values for type inference."""
+        """Find the column names in parts of files, and summarise their values for type inference."""
         found = Columns()
         for part in parts:
             if isinstance(part.layout, CsvLayout):
@@ -213,7 +216,7 @@ class Scanner:
         return found
 
     def scan(self, parts: Iterable[Part], schema: pa.Schema, warn: Warn) -> Iterator[pa.RecordBatch]:
-        """Yield the rows of the parts in order, converted to the schema. Small CSV files are converted together."""
+        """Yield the rows in parts of files in order, converted to `schema`. Small CSV files are converted together."""
         raw = (batch for part in parts for batch in self._read(part, schema, warn))
         nested = [each for each in schema if pa.types.is_nested(each.type)]
         for batch in _gathered(raw):
@@ -227,7 +230,7 @@ class Scanner:
             yield pa.RecordBatch.from_pydict(columns, pa.schema([*schema, *ORIGIN]))
 
     def convert(self, columns: _Arrays, fields: Iterable[pa.Field]) -> _Arrays:
-        """Give columns the types of the fields, and add each refused value to `PROBLEM`. Raises `InputError`."""
+        """Convert columns to the types of `fields`; a refused value marks its row as bad. Raises `InputError`."""
         problems = Problems()
         for name, kind in ((each.name, each.type) for each in fields):
             try:
@@ -275,7 +278,7 @@ class Scanner:
             LineSurvey(found, options.line_separator, probes, lengths).read(blocks(text, options.line_separator))
 
     def _text(self, part: Part, stream: pa.NativeFile) -> Iterator[bytes]:
-        """Yield the text of a part, and verify that it is the text that was surveyed."""
+        """Yield the text of a part of a file. Raises `JobError` if it has changed since the file was fingerprinted."""
         start, end, at, crc = part.start.offset, part.end.offset, 0, part.start.crc
         if part.seek is None:
             chunks = decoded(chunks_of(stream, 0, part.file.size), self.options.encoding, verify=True)
@@ -330,7 +333,7 @@ class Scanner:
             found.typed.setdefault((column, kind), name)
 
     def _read(self, part: Part, schema: pa.Schema, warn: Warn) -> Iterator[pa.RecordBatch]:
-        """Yield the rows of a part with all columns of the schema. CSV fields and partition values are still text."""
+        """Yield a file part's rows with all columns of `schema`. CSV fields and partition values are still text."""
         readers = {"text": self._lines, "csv": self._csv, "json": self._json, "parquet": self._parquet}
         read, file, fields = readers[self.options.format], part.file, [*schema, *ORIGIN]
         constants = {FILE: file.name} | {
@@ -438,7 +441,7 @@ class Scanner:
 
 
 def _with_problems(earlier: pa.Array, problems: Problems) -> pa.Array:
-    """Add error messages to the `PROBLEM` column. A row keeps its first one."""
+    """Add error messages to the column that says why each row is bad. A row keeps its first one."""
     if not problems:
         return earlier
     return pa.array([found or problems.get(row) for row, found in enumerate(earlier.to_pylist())], pa.string())

@@ -1,4 +1,4 @@
-"""How a batch changes the columns of a typed stream.
+"""How an ingested batch changes the columns of a typed stream.
 
 The sink adds and widens columns. A conversion, such as bigint to double, is done here, because it needs a check of the
 stored values. A schema version is never removed, so the batch's own rows are checked first too.
@@ -54,7 +54,7 @@ class SchemaChange:
     def check_conversion(
         self, spark: SparkSession, writing: Mapping[str, str], rows: DataFrame, streams: list[str]
     ) -> None:
-        """Check that the batch is valid and that the new types round no stored value. Raises `JobError`."""
+        """Check that a batch is valid and its new column types round no value in the stream. Raises `JobError`."""
         assert self.stored is not None
         assert self.converted is not None
         rows.write.format("noop").mode("append").save()

@@ -27,16 +27,16 @@ BANNER_LINES, HEAD_DIGITS, ENDING_LINES = 20, 4, 4
 
 Layout = CsvLayout | JsonLayout | None
 Probes = Mapping[int, Collection[int]]
-"""The lengths of stored files, by the checksum of their first line."""
+"""The lengths of already ingested files, by the checksum of their first line."""
 
 
 class Mark(NamedTuple):
-    """A position in a file. In a Parquet file, the offset counts row groups and the line rows."""
+    """A position in a source file. In a Parquet file, `offset` counts row groups and `line` counts rows."""
 
     offset: int = 0
     line: int = 1
     crc: int = 0
-    """The checksum of everything before it, so that a task can verify the bytes between two marks."""
+    """The checksum of the file up to this position, so that a task can verify the bytes between two positions."""
 
 
 class Prefix(NamedTuple):
@@ -45,17 +45,17 @@ class Prefix(NamedTuple):
     lines: Sequence[int] | None = None
     """Checksums of the first data line and the last `ENDING_LINES`. None if rows are not lines."""
     head: str = ""
-    """`HEAD_DIGITS` of the checksum of each of the first `BANNER_LINES` terminated data lines."""
+    """The first hex digits of the checksum of each of a file's first `BANNER_LINES` terminated data lines, joined."""
 
 
 class Resume(NamedTuple):
-    """The position at which to resume reading a file whose first `length` bytes are stored."""
+    """The position at which to resume reading a file whose first `length` bytes are already ingested."""
 
     length: int
     start: Mark
-    """Before `length` if the prefix ended within a line, which is read again."""
+    """Where reading resumes: before `length` if the ingested bytes ended within a line, which is read again."""
     terminated: bool
-    """The prefix ended with a line end."""
+    """Whether the ingested bytes ended with a line end."""
 
 
 @dataclass(frozen=True)
@@ -67,7 +67,7 @@ class Part:
     start: Mark
     end: Mark
     size: int
-    """Bytes of the file; an estimate unless it is plain text."""
+    """The bytes that these rows take in the file; an estimate unless it is plain text."""
     seek: int | None
     last: bool
 
@@ -86,7 +86,7 @@ class Survey:
     cuts: list[Mark] = field(default_factory=list)
     """The row starts at which the file can be split between tasks."""
     resumes: dict[str, Resume] = field(default_factory=dict)
-    """Resume positions by the digest of each probed prefix, in ascending length."""
+    """Where to resume after each prefix that may already be ingested, by the prefix's digest, in ascending length."""
     seek: int | None = None
     """The file offset of the text, if it is stored as plain UTF-8."""
     error: str | None = None
@@ -142,7 +142,7 @@ class LineSurvey:
     """Fingerprints a line-based file, and finds its split points and the ends of already stored prefixes."""
 
     def __init__(self, found: Survey, separator: bytes | None, probes: Probes, lengths: Collection[int]) -> None:
-        """Prepare to fill in `found`. `lengths` are prefix lengths to fingerprint besides those of `probes`."""
+        """Prepare to fill in `found`. `probes` and `lengths` give the lengths of prefixes that may be ingested."""
         self._found, self._separator, self._probes, self._lengths = found, separator, probes, set(lengths)
         self._content, self._first, self._last = Fingerprint(found.file, separator), list[int](), list[int]()
         self._csv = found.layout if isinstance(found.layout, CsvLayout) else None
@@ -150,7 +150,7 @@ class LineSurvey:
         self._open_row: Mark | None = None
 
     def read(self, blocks: Iterable[bytes]) -> None:
-        """Consume the file's text and fill in the survey. Raises `InputError`."""
+        """Read a file's text, and store its fingerprint and split points in its `Survey`. Raises `InputError`."""
         found, content, lines, head = self._found, self._content, list[int](), ""
         found.complete = Prefix(lines=[])
         for block in self._data(blocks):
@@ -212,7 +212,7 @@ class LineSurvey:
         return not self._inside
 
     def _check_length(self, block: bytes, quotes: Int64s | None) -> None:
-        """Refuse an endless row without reading the rest of the file. Raises `InputError`."""
+        """Raise `InputError` once an unclosed quote makes a CSV row too long, without reading the rest of the file."""
         if not self._inside or quotes is None:
             self._open_row = None
             return

@@ -24,10 +24,10 @@ from ...planning import AT_ONCE, EntryRange, Plan, fits, into_partitions, plan_r
 from .scope import ScrubScope, merge_overlapping, sampled_ids, sampled_runs
 
 UNDIVIDED = 1 << 62
-"""A partition size that prevents splitting, which must wait until the sample size is known."""
+"""A partition size so large that no entry range is split. Splitting must wait until the sample size is known."""
 
 Unlisted = dict[int, list[tuple[str, int, int]]]
-"""Ledger id -> bookie, first and last entry of copies that should be there and are not listed."""
+"""By ledger id: the (bookie, first entry, last entry) ranges that a bookie should store but does not list."""
 
 
 class LedgerVersion(NamedTuple):
@@ -54,7 +54,7 @@ class ScrubRange(NamedTuple):
     """The number of entries to read, which in a sample is less than the whole range."""
 
     def within(self, unlisted: Unlisted) -> list[tuple[str, int, int]]:
-        """Return the ranges of unlisted replicas, clipped to this range."""
+        """Return the ranges of replicas that bookies do not list as stored, clipped to this range of entries."""
         found = unlisted.get(self.ledger_id, ())
         return [
             (bookie, max(first, self.first), min(last, self.last))
@@ -63,7 +63,7 @@ class ScrubRange(NamedTuple):
         ]
 
     def runs(self, seed: int, unlisted: Sequence[tuple[str, int, int]]) -> list[tuple[int, int]]:
-        """Return the entry ranges to read: all entries, or the sample plus those with unlisted replicas."""
+        """Return the entry ranges to scrub: all entries, or a random sample plus those that a bookie fails to list."""
         if self.wanted == self.last - self.first + 1:
             return [(self.first, self.last)]
         rng = random.Random(f"{seed} {self.ledger_id} {self.first}")
@@ -103,7 +103,7 @@ class ScrubPlan:
 
 
 class VerifiedLedgers:
-    """The set of ledger versions in which scrubs found no problem. Takes 24 bytes per ledger."""
+    """The ledgers in which scrubs found no problem, with their last entry and ensembles' checksum. 24 bytes each."""
 
     def __init__(self, ids: npt.NDArray[np.int64], last: npt.NDArray[np.int64], bookies: npt.NDArray[np.int64]) -> None:
         order = np.argsort(ids)
@@ -129,7 +129,7 @@ NONE_VERIFIED = VerifiedLedgers.of(())
 
 
 def ledger_version(metadata: LedgerMetadata, last: int) -> LedgerVersion:
-    """Return the version of a ledger that is scrubbed up to entry `last`."""
+    """Return the id, `last` scrubbed entry and ensembles' checksum by which a later scrub sees if a ledger changed."""
     return LedgerVersion(metadata.ledger_id, last, zlib.crc32(repr(sorted(metadata.ensembles.items())).encode()))
 
 
@@ -149,7 +149,7 @@ async def plan_of(
 async def _selected(
     bk: BookKeeper, options: ReadOptions, choice: ScrubScope, seen: VerifiedLedgers
 ) -> Selection | None:
-    """Apply the age filter and the sample to the selected ledgers. Returns None if no ledger remains."""
+    """Narrow the ledgers of a scrub by its options `since` and `sample`. Returns None if no ledger remains."""
     selection = options.selection
     if choice.ledgers is None and choice.since is None:
         return selection

@@ -59,7 +59,7 @@ class ScrubScope:
 
     ledgers: SampleSize | None = None
     entries: SampleSize | None = None
-    """The sample of each ledger's entries. Replicas missing from entry lists are always found."""
+    """How many of each ledger's entries to sample. Replicas that bookies do not list as stored are always found."""
     since: str | None = None
     since_ms: int | None = None
     """The value of `since` in epoch milliseconds, or None if it is unset or `last`."""
@@ -83,7 +83,7 @@ class ScrubScope:
         return self.since == LAST
 
     def asked(self) -> dict[str, Any]:
-        """Return the options as JSON for the state directory, without the seed, which may be random."""
+        """Return the sampling and age options as JSON to store with a scrub, without the seed, which may be random."""
         amounts = {"sample": self.ledgers, "sample_entries": self.entries}
         given = {name: amount.number or amount.share for name, amount in amounts.items() if amount is not None}
         return given | ({} if self.since is None else {"since": self.since})

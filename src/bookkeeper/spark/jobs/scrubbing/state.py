@@ -120,7 +120,7 @@ def _changed_options(before: Mapping[str, Any], now: Mapping[str, Any]) -> str:
 
 
 class Scrub:
-    """The stored plan and results of one scrub, used by the driver and by tasks."""
+    """The stored plan and results of one scrub, used by Spark's driver and by tasks."""
 
     def __init__(self, files: fs.FileSystem, root: str) -> None:
         self._files = files
@@ -142,7 +142,7 @@ class Scrub:
         return content
 
     def write_plan(self, asked: Mapping[str, Any], plan: ScrubPlan) -> None:
-        """Store the plan durably under a new run id. Raises `OSError`."""
+        """Store the scrub's options, ledgers and tasks durably under a new run id. Raises `OSError`."""
         make_directory(self._files, f"{self.root}/rows")
         self._write("ledgers.parquet", pa.table(_columns(plan.ledgers, LEDGERS), LEDGERS))
         units = [(number, *piece) for number, unit in enumerate(plan.units) for piece in unit]
@@ -161,7 +161,7 @@ class Scrub:
         )
 
     def plan(self) -> ScrubPlan:
-        """Load the stored plan."""
+        """Load the scrub's ledgers and each task's entry ranges from its state directory."""
         header = self.read_header()
         units: list[list[ScrubRange]] = [[] for _ in range(header["units"])]
         for number, *piece in _rows(self._read("units.parquet")):
@@ -170,19 +170,19 @@ class Scrub:
         return ScrubPlan(ledgers, tuple(map(tuple, units)), header["seed"])
 
     def done(self) -> frozenset[int]:
-        """Return the numbers of the finished units."""
+        """Return the numbers of the scrub's tasks whose results are stored."""
         found = self._files.get_file_info(fs.FileSelector(f"{self.root}/rows", allow_not_found=True))
         names = [info.path.rpartition("/")[2] for info in found]
         return frozenset(int(name[:-8]) for name in names if re.fullmatch(r"\d+\.parquet", name))
 
     def rows(self, unit: int) -> Iterator[tuple[Any, ...]] | None:
-        """Return a unit's stored result rows, or None if it is not finished."""
+        """Return the stored result rows of the scrub task with this number, or None if it is not finished."""
         if not self._has(f"rows/{unit:06d}.parquet"):
             return None
         return _rows(self._read(f"rows/{unit:06d}.parquet"))
 
     def keep(self, unit: int, rows: Iterable[tuple[Any, ...]], schema: pa.Schema) -> Iterator[tuple[Any, ...]]:
-        """Yield a unit's rows while storing them. The unit is committed when the iterator is exhausted."""
+        """Yield a scrub task's result rows while storing them. They are committed when the iterator is exhausted."""
         temporary = f"{self.root}/rows/.{uuid.uuid4()}{TEMPORARY}"
         with self._files.open_output_stream(temporary) as stream, pq.ParquetWriter(stream, schema) as writer:
             coming = iter(rows)
