@@ -43,7 +43,7 @@ from .errors import (
     TopicLimitError,
     TopicNotFoundError,
 )
-from .members import read_brokers
+from .members import old_brokers
 from .tables import Rows, Table
 from .topic import DIRECTORY as DIRECTORY
 from .topic import (
@@ -244,7 +244,7 @@ class Topics:
         check_topic_name(name)
         configs = checked_configs(configs or {})
         if NEWER_THAN_LEVEL_0 & configs.keys():
-            configs = merged_configs({}, for_level_0(configs) if await self._has_old_broker() else configs)
+            configs = merged_configs({}, for_level_0(configs) if await old_brokers(self._namespace) else configs)
         topic = self._new(name, partitions, configs)
         factors = {} if replication_factor is None else {topic.id: _checked_factor(replication_factor)}
         stale, found = await self._survey(stored := await self.stored(), [name])
@@ -323,11 +323,8 @@ class Topics:
             return {name: replace(topic, configs=configs, state=State.CHANGING)}
 
         await self.adopt([name])
-        old_broker = await self._has_old_broker()
+        old_broker = bool(await old_brokers(self._namespace))
         return await self._run(name, change, dry_run)
-
-    async def _has_old_broker(self) -> bool:
-        return not all(node.level for node in (await read_brokers(self._namespace)).values())
 
     async def delete(self, name: str, *, topic_id: str | None = None) -> None:
         """Delete a topic with its streams, even if they existed before the topic. Raises `TopicNotFoundError`.

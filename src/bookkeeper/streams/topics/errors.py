@@ -35,3 +35,7 @@ class InvalidTopicConfigError(TopicError):
 
 class TopicLimitError(TopicError):
     """The namespace cannot hold more topics or partitions."""
+
+
+class OldBrokerError(TopicError):
+    """A feature cannot be enabled, because a running broker is too old to support it."""

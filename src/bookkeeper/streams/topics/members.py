@@ -8,9 +8,13 @@ from typing import NamedTuple
 
 from ...errors import StreamMetadataError
 from ..namespace import Namespace
+from .errors import OldBrokerError
 from .topic import DIRECTORY
 
 SEQUENCE_DIGITS = 10
+
+VERSION_FENCE = "this-namespace-needs-a-release-after-0.2.0"
+"""An empty record among the registrations. Release 0.2.0 cannot parse it, and prints its name in the error."""
 
 
 class Endpoint(NamedTuple):
@@ -56,7 +60,7 @@ async def read_brokers(namespace: Namespace, known: Mapping[int, Node] | None = 
     directory = f"{namespace.path}/{DIRECTORY}/brokers"
     listing = await namespace.context.tree.children(directory, fresh=True)
     names = sorted(listing.names if listing else (), key=age_rank)
-    paths = [f"{directory}/{name}" for name in names]
+    paths = [f"{directory}/{name}" for name in names if name != VERSION_FENCE]
     nodes = {node.path: node for node in (known or {}).values()}
     unknown = [path for path in paths if path not in nodes]
     for path, record in zip(unknown, await namespace.context.tree.get_many(unknown), strict=True):
@@ -68,6 +72,26 @@ async def read_brokers(namespace: Namespace, known: Mapping[int, Node] | None = 
             brokers.pop(node.id, None)
             brokers[node.id] = node
     return brokers
+
+
+async def old_brokers(namespace: Namespace) -> list[Node]:
+    """Return the running brokers of release 0.2.0."""
+    return [node for node in (await read_brokers(namespace)).values() if not node.level]
+
+
+async def exclude_old_brokers(namespace: Namespace, feature: str) -> None:
+    """Permanently keep brokers of release 0.2.0 from starting, before enabling a feature that they lack. Idempotent.
+
+    Raises `OldBrokerError` while one is registered (spec broker §6.4).
+    """
+    if not (old := await old_brokers(namespace)):
+        await namespace.context.tree.make(f"{namespace.path}/{DIRECTORY}/brokers/{VERSION_FENCE}")
+        old = await old_brokers(namespace)  # one may have registered in between
+    if old:
+        raise OldBrokerError(
+            f"{feature} cannot be enabled while a broker of release 0.2.0 is registered: upgrade or stop "
+            + ", ".join(node.address for node in old)
+        )
 
 
 def _decode(data: bytes, path: str) -> Node:
