@@ -17,12 +17,14 @@ from ..errors import NoSuchEntryError, NoSuchLedgerError, StreamStateError
 from ..runtime import Runtime
 from ..streams.accumulator import Positions
 from ..streams.errors import EndOfStreamError
-from ..streams.formats.codec import Compression
-from ..streams.formats.entry import open_entry
+from ..streams.formats.codec import MAX_BODY_BYTES, Compression
+from ..streams.formats.entry import encode_entry, open_entry
 from ..streams.formats.records import CONTROL, END_TXID, HEADER, HEADER_SIZE, encode_record, leading_control_size
 from ..streams.formats.segment import PRODUCER_STATE, SegmentMetadata
+from ..streams.packing import EncodedEntry
+from ..streams.policy import LARGEST_BODY
 from ..streams.writer import StreamWriter
-from .batches import ProducedBatch, with_offset
+from .batches import ProducedBatch, codec_of, with_offset
 from .epochs import LeaderEpoch
 from .errors import Code, KafkaError, kafka_error
 from .log import Log
@@ -62,7 +64,7 @@ class _Append:
     epoch: int = 0
     segment_bytes: int = 0
 
-    def encode(self, position: int, entry: int) -> Sequence[tuple[bytes, int]]:
+    def encode(self, position: int, entry: int) -> Sequence[EncodedEntry]:
         return self.appender.encode(self, position, entry)
 
 
@@ -163,7 +165,7 @@ class Appender:
         self._log.advance(end, positions.runs[-1].first)
         done(offset)
 
-    def encode(self, append: _Append, position: int, entry: int) -> list[tuple[bytes, int]]:
+    def encode(self, append: _Append, position: int, entry: int) -> list[EncodedEntry]:
         """Encode a batch as ledger entries, after a producer state snapshot if one is due or the segment is new."""
         batch, entries, prefix = append.batch, [], b""
         segment = self.writer.core.sender.segment
@@ -183,9 +185,18 @@ class Appender:
         builder = EntryBuilder(self.writer.core.keyed, position, append.first_txid, prefix, 1 if tiny else ENTRY_BYTES)
         skip, same_time = append.marker.skipped, batch.append_time >= 0
         entries += builder.convert(batch.records, batch.start, skip, batch.base_time, same_time)
-        plain = self.writer.core.policy.compression is Compression.NONE  # otherwise the size is not known yet
-        append.segment_bytes = segment.size + plain * sum(len(body) for body, _ in entries)
-        return entries
+        encoded = [self._envelop(body, count, codec_of(batch.data) if count else 0) for body, count in entries]
+        append.segment_bytes = segment.size + sum([len(each.payload) for each in encoded])
+        return encoded
+
+    def _envelop(self, body: bytes, count: int, codec: int) -> EncodedEntry:
+        """Make an entry of `count` user records. It has LZ4 if their producer or the stream's policy compresses."""
+        assert len(body) <= (MAX_BODY_BYTES if count == 1 else LARGEST_BODY)
+        compression = Compression.LZ4 if codec else self.writer.core.policy.compression
+        payload = encode_entry(body, compression, codec)
+        if compression is Compression.LZ4 and len(payload) > len(body):
+            payload = encode_entry(body, Compression.NONE, codec)
+        return EncodedEntry(payload, count, 1 if leading_control_size(body) else 0)
 
     def _snapshot(self, entry: int) -> bytes:
         for table in (self._logged, self._accepted):

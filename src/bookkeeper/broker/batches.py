@@ -7,6 +7,8 @@ from typing import Any, NamedTuple
 
 import cramjam
 import google_crc32c
+import lz4.frame
+from isal import igzip
 
 from ..streams.topics.configs import LARGEST_RECORD, number
 from ..streams.topics.topic import Configs
@@ -164,11 +166,28 @@ def codec_of(batch: bytes) -> int:
     return batch[_FIELDS_AT + 1] & _CODEC_BITS
 
 
-def build_batch(records: transcode.RecordsBuilder, offset: int, epoch: int, *, append_time: bool) -> bytes:
-    """Return an uncompressed batch of records that were read from a stream."""
-    attributes = _LOG_APPEND_TIME if append_time and records.same_time else 0
-    fields = _FIELDS.pack(attributes, records.count - 1, records.base_time, records.max_time, -1, -1, -1, records.count)
-    return _assemble(offset, epoch, fields, records.out.getvalue())
+def build_batch(
+    records: transcode.RecordsBuilder, offset: int, epoch: int, *, append_time: bool, codec: int = 0
+) -> bytes:
+    """Return a batch of records that were read from a stream. It is compressed with `codec` if that shrinks it."""
+    attributes, data = _LOG_APPEND_TIME if append_time and records.same_time else 0, records.out.getvalue()
+    if len(compressed := compress(codec, data)) < len(data):
+        attributes, data = attributes | codec, compressed
+    max_time = records.max_time if records.count else -1
+    fields = _FIELDS.pack(attributes, records.span - 1, records.base_time, max_time, -1, -1, -1, records.count)
+    return _assemble(offset, epoch, fields, data)
+
+
+def compress(codec: int, records: bytes) -> bytes:
+    """Compress the records of a batch at a fast level. Without a known codec, return them unchanged."""
+    libraries: Any = cramjam
+    if codec == GZIP:
+        return bytes(igzip.compress(records, 1, mtime=0))
+    if codec == SNAPPY:
+        return bytes(libraries.snappy.compress_raw(records))
+    if codec == LZ4:  # Java's consumer refuses linked blocks
+        return bytes(lz4.frame.compress(records, block_linked=False, store_size=False))
+    return bytes(libraries.zstd.compress(records, level=1)) if codec == ZSTD else records
 
 
 def _assemble(offset: int, epoch: int, fields: bytes, records: bytes) -> bytes:

@@ -15,6 +15,7 @@ from ..streams.topics.offsets import end_of_epoch
 from ..streams.topics.topic import Topic, is_topic_name
 from . import wire
 from .appender import ENTRY_BYTES
+from .backlog import ReadOptions
 from .batches import ZSTD, codec_of
 from .errors import Code, KafkaError, kafka_error
 from .memory import Pool
@@ -209,10 +210,11 @@ class _Fetch:
 
     async def _read_bookies(self, cursor: _Cursor, partition: Partition, limit: int) -> None:
         append_time = partition.topic.configs.get("message.timestamp.type") == "LogAppendTime"
+        options = ReadOptions(limit, append_time, self._version >= FIRST_VERSION_WITH_ZSTD)
         self._pool.take(ENTRY_BYTES)  # a read ends with a whole entry
         self._reserve(limit)
         try:
-            cursor.read = await partition.log.read(cursor.offset, limit, append_time=append_time)
+            cursor.read = await partition.log.read(cursor.offset, options)
             self._reserve(sum(map(len, cursor.read[0])))
         finally:
             self._pool.release(ENTRY_BYTES)

@@ -4,7 +4,7 @@ The end of the log comes from the completed segments, from the acknowledgements 
 the open segment of a native (non-Kafka) writer. The open segment of another broker is not tailed: it may hold
 acknowledged records that are not visible, so the end is unknown until that segment is completed or recovered.
 
-Reads keep no buffers between fetches. They only remember the entry at which each recent read ended.
+The log remembers the entry at which each recent read ended. A read that soon continues there starts a read-ahead.
 """
 
 from __future__ import annotations
@@ -23,23 +23,29 @@ from ..errors import BKError, NoSuchEntryError, NoSuchLedgerError, StreamStateEr
 from ..runtime import TaskScope
 from ..streams.context import NamespaceContext
 from ..streams.dlsn import DLSN
-from ..streams.errors import CorruptEntryError
-from ..streams.formats.entry import open_entry
-from ..streams.formats.records import encode_records
 from ..streams.formats.segment import PRODUCER_STATE, SegmentMetadata, Truncation
 from ..streams.formats.stored import StoredRecords
 from ..streams.reading.history import Entries
 from ..streams.reading.search import decode_stored
 from ..streams.stream import Stream
 from ..streams.topics.offsets import epoch_of, start_offset, with_offsets
-from .batches import HEADER_SIZE, build_batch
+from .backlog import BatchCollector, ReadOptions
 from .cluster import repeat
 from .epochs import LeaderEpoch
-from .transcode import RecordsBuilder, has_record_sets
+from .memory import Pool
+from .read_ahead import ReadAhead
 
 MAX_HINTS = 64
 MAX_READ_ENTRIES = 4096
 MAX_ARCHIVE_CURSORS = 8
+
+SEQUENTIAL_SECONDS = 2.0
+"""A consumer that pauses longer between fetches gains little from read-ahead, and gets none."""
+
+FETCHES_AHEAD = 2
+"""One read-ahead covers this many fetches, so the bookies work on it while the broker converts earlier entries."""
+
+MAX_AHEAD_BYTES = 4 << 20
 
 
 @dataclass(slots=True)
@@ -86,6 +92,7 @@ class Log:
         name: str,
         epoch: LeaderEpoch,
         archives: ArchiveCursors,
+        responses: Pool,
         on_change: Callable[[], None],
     ) -> None:
         self.name = name
@@ -112,8 +119,11 @@ class Log:
         """The segment that `start` was computed from."""
         self._last_entry = (0, -1)
         """The number of the open segment, and its entry with the newest record below `end`."""
-        self._hints: OrderedDict[tuple[int, int], int] = OrderedDict()
-        """For a ledger id and an offset, an entry at or before the one with that offset."""
+        self._hints: OrderedDict[tuple[int, int], tuple[int, float]] = OrderedDict()
+        """For a ledger id and an offset: an entry at or before the one with that offset, and when a read got there."""
+        self._ahead = ReadAhead(context.runtime, name, responses)
+        self._stored_share = 1.0
+        """The stored bytes per decompressed byte in the last read, by which the next one is sized."""
         self._ledger: tuple[SegmentMetadata, LedgerReader] | None = None
         self._tailing: tuple[int, TaskScope] | None = None
         self._refreshing = asyncio.Lock()
@@ -136,6 +146,7 @@ class Log:
 
     async def close(self) -> None:
         self._closed = True
+        await self._ahead.close()
         await self._stop_tailing()
         await self._cache_reader(None)
 
@@ -226,18 +237,18 @@ class Log:
 
     # --- reading ---
 
-    async def read(self, offset: int, max_bytes: int, *, append_time: bool) -> tuple[list[bytes], int]:
+    async def read(self, offset: int, options: ReadOptions) -> tuple[list[bytes], int]:
         """Return at least one Kafka batch from an offset below the high watermark on, and the next offset to read.
 
-        Only a single record can exceed `max_bytes`. Raises the errors of a stream reader.
+        Only a single record can exceed the size limit. Raises the errors of a stream reader.
         """
         segment = await self._segment_with(offset)
         epoch = min(epoch_of(segment.ledger_id), self._epoch.value)
-        batches = _Batches(segment, offset, epoch, self._keyed, append_time, max_bytes)
+        batches = BatchCollector(segment, offset, epoch, self._keyed, options)
         archive = self._archives.take(segment.ledger_id, offset)
         if archive is None:
             try:
-                await self._read_ledger(segment, batches, max_bytes)
+                await self._read_ledger(segment, batches)
             except BKError as error:
                 if batches.offset == offset:
                     position = offset - segment.sequence_id + 1
@@ -260,24 +271,36 @@ class Log:
                     return segment
         raise StreamStateError(f"no segment holds offset {offset}; run `bookkeeper stream verify`")
 
-    async def _read_ledger(self, segment: SegmentMetadata, batches: _Batches, max_bytes: int) -> None:
-        last, first_offset = self._last_entry[1], batches.offset  # `last` belongs to `segment` only until an await
-        ledger = await self._open(segment)
-        last = ledger.last_add_confirmed if segment.completed else last
-        entry = self._hints.get((segment.ledger_id, first_offset))
-        if entry is None:
-            position = first_offset - segment.sequence_id + 1
-            entry = 0 if position == 1 else (await self.stream.history.find_record(segment, position)).entry
-        while entry <= last and batches.offset == first_offset:
-            count = min(last - entry + 1, MAX_READ_ENTRIES)
-            for each in await ledger.batch_read_unconfirmed(entry, max_count=count, max_size=max(max_bytes, 1)):
-                batches.add_entry(each)
-                if batches.full:
-                    break
-                entry += 1
-        self._hints[segment.ledger_id, batches.offset] = entry
+    async def _read_ledger(self, segment: SegmentMetadata, batches: BatchCollector) -> None:
+        last = self._last_entry[1]  # it belongs to `segment` only until an await
+        last = (await self._open(segment)).last_add_confirmed if segment.completed else last
+        ledger_id, max_bytes = segment.ledger_id, batches.options.max_bytes
+        entry, sequential = await self._find_entry(segment, batches.offset)
+
+        async def read(first: int, size: int) -> list[LedgerEntry]:
+            ledger, count = await self._open(segment), min(last - first + 1, MAX_READ_ENTRIES)
+            return await ledger.batch_read_unconfirmed(first, max_count=count, max_size=max(size, 1))
+
+        while entry <= last and not batches.full and batches.size <= (max_bytes // 2 if sequential else 0):
+            size = int((max_bytes - batches.size) * self._stored_share)
+            entries = await self._ahead.take((ledger_id, entry)) or await read(entry, size)
+            after, used = entry + len(entries), batches.add_entries(entries)
+            entry, self._stored_share = entry + used, batches.stored_share
+            self._ahead.keep((ledger_id, entry), entries[used:])
+            if sequential and after <= last:
+                size = min(int(FETCHES_AHEAD * max_bytes * self._stored_share), MAX_AHEAD_BYTES)
+                size = max(size, max(map(len, entries)))  # a read returns at least one entry
+                self._ahead.start((ledger_id, after), size, partial(read, after, size))
+        self._hints[ledger_id, batches.offset] = entry, self._context.runtime.now()
         if len(self._hints) > MAX_HINTS:
             self._hints.popitem(last=False)
+
+    async def _find_entry(self, segment: SegmentMetadata, offset: int) -> tuple[int, bool]:
+        """Return the entry at which to start reading an offset, and whether another read has just ended there."""
+        if (hint := self._hints.get((segment.ledger_id, offset))) is not None:
+            return hint[0], self._context.runtime.now() - hint[1] < SEQUENTIAL_SECONDS
+        position = offset - segment.sequence_id + 1
+        return 0 if position == 1 else (await self.stream.history.find_record(segment, position)).entry, False
 
     async def _open(self, segment: SegmentMetadata) -> LedgerReader:
         if self._ledger is not None and self._ledger[0] == segment:
@@ -294,7 +317,7 @@ class Log:
         if old is not None:
             await old[1].close()
 
-    async def _read_archive(self, cursor: _Archive, segment: SegmentMetadata, batches: _Batches) -> None:
+    async def _read_archive(self, cursor: _Archive, segment: SegmentMetadata, batches: BatchCollector) -> None:
         try:
             if cursor.unfinished is not None:
                 batches.add_records(cursor.unfinished)
@@ -326,65 +349,3 @@ def _lacks_records(segments: Sequence[SegmentMetadata], earlier: Sequence[Segmen
 
 def _offset_after(segment: SegmentMetadata, entry: LedgerEntry) -> int:
     return segment.sequence_id + decode_stored(segment, entry).positions[-1]
-
-
-class _Batches:
-    """Collects the records of one segment from `offset` on as Kafka batches."""
-
-    def __init__(
-        self, segment: SegmentMetadata, offset: int, epoch: int, keyed: bool, append_time: bool, max_bytes: int
-    ) -> None:
-        self.full = False
-        """Whether records of the last entry were left out."""
-        self._max_bytes = max_bytes
-        self._segment = segment
-        self._epoch = epoch
-        self._keyed = keyed
-        self._append_time = append_time
-        self._done: list[bytes] = []
-        self._done_bytes = 0
-        self._base = offset
-        self._records = self._new_builder()
-
-    def _new_builder(self) -> RecordsBuilder:
-        return RecordsBuilder(self._keyed, self._base - self._segment.sequence_id + 1, self._segment.first_txid)
-
-    @property
-    def offset(self) -> int:
-        """The offset of the next record to collect."""
-        return self._base + self._records.count
-
-    @property
-    def size(self) -> int:
-        return self._done_bytes + len(self._records.out)
-
-    def add_entry(self, entry: LedgerEntry) -> None:
-        """Add the user records of a ledger entry, up to the size limit. Raises `CorruptEntryError`."""
-        try:
-            body = open_entry(entry.data) if self._segment.enveloped else entry.data
-            if has_record_sets(body):
-                self.add_records(decode_stored(self._segment, entry).users())
-            else:
-                self._add(body)
-        except ValueError as error:
-            where = f"segment {self._segment.number}, entry {entry.entry_id}"
-            raise CorruptEntryError(f"{where}: {error}; run `bookkeeper stream verify`", 0) from None
-
-    def add_records(self, stored: StoredRecords) -> None:
-        if stored:
-            self._add(encode_records(stored.payloads, stored.txids, stored.positions[0]))
-
-    def _add(self, body: bytes) -> None:
-        """Add an entry's records if they fit. Only a read's first entry is split, so few entries are read twice."""
-        room = self._max_bytes - self._done_bytes - HEADER_SIZE
-        self.full = (self.size > 0 and len(self._records.out) + len(body) > room) or not self._records.add(body, room)
-        if self._append_time:  # such a batch has one timestamp for all its records
-            self.finish()
-
-    def finish(self) -> list[bytes]:
-        if self._records.count:
-            self._done.append(build_batch(self._records, self._base, self._epoch, append_time=self._append_time))
-            self._done_bytes += len(self._done[-1])
-            self._base = self.offset
-            self._records = self._new_builder()
-        return self._done

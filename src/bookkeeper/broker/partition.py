@@ -36,7 +36,7 @@ from .cluster import Cluster, ProducerIds, repeat
 from .config import BrokerConfiguration
 from .errors import Code, KafkaError, kafka_error
 from .log import ArchiveCursors, Log
-from .memory import TailCache
+from .memory import Pool, TailCache
 
 log = logging.getLogger(__name__)
 
@@ -78,6 +78,7 @@ class Shared:
     producer_ids: ProducerIds
     cache: TailCache
     archives: ArchiveCursors
+    responses: Pool
 
 
 def writer_policy(stored: StreamPolicy) -> WritePolicy:
@@ -101,9 +102,8 @@ class Partition:
     def __init__(self, shared: Shared, topic: Topic, index: int, retire: Callable[[Partition, Code], None]) -> None:
         self.topic = topic
         self.index = index
-        self.log = Log(
-            shared.namespace.context, topic.stream(index), shared.cluster.leader_epoch, shared.archives, self._changed
-        )
+        context, epoch = shared.namespace.context, shared.cluster.leader_epoch
+        self.log = Log(context, topic.stream(index), epoch, shared.archives, shared.responses, self._changed)
         self.stopped: KafkaError | None = None
         self.appender: Appender | None = None
         self.waiters: dict[asyncio.Event, None] = {}

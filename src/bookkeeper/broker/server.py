@@ -55,12 +55,14 @@ class Broker:
         self.runtime = runtime = namespace.context.runtime
         self.cluster = Cluster(namespace, config.node_id, self._cluster_changed)
         self.cache = TailCache(config.tail_cache_bytes)
-        shared = Shared(runtime, namespace, config, self.cluster, ProducerIds(namespace), self.cache, ArchiveCursors())
+        producing, sending = Pool(config.queued_max_request_bytes), Pool(config.queued_max_response_bytes)
+        shared = Shared(
+            runtime, namespace, config, self.cluster, ProducerIds(namespace), self.cache, ArchiveCursors(), sending
+        )
         self.partitions = Partitions(shared)
         self._retention = Retention(shared, self.partitions)
         self.coordinators = Coordinators(shared)
         self.traffic = Traffic()
-        producing, sending = Pool(config.queued_max_request_bytes), Pool(config.queued_max_response_bytes)
         producers = ProducerApis(shared, self.partitions, producing, self.traffic)
         consumers = ConsumerApis(shared, self.partitions, sending, self.traffic)
         self.service = Service(

@@ -103,6 +103,8 @@ class Summary:
         """An upper bound for the size of each kv1 payload."""
         self.values_only = True
         """Whether there are no keys, headers or null values."""
+        self.all_keyed = True
+        """Whether every record has a key, which may be empty."""
 
 
 def validate(data: bytes, start: int, count: int, base_time: int) -> Summary:
@@ -131,6 +133,7 @@ def validate(data: bytes, start: int, count: int, base_time: int) -> Summary:
         summary.first_time = summary.first_time if index else time
         summary.min_time, summary.max_time = min(summary.min_time, time), max(summary.max_time, time)
         summary.values_only = summary.values_only and key < 0 and value >= 0 and not headers
+        summary.all_keyed = summary.all_keyed and key >= 0
     if source.at != source.end:
         raise ValueError("the record count is wrong")
     if summary.min_time <= -MAX_TIMESTAMP or summary.max_time >= MAX_TIMESTAMP:
@@ -273,14 +276,18 @@ class RecordsBuilder:
 
     - `position`: the position in the segment of the first record to include, counted from 1.
     - `min_txid`: the segment's first transaction id, which replaces lower ones.
+    - `sparse`: whether positions may be missing, because compaction has removed their records.
     """
 
-    def __init__(self, keyed: bool, position: int, min_txid: int) -> None:
+    def __init__(self, keyed: bool, position: int, min_txid: int, sparse: bool = False) -> None:
+        self._sparse = sparse
         self._keyed = keyed
         self._position: i64 = position
         self._min_txid: i64 = min_txid
         self.out = BytesWriter()
         self.count: i64 = 0
+        self.span: i64 = 0
+        """The number of offsets that the batch covers: those of its records, and the missing ones."""
         self.base_time: i64 = -1
         self.max_time: i64 = -MAX_TIMESTAMP
         self.same_time = True
@@ -297,10 +304,11 @@ class RecordsBuilder:
             metadata, txid = read_i64_be(body, header), max(read_i64_be(body, header + 8), self._min_txid)
             source.at = header + _RECORD_HEADER
             source.end = source.at + i64(read_i32_be(body, header + 16))
-            ahead = (metadata >> 16 & 0x7FFFFFFF) - (self._position + self.count)
+            ahead = (metadata >> 16 & 0x7FFFFFFF) - (self._position + self.span)
             if not metadata & 0xFFFF and ahead >= 0:
-                if ahead:
+                if ahead and not self._sparse:
                     raise ValueError("the positions of its records are not consecutive")
+                self.span += ahead
                 time = txid if _FIRST_CLOCK_TXID <= txid <= _LAST_CLOCK_TXID else -1
                 length, max_time = len(self.out), self.max_time
                 if not (self._keyed and self._add_keyed(source, time)):
@@ -308,8 +316,11 @@ class RecordsBuilder:
                     self._write(time, 0, b"", source.take(source.end - source.at), b"\0")
                 if length and len(self.out) > most:
                     self.out.truncate(length)
-                    self.count, self.max_time = self.count - 1, max_time
+                    self.max_time = max_time
+                    self.span -= ahead
                     return False
+                self.count += 1
+                self.span += 1
             source.at = source.end
         return True
 
@@ -338,7 +349,7 @@ class RecordsBuilder:
             self.base_time = time
         self.max_time = max(self.max_time, time)
         self.same_time = self.same_time and time == self.base_time
-        out, time_delta, offset_delta = self.out, _zigzag(time - self.base_time), self.count << 1
+        out, time_delta, offset_delta = self.out, _zigzag(time - self.base_time), self.span << 1
         key_size: i64 = len(key) << 1 if flags & _KEY else 1
         value_size: i64 = 1 if flags & _NULL else len(value) << 1
         size = _varint_size(time_delta) + _varint_size(offset_delta) + _varint_size(key_size) + _varint_size(value_size)
@@ -351,4 +362,3 @@ class RecordsBuilder:
         write_varint(out, value_size)
         out.write(value)
         out.write(headers)
-        self.count += 1

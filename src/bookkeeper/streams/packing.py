@@ -18,7 +18,6 @@ from typing import NamedTuple, Protocol
 
 from .dlsn import DLSN
 from .errors import RecordTooLargeError
-from .formats.codec import MAX_BODY_BYTES
 from .formats.entry import encode_entry
 from .formats.record_set import LARGEST_SET, LENGTH_SIZE, encode_set
 from .formats.records import (
@@ -32,7 +31,6 @@ from .formats.records import (
     SET,
     encode_record,
     encode_records,
-    leading_control_size,
 )
 from .policy import LARGEST_BODY, WritePolicy
 
@@ -54,6 +52,16 @@ class Run(NamedTuple):
     records: int
 
 
+class EncodedEntry(NamedTuple):
+    """An entry with its envelope, which has no entry id yet."""
+
+    payload: bytes
+    records: int
+    """The number of user records."""
+    first_slot: int
+    """The number of control records, which precede them."""
+
+
 class EncodedRecords(Protocol):
     """Records that lay out their own entries, so that control records can be stored atomically with them."""
 
@@ -63,11 +71,10 @@ class EncodedRecords(Protocol):
     first_txid: int
     last_txid: int
 
-    def encode(self, position: int, entry: int) -> Sequence[tuple[bytes, int]]:
-        """Return the body and the number of user records of each entry. Called once, in stream order.
+    def encode(self, position: int, entry: int) -> Sequence[EncodedEntry]:
+        """Return the entries, of which the last has user records. Called once, in stream order.
 
-        The segment has `position` user records and `entry` entries so far. A body has at most one control record,
-        which comes first. The last body has user records.
+        The segment has `position` user records and `entry` entries so far.
         """
 
 
@@ -158,13 +165,11 @@ class EntryPacker:
     def add_encoded(self, records: EncodedRecords) -> tuple[list[Entry], list[Run]]:
         """Add records that encode their own entries, after any pending ones; return the entries and positions."""
         entries, runs = self.seal(), []
-        for body, count in records.encode(self.sealed_records, self.next_entry):
-            assert len(body) <= (MAX_BODY_BYTES if count == 1 else LARGEST_BODY)
+        for payload, count, slot in records.encode(self.sealed_records, self.next_entry):
             if count:
-                slot = 1 if leading_control_size(body) else 0
                 runs.append(Run(self._position(self._segment, self.next_entry, slot), count))
                 self.last = DLSN(self._segment, self.next_entry, slot + count - 1)
-            entries.append(self._entry(body, count))
+            entries.append(self._numbered(payload, count))
         self.last_txid = records.last_txid
         return entries, runs
 
@@ -188,7 +193,10 @@ class EntryPacker:
         return [*entries, self._entry(encode_record(END_PAYLOAD, END_TXID, self.sealed_records, END), 0)]
 
     def _entry(self, body: bytes | memoryview, records: int) -> Entry:
-        entry = Entry(self.next_entry, encode_entry(body, self._policy.compression), records)
+        return self._numbered(encode_entry(body, self._policy.compression), records)
+
+    def _numbered(self, payload: bytes, records: int) -> Entry:
+        entry = Entry(self.next_entry, payload, records)
         self.next_entry += 1
         self.sealed_records += records
         return entry

@@ -2,7 +2,7 @@
 
     offset  size  field
     0       1     version: 1
-    1       4     flags; bits 0-1: codec
+    1       4     flags; bits 0-1: codec; bits 8-10: the codec of the records' Kafka producer, or 0
     5       4     bytes of the records, not compressed
     9       4     bytes of the records, as stored
     13      ...   records, perhaps compressed
@@ -28,10 +28,15 @@ LARGEST_ENTRY = 1_044_480
 """Bytes of an entry before it is compressed, its header included."""
 
 
-def encode_entry(records: bytes | memoryview, compression: Compression = Compression.NONE) -> bytes:
-    """Return a ledger entry: a header, followed by the encoded records, optionally compressed."""
+def encode_entry(records: bytes | memoryview, compression: Compression = Compression.NONE, producer: int = 0) -> bytes:
+    """Return a ledger entry: a header, followed by the records, optionally compressed. See also `producer_codec`."""
     stored = pack(records, compression)
-    return b"".join((HEADER.pack(VERSION, compression, len(records), len(stored)), stored))
+    return b"".join((HEADER.pack(VERSION, producer << 8 | compression, len(records), len(stored)), stored))
+
+
+def producer_codec(entry: bytes) -> int:
+    """Return Kafka's number for the codec with which a producer sent a valid entry's records, or 0 for none."""
+    return entry[3] & 0x7
 
 
 def open_entry(entry: Buffer) -> Buffer | bytes:

@@ -1,0 +1,113 @@
+"""Builds Kafka batches from a segment's stored entries, for fetches that miss the tail cache. No I/O."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from ..client.entry import LedgerEntry
+from ..streams.errors import CorruptEntryError
+from ..streams.formats.entry import open_entry, producer_codec
+from ..streams.formats.records import encode_records
+from ..streams.formats.segment import SegmentMetadata
+from ..streams.formats.stored import StoredRecords
+from ..streams.reading.search import decode_stored
+from .batches import HEADER_SIZE, ZSTD, build_batch
+from .transcode import RecordsBuilder, has_record_sets
+
+BATCH_BYTES = 128 << 10
+"""A batch ends with the entry that takes it to this size, so that it is finished while it is in the CPU's cache."""
+
+
+class ReadOptions(NamedTuple):
+    """How a fetch wants its batches."""
+
+    max_bytes: int
+    """The limit on their size before compression, which also bounds the work of one read."""
+    append_time: bool
+    """Whether the topic has `message.timestamp.type=LogAppendTime`."""
+    zstd: bool
+    """Whether the version of the request allows that codec."""
+
+
+class BatchCollector:
+    """Collects the records of one segment from `offset` on as Kafka batches, compressed with their producer's codec."""
+
+    def __init__(self, segment: SegmentMetadata, offset: int, epoch: int, keyed: bool, options: ReadOptions) -> None:
+        self.options = options
+        self.full = False
+        """Whether records of the last entry were left out."""
+        self._segment = segment
+        self._epoch = epoch
+        self._keyed = keyed
+        self._codec = 0
+        self._done: list[bytes] = []
+        self._done_bytes = self._stored_bytes = self._body_bytes = 0
+        self._base = offset
+        self._records = self._new_builder()
+
+    def _new_builder(self) -> RecordsBuilder:
+        return RecordsBuilder(self._keyed, self._base - self._segment.sequence_id + 1, self._segment.first_txid)
+
+    @property
+    def offset(self) -> int:
+        """The offset of the next record to collect."""
+        return self._base + self._records.span
+
+    @property
+    def size(self) -> int:
+        """The bytes collected so far, before compression."""
+        return self._done_bytes + len(self._records.out)
+
+    @property
+    def stored_share(self) -> float:
+        """The stored size of the entries so far, as a share of their decompressed size."""
+        return min(self._stored_bytes / self._body_bytes, 1.0) if self._body_bytes else 1.0
+
+    def add_entries(self, entries: list[LedgerEntry]) -> int:
+        """Add user records up to the size limit, and return how many entries fit whole. Raises `CorruptEntryError`."""
+        for count, entry in enumerate(entries):
+            try:
+                self._add_entry(entry)
+            except ValueError as error:
+                where = f"segment {self._segment.number}, entry {entry.entry_id}"
+                raise CorruptEntryError(f"{where}: {error}; run `bookkeeper stream verify`", 0) from None
+            if self.full:
+                return count
+        return len(entries)
+
+    def _add_entry(self, entry: LedgerEntry) -> None:
+        data = entry.data
+        body, codec = (open_entry(data), producer_codec(data)) if self._segment.enveloped else (data, 0)
+        self._stored_bytes += len(data)
+        self._body_bytes += len(body)
+        if has_record_sets(body):
+            self.add_records(decode_stored(self._segment, entry).users())
+        else:
+            self._add(body, codec)
+
+    def add_records(self, stored: StoredRecords) -> None:
+        if stored:
+            self._add(encode_records(stored.payloads, stored.txids, stored.positions[0]))
+
+    def _add(self, body: bytes, codec: int = 0) -> None:
+        """Add an entry's records if they fit. Only a read's first entry is split, so few entries are parsed twice."""
+        records, options = self._records, self.options
+        room = options.max_bytes - self._done_bytes - HEADER_SIZE
+        if len(records.out) + len(body) > room and self.size:
+            self.full = True
+            return
+        self.full = not records.add(body, room)
+        if codec and (codec != ZSTD or options.zstd):
+            self._codec = codec
+        if options.append_time or len(records.out) >= BATCH_BYTES:  # a batch has only one append time
+            self.finish()
+
+    def finish(self) -> list[bytes]:
+        """End the current batch, and return all batches."""
+        if (records := self._records).span:
+            append_time = self.options.append_time
+            self._done.append(build_batch(records, self._base, self._epoch, append_time=append_time, codec=self._codec))
+            self._done_bytes += HEADER_SIZE + len(records.out)
+            self._base, self._codec = self.offset, 0
+            self._records = self._new_builder()
+        return self._done

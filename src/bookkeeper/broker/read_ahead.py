@@ -1,0 +1,99 @@
+"""Ledger entries that were read before a consumer asked for them (spec broker §3.5).
+
+Entries are found by ledger and entry id, never by offset, and an acknowledged entry does not change. Each fetch still
+checks leadership and the log start, and looks its ledger up in the current segment list. So entries of truncated,
+deleted or replaced segments are not asked for again, and expire.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+
+from ..client.entry import LedgerEntry
+from ..errors import BookKeeperError
+from ..runtime import Runtime, TaskScope, TimerHandle
+from .memory import Pool
+
+log = logging.getLogger(__name__)
+
+KEEP_SECONDS = 10.0
+ENTRY_OVERHEAD = 200
+"""The bytes that an entry takes in memory besides its payload."""
+
+POOL_SHARE = 0.25
+"""Entries are only kept while the response pool stays below this share of its limit, so no fetch waits for them."""
+
+EntryKey = tuple[int, int]
+"""A ledger id and an entry id."""
+
+
+@dataclass(slots=True)
+class _Chunk:
+    """Consecutive entries, and the bytes that they are charged to the pool."""
+
+    entries: list[LedgerEntry]
+    size: int
+    expiry: TimerHandle
+
+
+class ReadAhead:
+    """Holds one partition's entries between fetches, and reads further ones in the background."""
+
+    def __init__(self, runtime: Runtime, name: str, pool: Pool) -> None:
+        self._runtime = runtime
+        self._pool = pool
+        self._tasks = TaskScope(runtime, f"read-ahead of {name}")
+        self._chunks: dict[EntryKey, _Chunk] = {}
+        self._reading: dict[EntryKey, asyncio.Task[None]] = {}
+
+    async def close(self) -> None:
+        await self._tasks.close()
+        for key in list(self._chunks):
+            self._remove(key)
+
+    async def take(self, key: EntryKey) -> list[LedgerEntry]:
+        """Remove and return the entries that start at `key`, if there are any. Waits if they are being read."""
+        if key in self._reading:
+            await asyncio.wait([self._reading[key]])
+        return self._remove(key)
+
+    def keep(self, key: EntryKey, entries: list[LedgerEntry]) -> None:
+        """Hold entries that start at `key` for a later fetch, if there is room."""
+        size = sum([len(entry.data) for entry in entries]) + ENTRY_OVERHEAD * len(entries)
+        if entries and key not in self._chunks and self._has_room(size):
+            self._pool.take(size)
+            self._chunks[key] = _Chunk(entries, size, self._runtime.call_later(KEEP_SECONDS, self._remove, key))
+
+    def start(self, key: EntryKey, size: int, read: Callable[[], Awaitable[list[LedgerEntry]]]) -> None:
+        """Read about `size` bytes of entries from `key` on in the background, unless they are held or do not fit."""
+        if key in self._chunks or key in self._reading or not self._has_room(size):
+            return
+        entries: list[LedgerEntry] = []
+
+        async def run() -> None:
+            try:
+                entries.extend(await read())
+            except BookKeeperError as error:  # the fetch that needs the entries reads them again, and handles it
+                log.debug("cannot read ahead in ledger %d at entry %d: %s", *key, error)
+
+        def ended(_task: asyncio.Task[None]) -> None:
+            del self._reading[key]
+            self._pool.release(size)
+            self.keep(key, entries)
+
+        self._pool.take(size)
+        self._reading[key] = self._tasks.spawn(run(), name="read")
+        self._reading[key].add_done_callback(ended)
+
+    def _has_room(self, size: int) -> bool:
+        return not self._tasks.closed and self._pool.used + size <= self._pool.limit * POOL_SHARE
+
+    def _remove(self, key: EntryKey) -> list[LedgerEntry]:
+        if (chunk := self._chunks.pop(key, None)) is None:
+            return []
+        chunk.expiry.cancel()
+        self._pool.release(chunk.size)
+        return chunk.entries
