@@ -42,7 +42,7 @@ from ..errors import ProtocolError
 from ..types import MASTER_KEY_LENGTH
 from . import entry as packaged
 from .auth import decode_auth_message, encode_auth_message
-from .frames import frame
+from .frames import LENGTH_SIZE, frame
 from .messages import (
     V2,
     AddRequest,
@@ -165,7 +165,8 @@ def encode_response(message: Response) -> bytes:
     if isinstance(message, BatchReadResponse):
         request_id = message.request_id.to_bytes(8, "big", signed=True)
         flags = _STRIPED_RESPONSE if message.striped else 0
-        return frame(_encode_response_head(message, OP_BATCH_READ, flags) + request_id + message.body)
+        head = _encode_response_head(message, OP_BATCH_READ, flags) + request_id
+        return (len(head) + len(message.body)).to_bytes(LENGTH_SIZE, "big") + head + message.body  # copied only once
     if isinstance(message, AuthResponse):
         _refuse(message.status != Status.EOK, "a failed AUTH: the connection is closed instead")
         return frame(_encode_header(message.version, OP_AUTH, 0) + encode_auth_message(message.plugin, message.payload))

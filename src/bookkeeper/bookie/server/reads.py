@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from struct import Struct
 from typing import Any, NamedTuple
 
 from ...errors import BookieError, LimboError, NoEntryError, NoLedgerError
@@ -25,7 +24,6 @@ from ...types import LAST_ADD_CONFIRMED
 from ..ledgers import BookieLedger
 from ..node.disks import DiskMonitor
 from ..stats import OpStats
-from ..storage.packing import skip_records
 from .call import Call
 from .connection import READS_BLOCKED, UNWRITABLE, Connection, Server
 from .error_status import READ, status_of
@@ -40,7 +38,6 @@ _UNLIMITED = 2**31 - 1
 _LARGEST_ID = 2**63 - 1
 _DO_FENCING = int(Flags.DO_FENCING)
 _PIGGYBACK = int(Flags.ENTRY_PIGGYBACK)
-_unpack_size = Struct(">i").unpack_from
 
 Read = Callable[[Call[Any]], Awaitable[bytes]]
 """A function that executes a read and returns the response, or b"" if the response will be sent later. The caller turns
@@ -265,7 +262,6 @@ class ReadPath:
             )
         else:
             body = await self._storage.read_run(request.ledger_id, request.entry_id, max_count, max_bytes)
-            body = truncate_batch(body, max_bytes)
         self._stats.READ_BYTES += len(body)
         response = m.BatchReadResponse(Status.EOK, request.ledger_id, request.entry_id, request.request_id, body)
         response.striped = stripe is not None
@@ -390,12 +386,3 @@ class ReadPath:
                 self._runtime.wall_ms() if requested & m.WALL_CLOCK else None,
             )
         )
-
-
-def truncate_batch(body: bytes, max_bytes: int) -> bytes:
-    """Cut a batch read response's `body` to about `max_bytes`, as Java does (spec bookie-server §2.15).
-
-    The number of entries that fit is estimated from the size of the first entry, which is always kept.
-    """
-    count = max(1, max_bytes // (_unpack_size(body)[0] + _SIZE_BYTES))
-    return body[: skip_records(body, count)]

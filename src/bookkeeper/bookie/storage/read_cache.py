@@ -2,7 +2,8 @@
 
 The result of one log read is kept unchanged as a *block* of records, at a cost of 4 extra bytes per entry, or 12 if the
 ids have gaps. Single reads copy their entry from the block, and batch reads take slices. Entries read without their
-neighbours are kept individually. Eviction is FIFO, so hits need no accounting.
+neighbours are kept individually. Eviction is FIFO, so hits need no accounting. The blocks of *scans*, which are large
+batch reads, are evicted first. A reader that is catching up therefore displaces nobody else's entries.
 
 `forget` invalidates a ledger immediately when it is flushed or deleted. Its memory is freed gradually, because freeing
 hundreds of thousands of entries at once would stall the event loop.
@@ -104,10 +105,11 @@ class ReadCache:
         """The number of cached entries, kept as a counter so that reading it is cheap."""
         self._ledgers: dict[int, _LedgerBlocks] = {}
         self._singles: dict[int, dict[int, _Single]] = {}  # by ledger and entry; none is empty
-        self._queue: deque[_Block | _Single] = deque()  # FIFO, including invalidated items; `used` is their size
+        self._queue: deque[_Block | _Single] = deque()  # FIFO, including invalidated items
+        self._scans: deque[_Block | _Single] = deque()  # the same for scans; `used` is the size of both
         self._forgotten: deque[dict[int, _Single] | list[_Block]] = deque()  # invalidated, not yet freed
 
-    def put(self, ledger_id: int, records: Records) -> None:
+    def put(self, ledger_id: int, records: Records, *, scan: bool = False) -> None:
         """Cache the records of one log read, unless they exceed a quarter of the cache's size."""
         if len(records.raw) > self.limit // 4:
             return
@@ -121,7 +123,7 @@ class ReadCache:
         else:
             held.firsts.insert(index, first)
             held.blocks.insert(index, block)
-        self._keep(block)
+        self._keep(block, self._scans if scan else self._queue)
 
     def put_one(self, ledger_id: int, entry_id: int, entry: bytes) -> None:
         """Cache a single entry, unless it is cached already or exceeds a quarter of the cache's size."""
@@ -131,15 +133,15 @@ class ReadCache:
         single = singles[entry_id] = _Single(ledger_id, entry_id, entry)
         self._singles[ledger_id] = singles
         self.entries += 1
-        self._keep(single)
+        self._keep(single, self._queue)
 
     def _count(self, held: _LedgerBlocks, entries: int) -> None:
         held.entries += entries
         self.entries += entries
 
-    def _keep(self, item: _Block | _Single) -> None:
+    def _keep(self, item: _Block | _Single, queue: deque[_Block | _Single]) -> None:
         self._free_invalidated()
-        self._queue.append(item)
+        queue.append(item)
         self.used += item.memory()
         while self.used > self.limit:
             self._drop_oldest()
@@ -208,7 +210,7 @@ class ReadCache:
             self.used += item.memory()
 
     def _drop_oldest(self) -> None:
-        item = self._queue.popleft()
+        item = (self._scans or self._queue).popleft()
         self.used -= item.memory()
         if isinstance(item, _Single):
             self._remove_single(item)

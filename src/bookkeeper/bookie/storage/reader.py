@@ -2,6 +2,7 @@
 
 An entry leaves the write cache only after it is indexed, so a read finds it in the cache or the index. Sequential
 reads, and requests for adjacent entries, read ahead. Random reads fetch only their entry (`scattered_reads`).
+A batch read that finds more contiguous bytes than any read-ahead is a *scan*, and evicts no other reader's entries.
 
 An entry log can hold stale copies of an entry, which read-ahead must not return. So it checks records that may be stale
 against the index (`log_reader`), and stops at an entry that has a newer version in a write cache.
@@ -238,18 +239,20 @@ class PartitionReader:
         assert first in stripe
         self._index.get(ledger_id)
         pieces: list[bytes] = []
-        done = size = reads = loaded_bytes = 0
-        while done < max_count and (not done or max_bytes - size >= size // done):
+        done = size = reads = loaded_bytes = largest = 0
+        while done < max_count and (not done or max_bytes - size >= max(size // done, largest)):
             at, wanted, space = stripe.skip(first, done), max_count - done, max_bytes - size
             piece, count = self._caches.run(ledger_id, at, wanted, space, stripe)
             if not count:
                 if reads == max_reads or loaded_bytes > READ_AMPLIFICATION * max(max_bytes, SEQUENTIAL_READ):
                     break
                 reads += 1
-                loaded = await self._load(ledger_id, at, _stripe_limits(stripe, at, wanted, space))
+                loaded = await self._load(ledger_id, at, _stripe_limits(stripe, at, wanted, space), batch=True)
                 if loaded is not None:  # a write cache may now hold newer versions
                     piece, count = loaded.select(0, stripe, self._caches.uncached(ledger_id, at, wanted, stripe), space)
                     loaded_bytes += len(loaded.raw)
+                    if _bypasses_cache(loaded):  # so a further entry that does not fit would be read in vain
+                        largest = max(end - start for start, end in pairwise(loaded.offsets))
             if not count or (pieces and size + len(piece) > max_bytes):
                 break
             pieces.append(piece)
@@ -339,8 +342,8 @@ class PartitionReader:
             if epoch == self._caches.epoch and ledger.last_indexed is None:  # otherwise a flush has overtaken it
                 ledger.last_indexed = -1 if found is None else found[0]
 
-    async def _load(self, ledger_id: int, first: int, limits: ReadLimits) -> Records | None:
-        """Read adjacent records from id `first` on into the read cache. None if entry `first` is not indexed."""
+    async def _load(self, ledger_id: int, first: int, limits: ReadLimits, *, batch: bool = False) -> Records | None:
+        """Read adjacent records from id `first` on, and normally cache them. None if entry `first` is not indexed."""
         ledger = self._index.ledgers.get(ledger_id)
         if ledger is None or ledger_id in self._deleted or _is_beyond_end(ledger, first):
             return None
@@ -366,7 +369,9 @@ class PartitionReader:
             if epoch != self._caches.epoch:
                 return records.first(1)  # the records read ahead may have been superseded meanwhile
             self._logs.keep_open(opened)
-            self._caches.read_cache.put(ledger_id, records)
+            ledger.scan_bytes = len(records.raw) if batch and len(records.raw) > SEQUENTIAL_READ else 0
+            if not (batch and _bypasses_cache(records)):
+                self._caches.read_cache.put(ledger_id, records, scan=ledger.scan_bytes > 0)
             self._note_read(ledger, first, records.ids[-1] + 1)
             ledger.entry_bytes = len(records.raw) // records.entries
             ledger.read_together = 2 * len(records.raw) > min(FIRST_READ, limits.max_bytes)
@@ -385,6 +390,11 @@ def _stripe_limits(stripe: Stripe, first: int, count: int, max_bytes: int) -> Re
     last = stripe.skip(first, count - 1)
     size = min(max_bytes * stripe.period // len(stripe.remainders), max_bytes * READ_AMPLIFICATION)
     return ReadLimits(last + 1 - first, size, last, max(stripe.steps))
+
+
+def _bypasses_cache(records: Records) -> bool:
+    """Whether a batch read's records are not worth caching: reading many large entries again costs only one copy."""
+    return len(records.raw) > max(SEQUENTIAL_READ, records.entries * SMALL_ENTRY)
 
 
 def _is_sequential(ledger: Ledger, entry_id: int) -> bool:
@@ -413,8 +423,8 @@ def _window(ledger: Ledger, entry_id: int) -> int:
 
 def _initial_read_size(ledger: Ledger, entry_id: int, count: int) -> int:
     """How many bytes to read initially when fetching `count` entries, whose sizes are not known in advance. It is an
-    estimate from earlier reads, capped at the read-ahead size."""
-    window = _window(ledger, entry_id)
+    estimate from earlier reads, capped at the read-ahead size or at twice the size of a preceding scan."""
+    window = 2 * ledger.scan_bytes or _window(ledger, entry_id)
     return min(window, count * ledger.entry_bytes * 9 // 8) if ledger.entry_bytes else window
 
 

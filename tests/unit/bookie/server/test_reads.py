@@ -9,7 +9,6 @@ from typing import Any
 import pytest
 
 from bookkeeper.bookie.bookie import Bookie
-from bookkeeper.bookie.server.reads import truncate_batch
 from bookkeeper.protocol import messages as m
 from bookkeeper.protocol import v2, v3
 from bookkeeper.protocol.availability import decode_availability
@@ -165,13 +164,13 @@ async def test_batch_reads_that_fail_carry_the_request_id(
         ([1000] * 20, 100, 10000, 9),
         ([1000] * 20, 0, 10000, 9),
         ([1000] * 20, 100, 0, 1),
-        ([9000] + [10] * 50, 100, 10000, 1),
+        ([9000] + [96] * 50, 100, 10000, 10),
         ([20000, 10], 10, 10000, 1),
         ([1000] * 20, 5, 1_000_000_000, 5),
         ([100, 5000, 5000], 10, 10000, 2),
     ],
 )
-async def test_the_first_entry_caps_a_batch(
+async def test_a_batch_has_the_entries_that_fit(
     tmp_path: Path, sizes: list[int], max_count: int, max_size: int, expected: int
 ) -> None:
     """SEC-20."""
@@ -184,13 +183,6 @@ async def test_the_first_entry_caps_a_batch(
             body = body[4 + int.from_bytes(body[:4], "big") :]
             entries += 1
         assert entries == expected
-
-
-def test_a_batch_is_truncated_between_entries() -> None:
-    body = b"".join(len(e).to_bytes(4, "big") + e for e in (b"a" * 10, b"b" * 10, b"c" * 2, b"d" * 2))
-    assert truncate_batch(body, 1000) == body
-    assert truncate_batch(body, 28) == body[:28]
-    assert truncate_batch(body, 0) == body[:14]
 
 
 async def test_fencing_an_unknown_ledger_creates_it_fenced(tmp_path: Path) -> None:

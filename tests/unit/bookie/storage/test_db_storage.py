@@ -24,6 +24,7 @@ from bookkeeper.errors import (
     NoLedgerError,
     UnauthorizedAccessError,
 )
+from bookkeeper.protocol.checked_entries import split_entries
 from bookkeeper.runtime import File
 from bookkeeper.runtime.disk.files import RealFiles
 from bookkeeper.runtime.real import RealRuntime
@@ -226,7 +227,7 @@ class CountingFiles(RealFiles):
     """Counts the bytes that are read from entry logs."""
 
     def __init__(self) -> None:
-        self.read = 0
+        self.read = self.calls = 0
 
     def open(self, path: str, mode: str = "r") -> File:
         file = super().open(path, mode)
@@ -236,6 +237,7 @@ class CountingFiles(RealFiles):
             def counted(size: int, offset: int) -> bytes:
                 data = pread(size, offset)
                 self.read += len(data)
+                self.calls += 1
                 return data
 
             file.pread = counted  # type: ignore[method-assign]
@@ -351,6 +353,29 @@ async def test_a_long_run_is_read_to_its_end(tmp_path: Path) -> None:
         whole = b"".join(record(entry(1, i, 1000)) for i in range(1500))
         assert await storage.read_run(1, 0, 2000, 5 << 20) == whole
         assert files.read < 2 * len(whole)
+
+
+@pytest.mark.parametrize("sizes", [[1000], [50, 50_000]])
+async def test_a_scan_takes_one_disk_read_per_batch_and_evicts_nothing(tmp_path: Path, sizes: list[int]) -> None:
+    runtime = RealRuntime()
+    runtime.files = files = CountingFiles()
+    caches = {"dbStorage_writeCacheMaxSizeMb": 64, "dbStorage_readAheadCacheMaxSizeMb": 1}
+    sizes = sizes * (3_000_000 // sum(sizes))
+    async with opened(tmp_path, runtime=runtime, **caches) as storage:
+        await add(storage, 2, [0])
+        for entry_id, size in enumerate(sizes):
+            await add(storage, 1, [entry_id], size)
+        await storage.flush()
+        await storage.read_entry(2, 0)
+        first = 0
+        for batch in range(10):
+            files.calls = 0
+            found = split_entries(await storage.read_run(1, first, 10_000, 240_000), 10_000)
+            assert found == [entry(1, each, sizes[each]) for each in range(first, first + len(found))]
+            assert files.calls == 1 or not batch
+            first += len(found)
+        assert sum(sizes[:first]) >= 2_000_000
+        assert storage.cached_entry(2, 0) == entry(2, 0)
 
 
 @pytest.mark.parametrize("flushed", [False, True])

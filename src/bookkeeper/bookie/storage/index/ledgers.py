@@ -42,6 +42,8 @@ class Ledger:
     """The current streak of non-sequential reads of this ledger from disk. Used to detect random access."""
     read_together: bool = False
     """Whether the last read-ahead found the ledger's entries contiguous, which justifies reading further ahead."""
+    scan_bytes: int = 0
+    """The size of the last read from the logs if it was a large batch read, otherwise 0."""
     entry_bytes: int = 0
     """The typical size in bytes of the entries last read from the logs; 0 if none has been read."""
     rewritten_in: int = 0
