@@ -14,6 +14,7 @@ from __future__ import annotations
 import argparse
 import os
 import shutil
+import site
 import subprocess
 import sys
 import tempfile
@@ -21,6 +22,8 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
+
+import bookkeeper
 
 from . import brokers, report
 from .processes import run
@@ -77,11 +80,21 @@ class Round:
                     self.figures.note(row, f"{client}, {system}", found)
 
 
+def command(python: str | None) -> list[str]:
+    """Return the `bookkeeper` command. Another interpreter of this Python version gets this one's packages."""
+    start = ["env", f"PYTHONPATH={os.pathsep.join(_package_paths())}", python] if python else [sys.executable]
+    return [*start, "-m", "bookkeeper"]
+
+
+def _package_paths() -> list[str]:
+    return [str(Path(bookkeeper.__file__).parents[1]), *site.getsitepackages()]
+
+
 @contextmanager
-def bookies(directory: Path, *options: str) -> Iterator[str]:
+def bookies(directory: Path, *options: str, python: str | None = None) -> Iterator[str]:
     """Three of ours; the cluster's address. `options` are those of `localbookie`."""
     process = subprocess.Popen(
-        [sys.executable, "-m", "bookkeeper", "localbookie", "3", "--dir", str(directory), *options],
+        [*command(python), "localbookie", "3", "--dir", str(directory), *options],
         stdout=subprocess.PIPE,
         text=True,
     )

@@ -2,6 +2,7 @@
 
     python -m bench.kafka.protocol --rounds 3 --warm 60
     python -m bench.kafka.protocol --alone               without Kafka
+    python -m bench.kafka.protocol --only "1 KB" --python /usr/bin/python3.11
 
 Both clusters run throughout, and each workload alternates between them. Prints medians, and the median and range of the
 paired ratios. A ratio above 1 is in our favour. Server CPU includes the bookies.
@@ -21,15 +22,19 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient
+
+from bookkeeper.broker import BrokerConfiguration
 
 from .. import processor_time
 from . import brokers
-from .__main__ import bookies
+from .__main__ import bookies, command
 from .processes import run
 from .rows import P50, RATE
 
-OURS, SYNCED, DEFAULT = "ours", "synced", "default"
+OURS, OTHER_PYTHON, SYNCED, DEFAULT = "ours", "other-python", "synced", "default"
+FILLER_BYTES = 900_000
 
 
 class Workload(NamedTuple):
@@ -40,7 +45,6 @@ class Workload(NamedTuple):
     size: int = 100
 
 
-# In this order, later writes have displaced each backlog from our broker's tail cache.
 WORKLOADS = (
     Workload("Produce in batches, 100 B", RATE, "confluent", "write"),
     Workload("Produce in batches, 1 KB", RATE, "confluent", "write", 1024),
@@ -66,6 +70,8 @@ class System(NamedTuple):
     def measure(self, work: Workload, label: str, seconds: float) -> Sample:
         topic = self.topic(work, label)
         words = [self.servers, work.client, work.what, "--topic", topic, "--size", work.size, "--seconds", seconds]
+        if work.what == "read" and self.name in (OURS, OTHER_PYTHON):
+            self._displace_tail_cache()
         before = self._cpu()
         found = run("-m", "bench.kafka.theirs", *map(str, words), *["--sync"] * (self.name == SYNCED))
         sample = Sample(found[work.figure], (self._cpu() - before) / found["total"] * 1e6)
@@ -76,9 +82,16 @@ class System(NamedTuple):
     def topic(self, work: Workload, label: str) -> str:
         return f"{self.name}-{label}-{'write' if work.what == 'read' else work.what}-{work.size}"
 
-    def delete(self, label: str) -> None:
+    def _displace_tail_cache(self) -> None:
+        """Fill our broker's cache with another topic, so that all of a backlog comes from the bookies."""
+        producer = Producer({"bootstrap.servers": self.servers})
+        for _ in range(BrokerConfiguration().tail_cache_bytes // FILLER_BYTES + 1):
+            producer.produce("filler", bytes(FILLER_BYTES))
+        producer.flush()
+
+    def delete(self, label: str, workloads: Sequence[Workload]) -> None:
         admin = AdminClient({"bootstrap.servers": self.servers})
-        for deletion in admin.delete_topics(list({self.topic(work, label) for work in WORKLOADS})).values():
+        for deletion in admin.delete_topics(list({self.topic(work, label) for work in workloads})).values():
             deletion.result(60)
 
     def _cpu(self) -> float:
@@ -86,9 +99,9 @@ class System(NamedTuple):
 
 
 @contextmanager
-def broker(uri: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
+def broker(uri: str, python: str | None = None) -> Iterator[tuple[subprocess.Popen[str], str]]:
     """Our broker with its default settings, and its address."""
-    words = [sys.executable, "-m", "bookkeeper", "broker", "--uri", uri, "--port", "0", "--log-level", "ERROR"]
+    words = [*command(python), "broker", "--uri", uri, "--port", "0", "--log-level", "ERROR"]
     with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None
@@ -109,7 +122,7 @@ def table(samples: Mapping[tuple[Workload, str], Sequence[Sample]], names: Seque
     columns = ["Workload", "Ours", *(f"Kafka, {name}" for name in names[1:]), *ratios, "Server CPU per record, µs"]
     yield f"| {' | '.join(columns)} |"
     yield "|---" * len(columns) + "|"
-    for work in WORKLOADS:
+    for work in dict.fromkeys(work for work, _ in samples):
         values = [[sample.value for sample in samples[work, name]] for name in names]
         cells = [("{:,.0f}/s" if work.figure == RATE else "{:.2f} ms").format(statistics.median(v)) for v in values]
         for theirs in values[1:]:
@@ -119,32 +132,57 @@ def table(samples: Mapping[tuple[Workload, str], Sequence[Sample]], names: Seque
         yield f"| {work.name} | {' | '.join(cells)} | {', '.join(f'{each:.1f}' for each in cpu)} |"
 
 
+def chosen(text: str) -> list[Workload]:
+    """Return the workloads with this text in their name, and those that write their backlogs."""
+    backlogs = {("write", work.size) for work in WORKLOADS if text in work.name and work.what == "read"}
+    return [work for work in WORKLOADS if text in work.name or (work.what, work.size) in backlogs]
+
+
+def warm_up(kafka: System, workloads: Sequence[Workload], seconds: float) -> None:
+    """A JVM compiles code by the number of requests, so small ones get the time, even if they are not measured."""
+    workloads = [work for work in WORKLOADS if work in workloads or work.figure == P50]
+    for work in workloads:
+        kafka.measure(work, "warm", seconds * (0.4 if work.figure == P50 else 0.05))
+    kafka.delete("warm", workloads)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=float, default=2.0, help="of each measurement, after 1 s of warm-up")
     parser.add_argument("--warm", type=float, default=60.0, help="seconds of all workloads on Kafka before the first")
     parser.add_argument("--alone", action="store_true", help="without Kafka")
+    parser.add_argument("--only", default="", metavar="TEXT", help="only the workloads with this text in their name")
+    parser.add_argument("--python", help="also run our servers on this build of the same Python version")
     arguments = parser.parse_args()
+    if not (workloads := chosen(arguments.only)):
+        parser.error(f"--only matches none of: {'; '.join(work.name for work in WORKLOADS)}")
     samples: dict[tuple[Workload, str], list[Sample]] = defaultdict(list)
+    pythons = {OURS: None} | ({OTHER_PYTHON: arguments.python} if arguments.python else {})
+    systems: list[System] = []
+
+    def new_processes() -> list[int]:
+        return [pid for pid in _descendants(os.getpid()) if all(pid not in system.pids for system in systems)]
+
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-kafka-")))
-        _, servers = stack.enter_context(broker(stack.enter_context(bookies(directory / "ours"))))
-        systems = [System(OURS, servers, _descendants(os.getpid()))]
+        for name, python in pythons.items():
+            uri = stack.enter_context(bookies(directory / name, python=python))
+            systems.append(System(name, stack.enter_context(broker(uri, python))[1], new_processes()))
         if not arguments.alone:
             servers = stack.enter_context(brokers.running(directory / "kafka", sync=False))
-            pids = [pid for pid in _descendants(os.getpid()) if pid not in systems[0].pids]
-            systems += [System(SYNCED, servers, pids), System(DEFAULT, servers, pids)]
-            for work in WORKLOADS:  # a JVM compiles code by the number of requests, so small ones get the time
-                systems[1].measure(work, "warm", arguments.warm * (0.4 if work.figure == P50 else 0.05))
-            systems[1].delete("warm")
+            systems += [System(name, servers, new_processes()) for name in (SYNCED, DEFAULT)]
+            warm_up(systems[-2], workloads, arguments.warm)
         for label in map(str, range(arguments.rounds)):
-            for work in WORKLOADS:
+            for work in workloads:
                 for system in systems:
                     samples[work, system.name].append(system.measure(work, label, arguments.seconds))
             for system in systems:
-                system.delete(label)
-    print(*table(samples, [system.name for system in systems]), f"load average: {os.getloadavg()[1]:.1f}", sep="\n")
+                system.delete(label, workloads)
+    kafka = [system.name for system in systems[len(pythons) :]]
+    for name, python in pythons.items():
+        print(f"Our servers on {python or sys.executable}:", *table(samples, [name, *kafka]), sep="\n")
+    print(f"load average: {os.getloadavg()[1]:.1f}")
 
 
 if __name__ == "__main__":
