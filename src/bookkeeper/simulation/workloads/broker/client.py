@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, cast
 
+import cramjam
 import google_crc32c
 from kafka.record.memory_records import MemoryRecords
 
@@ -68,16 +69,26 @@ def encode_batch(
     return struct.pack(">qiibI", 0, len(checked) + 9, -1, 2, google_crc32c.value(checked)) + checked
 
 
+def _decompressed(batch: bytes) -> bytes:
+    """Return a batch without compression, because kafka-python needs further libraries for Snappy and zstd."""
+    if not (codec := batch[22] & 7):
+        return batch
+    library = getattr(cramjam, ("gzip", "snappy", "lz4", "zstd")[codec - 1])
+    body = bytes((library.decompress_raw if codec == 2 else library.decompress)(batch[61:]))
+    return batch[:8] + (49 + len(body)).to_bytes(4) + batch[12:22] + bytes([batch[22] - codec]) + batch[23:61] + body
+
+
 def decode_batches(data: bytes) -> dict[int, KafkaRecord]:
     """Decode fetched batches into records by offset, using kafka-python, which shares no code with the broker."""
-    at = 0
+    at, batches = 0, []
     while at < len(data):
         size, checksum = struct.unpack_from(">8xi5xI", data, at)
         assert google_crc32c.value(data[at + 21 : at + 12 + size]) == checksum, "a fetched batch has a wrong checksum"
+        batches.append(_decompressed(data[at : at + 12 + size]))
         at += 12 + size
     return {
         each.offset: KafkaRecord(each.value, each.key, each.timestamp, tuple(each.headers))
-        for batch in MemoryRecords(data)
+        for batch in MemoryRecords(b"".join(batches))
         for each in batch
     }
 
