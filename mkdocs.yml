@@ -58,6 +58,7 @@ nav:
   - Programming:
       - docs/streams.md
       - docs/broker.md
+      - docs/acls.md
       - docs/client.md
       - docs/testing-applications.md
       - docs/spark.md

@@ -2,6 +2,7 @@
 
 protocol  the same Kafka client on our broker and on Kafka
 failover  a broker with 1,000 partitions: its memory, and the takeover after a kill
+acls      produce and fetch with 1,000 ACLs and with none
 rows      what is measured, of whom
 brokers   three brokers of Kafka's
 theirs    a Kafka client that writes and reads; a process of its own

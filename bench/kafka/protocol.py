@@ -99,10 +99,12 @@ class System(NamedTuple):
 
 
 @contextmanager
-def broker(uri: str, python: str | None = None) -> Iterator[tuple[subprocess.Popen[str], str]]:
-    """Our broker with its default settings, and its address."""
+def broker(
+    uri: str, python: str | None = None, options: Sequence[str] = ()
+) -> Iterator[tuple[subprocess.Popen[str], str]]:
+    """Our broker with its default settings and these command-line options, and its address."""
     words = [*command(python), "broker", "--uri", uri, "--port", "0", "--log-level", "ERROR"]
-    with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as process:
+    with subprocess.Popen([*words, *options], stdout=subprocess.PIPE, text=True) as process:
         try:
             assert process.stdout is not None
             if not (servers := process.stdout.readline().strip().partition("=")[2]):

@@ -11,10 +11,12 @@ from typing import TypeAlias, TypeVar
 
 from ..errors import BookKeeperError, LockError, NotOwnerError
 from ..streams.topics import Topic, TopicExistsError, TopicLimitError, TopicNotFoundError
+from ..streams.topics.acls import Operation
 from ..streams.topics.catalog import MAX_PARTITIONS, MAX_REPLICAS
 from ..streams.topics.configs import BOOLEANS, MAX_INT, NAMES, NUMBERS, checked_configs, default_configs, size_warning
 from ..streams.topics.topic import OFFSETS_TOPIC, Configs, State, check_topic_name, is_topic_name
 from . import wire
+from .authorizer import CLUSTER, TOPIC, Access
 from .cluster import Cluster
 from .errors import CloseConnection, Code, KafkaError, kafka_error
 from .messages import Message, Request
@@ -30,7 +32,7 @@ MAX_AUTO_CREATED = 100
 MAX_LISTED_STREAMS = 1000
 """The most streams that a listing of all topics adopts, so that it cannot fill the topic list."""
 
-TOPIC, BROKER = 2, 4
+_TOPIC_RESOURCE, _BROKER_RESOURCE = 2, 4
 """Kafka's resource types in the configuration APIs."""
 _TOPIC_CONFIG, _BROKER_CONFIG, _DEFAULT_CONFIG = 1, 4, 5
 _BOOLEAN, _STRING, _INT, _LONG, _DOUBLE, _LIST = 1, 2, 3, 5, 6, 7
@@ -51,8 +53,6 @@ _BROKER_NAMES = {
 }
 """The broker settings under which Kafka reports the defaults of topic configurations."""
 _SET, _DELETE, _APPEND, _SUBTRACT = range(4)
-
-_NO_ACLS = KafkaError(Code.SECURITY_DISABLED, "this broker has no ACLs: every authenticated client may do everything")
 
 _Resource: TypeAlias = wire.DescribeConfigsResource | wire.AlterConfigsResource | wire.IncrementalAlterConfigsResource
 T = TypeVar("T")
@@ -83,37 +83,56 @@ class AdminApis:
     async def describe_cluster(self, request: Request[wire.DescribeClusterRequest]) -> Message:
         if request.body["endpoint_type"] != 1:
             return KafkaError(Code.MISMATCHED_ENDPOINT_TYPE, "there are only brokers: use bootstrap.servers").fields()
-        return self._cluster_fields(request.listener)
+        return self._cluster_fields(request)
 
-    def _cluster_fields(self, listener: str) -> Message:
-        cluster, brokers = self._cluster, [*reachable_brokers(self._cluster, listener).values()]
-        return {"brokers": brokers, "cluster_id": cluster.cluster_id, "controller_id": cluster.controller_id}
+    def _cluster_fields(self, request: Request[wire.DescribeClusterRequest | wire.MetadataRequest]) -> Message:
+        cluster, brokers = self._cluster, [*reachable_brokers(self._cluster, request.listener).values()]
+        fields = {"brokers": brokers, "cluster_id": cluster.cluster_id, "controller_id": cluster.controller_id}
+        if request.body["include_cluster_authorized_operations"]:
+            fields["authorized_operations"] = request.access.authorized_operations(CLUSTER)
+        return fields
 
     async def metadata(self, request: Request[wire.MetadataRequest]) -> Message:
-        cluster, wanted = self._cluster, request.body["topics"] or ()
+        cluster, wanted, access = self._cluster, request.body["topics"] or (), request.access
         reachable_brokers(cluster, request.listener)
         everything = request.body["topics"] is None or (not wanted and request.version == 0)
-        by_id = cluster.names
-        names = (
-            await self._catalog.names()
-            if everything
-            else list(dict.fromkeys(each["name"] or by_id.get(each["topic_id"].hex(), "") for each in wanted))
-        )
-        create = not everything and request.body["allow_auto_topic_creation"] and self._config.auto_create_topics_enable
-        errors = await self._discover(names, create, MAX_LISTED_STREAMS if everything else MAX_PARTITIONS)
-        brokers = reachable_brokers(cluster, request.listener)
-        topics = await paced(lambda name: self._describe(name, brokers, errors.get(name)), names)
+        names, failed = await self._resolve(access, wanted)
         if everything:
-            topics = [topic for topic in topics if topic["partitions"]]
-        elif any(each["name"] is None for each in wanted):
-            unknown = (each for each in wanted if each["name"] is None and each["topic_id"].hex() not in by_id)
-            topics = [topic for topic in topics if topic["name"]]
-            topics += [{**each, "error_code": Code.UNKNOWN_TOPIC_ID} for each in unknown]
-        return self._cluster_fields(request.listener) | {"topics": topics}
+            stored = await self._catalog.names()
+            names = [*compress(stored, await paced(partial(access.allows, Operation.DESCRIBE, TOPIC), stored))]
+        create = not everything and request.body["allow_auto_topic_creation"] and self._config.auto_create_topics_enable
+        errors = await self._discover(access, names, create, MAX_LISTED_STREAMS if everything else MAX_PARTITIONS)
+        brokers = reachable_brokers(cluster, request.listener)
 
-    async def _discover(self, names: list[str], create: bool, limit: int) -> dict[str, Code]:
+        def describe(name: str) -> Message:
+            topic = self._describe(name, brokers, errors.get(name))
+            if request.body["include_topic_authorized_operations"]:
+                topic["authorized_operations"] = access.authorized_operations(TOPIC, name)
+            return topic
+
+        topics = [topic for topic in await paced(describe, names) if topic["partitions"] or not everything]
+        return self._cluster_fields(request) | {"topics": topics + failed}
+
+    async def _resolve(
+        self, access: Access, wanted: Sequence[wire.MetadataRequestTopic]
+    ) -> tuple[list[str], list[Message]]:
+        """Return the names of the requested topics that the client may describe, and error results for the others."""
+        names, failed = [], list[Message]()
+
+        def resolve(each: wire.MetadataRequestTopic) -> None:
+            if (name := each["name"] or self._cluster.names.get(each["topic_id"].hex(), each["name"])) is None:
+                failed.append({**each, "error_code": Code.UNKNOWN_TOPIC_ID})
+            elif denial := access.denial(Operation.DESCRIBE, TOPIC, name):
+                failed.append({**each, "error_code": denial.error_code})
+            else:
+                names.append(name)
+
+        await paced(resolve, {each["name"] or each["topic_id"]: each for each in wanted}.values())
+        return list(dict.fromkeys(names)), failed
+
+    async def _discover(self, access: Access, names: list[str], create: bool, limit: int) -> dict[str, Code]:
         """Serve existing streams of these names as topics, or auto-create topics. Return failed creations' codes."""
-        cluster, errors = self._cluster, {}
+        cluster = self._cluster
         valid = compress(names, await paced(is_topic_name, names))
         unverified = [name for name in valid if (topic := cluster.topics.get(name)) is None or topic.adopted]
         if not unverified:
@@ -124,7 +143,10 @@ class AdminApis:
         except TopicLimitError as error:
             log.warning("some streams cannot be served as topics: %s", error)
         await cluster.refresh()
-        for name in [name for name in unverified if name not in cluster.topics][: MAX_AUTO_CREATED * create]:
+        missing = [name for name in unverified if create and name not in cluster.topics]
+        denied = compress(missing, await paced(partial(_creation_denial, access), missing))
+        errors = dict.fromkeys(denied, Code.TOPIC_AUTHORIZATION_FAILED)
+        for name in [name for name in missing if name not in errors][:MAX_AUTO_CREATED]:
             try:
                 await self._catalog.create(name, self._config.num_partitions)
                 log.info("created topic %s on its first use", name)
@@ -194,7 +216,9 @@ class AdminApis:
 
     async def create_topics(self, request: Request[wire.CreateTopicsRequest]) -> Message:
         async def create(wanted: wire.CreatableTopic) -> Message:
-            if (name := wanted["name"]) in self._cluster.topics and await self._catalog.get(name):
+            if denial := _creation_denial(request.access, name := wanted["name"]):
+                raise denial
+            if name in self._cluster.topics and await self._catalog.get(name):
                 raise TopicExistsError(f"topic {name} already exists")
             count, factor = _partitions_and_factor(wanted)
             count = self._config.num_partitions if count == -1 else count
@@ -208,6 +232,8 @@ class AdminApis:
             )
             _warn_about_size(topic)
             await self._cluster.await_leaders([topic.name])
+            if not request.access.allows(Operation.DESCRIBE_CONFIGS, TOPIC, name):
+                return {"topic_id": bytes.fromhex(topic.id)}
             return {
                 "topic_id": bytes.fromhex(topic.id),
                 "num_partitions": count,
@@ -219,6 +245,7 @@ class AdminApis:
 
     async def create_partitions(self, request: Request[wire.CreatePartitionsRequest]) -> Message:
         async def grow(wanted: wire.CreatePartitionsTopic) -> None:
+            request.access.check(Operation.ALTER, TOPIC, wanted["name"])
             topic = await self._catalog.get(wanted["name"]) if wanted["assignments"] else None
             if topic is not None and 0 < wanted["count"] - topic.partitions != len(wanted["assignments"] or ()):
                 raise KafkaError(Code.INVALID_REPLICA_ASSIGNMENT, "expected one assignment for each new partition")
@@ -235,7 +262,11 @@ class AdminApis:
             topic_id = wanted["topic_id"].hex() if any(wanted["topic_id"]) else None
             if (wanted["name"] is None) == (topic_id is None):
                 raise KafkaError(Code.INVALID_REQUEST, "give either the name or the id of a topic")
-            if not is_topic_name(name := self._cluster.names.get(topic_id, "") if topic_id else wanted["name"] or ""):
+            name = self._cluster.names.get(topic_id) if topic_id else wanted["name"]
+            if name is not None and (denial := await self._deletion_denial(request.access, name, bool(topic_id))):
+                visible = request.access.allows(Operation.DESCRIBE, TOPIC, name)
+                return {"name": name if visible else wanted["name"], **denial.fields()}
+            if name is None or not is_topic_name(name):
                 raise KafkaError(Code.UNKNOWN_TOPIC_ID if topic_id else Code.UNKNOWN_TOPIC_OR_PARTITION)
             try:
                 await self._catalog.delete(name, topic_id=topic_id)
@@ -249,6 +280,16 @@ class AdminApis:
         named: list[wire.DeleteTopicState]
         named = [{"name": name, "topic_id": bytes(16)} for name in request.body["topic_names"]]
         return {"responses": await self._for_each([*named, *request.body["topics"]], delete, dict)}
+
+    async def _deletion_denial(self, access: Access, name: str, by_id: bool) -> KafkaError | None:
+        """Return the error for a client that may not delete a topic. With Describe, it learns that there is none."""
+        if access.allows(Operation.DELETE, CLUSTER):
+            return None
+        if not by_id and (denial := access.denial(Operation.DESCRIBE, TOPIC, name)):
+            return denial
+        if not (by_id or access.allows(Operation.DELETE, TOPIC, name) or await self._catalog.get(name)):
+            return KafkaError(Code.UNKNOWN_TOPIC_OR_PARTITION)
+        return access.denial(Operation.DELETE, TOPIC, name)
 
     async def alter_partition_reassignments(self, request: Request[wire.AlterPartitionReassignmentsRequest]) -> Message:
         """Store a reassignment's replica count as the replication factor. The controller still chooses the leaders."""
@@ -272,23 +313,27 @@ class AdminApis:
                 await self._declare_factor(topic, max(factors))
             return {**wanted, "partitions": results}
 
+        if denial := request.access.denial(Operation.ALTER, CLUSTER):
+            return denial.fields()
         await self._cluster.refresh()
         return {"error_message": None, "responses": await gather_paced(reassign, request.body["topics"], 1)}
 
-    async def list_partition_reassignments(self, _request: Request[object]) -> Message:
+    async def list_partition_reassignments(self, request: Request[object]) -> Message:
         """Report that no reassignment is in progress, since reassignments move no data."""
-        return {"error_message": None}
+        denial = request.access.denial(Operation.DESCRIBE, CLUSTER)
+        return denial.fields() if denial else {"error_message": None}
 
     # --- configurations ---
 
     async def describe_configs(self, request: Request[wire.DescribeConfigsRequest]) -> Message:
         async def describe(resource: wire.DescribeConfigsResource) -> Message:
+            _authorize_configs(request.access, Operation.DESCRIBE_CONFIGS, resource)
             name, keys = resource["resource_name"], set(resource["configuration_keys"] or ())
-            if resource["resource_type"] == BROKER:
+            if resource["resource_type"] == _BROKER_RESOURCE:
                 if name and name not in map(str, self._cluster.brokers):
                     raise KafkaError(Code.INVALID_REQUEST, "no running broker has this id")
                 configs = await self._broker_configs() if name else []
-            elif resource["resource_type"] != TOPIC:
+            elif resource["resource_type"] != _TOPIC_RESOURCE:
                 raise KafkaError(Code.INVALID_REQUEST, "only topics and brokers have configurations")
             elif (topic := await self._catalog.get(name)) is None:
                 if name != OFFSETS_TOPIC:
@@ -325,6 +370,7 @@ class AdminApis:
         """Replace all configurations of a topic."""
 
         async def alter(resource: wire.AlterConfigsResource) -> None:
+            _authorize_configs(request.access, Operation.ALTER_CONFIGS, resource)
             values = {each["name"]: each["value"] for each in resource["configs"]}
             await self._alter(resource, values, lambda old: dict.fromkeys(old) | values, request.body["validate_only"])
 
@@ -337,6 +383,7 @@ class AdminApis:
             return {each["name"]: _altered(each, old.get(each["name"])) for each in known}
 
         async def alter(resource: wire.IncrementalAlterConfigsResource) -> None:
+            _authorize_configs(request.access, Operation.ALTER_CONFIGS, resource)
             values = {each["name"]: each["value"] for each in resource["configs"] if each["config_operation"] == _SET}
             await self._alter(resource, values, partial(changes, resource["configs"]), request.body["validate_only"])
 
@@ -346,23 +393,24 @@ class AdminApis:
         self, resource: _Resource, values: Configs, change: Callable[[Configs], Configs], dry_run: bool
     ) -> None:
         """Validate the `values` that a request sets, then apply `change` to the topic's configurations."""
-        if resource["resource_type"] != TOPIC:
+        if resource["resource_type"] != _TOPIC_RESOURCE:
             message = "only topics can be configured this way: change a broker's settings and restart it"
             raise KafkaError(Code.INVALID_REQUEST, message)
         checked_configs(values)
         _warn_about_size(await self._catalog.configure(resource["resource_name"], change, dry_run=dry_run))
         await self._cluster.refresh()
 
-    # --- ACLs ---
 
-    async def describe_acls(self, _request: Request[object]) -> Message:
-        return _NO_ACLS.fields()
+def _creation_denial(access: Access, name: str) -> KafkaError | None:
+    """Return the error for a client that may not create a topic. The permission on the cluster covers all topics."""
+    return None if access.allows(Operation.CREATE, CLUSTER) else access.denial(Operation.CREATE, TOPIC, name)
 
-    async def create_acls(self, request: Request[wire.CreateAclsRequest]) -> Message:
-        return {"results": [_NO_ACLS.fields()] * len(request.body["creations"])}
 
-    async def delete_acls(self, request: Request[wire.DeleteAclsRequest]) -> Message:
-        return {"filter_results": [_NO_ACLS.fields()] * len(request.body["filters"])}
+def _authorize_configs(access: Access, operation: Operation, resource: _Resource) -> None:
+    if resource["resource_type"] == _TOPIC_RESOURCE:
+        access.check(operation, TOPIC, resource["resource_name"])
+    else:
+        access.check(operation, CLUSTER)
 
 
 def _resource_id(resource: _Resource) -> Message:

@@ -93,6 +93,7 @@ class Cluster:
         self._directory = f"{namespace.path}/{DIRECTORY}/brokers"
         self._fixed_id = node_id is not None
         self._endpoints: dict[str, Endpoint] = {}
+        self._enforces_acls = False
         self._member: Member | None = None
         self._on_change = on_change
         self._changed = asyncio.Event()
@@ -188,9 +189,9 @@ class Cluster:
 
     # --- membership ---
 
-    async def start(self, endpoints: dict[str, Endpoint]) -> None:
+    async def start(self, endpoints: dict[str, Endpoint], enforces_acls: bool) -> None:
         """Join the cluster under these advertised addresses. Raises `ConfigurationError` and `MetadataError`."""
-        self._endpoints = endpoints
+        self._endpoints, self._enforces_acls = endpoints, enforces_acls
         self.cluster_id = await self._namespace.client.context.driver.instance_id() or "bookkeeper"
         await self._register()
         factors = self.catalog.factors.path
@@ -228,7 +229,7 @@ class Cluster:
         for _ in range(MAX_ATTEMPTS):
             await self.refresh()
             self.node_id = (await self._node_ids.update(self._claim_id))[Node(-1, self._endpoints).address]
-            data = Node(self.node_id, self._endpoints, level=LEVEL).encode()
+            data = Node(self.node_id, self._endpoints, level=LEVEL, acls=self._enforces_acls).encode()
             self._member = await self._tree.enter(self._directory, lambda session: f"broker-{session:x}-", data)
             await self.refresh()
             self._notify()

@@ -14,11 +14,18 @@ from ..config import StringList
 from ..errors import ConfigurationError
 from ..security.tls import TlsOptions
 from ..streams.topics.catalog import MAX_REPLICAS
+from .principals import MappingRules
 
 log = logging.getLogger(__name__)
 
 PROTOCOLS = ("PLAINTEXT", "SSL", "SASL_PLAINTEXT", "SASL_SSL")
 MECHANISMS = ("SCRAM-SHA-256", "SCRAM-SHA-512", "PLAIN")
+AUTHORIZERS = (
+    "StandardAuthorizer",
+    "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+    "kafka.security.authorizer.AclAuthorizer",
+)
+"""The accepted values of `authorizer.class.name`. All select the one authorizer."""
 
 MIB = 1 << 20
 MAX_INT = (1 << 31) - 1
@@ -95,6 +102,11 @@ class BrokerConfiguration(BaseModel):
     sasl_enabled_mechanisms: StringList = list(MECHANISMS)
     sasl_users_file: str | None = None
 
+    authorizer_class_name: str | None = None
+    super_users: str = ""
+    allow_everyone_if_no_acl_found: bool = False
+    ssl_principal_mapping_rules: str = "DEFAULT"
+
     @classmethod
     def from_mapping(cls, values: Mapping[str, Any]) -> Self:
         """Build the broker's settings from Kafka-style keys such as `num.partitions`. Raises `ConfigurationError`.
@@ -113,6 +125,7 @@ class BrokerConfiguration(BaseModel):
             problems = "; ".join(f"{issue['loc'][0]}: {issue['msg']}" for issue in error.errors())
             raise ConfigurationError(f"invalid broker settings: {problems}") from None
         config._check()
+        config._check_authorizer()
         return config
 
     def _check(self) -> None:
@@ -134,6 +147,23 @@ class BrokerConfiguration(BaseModel):
             raise ConfigurationError("sasl.users.file is set, but no listener uses SASL_SSL or SASL_PLAINTEXT")
         if (self.ssl_keystore_location or self.ssl_client_auth != "none") and not any(each.tls for each in bound):
             raise ConfigurationError("TLS is configured, but no listener uses SSL or SASL_SSL")
+
+    def _check_authorizer(self) -> None:
+        if self.authorizer_class_name is None:
+            dependent = {"super_users", "allow_everyone_if_no_acl_found", "ssl_principal_mapping_rules"}
+            if given := dependent & self.model_fields_set:
+                key = min(given).replace("_", ".")
+                raise ConfigurationError(f"{key} is set, but ACLs are off: set authorizer.class.name={AUTHORIZERS[0]}")
+        elif self.authorizer_class_name not in AUTHORIZERS:
+            raise ConfigurationError(f"authorizer {self.authorizer_class_name} is not supported: use {AUTHORIZERS[0]}")
+        for principal in self.super_principals():
+            if not principal.startswith("User:") or re.search(r",\s*User:", principal):
+                raise ConfigurationError(f"super.users: {principal!r} is invalid: expected User:NAME;User:NAME")
+        MappingRules(self.ssl_principal_mapping_rules)
+
+    def super_principals(self) -> set[str]:
+        """Return the principals in `super.users`. Semicolons separate them, as certificate subjects contain commas."""
+        return {each.strip() for each in self.super_users.split(";")} - {""}
 
     def bound(self) -> list[Listener]:
         return list(self._listeners("listeners", self.listeners).values())

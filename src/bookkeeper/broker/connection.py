@@ -23,12 +23,14 @@ from ..security.handshake import printable
 from ..security.tls import TlsContext, describe
 from ..security.transport import TlsTransport
 from . import wire
+from .authorizer import Access, Authorizer
 from .codec import ELEMENTS_AT_ONCE, Decoder, LargeMessage
 from .config import MIB, BrokerConfiguration, Listener
 from .errors import CloseConnection, Code, KafkaError
 from .memory import Pool
 from .messages import KEYS, VERSIONS, Api, Message, Request, find_api
 from .pacing import run_paced
+from .principals import ANONYMOUS, MappingRules, subject_name
 from .sasl import Authentication, Users
 
 log = logging.getLogger(__name__)
@@ -79,6 +81,8 @@ class Service:
     """Records that fetches have collected, and responses that clients have not read."""
     tasks: TaskScope
     max_connections: int
+    authorizer: Authorizer
+    mapping_rules: MappingRules
     tls: TlsContext | None = None
     users: Users | None = None
     connections: dict[Connection, None] = field(default_factory=dict)
@@ -107,7 +111,8 @@ class Connection(asyncio.Protocol):
         self._host = ""
         self._established = False
         """Whether TLS, if any, is set up."""
-        self._authenticated = not listener.sasl
+        self._authenticated = False
+        self._access = Access(service.authorizer, ANONYMOUS, "")
         self._sasl: Authentication | None = None
         self._bare_tokens = False
         """Whether SASL tokens come without a request header, as after version 0 of the handshake."""
@@ -149,6 +154,24 @@ class Connection(asyncio.Protocol):
                 self._transport = TlsTransport(self._transport, service.tls.current(), self)
                 return
         self._established = True
+        if not self._listener.sasl:
+            try:
+                self._log_in(self._certificate_user(transport))
+            except ValueError as error:
+                self._abort("authentication", str(error))
+
+    def _certificate_user(self, transport: asyncio.BaseTransport) -> str:
+        """Return the user that ACLs see on a listener without SASL. Raises `ValueError`."""
+        if self._listener.tls and self._service.authorizer.enabled:
+            certificate = transport.get_extra_info("ssl_object").getpeercert(binary_form=True)
+            if certificate is not None:
+                return self._service.mapping_rules.user(subject_name(certificate))
+        return ANONYMOUS
+
+    def _log_in(self, user: str | None) -> None:
+        """Serve later requests as this user. None means that the SASL exchange is not complete."""
+        if user is not None:
+            self._authenticated, self._access = True, Access(self._service.authorizer, user, self._host)
 
     def connection_lost(self, exc: Exception | None) -> None:
         if exc is not None and not self._established:
@@ -363,7 +386,7 @@ class Connection(asyncio.Protocol):
         if not self._authenticated and api.name not in ("ApiVersions", "SaslHandshake", "SaslAuthenticate"):
             raise CloseConnection(f"it sent {api.name} without authenticating: configure SASL in the client")
         self._pending.append(pending := _Pending(api, correlation_id, now))
-        request: Request[Any] = Request(body, version, client_id, self._host, self._listener.name)
+        request: Request[Any] = Request(body, version, client_id, self._host, self._listener.name, self._access)
         reply = partial(self._reply, pending)
         if key == _PRODUCE:
             if (rest := self._service.produce(request, reply)) is not None:
@@ -409,7 +432,7 @@ class Connection(asyncio.Protocol):
                 raise KafkaError(Code.ILLEGAL_SASL_STATE, f"listener {self._listener.name} expects no SASL request now")
             if self._sasl is not None:
                 response["auth_bytes"] = self._sasl.step(cast(wire.SaslAuthenticateRequest, request.body)["auth_bytes"])
-                self._authenticated = self._sasl.user is not None
+                self._log_in(self._sasl.user)
             elif (mechanism := cast(wire.SaslHandshakeRequest, request.body)["mechanism"]) not in offered:
                 raise KafkaError(Code.UNSUPPORTED_SASL_MECHANISM, f"the listener does not offer {mechanism}")
             else:
@@ -439,7 +462,7 @@ class Connection(asyncio.Protocol):
         except KafkaError as error:
             self._abort("authentication", str(error))
             return False
-        self._authenticated = self._sasl.user is not None
+        self._log_in(self._sasl.user)
         self._transport.write(len(response).to_bytes(_SIZE_BYTES) + response)
         return True
 

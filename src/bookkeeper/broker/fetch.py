@@ -11,10 +11,12 @@ from itertools import compress
 from typing import Any, TypeAlias, TypeVar
 
 from ..errors import BookKeeperError
+from ..streams.topics.acls import Operation
 from ..streams.topics.offsets import end_of_epoch
 from ..streams.topics.topic import Topic, is_topic_name
 from . import wire
 from .appender import ENTRY_BYTES
+from .authorizer import CLUSTER, TOPIC, Access
 from .backlog import ReadOptions
 from .batches import ZSTD, codec_of
 from .errors import Code, KafkaError, kafka_error
@@ -249,24 +251,28 @@ class ConsumerApis:
         topics, names = request.body["topics"], self._shared.cluster.names
         by_id = request.version >= FIRST_VERSION_WITH_TOPIC_IDS
         named = [(names.get(topic["topic_id"].hex()) if by_id else topic["topic"], topic) for topic in topics]
-        cursors = await paced(self._cursor, ((name, wanted) for name, topic in named for wanted in topic["partitions"]))
+        partitions = ((name, wanted) for name, topic in named for wanted in topic["partitions"])
+        cursors = await paced(partial(self._cursor, request.access), partitions)
         seconds = min(max(request.body["max_wait_ms"], 0) / 1000, MAX_WAIT_SECONDS)
         await _Fetch(self._shared, self._pool, self._traffic, request).run(cursors, seconds)
-        return {"responses": await _group_by_topic(topics, await paced(self._result, cursors))}
+        return {"responses": await _group_by_topic(topics, await paced(partial(self._result, request.access), cursors))}
 
-    def _cursor(self, item: tuple[str | None, wire.FetchPartition]) -> _Cursor:
+    def _cursor(self, access: Access, item: tuple[str | None, wire.FetchPartition]) -> _Cursor:
         name, wanted = item
         cursor = _Cursor(wanted)
         try:
             if name is None:
                 raise KafkaError(Code.UNKNOWN_TOPIC_ID)
+            access.check(Operation.READ, TOPIC, name)
             cursor.partition = self._partitions.get(name, cursor.index, wanted["current_leader_epoch"])
         except KafkaError as error:
             cursor.error = error.with_traceback(None)
         return cursor
 
-    def _result(self, cursor: _Cursor) -> Message:
+    def _result(self, access: Access, cursor: _Cursor) -> Message:
         partition, error = cursor.partition, cursor.error
+        if partition is not None and (denial := access.denial(Operation.READ, TOPIC, partition.topic.name)):
+            partition, error = None, denial  # revoked while the request waited
         if error is None and partition is not None and not partition.end_is_known:
             error = KafkaError(Code.NOT_LEADER_OR_FOLLOWER)  # still recovering; every client retries on this code
         if cursor.batches and partition is not None:
@@ -286,6 +292,7 @@ class ConsumerApis:
     async def _for_partitions(
         self,
         topics: Sequence[T],
+        authorize: Callable[[str], None],
         serve: Callable[[Partition, P], Awaitable[Message]],
         locate: Callable[[T, P], tuple[str, int, int]],
     ) -> Message:
@@ -307,6 +314,7 @@ class ConsumerApis:
             # The APIs differ in these fields, and the encoder ignores those that a response lacks.
             result: Message = {"partition": index, "partition_index": index, "low_watermark": -1}
             try:
+                authorize(name)
                 return result | await serve(await find(name, index, epoch), item[1])
             except BookKeeperError as error:
                 if not isinstance(error, KafkaError):
@@ -333,11 +341,18 @@ class ConsumerApis:
             return {"offset": found[0], "timestamp": found[1], "leader_epoch": self._shared.cluster.epoch}
 
         return await self._for_partitions(
-            request.body["topics"], serve, lambda t, p: (t["name"], p["partition_index"], p["current_leader_epoch"])
+            request.body["topics"],
+            partial(request.access.check, Operation.DESCRIBE, TOPIC),
+            serve,
+            lambda t, p: (t["name"], p["partition_index"], p["current_leader_epoch"]),
         )
 
     async def offset_for_leader_epoch(self, request: Request[wire.OffsetForLeaderEpochRequest]) -> Message:
         """Return the end offsets of leader epochs, by which consumers detect records lost in a metadata restore."""
+
+        def authorize(name: str) -> None:
+            if not request.access.allows(Operation.CLUSTER_ACTION, CLUSTER):
+                request.access.check(Operation.DESCRIBE, TOPIC, name)
 
         async def serve(partition: Partition, wanted: wire.OffsetForLeaderPartition) -> Message:
             epoch, current, end = wanted["leader_epoch"], self._shared.cluster.epoch, await partition.latest()
@@ -347,7 +362,10 @@ class ConsumerApis:
             return {"leader_epoch": epoch, "end_offset": end if diverges is None else diverges}
 
         return await self._for_partitions(
-            request.body["topics"], serve, lambda t, p: (t["topic"], p["partition"], p["current_leader_epoch"])
+            request.body["topics"],
+            authorize,
+            serve,
+            lambda t, p: (t["topic"], p["partition"], p["current_leader_epoch"]),
         )
 
     async def delete_records(self, request: Request[wire.DeleteRecordsRequest]) -> Message:
@@ -355,11 +373,16 @@ class ConsumerApis:
             return {"low_watermark": await partition.delete_records(wanted["offset"])}
 
         return await self._for_partitions(
-            request.body["topics"], serve, lambda t, p: (t["name"], p["partition_index"], -1)
+            request.body["topics"],
+            partial(request.access.check, Operation.DELETE, TOPIC),
+            serve,
+            lambda t, p: (t["name"], p["partition_index"], -1),
         )
 
     async def describe_log_dirs(self, request: Request[wire.DescribeLogDirsRequest]) -> Message:
         """Report the namespace as the only log directory, with the sizes of the partitions that this broker leads."""
+        if denial := request.access.denial(Operation.DESCRIBE, CLUSTER):
+            return denial.fields()
         cluster, wanted = self._shared.cluster, request.body["topics"]
         named = {each["topic"]: set(each["partitions"]) for each in wanted or () if each["topic"] in cluster.topics}
 

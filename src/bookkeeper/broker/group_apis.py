@@ -9,11 +9,13 @@ from typing import Any
 
 from ..errors import BookKeeperError
 from ..streams.topics import CommittedOffset, StoredGroup, Topic
+from ..streams.topics.acls import Operation
 from ..streams.topics.groups import TopicPartition, commit_change, partition_of_group, removal_change
 from ..streams.topics.offsets import resume_offset
 from ..streams.topics.topic import OFFSETS_TOPIC, is_topic_name
 from . import wire
 from .admin import reachable_brokers
+from .authorizer import CLUSTER, GROUP, TOPIC, Access
 from .coordinator import Coordinator, Coordinators
 from .errors import Code, KafkaError, transactions_refused
 from .group import Group, GroupState
@@ -59,6 +61,12 @@ async def _by_topic(keys: Iterable[TopicPartition], result: Callable[[TopicParti
     return [{"name": name, "partitions": partitions} for name, partitions in topics.items()]
 
 
+async def _denied(access: Access, operation: Operation, keys: Collection[TopicPartition]) -> dict[TopicPartition, Code]:
+    """Return an error code for each partition on whose topic the client may not perform the operation."""
+    denials = await paced(lambda key: access.denial(operation, TOPIC, key[0]), keys)
+    return {key: denial.error_code for key, denial in zip(keys, denials, strict=True) if denial}
+
+
 class GroupApis:
     """Handlers for the group and offset commit APIs. Only the classic group protocol is supported."""
 
@@ -78,6 +86,8 @@ class GroupApis:
         if request.body["key_type"] != _GROUP_KEY:
             other = KafkaError(Code.INVALID_REQUEST, "this broker supports only classic consumer groups")
             return failed | (transactions_refused() if request.body["key_type"] == _TRANSACTION_KEY else other).fields()
+        if denial := request.access.denial(Operation.DESCRIBE, GROUP, key):
+            return failed | denial.fields()
         reachable_brokers(cluster, request.listener)
         if (topic := cluster.topics.get(OFFSETS_TOPIC)) is None or not topic.partitions:
             if topic is None:
@@ -96,7 +106,8 @@ class GroupApis:
 
     # --- membership ---
 
-    async def _group(self, group_id: str) -> Group:
+    async def _group(self, access: Access, group_id: str) -> Group:
+        access.check(Operation.READ, GROUP, group_id)
         if not group_id:
             raise KafkaError(Code.INVALID_GROUP_ID)
         return (await self._coordinators.of(group_id)).group(group_id)
@@ -104,6 +115,7 @@ class GroupApis:
     @_top_level_error
     async def join_group(self, request: Request[wire.JoinGroupRequest]) -> Message:
         body, config = request.body, self._config
+        request.access.check(Operation.READ, GROUP, body["group_id"])
         if not 0 < len(body["group_id"]) <= MAX_GROUP_ID:
             raise KafkaError(Code.INVALID_GROUP_ID)
         if not config.group_min_session_timeout_ms <= body["session_timeout_ms"] <= config.group_max_session_timeout_ms:
@@ -120,23 +132,25 @@ class GroupApis:
 
     @_top_level_error
     async def sync_group(self, request: Request[wire.SyncGroupRequest]) -> Message:
-        response = (await self._group(request.body["group_id"])).sync(request.body)
+        response = (await self._group(request.access, request.body["group_id"])).sync(request.body)
         return response if isinstance(response, dict) else await response
 
     @_top_level_error
     async def heartbeat(self, request: Request[wire.HeartbeatRequest]) -> Message:
-        (await self._group(request.body["group_id"])).heartbeat(request.body)
+        (await self._group(request.access, request.body["group_id"])).heartbeat(request.body)
         return {}
 
     @_top_level_error
     async def leave_group(self, request: Request[wire.LeaveGroupRequest]) -> Message:
-        group = await self._group(request.body["group_id"])
+        group = await self._group(request.access, request.body["group_id"])
         if request.version < _FIRST_VERSION_WITH_BATCHED_LEAVE:
             group.leave(request.body["member_id"], None)
 
         async def leave(member: wire.MemberIdentity) -> Message:
             try:
-                (await self._group(request.body["group_id"])).leave(member["member_id"], member["group_instance_id"])
+                (await self._group(request.access, request.body["group_id"])).leave(
+                    member["member_id"], member["group_instance_id"]
+                )
             except KafkaError as error:
                 if error.error_code not in (Code.UNKNOWN_MEMBER_ID, Code.FENCED_INSTANCE_ID):
                     raise
@@ -155,12 +169,14 @@ class GroupApis:
         group_id, topics, codes = request.body["group_id"], request.body["topics"], dict[TopicPartition, Code]()
         wanted = {(topic["name"], each["partition_index"]): each for topic in topics for each in topic["partitions"]}
         try:
+            request.access.check(Operation.READ, GROUP, group_id)
             if len(group_id) > MAX_GROUP_ID:
                 raise KafkaError(Code.INVALID_GROUP_ID)
-            if unknown := await self._unknown(wanted):
+            codes = await _denied(request.access, Operation.READ, wanted)
+            if unknown := await self._unknown([key for key in wanted if key not in codes]):
                 await self._cluster.catalog.adopt(list(dict.fromkeys(name for name, _ in unknown)))
                 await self._cluster.refresh()
-                codes = await self._unknown(wanted)
+                codes = await self._unknown(wanted) | codes
             if any(each["committed_leader_epoch"] > self._cluster.epoch for each in wanted.values()):
                 await self._cluster.leader_epoch.synchronise()
             if known := {key: each for key, each in wanted.items() if key not in codes}:
@@ -217,15 +233,17 @@ class GroupApis:
 
     async def offset_fetch(self, request: Request[wire.OffsetFetchRequest]) -> Message:
         if request.version < _FIRST_VERSION_WITH_BATCHED_FETCH:
-            return await self._offsets(request.body)
+            return await self._offsets(request.access, request.body)
         groups = {each["group_id"]: each for each in request.body["groups"]}
-        return {"groups": await gather_paced(self._offsets, groups.values(), 1)}
+        return {"groups": await gather_paced(partial(self._offsets, request.access), groups.values(), 1)}
 
-    async def _offsets(self, body: wire.OffsetFetchRequest | wire.OffsetFetchRequestGroup) -> Message:
+    async def _offsets(self, access: Access, body: wire.OffsetFetchRequest | wire.OffsetFetchRequestGroup) -> Message:
         group_id, topics = body["group_id"], body["topics"]
         wanted = [(topic["name"], index) for topic in topics or () for index in topic["partition_indexes"]]
         none: Message = {"committed_offset": -1}
         try:
+            access.check(Operation.DESCRIBE, GROUP, group_id)
+            denied = await _denied(access, Operation.DESCRIBE, wanted)
             coordinator = await self._coordinators.of(group_id)
             await coordinator.confirm()
             group = coordinator.stored.get(group_id, StoredGroup())
@@ -233,8 +251,12 @@ class GroupApis:
             await coordinator.durable()
             if not all(self._is_valid(key, committed) for key, committed in offsets.items()):
                 await self._cluster.refresh()  # an offset that only looks void would reset the consumer
-            results = dict.fromkeys(wanted, none)
-            for key in sorted(offsets) if topics is None else list(results):
+            results = dict.fromkeys(wanted, none) | {key: none | {"error_code": code} for key, code in denied.items()}
+            if topics is None:
+                keys = [key for key in sorted(offsets) if access.allows(Operation.DESCRIBE, TOPIC, key[0])]
+            else:
+                keys = [key for key in results if key not in denied]
+            for key in keys:
                 if key in offsets and self._is_valid(key, offsets[key]):
                     results[key] = await self._fetched_offset(key, offsets[key], key in with_epoch)
         except BookKeeperError as error:
@@ -259,7 +281,8 @@ class GroupApis:
     async def offset_delete(self, request: Request[wire.OffsetDeleteRequest]) -> Message:
         group_id, topics = request.body["group_id"], request.body["topics"]
         wanted = {(topic["name"], each["partition_index"]): None for topic in topics for each in topic["partitions"]}
-        codes = await self._unknown(wanted)
+        request.access.check(Operation.DELETE, GROUP, group_id)
+        codes = await self._unknown(wanted) | await _denied(request.access, Operation.READ, wanted)
         coordinator = await self._existing(group_id)
         if (subscribed := coordinator.group(group_id).subscriptions()) is None:
             raise KafkaError(Code.NON_EMPTY_GROUP)
@@ -279,7 +302,7 @@ class GroupApis:
     async def list_groups(self, request: Request[wire.ListGroupsRequest]) -> Message:
         states = {each.lower() for each in request.body["states_filter"]}
         types = {each.lower() for each in request.body["types_filter"]}
-        found = []
+        found, sees_all = [], request.access.allows(Operation.DESCRIBE, CLUSTER)
         for coordinator in list(self._coordinators.open.values()):
             await asyncio.sleep(0)
             try:
@@ -287,6 +310,8 @@ class GroupApis:
             except KafkaError:
                 raise KafkaError(Code.COORDINATOR_LOAD_IN_PROGRESS) from None
             for name in filter(coordinator.exists, coordinator.stored | coordinator.groups):
+                if not (sees_all or request.access.allows(Operation.DESCRIBE, GROUP, name)):
+                    continue
                 group = coordinator.group(name)
                 if (not states or group.state.lower() in states) and (not types or "classic" in types):
                     found.append({"group_id": name, "group_type": "classic", **_summary(group)})
@@ -294,9 +319,13 @@ class GroupApis:
 
     async def describe_groups(self, request: Request[wire.DescribeGroupsRequest]) -> Message:
         async def describe(group_id: str) -> Message:
+            request.access.check(Operation.DESCRIBE, GROUP, group_id)
+            result: Message = {}
+            if request.body["include_authorized_operations"]:
+                result["authorized_operations"] = request.access.authorized_operations(GROUP, group_id)
             coordinator = await self._coordinators.of(group_id)
             if not coordinator.exists(group_id):
-                return {"group_state": "Dead"}
+                return result | {"group_state": "Dead"}
             group = coordinator.group(group_id)
             stable = group.state is GroupState.STABLE
             members = [
@@ -310,12 +339,13 @@ class GroupApis:
                 }
                 for member in group.members.values()
             ]
-            return {**_summary(group), "protocol_data": group.protocol if stable else "", "members": members}
+            return result | {**_summary(group), "protocol_data": group.protocol if stable else "", "members": members}
 
         return {"groups": await _for_groups(request.body["groups"], describe)}
 
     async def delete_groups(self, request: Request[wire.DeleteGroupsRequest]) -> Message:
         async def delete(group_id: str) -> Message:
+            request.access.check(Operation.DELETE, GROUP, group_id)
             coordinator = await self._existing(group_id)
             if coordinator.group(group_id).members:
                 raise KafkaError(Code.NON_EMPTY_GROUP)

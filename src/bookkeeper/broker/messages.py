@@ -15,6 +15,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 from kafka.protocol import admin, consumer, metadata, producer, sasl
 
 from . import codec
+from .authorizer import Access
 from .pacing import run_paced
 
 Message = dict[str, Any]
@@ -139,6 +140,7 @@ class Request(Generic[Body]):
     client_id: str
     client_host: str
     listener: str
+    access: Access
 
 
 def subscribed_topics(protocol_type: str, subscription: bytes) -> set[str] | None:

@@ -28,7 +28,7 @@ async def serve_metrics(broker: Broker) -> AsyncIterator[Endpoint]:
 
     async def metrics(_request: Request) -> Reply:
         out = Exposition(windows)
-        for export in (_cluster, _clients, _partitions, _groups):
+        for export in (_cluster, _clients, _authorization, _partitions, _groups):
             export(broker, out)
         process_metrics(runtime.files, started_ms, out)
         return Reply(200, out.page().encode(), METRICS)
@@ -78,6 +78,13 @@ def _clients(broker: Broker, out: Exposition) -> None:
     out.gauge("broker_memory_bytes", broker.cache.used, {"pool": "tail_cache"})
     for path, expiry_ms in expiries(filter(None, [service.tls])).items():
         out.gauge("tls_certificate_expiry_timestamp_seconds", expiry_ms // 1000, {"file": path})
+
+
+def _authorization(broker: Broker, out: Exposition) -> None:
+    if broker.authorizer.enabled:
+        out.gauge("broker_acls", len(broker.authorizer.acls or ()))
+    for (kind, operation), count in broker.authorizer.denials.items():
+        out.counter("broker_denials_total", count, {"resource": kind.label, "operation": operation.label})
 
 
 def _partitions(broker: Broker, out: Exposition) -> None:

@@ -7,7 +7,9 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 
 from ..errors import BookKeeperError
+from ..streams.topics.acls import Operation, ResourceType
 from . import wire
+from .authorizer import TOPIC
 from .batches import Decompressor, ProducedBatch, parse_batch
 from .connection import Reply
 from .errors import CloseConnection, Code, KafkaError, kafka_error, transactions_refused
@@ -25,10 +27,11 @@ BATCH_WORK, RECORD_WORK = 8192, 64
 class _Produce:
     """A Produce request in flight. It responds once every partition has a result."""
 
-    __slots__ = ("body", "failure", "outstanding", "reply", "size", "topics")
+    __slots__ = ("access", "body", "failure", "outstanding", "reply", "size", "topics")
 
-    def __init__(self, body: wire.ProduceRequest, reply: Reply) -> None:
-        self.body = body
+    def __init__(self, request: Request[wire.ProduceRequest], reply: Reply) -> None:
+        self.body = request.body
+        self.access = request.access
         self.reply = reply
         self.topics: list[Message] = []
         self.outstanding = 1
@@ -65,7 +68,7 @@ class ProducerApis:
 
     def produce(self, request: Request[wire.ProduceRequest], reply: Reply) -> Callable[[], Awaitable[None]] | None:
         """Handle Produce. For a large request, return a continuation to await before starting the next request."""
-        turns = self._turns(_Produce(request.body, reply))
+        turns = self._turns(_Produce(request, reply))
         return partial(self._take_turns, turns) if next(turns, False) else None
 
     async def _take_turns(self, turns: Iterator[bool]) -> None:
@@ -92,6 +95,7 @@ class ProducerApis:
         result, decompressor = {"index": index, "base_offset": -1}, self._decompressor
         before = decompressor.output_bytes
         try:
+            produce.access.check(Operation.WRITE, TOPIC, name)
             partition = self._partitions.get(name, index)
             self._check(produce)
             largest = self._shared.cluster.largest_record
@@ -133,10 +137,10 @@ class ProducerApis:
 
     async def init_producer_id(self, request: Request[wire.InitProducerIdRequest]) -> Message:
         try:
-            if request.body["transactional_id"] == "":
-                raise KafkaError(Code.INVALID_REQUEST)
-            if request.body["transactional_id"] is not None:
-                raise transactions_refused()
+            if (name := request.body["transactional_id"]) is not None:
+                request.access.check(Operation.WRITE, ResourceType.TRANSACTIONAL_ID, name)
+                raise transactions_refused() if name else KafkaError(Code.INVALID_REQUEST)
+            request.access.check_producer()
             return {"producer_id": await self._shared.producer_ids.next(), "producer_epoch": 0}
         except BookKeeperError as error:
             return kafka_error(error, Code.COORDINATOR_LOAD_IN_PROGRESS).fields() | {"producer_epoch": -1}

@@ -15,7 +15,9 @@ from ..runtime import TaskScope
 from ..security.tls import TlsContext
 from ..streams.namespace import Namespace
 from ..streams.topics.members import Endpoint
+from .acl_apis import AclApis
 from .admin import AdminApis
+from .authorizer import Authorizer
 from .cluster import Cluster, ProducerIds, repeat
 from .config import BrokerConfiguration, Listener
 from .connection import Connection, Handler, Service
@@ -26,6 +28,7 @@ from .log import ArchiveCursors
 from .memory import Pool, TailCache
 from .messages import VERSIONS, snake_case
 from .partition import Partitions, Shared
+from .principals import ANONYMOUS, MappingRules
 from .produce import ProducerApis
 from .retention import Retention
 from .sasl import Users
@@ -53,6 +56,7 @@ class Broker:
     def __init__(self, namespace: Namespace, config: BrokerConfiguration | None = None) -> None:
         self.config = config = config or BrokerConfiguration()
         self.runtime = runtime = namespace.context.runtime
+        self.authorizer = Authorizer(namespace, config)
         self.cluster = Cluster(namespace, config.node_id, self._cluster_changed)
         self.cache = TailCache(config.tail_cache_bytes)
         producing, sending = Pool(config.queued_max_request_bytes), Pool(config.queued_max_response_bytes)
@@ -68,13 +72,17 @@ class Broker:
         self.service = Service(
             runtime,
             config,
-            _handlers(producers, consumers, AdminApis(shared), GroupApis(shared, self.coordinators)),
+            _handlers(
+                producers, consumers, AdminApis(shared), GroupApis(shared, self.coordinators), AclApis(self.authorizer)
+            ),
             producers.produce,
             Pool(config.queued_max_request_bytes),
             producing,
             sending,
             TaskScope(runtime, "broker"),
             min(config.max_connections, max(runtime.open_files_limit() - RESERVED_FILES, RESERVED_FILES)),
+            self.authorizer,
+            MappingRules(config.ssl_principal_mapping_rules),
             TlsContext(config.tls_options(), server=True) if config.ssl_keystore_location else None,
             Users(runtime, config.sasl_users_file) if config.sasl_users_file else None,
         )
@@ -99,12 +107,15 @@ class Broker:
     async def start(self) -> None:
         """Listen and join the cluster. Raises `ConfigurationError` and the errors of the metadata store."""
         try:
+            await self.authorizer.start()
             for listener in self.config.bound():
                 await self._listen(listener)
-            await self.cluster.start(self.endpoints)
+            await self.cluster.start(self.endpoints, self.authorizer.enabled)
         except BaseException:
             await self.stop()
             raise
+        if self.authorizer.enabled:
+            self.service.tasks.spawn(repeat("watching the ACLs", self.authorizer.follow, 0.01), name="ACLs")
         self.partitions.start()
         self._retention.start()
         self.service.tasks.spawn(repeat("checking connections", self._check_connections, 1.0), name="deadlines")
@@ -139,10 +150,14 @@ class Broker:
             advertised.host or self.runtime.hostname(), advertised.port or socket.port
         )
         authenticates = listener.sasl or (listener.tls and self.config.ssl_client_auth == "required")
-        if not authenticates and not _is_loopback(listener.host):
+        if not (authenticates or self._restricts_anonymous()) and not _is_loopback(listener.host):
             log.warning(
                 "listener %s has no authentication: anyone who reaches it can read and delete topics", listener.name
             )
+
+    def _restricts_anonymous(self) -> bool:
+        is_super_user = f"User:{ANONYMOUS}" in self.authorizer.super_users
+        return self.authorizer.enabled and not (is_super_user or self.config.allow_everyone_if_no_acl_found)
 
     def _cluster_changed(self) -> None:
         self.partitions.cluster_changed()

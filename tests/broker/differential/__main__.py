@@ -14,6 +14,7 @@ from bookkeeper.testing import EmbeddedCluster
 
 from ..java import VERSION
 from ..java.server import kafka_server
+from .acls import acl_comparison
 from .compare import KAFKA_SETTINGS, OUR_SETTINGS, Comparison
 
 
@@ -43,15 +44,23 @@ if __name__ == "__main__":
     parser.add_argument("--patience", type=float, default=60, help="seconds for one step")
     parser.add_argument("--concurrent", type=int, default=8, help="sequences that run at once")
     parser.add_argument("--no-shrink", action="store_true")
+    parser.add_argument(
+        "--acls", choices=["deny", "allow"], help="start both servers with ACLs, and this default for other resources"
+    )
     options = parser.parse_args()
     logging.disable(logging.WARNING)
     with ExitStack() as stack:
-        if ":" not in (kafka := options.kafka):
-            directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-            kafka = stack.enter_context(kafka_server(directory, KAFKA_SETTINGS, kafka))
-        if not (ours := options.broker):
-            ours = stack.enter_context(EmbeddedCluster(1, brokers=1, broker_settings=OUR_SETTINGS)).bootstrap_servers
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        if options.acls:
+            servers = acl_comparison(directory, options.kafka, options.patience, options.acls == "allow")
+            comparisons = [stack.enter_context(servers)]
+        else:
+            if ":" not in (kafka := options.kafka):
+                kafka = stack.enter_context(kafka_server(directory, KAFKA_SETTINGS, kafka))
+            if not (ours := options.broker):
+                cluster = EmbeddedCluster(1, brokers=1, broker_settings=OUR_SETTINGS)
+                ours = stack.enter_context(cluster).bootstrap_servers
+            comparisons = [Comparison(ours, kafka, options.patience) for _ in range(options.concurrent)]
         gc.freeze()
         seeds = iter(range(options.first, options.first + options.seeds))
-        comparisons = [Comparison(ours, kafka, options.patience) for _ in range(options.concurrent)]
         sys.exit(asyncio.run(compare(comparisons, seeds, not options.no_shrink)))

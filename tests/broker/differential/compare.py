@@ -1,6 +1,7 @@
 """Compares the results of two servers, and shrinks a sequence on which they differ."""
 
 import asyncio
+import re
 import uuid
 from collections import Counter
 from typing import NamedTuple
@@ -81,6 +82,9 @@ class Comparison:
         prefix = uuid.uuid4().hex[:8]
         return [Session(each, prefix, bool(at), self.patience, self.barrier) for at, each in enumerate(self.addresses)]
 
+    def generate(self, seed):
+        return generate(seed, self.versions)
+
     async def prepare(self):
         offers = []
         for session in self.sessions():
@@ -101,6 +105,7 @@ class Comparison:
             for step in [*steps, STORED]:
                 results = await asyncio.gather(*(session.run(step) for session in sessions))
                 self.counts["steps"] += 1
+                self.counts["denied"] += bool(re.search(r"'error_code': (29|30|31)\b", str(results[1])))
                 if {"error_code": "TimeoutError"} in results:
                     return Difference(step, "/timeout", *results)
                 diverged = False
@@ -140,7 +145,7 @@ class Comparison:
 
     async def check(self, seed, shrink=True):
         """Return a report if the servers differ."""
-        steps = generate(seed, self.versions)
+        steps = self.generate(seed)
         if (found := await self.run(steps)) is None:
             return None
         if shrink:

@@ -47,14 +47,14 @@ class Step(NamedTuple):
 
 def generate(seed, versions, length=30):
     """`versions` lists the versions to choose from for each API."""
-    generator = _Generator(seed, versions)
+    generator = Generator(seed, versions)
     frequent = ["Produce"] * 9 + ["Fetch", "JoinGroup", "OffsetCommit"] * 4 + ["ListOffsets", "SyncGroup"] * 2
     first = {"topics": [{"name": "@t", "num_partitions": 2, "replication_factor": 1}], "timeout_ms": LONG}
     apis = generator.choices([*versions, *frequent], k=length)
     return [Step("CreateTopics", 7, first, "change"), *map(generator.step, apis)]
 
 
-class _Generator(random.Random):
+class Generator(random.Random):
     """Has a method for each API, which returns a body, or a body and a script."""
 
     def __init__(self, seed, versions):

@@ -11,17 +11,18 @@ from . import VERSION, command
 
 
 @contextlib.contextmanager
-def kafka_server(directory, settings=(), version=VERSION):
-    """Yield `HOST:PORT` once it serves."""
+def kafka_server(directory, settings=(), version=VERSION, listeners=()):
+    """Yield `HOST:PORT` of its plaintext listener once it serves. `listeners` are further ones."""
     address, controller = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    advertised = ",".join([f"PLAINTEXT://{address}", *listeners])
     settings = {
         "process.roles": "broker,controller",
         "node.id": 1,
         "controller.quorum.voters": f"1@{controller}",
         "controller.quorum.append.linger.ms": 0,
         "controller.listener.names": "CONTROLLER",
-        "listeners": f"PLAINTEXT://{address},CONTROLLER://{controller}",
-        "advertised.listeners": f"PLAINTEXT://{address}",
+        "listeners": f"{advertised},CONTROLLER://{controller}",
+        "advertised.listeners": advertised,
         "log.dirs": directory / "kafka",
         "log.initial.task.delay.ms": 0,
         "log.cleaner.enable": "false",

@@ -11,6 +11,7 @@ from ...doctor.picture import EXAMPLES
 from ...errors import BookKeeperError
 from ...streams.namespace import Namespace
 from ...streams.topics import Lag, StoredGroup, Topic, Topics, groups_lag, read_brokers, read_groups
+from ...streams.topics.acls import Acls
 from ...streams.topics.groups import TopicPartition
 from ...streams.topics.topic import NO_LEADER, OFFSETS_TOPIC, Origin, State
 from ..output import counted, text_of
@@ -29,13 +30,14 @@ async def topic_findings(namespace: Namespace, max_lag: int) -> list[Finding]:
     """Check a namespace's topics and consumer groups. Raises `MetadataError`."""
     catalog, path = Topics(namespace), namespace.path
     if not (topics := await catalog.stored()):
-        return []
+        return await _unenforced_acls(namespace)
     brokers = await read_brokers(namespace)
     if brokers and any(topic.offline(brokers) for topic in topics.values()):
         await asyncio.sleep(ASSIGNMENT_SECONDS)
         topics, brokers = await catalog.stored(), await read_brokers(namespace)
     found = [*_offline(path, topics.values(), brokers), *_states(path, topics.values())]
     found += await _missing(namespace, catalog, topics.values())
+    found += await _unenforced_acls(namespace)
     try:
         async with asyncio.timeout(LAG_TIMEOUT_SECONDS):
             groups = await read_groups(namespace)
@@ -118,6 +120,16 @@ async def _missing(namespace: Namespace, catalog: Topics, topics: Collection[Top
             f"and {_command('stream policy STREAM --codec kv1', namespace.path)}, or delete the topic",
         )
     ]
+
+
+async def _unenforced_acls(namespace: Namespace) -> list[Finding]:
+    brokers, acls = await read_brokers(namespace), await Acls(namespace).read()
+    unprotected = [node.address for node in brokers.values() if not node.acls]
+    if not unprotected or not (acls or len(unprotected) < len(brokers)):
+        return []
+    what = f"{namespace.path} uses ACLs, but these brokers let every client do everything: {examples(unprotected)}"
+    advice = "restart them with authorizer.class.name=StandardAuthorizer"
+    return [Finding("acls-not-enforced", Severity.WARNING, what, advice)]
 
 
 def _lagging(

@@ -37,6 +37,8 @@ class Node(NamedTuple):
     """Its ephemeral record."""
     level: int = 0
     """0 for release 0.2.0, which has its own leader epoch and cannot read entries above 1 MiB; else 1."""
+    acls: bool = False
+    """Whether it enforces ACLs."""
 
     @property
     def address(self) -> str:
@@ -44,7 +46,8 @@ class Node(NamedTuple):
         return str(next(iter(self.endpoints.values())))
 
     def encode(self) -> bytes:
-        return json.dumps({"v": 1, "id": self.id, "endpoints": self.endpoints, "level": self.level}).encode()
+        record = {"v": 1, "id": self.id, "endpoints": self.endpoints, "level": self.level, "acls": self.acls}
+        return json.dumps(record).encode()
 
 
 def age_rank(path: str) -> str:
@@ -98,6 +101,6 @@ def _decode(data: bytes, path: str) -> Node:
     try:
         record = json.loads(data)
         endpoints = {name: Endpoint(*each) for name, each in record["endpoints"].items()}
-        return Node(record["id"], endpoints, path, record.get("level", 0))
+        return Node(record["id"], endpoints, path, record.get("level", 0), record.get("acls", False))
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise StreamMetadataError(f"cannot read the broker registration {path}: {error!r}") from None

@@ -1,0 +1,102 @@
+"""The APIs that list, create and delete ACLs. Any broker serves them."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+
+from ..errors import BookKeeperError
+from ..streams.topics.acls import Acl, AclFilter, InvalidAclError, Operation, PatternType, Permission, ResourceType
+from . import wire
+from .authorizer import CLUSTER, Access, Authorizer
+from .errors import Code, KafkaError, kafka_error
+from .messages import Message, Request
+from .pacing import paced
+
+log = logging.getLogger(__name__)
+
+_ANY = 1
+"""In a filter, the code that matches every value of an enumeration."""
+
+_SUCCESS: Message = {"error_message": None}
+
+
+class AclApis:
+    """Handlers for the ACL APIs. This broker applies a change before it responds, and the others soon after."""
+
+    def __init__(self, authorizer: Authorizer) -> None:
+        self._authorizer = authorizer
+
+    def _check(self, access: Access, operation: Operation) -> None:
+        if not self._authorizer.enabled:
+            raise KafkaError(Code.SECURITY_DISABLED, "this broker enforces no ACLs: set authorizer.class.name")
+        access.check(operation, CLUSTER)
+
+    async def describe_acls(self, request: Request[wire.DescribeAclsRequest]) -> Message:
+        try:
+            self._check(request.access, Operation.DESCRIBE)
+            acls = _filter(request.body).select(await self._authorizer.refresh())
+        except BookKeeperError as error:
+            return _failure(error)
+        resources: dict[object, list[Message]] = {}
+        for acl in acls:
+            resources.setdefault((acl.resource_type, acl.resource_name, acl.pattern_type), []).append(acl._asdict())
+        return _SUCCESS | {"resources": [entries[0] | {"acls": entries} for entries in resources.values()]}
+
+    async def create_acls(self, request: Request[wire.CreateAclsRequest]) -> Message:
+        valid: list[Acl] = []
+
+        def validate(each: wire.AclCreation) -> Message:
+            resource = each["resource_type"], each["resource_name"], each["resource_pattern_type"]
+            try:
+                valid.append(
+                    Acl.from_codes(
+                        each["principal"], each["operation"], *resource, each["permission_type"], each["host"]
+                    )
+                )
+            except InvalidAclError as error:
+                return KafkaError(Code.INVALID_REQUEST, str(error)).fields()
+            return _SUCCESS
+
+        try:
+            self._check(request.access, Operation.ALTER)
+            results = await paced(validate, request.body["creations"])
+            await self._authorizer.store.add(valid)
+            await self._apply(request.access, "added", valid)
+        except BookKeeperError as error:
+            results = [_failure(error)] * len(request.body["creations"])
+        return {"results": results}
+
+    async def delete_acls(self, request: Request[wire.DeleteAclsRequest]) -> Message:
+        try:
+            self._check(request.access, Operation.ALTER)
+            removed = await self._authorizer.store.remove(await paced(_filter, request.body["filters"]))
+            await self._apply(request.access, "removed", (acl for acls in removed for acl in acls))
+        except BookKeeperError as error:
+            return {"filter_results": [_failure(error)] * len(request.body["filters"])}
+        matches = await paced(lambda acls: [_SUCCESS | acl._asdict() for acl in acls], removed)
+        return {"filter_results": [_SUCCESS | {"matching_acls": each} for each in matches]}
+
+    async def _apply(self, access: Access, action: str, acls: Iterable[Acl]) -> None:
+        """Log who made a stored change, and put it into effect on this broker."""
+        await paced(lambda acl: log.info("%r %s the ACL %s", access.principal, action, acl.labels()), acls)
+        await self._authorizer.refresh()
+
+
+def _failure(error: BookKeeperError) -> Message:
+    return kafka_error(error, Code.REQUEST_TIMED_OUT).fields()
+
+
+def _filter(given: wire.DescribeAclsRequest | wire.DeleteAclsFilter) -> AclFilter:
+    try:
+        return AclFilter(
+            given["principal_filter"],
+            None if given["operation"] == _ANY else Operation(given["operation"]),
+            None if given["resource_type_filter"] == _ANY else ResourceType(given["resource_type_filter"]),
+            given["resource_name_filter"],
+            None if given["pattern_type_filter"] == _ANY else PatternType(given["pattern_type_filter"]),
+            None if given["permission_type"] == _ANY else Permission(given["permission_type"]),
+            given["host_filter"],
+        )
+    except ValueError as error:
+        raise KafkaError(Code.INVALID_REQUEST, f"invalid ACL filter: {error}") from None

@@ -1,0 +1,184 @@
+"""The commands of `bookkeeper acl`. They use the metadata store, so they need no broker and no ACL restricts them."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Annotated
+
+import typer
+
+from ..runtime import Runtime
+from ..streams.namespace import Namespace
+from ..streams.topics import read_brokers
+from ..streams.topics.acls import (
+    CLUSTER_NAME,
+    OPERATIONS,
+    WILDCARD,
+    Acl,
+    AclFilter,
+    Acls,
+    InvalidAclError,
+    Operation,
+    PatternType,
+    Permission,
+    ResourceType,
+)
+from .options import JsonOption, grouped
+from .output import EXIT_USAGE, counted, fail, print_json, print_notice, print_table, sure
+from .stream.common import ForceOption, NamespaceOptions
+
+app = typer.Typer(no_args_is_help=True, help="Add, list and remove the ACLs that brokers enforce on Kafka clients.")
+
+
+@dataclass(frozen=True)
+class AclOptions:
+    """The options that describe new ACLs or select stored ones."""
+
+    principal: Annotated[
+        str | None, typer.Option(metavar="User:NAME", help="A SASL user or certificate subject; User:* is everyone.")
+    ] = None
+    operation: Annotated[
+        list[str] | None, typer.Option(metavar="NAME", help="Such as Read, Write, Describe or All. Repeatable.")
+    ] = None
+    topic: Annotated[list[str] | None, typer.Option(metavar="NAME", help="A topic, or * for all. Repeatable.")] = None
+    group: Annotated[list[str] | None, typer.Option(metavar="NAME", help="A group, or * for all. Repeatable.")] = None
+    on_cluster: Annotated[bool, typer.Option("--cluster", help="The cluster resource.")] = False
+    prefixed: Annotated[bool, typer.Option("--prefixed", help="The topic and group names are prefixes.")] = False
+    deny: Annotated[bool, typer.Option("--deny", help="ACLs that deny the operations.")] = False
+    host: Annotated[str | None, typer.Option(metavar="IP", help="The client's IP address.")] = None
+
+    @property
+    def permission(self) -> Permission:
+        return Permission.DENY if self.deny else Permission.ALLOW
+
+    def operations(self) -> list[Operation]:
+        known = {each.label.lower(): each for each in Operation}
+        try:
+            return [known[name.lower().replace("_", "").replace("-", "")] for name in self.operation or ()]
+        except KeyError as error:
+            fail(f"there is no operation {error}: use {_labels(Operation)}", EXIT_USAGE)
+
+    def resources(self, pattern: PatternType) -> list[tuple[ResourceType, str, PatternType]]:
+        """Return the named resources. `pattern` is their pattern type without --prefixed."""
+        named = [(ResourceType.TOPIC, name) for name in self.topic or ()]
+        named += [(ResourceType.GROUP, name) for name in self.group or ()]
+        found = [(kind, name, PatternType.PREFIXED if self.prefixed else pattern) for kind, name in named]
+        return found + [(ResourceType.CLUSTER, CLUSTER_NAME, pattern)] * self.on_cluster
+
+    def filters(self, pattern: PatternType, permission: Permission | None) -> list[AclFilter]:
+        """Return filters in which an omitted option matches everything."""
+        if self.principal is not None and ":" not in self.principal:
+            fail(f"--principal expects User:NAME, not {self.principal!r}", EXIT_USAGE)
+        return [
+            AclFilter(self.principal, operation, kind, name, pattern_type, permission, self.host)
+            for operation in self.operations() or (None,)
+            for kind, name, pattern_type in self.resources(pattern)
+            or ((None, None, PatternType.PREFIXED if self.prefixed else None),)
+        ]
+
+
+def _labels(operations: Iterable[Operation]) -> str:
+    return ", ".join(each.label for each in operations)
+
+
+def _check_effective(acl: Acl) -> None:
+    """Refuse an ACL that Kafka's API accepts although it would never match a request."""
+    kind = acl.resource_type
+    if not acl.principal.startswith("User:") or acl.principal == "User:":
+        raise InvalidAclError(f"--principal expects User:NAME, not {acl.principal!r}")
+    if acl.operation not in (valid := [*OPERATIONS[kind], Operation.ALL]):
+        raise InvalidAclError(f"a {kind.name.lower()} has no operation {acl.operation.label}: use {_labels(valid)}")
+    if WILDCARD in acl.resource_name and (acl.resource_name, acl.pattern_type) != (WILDCARD, PatternType.LITERAL):
+        raise InvalidAclError(
+            "* is a wildcard only as a whole, literal name: for a prefix, omit it and pass --prefixed"
+        )
+    try:
+        if acl.host != WILDCARD:
+            ipaddress.ip_address(acl.host)
+    except ValueError:
+        raise InvalidAclError(f"--host expects one IP address or *, not {acl.host!r}") from None
+
+
+def _print(acls: Iterable[Acl]) -> None:
+    columns = "principal", "operation", "resource", "name", "pattern", "permission", "host"
+    print_table(None, columns, [list(acl.labels().values()) for acl in acls])
+
+
+async def _warn_unless_enforced(namespace: Namespace) -> None:
+    if unprotected := [node.address for node in (await read_brokers(namespace)).values() if not node.acls]:
+        print_notice(f"ACLs are not enforced at {', '.join(unprotected)}: set authorizer.class.name on every broker")
+
+
+def _select(at: NamespaceOptions, filters: list[AclFilter]) -> list[Acl]:
+    async def work(namespace: Namespace, _: Runtime) -> frozenset[Acl]:
+        await _warn_unless_enforced(namespace)
+        return await Acls(namespace).read()
+
+    stored = at.run(work)
+    return sorted({acl for each in filters for acl in each.select(stored)})
+
+
+@app.command()
+@grouped
+def add(given: AclOptions, at: NamespaceOptions) -> None:
+    """Allow a principal each operation on each resource, or deny it with --deny. Creates the namespace if necessary.
+
+    Example: bookkeeper acl add --principal User:billing --operation Read --topic orders --group billing
+    """
+    resources, host = given.resources(PatternType.LITERAL), WILDCARD if given.host is None else given.host
+    if not (given.principal and given.operation and resources):
+        fail("pass --principal, --operation, and --topic, --group or --cluster", EXIT_USAGE)
+    try:
+        acls = [
+            Acl.from_codes(given.principal, operation, *resource, given.permission, host)
+            for operation in given.operations()
+            for resource in resources
+        ]
+        for acl in acls:
+            _check_effective(acl)
+    except InvalidAclError as error:
+        fail(str(error), EXIT_USAGE)
+
+    async def work(namespace: Namespace, _: Runtime) -> None:
+        await Acls(namespace).add(acls)
+        await _warn_unless_enforced(namespace)
+
+    target = at.target()
+    at.run(work, create=True)
+    _print(acls)
+    print_notice(f"stored {counted(len(acls), 'ACL')} in {target}")
+
+
+@app.command("list")
+@grouped
+def list_acls(given: AclOptions, at: NamespaceOptions, as_json: JsonOption = False) -> None:
+    """List the ACLs that match the options. A topic or group also matches the prefixes and wildcards that cover it.
+
+    Example: bookkeeper acl list --topic orders
+    """
+    acls = _select(at, given.filters(PatternType.MATCH, Permission.DENY if given.deny else None))
+    if as_json:
+        print_json([acl.labels() for acl in acls])
+    else:
+        _print(acls)
+
+
+@app.command()
+@grouped
+def remove(given: AclOptions, at: NamespaceOptions, force: ForceOption = False) -> None:
+    """Remove the allowing ACLs that match the options, or with --deny the denying ones. Fails if none matches.
+
+    Example: bookkeeper acl remove --principal User:billing --topic orders
+    """
+    if not (given.principal or given.resources(PatternType.LITERAL)):
+        fail("pass --principal, --topic, --group or --cluster", EXIT_USAGE)
+    target = at.target()
+    if not (acls := _select(at, given.filters(PatternType.LITERAL, given.permission))):
+        fail("no ACL matches: see `bookkeeper acl list`, and pass --prefixed or --deny if the ACL was added with it")
+    _print(acls)
+    if not force and not sure(f"Remove {counted(len(acls), 'ACL')} from {target}?"):
+        fail("nothing was changed")
+    at.run(lambda namespace, _: Acls(namespace).discard(acls))
+    print_notice(f"removed {counted(len(acls), 'ACL')} from {target}")

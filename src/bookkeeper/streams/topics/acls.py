@@ -1,0 +1,250 @@
+"""Kafka's access control lists (ACLs), and the record that stores them (spec broker §8).
+
+Only brokers enforce them. The enumerations have the values of Kafka's protocol, which are also the stored ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
+from enum import IntEnum
+from typing import NamedTuple
+
+from ...errors import NoSuchRecord, RecordChanged, StreamConflictError, StreamMetadataError
+from ...metadata.tree import Node
+from ..namespace import Namespace
+from .errors import TopicError, TopicLimitError
+from .tables import MAX_ATTEMPTS
+from .topic import DIRECTORY
+
+CLUSTER_NAME = "kafka-cluster"
+WILDCARD = "*"
+
+MAX_BYTES = 700_000
+MAX_TEXT = 1000
+"""The most characters in a resource name, principal or host."""
+MAX_MATCHES = 100_000
+"""The most ACLs that one removal reports. Overlapping filters report an ACL several times."""
+
+
+class InvalidAclError(TopicError):
+    """A field of an ACL is invalid."""
+
+
+class _Labelled(IntEnum):
+    @property
+    def label(self) -> str:
+        """The name as Kafka's manual spells it, such as `DescribeConfigs`."""
+        return self.name.title().replace("_", "")
+
+
+class ResourceType(_Labelled):
+    """The kinds of resource. ACLs for the last three are stored for Kafka's tools, but enable nothing."""
+
+    TOPIC = 2
+    GROUP = 3
+    CLUSTER = 4
+    TRANSACTIONAL_ID = 5
+    DELEGATION_TOKEN = 6
+    USER = 7
+
+
+class PatternType(_Labelled):
+    """Whether an ACL gives a resource's full name or a prefix. The literal name `*` matches every name."""
+
+    MATCH = 2
+    """Only in a filter: selects all ACLs that apply to the resource of that name."""
+    LITERAL = 3
+    PREFIXED = 4
+
+
+class Operation(_Labelled):
+    """The operations that an ACL can allow or deny."""
+
+    ALL = 2
+    READ = 3
+    WRITE = 4
+    CREATE = 5
+    DELETE = 6
+    ALTER = 7
+    DESCRIBE = 8
+    CLUSTER_ACTION = 9
+    DESCRIBE_CONFIGS = 10
+    ALTER_CONFIGS = 11
+    IDEMPOTENT_WRITE = 12
+    CREATE_TOKENS = 13
+    DESCRIBE_TOKENS = 14
+    TWO_PHASE_COMMIT = 15
+
+
+class Permission(_Labelled):
+    """The effect of an ACL. A denial overrides any ACL that allows the operation."""
+
+    DENY = 2
+    ALLOW = 3
+
+
+OPERATIONS = {
+    kind: [Operation[name] for name in names.split()]
+    for kind, names in {
+        ResourceType.TOPIC: "READ WRITE CREATE DELETE ALTER DESCRIBE DESCRIBE_CONFIGS ALTER_CONFIGS",
+        ResourceType.GROUP: "READ DELETE DESCRIBE DESCRIBE_CONFIGS ALTER_CONFIGS",
+        ResourceType.CLUSTER: "CREATE ALTER DESCRIBE CLUSTER_ACTION DESCRIBE_CONFIGS ALTER_CONFIGS IDEMPOTENT_WRITE",
+    }.items()
+}
+"""The operations that Kafka defines for each kind of resource that the broker has."""
+
+
+class Acl(NamedTuple):
+    """Allows or denies one operation on some resources to a principal, such as `User:alice`."""
+
+    principal: str
+    operation: Operation
+    resource_type: ResourceType
+    resource_name: str
+    pattern_type: PatternType = PatternType.LITERAL
+    permission_type: Permission = Permission.ALLOW
+    host: str = WILDCARD
+    """The client's IP address."""
+
+    @classmethod
+    def from_codes(
+        cls, principal: str, operation: int, kind: int, name: str, pattern: int, permission: int, host: str
+    ) -> Acl:
+        """Build and validate an ACL from the numbers of Kafka's protocol. Raises `InvalidAclError`."""
+        if not name or pattern == PatternType.MATCH:
+            raise InvalidAclError("an ACL needs a literal or prefixed resource name: use * for all resources")
+        if max(len(name), len(principal), len(host)) > MAX_TEXT:
+            raise InvalidAclError(f"a resource name, principal or host can have at most {MAX_TEXT} characters")
+        if kind == ResourceType.CLUSTER and name != CLUSTER_NAME:
+            raise InvalidAclError(f"the cluster's resource name must be {CLUSTER_NAME}")
+        if ":" not in principal:
+            raise InvalidAclError(f"the principal {principal!r} has no type: expected User:NAME")
+        try:
+            (principal + name + host).encode()  # a command line can contain bytes that are not UTF-8
+            resource = ResourceType(kind), name, PatternType(pattern)
+            return cls(principal, Operation(operation), *resource, Permission(permission), host)
+        except ValueError as error:
+            raise InvalidAclError(f"invalid ACL: {error}") from None
+
+    def applies_to(self, name: str) -> bool:
+        """Return whether the ACL's name or prefix covers a resource of its type."""
+        if self.pattern_type == PatternType.PREFIXED:
+            return name.startswith(self.resource_name)
+        return self.resource_name in (name, WILDCARD)
+
+    def labels(self) -> dict[str, str]:
+        """Return the fields as text, for output."""
+        return {name: str(getattr(value, "label", value)) for name, value in self._asdict().items()}
+
+
+class AclFilter(NamedTuple):
+    """Selects the ACLs whose fields equal those that are not None. `*` selects only ACLs that contain `*`."""
+
+    principal: str | None = None
+    operation: Operation | None = None
+    resource_type: ResourceType | None = None
+    resource_name: str | None = None
+    pattern_type: PatternType | None = None
+    permission_type: Permission | None = None
+    host: str | None = None
+
+    def select(self, acls: Iterable[Acl]) -> list[Acl]:
+        if self.pattern_type == PatternType.MATCH:
+            applying = (acl for acl in acls if self.resource_name is None or acl.applies_to(self.resource_name))
+            return self._replace(resource_name=None, pattern_type=None).select(applying)
+        for index, wanted in enumerate(self):
+            if wanted is not None:
+                acls = [acl for acl in acls if acl[index] == wanted]
+        return sorted(acls)
+
+
+class Acls:
+    """The ACLs of a namespace. Changes are atomic. Calls raise `StreamMetadataError` and `MetadataError`."""
+
+    def __init__(self, namespace: Namespace) -> None:
+        self.path = f"{namespace.path}/{DIRECTORY}/acls"
+        self._tree = namespace.context.tree
+        self._decoded = b"", frozenset[Acl]()
+        self._updating = asyncio.Lock()
+
+    async def read(self) -> frozenset[Acl]:
+        return self._decode(await self._tree.get(self.path, fresh=True))
+
+    async def add(self, acls: Iterable[Acl]) -> None:
+        """Store the ACLs that do not exist yet. Raises `InvalidAclError` and `TopicLimitError`."""
+        valid = {Acl.from_codes(*acl) for acl in acls}
+
+        async def change(stored: frozenset[Acl]) -> frozenset[Acl]:
+            return stored | valid
+
+        await self._update(change)
+
+    async def remove(self, filters: Sequence[AclFilter]) -> list[list[Acl]]:
+        """Remove the ACLs that any filter selects, and return those of each filter. Raises `TopicLimitError`."""
+        selected: list[list[Acl]] = []
+
+        async def change(stored: frozenset[Acl]) -> frozenset[Acl]:
+            selected.clear()
+            matches = 0
+            for each in filters:
+                selected.append(each.select(stored))
+                if (matches := matches + len(selected[-1])) > MAX_MATCHES:
+                    raise TopicLimitError(f"the filters have more than {MAX_MATCHES:,} matches: use fewer filters")
+                await asyncio.sleep(0)
+            return stored.difference(*selected)
+
+        await self._update(change)
+        return selected
+
+    async def discard(self, acls: Iterable[Acl]) -> None:
+        """Remove exactly these ACLs, if they exist."""
+        unwanted = set(acls)
+
+        async def change(stored: frozenset[Acl]) -> frozenset[Acl]:
+            return stored - unwanted
+
+        await self._update(change)
+
+    async def _update(self, change: Callable[[frozenset[Acl]], Awaitable[frozenset[Acl]]]) -> None:
+        async with self._updating:
+            for _ in range(MAX_ATTEMPTS):
+                old = self._decode(node := await self._tree.get(self.path, fresh=True))
+                if (new := await change(old)) == old:
+                    return
+                if node is None:
+                    await self._tree.make(self.path)
+                    continue
+                with suppress(RecordChanged, NoSuchRecord):
+                    await self._tree.write(self.path, data := _encode(new), node.version)
+                    self._decoded = data, new
+                    return
+        raise StreamConflictError("the ACLs have too many concurrent changes; try again")
+
+    def _decode(self, node: Node | None) -> frozenset[Acl]:
+        if node is None or not node.data:
+            return frozenset()
+        if node.data != self._decoded[0]:
+            try:
+                if (record := json.loads(node.data))["v"] != 1:
+                    raise ValueError(f"unknown format version {record['v']}")
+                acls = (Acl.from_codes(principal, *row) for principal, rows in record["acls"].items() for row in rows)
+                self._decoded = node.data, frozenset(acls)
+            except (ValueError, KeyError, TypeError, AttributeError, InvalidAclError) as error:
+                raise StreamMetadataError(
+                    f"cannot read the ACLs at {self.path} ({error!r}): upgrade if a newer release wrote them, or "
+                    "delete that record and add them again"
+                ) from None
+        return self._decoded[1]
+
+
+def _encode(acls: Iterable[Acl]) -> bytes:
+    rows: dict[str, list[object]] = {}
+    for acl in sorted(acls):
+        rows.setdefault(acl.principal, []).append(acl[1:])
+    data = json.dumps({"v": 1, "acls": rows}, separators=(",", ":")).encode()
+    if len(data) > MAX_BYTES:
+        raise TopicLimitError(f"the ACLs would exceed {MAX_BYTES:,} bytes: replace literal names by prefixes")
+    return data
