@@ -82,6 +82,8 @@ if TYPE_CHECKING:
     )
     from .metadata.ledger_metadata import LedgerMetadata
     from .streams.archive import ArchiveError
+    from .streams.compaction.compactor import Compacted
+    from .streams.compaction_policy import CompactionPolicy
     from .streams.errors import (
         CorruptEntryError,
         EndOfStreamError,
@@ -226,6 +228,8 @@ _PUBLIC = {
         "Visibility",
         "WritePolicy",
     ),
+    "streams.compaction.compactor": ("Compacted",),
+    "streams.compaction_policy": ("CompactionPolicy",),
     "streams.publishing.collecting": ("Collected",),
     "streams.publishing.drafts": ("SegmentDraft",),
     "streams.publishing.marker": ("PublishKey",),
@@ -277,6 +281,8 @@ __all__ = [
     "ClientError",
     "Collected",
     "Codec",
+    "Compacted",
+    "CompactionPolicy",
     "Compression",
     "ConfigurationError",
     "CorruptEntryError",

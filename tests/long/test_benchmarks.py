@@ -13,6 +13,7 @@ from bookkeeper.runtime.real import RealRuntime
 from .process import ROOT, run
 
 STANDALONE = {
+    "compaction": "--scale 0.002",
     "append_cpu": f"{shlex.quote(str(ROOT))} --pairs 1 --seconds 0.3 --only '100 B, 100'",
     "audit": "--ledgers 200",
     "bookie_add": "--batch 100 --batches 5",

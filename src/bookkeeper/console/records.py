@@ -17,7 +17,7 @@ from ..streams.reading.reader import StreamReader
 from ..streams.reading.records import Record
 from ..streams.reading.starts import CLOCK_TXIDS, StartAt, shown_time
 from ..streams.rows.values import to_json
-from ..streams.start_text import parse_start, resolved
+from ..streams.start_text import parse_start, resolved, start_before
 from ..streams.stream import Stream
 from ..streams.tags import check_position
 from .previews import formatted, preview
@@ -44,7 +44,8 @@ async def page(runtime: Runtime, namespace: Namespace, name: str, start: str, qu
     has_older = not query and await namespace.count(name, until=found[0].position if found else following) > 0
     older = None
     if has_older:
-        older = f"sequence:{max(found[0].sequence_id - PAGE_SIZE, 0)}" if found else f"last:{PAGE_SIZE}"
+        previous = await start_before(namespace, name, found[0], PAGE_SIZE) if found else None
+        older = f"last:{PAGE_SIZE}" if previous is None else f"sequence:{previous.sequence_id}"
     remaining = await namespace.count(name, following)
     return {
         "name": name,

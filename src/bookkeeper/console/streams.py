@@ -23,6 +23,7 @@ from ..streams.namespace import Namespace, StreamInfo
 from ..streams.opening import open_namespace
 from ..streams.reading.records import Record
 from ..streams.reading.starts import EARLIEST, SequenceId
+from ..streams.start_text import start_before
 from . import records
 from .monitor import Monitor
 from .previews import PREVIEW_BYTES
@@ -168,10 +169,11 @@ async def part(work: Awaitable[Any], timeout: float | None = None) -> dict[str, 
 def _segment(segment: SegmentMetadata, live: bool, offloaded: bool) -> dict[str, Any]:
     return {
         "number": segment.number,
-        "ledger": str(segment.ledger_id) if live else None,
+        "ledger": str(segment.stored_ledger_id) if live and segment.stored_ledger_id is not None else None,
+        "compacted": segment.cleaned is not None,
         "offloaded": offloaded,
         "truncation": segment.truncation.name.lower(),
-        "records": segment.records if segment.completed else None,
+        "records": segment.stored_records if segment.completed else None,
         "completed_ms": segment.completed_ms if segment.completed else None,
     }
 
@@ -207,7 +209,7 @@ async def _latest(namespace: Namespace, name: str) -> list[dict[str, Any]]:
         return []
     start: DLSN | SequenceId = DLSN(last.segment, max(0, last.entry - LATEST_RECORDS), 0)
     if last.sequence_id >= 0:
-        start = SequenceId(max(0, last.sequence_id - LATEST_RECORDS + 1))
+        start = await start_before(namespace, name, last, LATEST_RECORDS - 1)
     found: deque[Record] = deque(maxlen=LATEST_RECORDS)
     opening = namespace.open_reader(
         name, start, until=last.position.next(), tail=False, skip_truncated=True, recover_abandoned=False

@@ -53,7 +53,12 @@ def stores(segment: SegmentMetadata) -> LedgerCheck:
         maybe_java = record.digest_type is DIGEST  # whose keep-alive entries have no bound
         return record.closed and trailing >= 0 and (maybe_java or trailing <= MAX_TRAILING_CONTROLS)
 
-    return check
+    return check if segment.survivors is None else is_marked
+
+
+def is_marked(record: LedgerMetadata) -> bool:
+    """Return whether a ledger was created for a stream, and not by an application that chose the same id."""
+    return MARK in record.custom_metadata
 
 
 def is_unused(record: LedgerMetadata) -> bool:
@@ -160,6 +165,10 @@ class StreamLedgers:
             return max((await self.metadata(ledger_id)).length, 0)
         except NoSuchLedgerOnMetadataError:
             return 0
+
+    async def size_of(self, segment: SegmentMetadata) -> int:
+        """Return the bytes that a completed segment occupies now."""
+        return 0 if segment.stored_ledger_id is None else await self.size(segment.stored_ledger_id)
 
     async def delete(self, ledger_id: int, check: LedgerCheck | None = None) -> bool:
         """Delete a ledger if it exists. Returns False if it is kept because `check` refuses it."""

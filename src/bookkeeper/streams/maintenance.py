@@ -15,6 +15,7 @@ from functools import partial
 from ..errors import BookKeeperError, StreamNotFoundError
 from ..runtime import guarded
 from .abandoned import is_unattended
+from .compaction.compactor import Compacted
 from .context import NamespaceContext
 from .orphans import OrphanCollector, Orphans
 from .publishing.collecting import Collected, Collector
@@ -38,19 +39,22 @@ class Maintained:
     retained: Mapping[str, Retained] = field(default_factory=dict)
     """The results for the streams that had segments deleted."""
     failed: Mapping[str, BookKeeperError] = field(default_factory=dict)
-    """Streams that could not be recovered or purged, and why. The next round tries again."""
+    """Streams that could not be recovered, purged or compacted, and why. The next round tries again."""
     collected: Collected | None = None
     """The result of cleaning up after publishers; None if that failed."""
     recovered: Sequence[str] = ()
     """Streams in which the last records of a dead writer were made visible."""
     orphans: Orphans | None = None
     """The result of cleaning up after crashed writers; None if that failed."""
+    compacted: Mapping[str, Compacted] = field(default_factory=dict)
+    """The results for the streams that were compacted, or had replaced ledgers deleted."""
 
 
 async def maintain(context: NamespaceContext, streams: Sequence[str], orphan_grace: float) -> Maintained:
     """Run one round of maintenance over these streams. A failure in one stream does not affect the others."""
     recovered: list[str] = []
     retained: dict[str, Retained] = {}
+    compacted: dict[str, Compacted] = {}
     failed: dict[str, BookKeeperError] = {}
 
     async def recover_one(name: str) -> None:
@@ -65,13 +69,14 @@ async def maintain(context: NamespaceContext, streams: Sequence[str], orphan_gra
         await asyncio.gather(*map(recover_one, streams[start : start + RECOVERED_AT_ONCE]))
     for name in streams:
         try:
-            done = await (await Stream.load(context, name)).purge()
+            stream = await Stream.load(context, name)
+            if (done := await stream.purge()).deleted:
+                retained[name] = done
+            if (result := await stream.apply_compaction(orphan_grace=orphan_grace)).segments or result.deleted:
+                compacted[name] = result
         except BookKeeperError as error:
             log.warning("stream %s: its policy could not be applied: %s", name, error)
             failed[name] = error
-            continue
-        if done.deleted:
-            retained[name] = done
     collected: Collected | None = None
     try:
         collected = await Collector(context).collect(context.runtime.wall_ms(), lock_timeout=0)
@@ -84,7 +89,7 @@ async def maintain(context: NamespaceContext, streams: Sequence[str], orphan_gra
         orphans = await collector.collect(orphan_grace)
     except BookKeeperError as error:
         log.warning("could not clean up after crashed writers: %s", error)
-    return Maintained(len(streams), retained, failed, collected, sorted(recovered), orphans)
+    return Maintained(len(streams), retained, failed, collected, sorted(recovered), orphans, compacted)
 
 
 async def recover_abandoned(context: NamespaceContext, name: str) -> bool:
@@ -100,7 +105,7 @@ async def _is_segment(context: NamespaceContext, name: str, ledger_id: int) -> b
         state = await (await Stream.load(context, name)).segments.load()
     except StreamNotFoundError:
         return False
-    return any(segment.ledger_id == ledger_id for segment in state.segments)
+    return any(segment.stored_ledger_id == ledger_id for segment in state.segments)
 
 
 async def lead(context: NamespaceContext, round_: Callable[[], Awaitable[Maintained]], interval: float) -> None:

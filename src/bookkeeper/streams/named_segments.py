@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from ..client.reader import LedgerReader
 from ..client.writer import LedgerWriter
-from ..errors import BookKeeperError, NotOwnerError, StreamNotFoundError
+from ..errors import BookKeeperError, NoSuchLedgerOnMetadataError, NotOwnerError, StreamNotFoundError
 from ..metadata.tree import Operation, RecordTree
 from .errors import SegmentLimitError
 from .formats.segment import TAGGED, TIME_CONFIRMED, SegmentMetadata, encode_segment
@@ -141,6 +141,10 @@ class NamedSegments:
             raise StreamNotFoundError(
                 f"stream {self._name} was deleted and created again; discard its saved positions and open a new reader"
             )
+
+    async def was_compacted(self) -> bool:
+        """Return whether a compaction of the stream has ever begun."""
+        return await self._tree.get(self._paths.compaction) is not None
 
     async def check_not_emptied(self) -> None:
         """Raise `StreamNotFoundError` if a deletion in progress has removed all completed segments."""
@@ -294,13 +298,15 @@ class NamedSegments:
 
     async def open(self, segment: SegmentMetadata) -> LedgerReader:
         """Open a segment's ledger without fencing, and with fresh metadata, so that its last entries are visible."""
+        if (ledger_id := segment.stored_ledger_id) is None:
+            raise NoSuchLedgerOnMetadataError("compaction has removed all its records", ledger_id=segment.ledger_id)
         if segment.completed:
-            ledger = await self._ledgers.open(segment.ledger_id)
+            ledger = await self._ledgers.open(ledger_id)
             if ledger.closed:
                 return ledger
             await ledger.close()
-        await self._ledgers.fresh_metadata(segment.ledger_id)
-        return await self._ledgers.open(segment.ledger_id)
+        await self._ledgers.fresh_metadata(ledger_id)
+        return await self._ledgers.open(ledger_id)
 
     async def recover(self, segment: SegmentMetadata) -> LedgerReader:
         """Fence and close a segment's ledger, and open it for reading."""

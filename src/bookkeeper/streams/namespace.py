@@ -40,6 +40,7 @@ from ..errors import (
 )
 from ..metadata.tree import RecordTree
 from ..runtime.waiting.backoff import Backoff, Pauses
+from .compaction.compactor import Compacted
 from .context import NamespaceContext
 from .dlsn import DLSN
 from .formats.keyed import Codec
@@ -109,7 +110,7 @@ class StreamInfo:
     @property
     def records(self) -> int:
         """The number of records in the completed `segments`."""
-        return sum(segment.records for segment in self.segments)
+        return sum(segment.stored_records for segment in self.segments)
 
 
 class Namespace:
@@ -311,6 +312,16 @@ class Namespace:
         stream = await self._writable(name)
         return await (stream.purge() if policy is None else stream.retain(policy))
 
+    async def compact(self, name: str, *, force: bool = False) -> Compacted:
+        """Apply a stream's compaction policy once and return the result.
+
+        - `force`: compact regardless of `min_dirty_ratio`.
+
+        Only completed segments that all subscribers have read are compacted. Without a policy, this only deletes the
+        ledgers that earlier compactions replaced. Raises `StreamNotFoundError`, and the errors of reading and writing.
+        """
+        return await (await self._writable(name)).apply_compaction(force=force)
+
     async def seal(self, name: str, *, lock_timeout: float | None = 30.0) -> None:
         """Seal a stream permanently, waiting up to `lock_timeout` seconds for its writer to leave.
 
@@ -323,7 +334,7 @@ class Namespace:
                 await writer.mark_end()
 
     async def maintain(self, *, orphan_grace: float = GRACE_SECONDS) -> Maintained:
-        """Recover after dead writers, apply retention policies, and finish or clean up interrupted publishes.
+        """Recover after dead writers, apply retention and compaction, and finish or clean up interrupted publishes.
 
         - `orphan_grace`: seconds from the call that finds a crashed writer's unused ledger to the one that deletes it.
           With too short a time, a live writer can fail with `NotOwnerError`; no record is lost.

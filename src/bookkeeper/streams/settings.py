@@ -12,14 +12,15 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from ..errors import IncorrectParameterError, StreamConflictError
+from ..errors import IncorrectParameterError, StreamConflictError, Unsupported
 from ..metadata.tree import Check, Operation, RecordTree
 from .errors import SchemaError
 from .formats.keyed import Codec
 from .names.logs import Logs
 from .names.namespaces import NamespaceSettings
 from .retention.mark import load_mark
-from .retention.policies import CODEC, INHERITING, StreamPolicy, decode_policy, encode_policy
+from .retention.offloaded import OffloadIndex
+from .retention.policies import CODEC, COMPACTION, INHERITING, StreamPolicy, decode_policy, encode_policy
 from .rows.schema import SCHEMA, StreamSchema
 from .rows.types import DataType
 
@@ -71,7 +72,14 @@ class SettingsRecord:
         if sets_retention:
             encoded.pop(INHERITING, None)
         decode_policy(encoded, self._name)  # an invalid stored policy would keep every writer out
+        if policy.compaction is not None and any(
+            encoded.get(each) != found.value.get(each) for each in (CODEC, COMPACTION)
+        ):
+            await self._check_compaction(policy)
         await self._records.put(encoded, stream=self._stream, expected=found.version, guard=guard)
+
+    async def _check_compaction(self, _policy: StreamPolicy, /) -> None:
+        raise IncorrectParameterError("compaction cannot be a namespace's default: enable it for each stream")
 
 
 class StreamSettings(SettingsRecord):
@@ -100,6 +108,19 @@ class StreamSettings(SettingsRecord):
     async def keyed(self) -> bool:
         """Return whether the stream's records have keys (codec kv1), even if the rest of the policy is invalid."""
         return bool((await self._records.effective(self._name)).get(CODEC) == Codec.KV1)
+
+    async def _check_compaction(self, policy: StreamPolicy) -> None:
+        defaults = await SettingsRecord(self._tree, self._paths.namespace).own()
+        if (policy.codec or defaults.get(CODEC)) != Codec.KV1:
+            raise IncorrectParameterError(f"stream {self._name} can be compacted only with the codec kv1 (--codec kv1)")
+        await self.check_compactable()
+
+    async def check_compactable(self) -> None:
+        """Raise `Unsupported` if the stream has offloaded segments, whose files would keep removed values."""
+        if await OffloadIndex(self._tree, self._paths).load():
+            raise Unsupported(
+                f"stream {self._name} cannot be compacted: it has offloaded segments; truncate them first"
+            )
 
     async def require_keyed(self) -> None:
         """Enable record keys (codec kv1) if they are off. Raises `IncorrectParameterError` if segments prevent that."""

@@ -12,7 +12,10 @@ from ..units import parse_duration
 from .dlsn import DLSN
 from .errors import SegmentFormatError, StreamEmptyError
 from .namespace import Namespace
+from .reading.queries import sequence_id_before
+from .reading.records import Record
 from .reading.starts import EARLIEST, LATEST, SequenceId, StartAt, TxId
+from .stream import Stream
 
 FORMS = "earliest, latest, last:N, an age such as '1h ago', time:ISO-TIME, sequence:N, txid:N or SEGMENT/ENTRY/SLOT"
 
@@ -65,4 +68,9 @@ async def resolved(namespace: Namespace, name: str, start: StartAt | Last) -> St
         raise IncorrectParameterError(
             f"stream {name} has old segments without sequence ids: start at a time or position"
         )
-    return SequenceId(last.sequence_id + 1 - start.count)
+    return await start_before(namespace, name, last, start.count - 1)
+
+
+async def start_before(namespace: Namespace, name: str, record: Record, count: int) -> SequenceId:
+    """Return the start from which a reader gets `count` records before this one, or all if there are fewer."""
+    return SequenceId(await sequence_id_before((await Stream.load(namespace.context, name)).history, record, count))

@@ -12,25 +12,30 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
-from ..errors import NotOwnerError, StreamNotFoundError, Unsupported
-from ..metadata.tree import Listing
+from ..errors import NotOwnerError, StreamMetadataError, StreamNotFoundError, Unsupported
+from ..metadata.tree import Create, Listing
 from .abandoned import Abandoned
+from .compaction.compactor import MEMORY, Compacted, Compactor
+from .compaction.ledgers import Leftovers, list_leftovers
+from .compaction.source import Pause
+from .compaction_policy import CompactionPolicy
 from .context import NamespaceContext
 from .dlsn import DLSN
 from .formats.keyed import Codec
-from .formats.segment import decode_segment
+from .formats.segment import NO_LEDGER, decode_segment
 from .ledgers import LedgerCheck, is_unused, stores
 from .named_segments import NamedSegments
 from .names.lock import LogLock
 from .names.logs import LogRecords, Logs
 from .names.namespaces import NamespaceSettings
+from .orphans import GRACE_SECONDS
 from .policy import WritePolicy
 from .reading.history import Catalog, History
 from .recovery import recover_stream
 from .retention.choice import RetentionMode, RetentionPolicy
 from .retention.mark import read_mark
 from .retention.offloaded import OffloadIndex
-from .retention.policies import StreamPolicy
+from .retention.policies import COMPACTION, StreamPolicy
 from .retention.truncation import Retained, Truncation
 from .tags import check_position
 from .writer import StreamWriter, open_writer
@@ -63,6 +68,7 @@ class Stream:
             self.segments.check_identity,
             self.segments.check_not_emptied,
             self.settings.schema,
+            self.segments.was_compacted,
         )
         self.history = History(self.segments, self.catalog)
         self._logs = logs
@@ -123,9 +129,11 @@ class Stream:
         store = self.segments.owned(lock, self.context.ledgers_for(stored))
         store.new_status, store.windowed, lock.validate = status, True, store.check_unchanged
         runtime, keyed = self.context.runtime, stored.codec is Codec.KV1
-        return await open_writer(
+        writer = await open_writer(
             runtime, store, policy(stored), keyed=keyed, schema=schema, reopen_timeout=reopen_timeout, lock=lock
         )
+        writer.core.needs_keys = keyed and stored.compaction is not None
+        return writer
 
     async def recover(self, lock_timeout: float | None, *, drop_missing: bool = False) -> None:
         """Take the lock and complete the segments that a failed writer left open."""
@@ -146,24 +154,79 @@ class Stream:
         """Delete the stream with its ledgers and settings, and release `lock`. Raises `LockError` if it is in use."""
         context = self.context
         checks: dict[int, LedgerCheck] = {}
+        leftovers = Leftovers(context.tree, self.paths, context.ledgers)
 
         def ledger_of(data: bytes) -> int:
             segment = decode_segment(data)
-            checks[segment.ledger_id] = stores(segment)
-            return segment.ledger_id
+            ledger_id = segment.ledger_id if segment.survivors is None else segment.survivors.ledger_id
+            checks[ledger_id] = stores(segment)
+            return ledger_id
+
+        async def delete_ledger(ledger_id: int) -> None:
+            if ledger_id != NO_LEDGER:
+                await context.ledgers.delete(ledger_id, checks.get(ledger_id, is_unused))
+
+        async def clear(life: int) -> None:
+            await self.offloads.clear(life)
+            await leftovers.clear(self.segments.check_identity)
 
         try:
             (await self._logs.load(self.name)).check_life(self.records.life)
+            if await self.may_be_compacted():
+                await leftovers.fence(lock.member.path)
             await self._logs.delete(
                 self.name,
                 lock.member,
                 ledger_of=ledger_of,
-                delete_ledger=lambda ledger_id: context.ledgers.delete(ledger_id, checks.get(ledger_id, is_unused)),
-                before=self.offloads.clear,
+                delete_ledger=delete_ledger,
+                before=clear,
                 also=await NamespaceSettings(context.tree, context.path).removal(self.name),
             )
         finally:
             await lock.release()
+
+    async def may_be_compacted(self) -> bool:
+        """Return whether the stream has a compaction policy, or was compacted under an earlier one."""
+        with suppress(StreamMetadataError):  # a stream with a damaged policy can still be deleted
+            return await self.segments.was_compacted() or COMPACTION in await self.settings.own()
+        return True
+
+    # --- compaction ---
+
+    async def compact(
+        self,
+        policy: CompactionPolicy | None,
+        in_force: Callable[[], Awaitable[bool]] | None = None,
+        *,
+        memory: int = MEMORY,
+        pause: Pause | None = None,
+        orphan_grace: float = GRACE_SECONDS,
+        force: bool = False,
+    ) -> Compacted:
+        """Compact a keyed stream if the policy says so, and delete the ledgers whose grace period has ended.
+
+        - `in_force`: called before each change. If it returns False, the policy has changed, and nothing is done.
+        - `memory`: the bytes for keys. With more keys, the stream is read several times.
+        - `pause`: awaited after each small step, with the bytes read. Default: yield to the event loop.
+        - `orphan_grace`: seconds without a sign of life after which another compaction counts as crashed.
+        - `force`: ignore `min_dirty_ratio`.
+        """
+        self.context.check_writable()
+        if policy is not None and not await self.settings.keyed():
+            policy = None
+        if policy is not None and policy.max_lag is not None:
+            await self._complete_expired(policy.max_lag)
+        compactor = Compactor(self.context, self.records, self.history, in_force, memory, pause)
+        return await compactor.run(policy, orphan_grace, force=force)
+
+    async def apply_compaction(self, *, orphan_grace: float = GRACE_SECONDS, force: bool = False) -> Compacted:
+        """Apply the stored compaction policy once."""
+        stored = (await self.settings.own_policy()).compaction
+
+        async def in_force() -> bool:
+            return (await self.settings.own_policy()).compaction == stored
+
+        return await self.compact(stored, in_force, orphan_grace=orphan_grace, force=force)
 
     # --- truncation and retention ---
 
@@ -227,6 +290,13 @@ async def rename_stream(context: NamespaceContext, old: str, new: str, lock_time
     try:
         if await OffloadIndex(context.tree, source).load():
             raise Unsupported(f"stream {old} cannot be renamed: it has segments offloaded to Parquet files")
+        paths = [each.path for each in await list_leftovers(context.tree, source)]
+        nodes = zip(paths, await context.tree.get_many(paths), strict=True)
+        if not context.tree.limits.hold(4 * [Create(path, node.data) for path, node in nodes if node is not None]):
+            raise Unsupported(  # the last transaction moves them, together with the stream's other records
+                f"stream {old} cannot be renamed yet: compaction has replaced too many ledgers; wait for its grace "
+                "period or lower it, and run `bookkeeper stream maintain`"
+            )
         settings = await NamespaceSettings(context.tree, context.path).move(source.name, target.name)
         await context.logs.rename(old, new, lock.member, settings)
     finally:

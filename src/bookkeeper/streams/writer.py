@@ -15,7 +15,7 @@ from types import TracebackType
 from typing import Self
 
 from ..client.arguments import Payload, check_payloads
-from ..errors import NotOwnerError
+from ..errors import IncorrectParameterError, NotOwnerError
 from ..runtime.api import Runtime
 from .accumulator import BATCH_BYTES, BATCH_RECORDS, Accumulator, Action, Batch, Positions, TxidSequence
 from .arguments import (
@@ -30,7 +30,7 @@ from .arguments import (
 )
 from .dlsn import DLSN
 from .errors import SchemaError
-from .formats.keyed import KeyedRecord
+from .formats.keyed import KeyedRecord, key_of
 from .formats.segment import NO_TXID
 from .names.lock import LogLock
 from .ownership import LossCallback, Ownership
@@ -53,6 +53,8 @@ class WriterCore:
     schema: StreamSchema | None
     failure_raised: bool = False
     """Whether a caller has seen the writer's failure, so that `close` need not raise it."""
+    needs_keys: bool = False
+    """Whether the stream is compacted, so that a record without a key would stay for ever."""
 
     def check(self) -> None:
         """Raise if the writer accepts no more records."""
@@ -65,9 +67,13 @@ class WriterCore:
 
         Any other record would fail every typed read: readers rely on schema versions being stored before the segments
         that use them.
+        Raises `IncorrectParameterError` for a record without a key if the stream is compacted.
         """
-        assert self.schema is not None
         data = checked_payload(payload)
+        if self.needs_keys and key_of(data) is None:
+            raise IncorrectParameterError("the stream is compacted, so every record needs a key")
+        if self.schema is None:
+            return data
         value = KeyedRecord.decode(data).value if self.keyed else data
         if value is not None and not self.schema.recognises(value):
             raise SchemaError(
@@ -203,7 +209,7 @@ class StreamWriter:
         and the record may or may not be in the stream.
         """
         data = checked_record(payload, key, headers, timestamp, self.core.keyed)
-        if self.core.schema is not None:
+        if self.core.schema is not None or self.core.needs_keys:
             self.core.checked_row(data)
         return (await self._write(Batch([data], checked_txid(txid)))).first
 
@@ -223,7 +229,7 @@ class StreamWriter:
         Raises as `append`. A batch is not atomic: if the writer fails, its first records may be in the stream.
         """
         copied, wanted = checked_batch(payloads, txid, txids, as_sets)
-        if self.core.schema is not None:
+        if self.core.schema is not None or self.core.needs_keys:
             copied = list(map(self.core.checked_row, copied))
         return await self._write(Batch(copied, wanted, as_sets=as_sets)) if copied else Positions(())
 
@@ -245,7 +251,7 @@ class StreamWriter:
         """
         self.core.check()
         data = checked_record(payload, key, headers, timestamp, self.core.keyed)
-        if self.core.schema is not None:
+        if self.core.schema is not None or self.core.needs_keys:
             self.core.checked_row(data)
         return self._queue.add_record(data, None if txid is None else checked_txid(txid))
 
@@ -261,7 +267,7 @@ class StreamWriter:
         """Like `append_nowait`, but wait for capacity instead of raising `BackpressureError`."""
         self.core.check()
         data = checked_record(payload, key, headers, timestamp, self.core.keyed)
-        if self.core.schema is not None:
+        if self.core.schema is not None or self.core.needs_keys:
             self.core.checked_row(data)
         if self._queue.has_capacity(len(data) or 1):
             return self._queue.add_record(data, checked_txid(txid))
@@ -288,7 +294,9 @@ class StreamWriter:
                 if not count % BATCH_RECORDS:
                     await asyncio.sleep(0)
         else:
-            checked = checked_payload if self.core.schema is None else self.core.checked_row
+            checked = (
+                checked_payload if self.core.schema is None and not self.core.needs_keys else self.core.checked_row
+            )
             for chunk in chunks(payloads, checked, BATCH_RECORDS, min(BATCH_BYTES, self.core.policy.pending_bytes)):
                 self.core.check()
                 await self._queue.add_batch(batch := Batch(chunk))

@@ -39,6 +39,7 @@ from ..streams.arguments import (
     checked_record,
     checked_txid,
 )
+from ..streams.compaction.compactor import Compacted
 from ..streams.dlsn import DLSN
 from ..streams.errors import StreamClosedError
 from ..streams.formats.keyed import Codec
@@ -211,7 +212,7 @@ class Namespace(ClosedAtExit, Blocking):
         return self._call(self._namespace.recover_abandoned(name), timeout)
 
     def maintain(self, *, orphan_grace: float = GRACE_SECONDS, timeout: float | None = None) -> Maintained:
-        """Recover after dead writers, apply retention policies, and finish or clean up interrupted publishes."""
+        """Recover after dead writers, apply retention and compaction, and finish or clean up interrupted publishes."""
         return self._call(self._namespace.maintain(orphan_grace=orphan_grace), timeout)
 
     def run_maintenance(
@@ -229,6 +230,10 @@ class Namespace(ClosedAtExit, Blocking):
     def purge(self, name: str, policy: RetentionPolicy | None = None, *, timeout: float | None = None) -> Retained:
         """Apply a retention policy once and return the result."""
         return self._call(self._namespace.purge(name, policy), timeout)
+
+    def compact(self, name: str, *, force: bool = False, timeout: float | None = None) -> Compacted:
+        """Apply a stream's compaction policy once and return the result."""
+        return self._call(self._namespace.compact(name, force=force), timeout)
 
     def seal(self, name: str, *, lock_timeout: float | None = 30.0, timeout: float | None = None) -> None:
         """Seal a stream permanently, waiting up to `lock_timeout` seconds for its writer to leave."""
@@ -579,7 +584,7 @@ class StreamWriter(Blocking):
     ) -> DLSN:
         """Append a record, wait for its acknowledgement, and return its position."""
         data = checked_record(payload, key, headers, timestamp, self._writer.core.keyed)
-        if self._writer.core.schema is not None:
+        if self._writer.core.schema is not None or self._writer.core.needs_keys:
             self._writer.core.checked_row(data)
         return self._write(_RecordPost(self._queue, [data], checked_txid(txid)), Deadline(timeout)).first
 
@@ -594,7 +599,7 @@ class StreamWriter(Blocking):
     ) -> Positions:
         """Append consecutive records, wait until all are acknowledged, and return their positions."""
         copied, wanted = checked_batch(payloads, txid, txids, as_sets)
-        if self._writer.core.schema is not None:
+        if self._writer.core.schema is not None or self._writer.core.needs_keys:
             copied = list(map(self._writer.core.checked_row, copied))
         if not copied:
             return Positions(())
@@ -641,7 +646,11 @@ class StreamWriter(Blocking):
         count = 0
         last: Post | None = None
         new_post, deadline = partial(_RecordPost, self._queue), partial(Deadline, timeout)
-        checked = checked_payload if self._writer.core.schema is None else self._writer.core.checked_row
+        checked = (
+            checked_payload
+            if self._writer.core.schema is None and not self._writer.core.needs_keys
+            else self._writer.core.checked_row
+        )
         for post in self._queue.post_all(payloads, checked, new_post, deadline):
             count += 0 if last is None else last.entries  # final only once the next post exists
             last = post
@@ -678,7 +687,7 @@ class StreamWriter(Blocking):
         self._queue.unreported.clear()
 
     def _single(self, data: bytes, txid: int | None) -> Post:
-        if self._writer.core.schema is not None:
+        if self._writer.core.schema is not None or self._writer.core.needs_keys:
             self._writer.core.checked_row(data)
         post = _RecordPost(self._queue, data, checked_txid(txid))
         post.cancellable = False

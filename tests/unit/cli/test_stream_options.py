@@ -129,3 +129,16 @@ def test_type_checkers_see_no_catch_all_attribute():
     assert "__getattr__" not in {getattr(node, "name", None) for node in tree.body}
     with pytest.raises(AttributeError):
         bookkeeper.conect  # noqa: B018
+
+
+def test_a_stream_is_compacted_once_it_has_the_policy(stream):
+    stream("append", "a", "--create", "--keys", lines=b"x\t1\ny\t2\nz\t3\nz\t4\n")
+    assert "no compaction policy" in " ".join(stream("compact", "a", code=1).output.split())
+    assert "compaction.grace" in stream("policy", "a", "--compact", "--compaction-grace", "0").stdout
+    assert "removed 1 record, deleted 1 replaced ledger" in stream("maintain").stdout
+    stream("append", "a", "--keys", lines=b"x\t5\n")
+    stream("compact", "a")
+    assert stream("read", "a", "--keys").stdout == "y\t2\nz\t4\nx\t5\n"
+    assert "compacted" in stream("info", "a").stdout
+    stream("verify", "a")
+    assert "compaction" not in stream("policy", "a", "--no-compact").stdout

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from bookkeeper import Replication, open_namespace
+from bookkeeper import Codec, CompactionPolicy, KeyedRecord, Replication, StreamPolicy, open_namespace
 from bookkeeper.console import records
 from bookkeeper.console.previews import formatted
 from tests.support.browser import chromium
@@ -75,6 +75,20 @@ async def test_paging_starts_and_search(monitored, namespace, writer, monkeypatc
     summary = await view(f"{url}stream?name=a")
     assert (summary["count"], summary["writes"]) == ({"value": 60}, "writing")
     assert (await writer.append(b"not fenced", key=None)).segment == 1
+
+
+async def test_pages_of_a_compacted_stream_are_full(monitored, namespace):
+    async with namespace.open_writer("a", create=True, keyed=True) as writer:
+        await writer.append_batch([KeyedRecord(b"v", b"%d" % (n // 2)).encode() for n in range(120)])
+    await namespace.set_policy(StreamPolicy(codec=Codec.KV1, compaction=CompactionPolicy(grace=0)), "a")
+    await namespace.compact("a")
+    url, start = f"{await monitored.console()}api/", ""
+    for first in (71, 21):
+        data = await view(f"{url}records?name=a&from={start}")
+        assert [int(record["sequence"]) for record in data["records"]] == list(range(first, first + 50, 2))
+        start = data["older"]
+    [segment] = (await view(f"{url}stream?name=a"))["segments"]
+    assert (segment["records"], segment["compacted"]) == (60, True)
 
 
 async def test_typed_rows_and_undecodable_records(monitored, namespace):

@@ -26,6 +26,7 @@ COMMANDS: dict[str, Callable[..., None]] = {
     "truncate": manage.truncate,
     "policy": policy.policy,
     "purge": manage.purge,
+    "compact": manage.compact,
     "maintain": check.maintain,
     "recover": manage.recover,
     "seal": manage.seal,

@@ -26,7 +26,7 @@ from ..output import (
     text_of,
 )
 from ..session import stoppable
-from .common import NamespaceOptions
+from .common import NamespaceOptions, compaction_json, compaction_text, ledger_text
 
 
 @grouped
@@ -52,7 +52,7 @@ def verify(
             None,
             ["stream", "segment", "ledger", "records", "payload bytes", ""],
             [
-                (name, str(each.segment.number), str(each.segment.ledger_id), each.records, each.bytes, _state(each))
+                (name, str(each.segment.number), ledger_text(each.segment), each.records, each.bytes, _state(each))
                 for name, segments in found.items()
                 for each in segments
             ],
@@ -90,7 +90,7 @@ def _described(name: str, checked: CheckedSegment) -> dict[str, object]:
     return {
         "stream": name,
         "segment": checked.segment.number,
-        "ledger": checked.segment.ledger_id,
+        "ledger": checked.segment.stored_ledger_id,
         "records": checked.records,
         "bytes": checked.bytes,
         "state": _state(checked),
@@ -114,7 +114,7 @@ def maintain(
     create: Annotated[bool, typer.Option("--create", help="Create the namespace if it does not exist.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Apply the retention policies of all streams, and clean up after dead writers and publishers."""
+    """Apply the retention and compaction policies of all streams, and clean up after dead writers and publishers."""
     target = at.target()
 
     async def work(namespace: Namespace, _: Runtime) -> Maintained | int:
@@ -139,6 +139,8 @@ def _print_maintained(done: Maintained, target: str, as_json: bool) -> None:
     if as_json:
         failed = {name: text_of(error) for name, error in done.failed.items()}
         counts = {"streams": done.streams, "deleted": deleted, "failed": failed, "collected_ledgers": ledgers}
+        if done.compacted:
+            counts["compacted"] = {name: compaction_json(each) for name, each in done.compacted.items()}
         print_json(counts | {"recovered": list(done.recovered), "orphans": asdict(orphans)})
     else:
         for name in done.recovered:
@@ -146,6 +148,8 @@ def _print_maintained(done: Maintained, target: str, as_json: bool) -> None:
         for name, segments in deleted.items():
             numbers = ", ".join(map(str, segments))
             print_line(f"{name}: deleted segments {numbers}")
+        for name, result in done.compacted.items():
+            print_line(f"{name}: {compaction_text(result)}")
         for ids, fate in (
             (orphans.deleted, "deleted"),
             (orphans.waiting, "left for a later run"),

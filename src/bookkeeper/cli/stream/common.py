@@ -11,12 +11,14 @@ import typer
 
 from ...errors import NamespaceNotBoundError
 from ...runtime import Runtime
+from ...streams.compaction.compactor import Compacted
 from ...streams.dlsn import DLSN
 from ...streams.errors import SegmentFormatError
+from ...streams.formats.segment import SegmentMetadata
 from ...streams.namespace import Namespace
 from ...streams.opening import open_namespace
 from ..options import DEFAULT_NAMESPACE, NamespaceOption
-from ..output import EXIT_USAGE, activity, execute, fail, print_notice
+from ..output import EXIT_USAGE, activity, counted, execute, fail, print_notice
 from ..session import Access, open_session
 from ..settings import ClusterOptions
 
@@ -78,6 +80,25 @@ async def announce_wait(namespace: Namespace, name: str, seconds: float = 30.0) 
     owner = await context.new_lock(context.logs.paths(name).lock).owner()
     if owner is not None and seconds:
         print_notice(f"waiting up to {seconds:g} s for {owner}, which is writing to {name}")
+
+
+def ledger_text(segment: SegmentMetadata) -> str:
+    """Return the id of the ledger that holds a segment, or nothing if compaction has emptied it."""
+    return "" if segment.stored_ledger_id is None else str(segment.stored_ledger_id)
+
+
+def compaction_text(done: Compacted) -> str:
+    """Summarise a compaction in one line."""
+    return (
+        f"compacted {counted(done.segments, 'segment')}, removed {counted(done.removed, 'record')}, deleted "
+        f"{counted(len(done.deleted), 'replaced ledger')}"
+    )
+
+
+def compaction_json(done: Compacted) -> dict[str, object]:
+    """Summarise a compaction for `--json`."""
+    sizes = {"bytes_read": done.bytes_read, "bytes_written": done.bytes_written}
+    return {"segments": done.segments, "removed": done.removed, **sizes, "deleted_ledgers": list(done.deleted)}
 
 
 def parse_position(text: str) -> DLSN:

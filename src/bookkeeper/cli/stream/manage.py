@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 from typing import Annotated
 
 import typer
 
+from ...errors import IncorrectParameterError
 from ...runtime import Runtime
+from ...streams.compaction.compactor import Compacted
 from ...streams.dlsn import DLSN, position_text
 from ...streams.formats.segment import SegmentMetadata
 from ...streams.namespace import Namespace, StreamInfo
@@ -17,7 +20,16 @@ from ...streams.rows.schema import StreamSchema
 from ...streams.stream import Stream
 from ..options import JsonOption, grouped
 from ..output import counted, date_text, fail, print_json, print_line, print_notice, print_table, sure
-from .common import ForceOption, NamespaceOptions, StreamName, announce_wait, parse_position
+from .common import (
+    ForceOption,
+    NamespaceOptions,
+    StreamName,
+    announce_wait,
+    compaction_json,
+    compaction_text,
+    ledger_text,
+    parse_position,
+)
 from .topic_guards import refuse_partition, refuse_topic
 
 
@@ -122,9 +134,10 @@ def info(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) ->
 def _describe(segment: SegmentMetadata) -> dict[str, object]:
     return {
         "number": segment.number,
-        "ledger": segment.ledger_id,
+        "ledger": segment.stored_ledger_id,
         "completed": segment.completed,
-        "records": segment.records,
+        "records": segment.stored_records,
+        **({} if segment.cleaned is None else {"original_records": segment.records}),
         "first_txid": segment.first_txid,
         "last_txid": segment.last_txid,
         "truncation": segment.truncation.name.lower(),
@@ -132,13 +145,13 @@ def _describe(segment: SegmentMetadata) -> dict[str, object]:
 
 
 def _row(segment: SegmentMetadata) -> tuple[object, ...]:
-    state = "completed" if segment.completed else "being written"
+    state = "compacted" if segment.cleaned else "completed" if segment.completed else "being written"
     cut = segment.truncation.name.lower()
     return (
         str(segment.number),
-        str(segment.ledger_id),
+        ledger_text(segment),
         state if cut == "active" else f"{state}, {cut}",
-        segment.records if segment.completed else "",
+        segment.stored_records if segment.completed else "",
         f"{segment.first_txid} to {segment.last_txid}" if segment.completed else f"from {segment.first_txid}",
         date_text(segment.completed_ms) if segment.completed else "",
     )
@@ -183,6 +196,28 @@ def purge(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) -
     _print_retained(
         name, at.target(), at.run(lambda namespace, _: namespace.purge(name), doing=f"purging {name}"), as_json
     )
+
+
+@grouped
+def compact(name: StreamName, at: NamespaceOptions, as_json: JsonOption = False) -> None:
+    """Compact a stream now, however little has changed. Enable compaction with `stream policy --compact` first.
+
+    The open segment, records within the minimum lag and those that a subscriber has not read are left as they are.
+    """
+    target = at.describe(name)
+
+    async def work(namespace: Namespace, _: Runtime) -> Compacted:
+        stream = await Stream.load(namespace.context, name)
+        if (await stream.settings.own_policy()).compaction is None:
+            command = f"bookkeeper stream policy {shlex.quote(name)} --compact"
+            raise IncorrectParameterError(f"stream {name} has no compaction policy; set one with `{command}`")
+        return await stream.apply_compaction(force=True)
+
+    done = at.run(work, doing=f"compacting {name}")
+    if as_json:
+        print_json({"stream": name, **compaction_json(done)})
+    else:
+        print_notice(f"{target}: {compaction_text(done)}")
 
 
 def _print_retained(name: str, target: str, done: Retained, as_json: bool) -> None:

@@ -13,6 +13,7 @@ import typer
 from ...client.placement.groups import ALL, BookieGroups
 from ...errors import ConfigurationError, IncorrectParameterError
 from ...runtime import Runtime
+from ...streams.compaction_policy import CompactionPolicy
 from ...streams.formats.codec import Compression
 from ...streams.formats.keyed import Codec
 from ...streams.ledgers import Replication
@@ -22,6 +23,7 @@ from ...streams.retention.choice import RetentionMode, RetentionPolicy
 from ...streams.retention.policies import StreamPolicy, encode_policy
 from ...streams.stream import Stream
 from ...streams.topics import Topics
+from ...streams.topics.members import exclude_old_brokers
 from ...units import parse_duration, parse_size
 from ..options import JsonOption, duration_option, grouped, size_option
 from ..output import EXIT_USAGE, fail, print_json, print_notice, print_table
@@ -84,6 +86,26 @@ class Changes:
     secondary: Annotated[
         str | None, typer.Option("--secondary-groups", help="Groups to use when --groups has too few bookies, or ''.")
     ] = None
+    compact: Annotated[
+        bool | None, typer.Option("--compact/--no-compact", help="Keep only the last record of each key.")
+    ] = None
+    min_lag: Annotated[
+        float | None, duration_option("--min-lag", help="Seconds for which a record is not compacted.")
+    ] = None
+    max_lag: Annotated[
+        str | None, typer.Option("--max-lag", metavar="TIME", help="Compact older records at any ratio, or none.")
+    ] = None
+    min_dirty_ratio: Annotated[
+        float | None,
+        typer.Option("--min-dirty-ratio", min=0, max=1, help="Compact once this share of the bytes is new."),
+    ] = None
+    delete_retention: Annotated[
+        float | None, duration_option("--delete-retention", help="Seconds that compaction keeps a tombstone.")
+    ] = None
+    grace: Annotated[
+        float | None,
+        duration_option("--compaction-grace", help="Seconds to keep replaced ledgers for metadata backups."),
+    ] = None
 
     def values(self) -> dict[str, Any]:
         given = {name: value for name, value in vars(self).items() if value is not None}
@@ -102,6 +124,7 @@ def _parse_count(text: str) -> int:
 
 PARSERS: dict[str, Callable[[str], float]] = {
     "max_age": parse_duration,
+    "max_lag": parse_duration,
     "roll_age": parse_duration,
     "max_bytes": parse_size,
     "roll_bytes": parse_size,
@@ -126,10 +149,10 @@ def policy(
     reset: Annotated[bool, typer.Option("--reset", help="First remove the stored policy, except the codec.")] = False,
     as_json: JsonOption = False,
 ) -> None:
-    """Show or change retention, rolling, batching, replication, placement and codec.
+    """Show or change retention, compaction, rolling, batching, replication, placement and codec.
 
     Setting --max-age or --max-bytes turns automatic retention on unless it is explicit. `stream maintain` applies
-    retention. Writers read the policy when they open.
+    retention and compaction. Writers read the policy when they open.
     """
     if (name is None) != default:
         fail("name a stream, or pass --default for the namespace's default policy", EXIT_USAGE)
@@ -146,8 +169,11 @@ def policy(
             await _check_groups(namespace, [*values.get("primary", ()), *values.get("secondary", ())])
             if sets_retention := any(each.name in values for each in fields(RetentionPolicy)):
                 own = await _with_topic_limits(namespace, name, own)
+            before = own.compaction
             own = _changed(StreamPolicy(codec=own.codec) if reset else own, inherited, values)
             namespace.context.check_writable()
+            if name is not None and own.compaction != before:
+                await _check_compaction(namespace, name, own)
             await settings.set_policy(own, sets_retention=sets_retention)
             print_notice(f"changed the policy of {target}")
         return _over(await _with_topic_limits(namespace, name, own), inherited)
@@ -221,4 +247,25 @@ def _changed(own: StreamPolicy, inherited: StreamPolicy, values: Mapping[str, An
             groups["placement"] = replace(own.placement or inherited.placement or BookieGroups(ALL), **given)
         except IncorrectParameterError as error:
             raise ConfigurationError(f"invalid --groups or --secondary-groups: {error}") from None
-    return replace(own, **groups)
+    return replace(own, **groups, compaction=_changed_compaction(own.compaction, values))
+
+
+def _changed_compaction(current: CompactionPolicy | None, values: Mapping[str, Any]) -> CompactionPolicy | None:
+    given = {each.name: values[each.name] for each in fields(CompactionPolicy) if each.name in values}
+    if values.get("compact", current is not None):
+        return replace(current or CompactionPolicy(), **given)
+    if given:
+        raise ConfigurationError("compaction is off, so its settings have no effect; add --compact")
+    return None
+
+
+async def _check_compaction(namespace: Namespace, name: str, policy: StreamPolicy) -> None:
+    """Refuse a change of compaction that a broker would undo, or that a running one could not read."""
+    stream = namespace.context.logs.paths(name).name
+    topic = (await Topics(namespace).stored()).get(stream.partition("/")[0])
+    if topic is not None and not topic.adopted and stream in topic.streams:
+        raise ConfigurationError(
+            f"{name} is a partition of topic {topic.name}, whose cleanup.policy controls compaction"
+        )
+    if policy.compaction is not None:
+        await exclude_old_brokers(namespace, "compaction")

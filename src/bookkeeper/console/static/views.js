@@ -256,8 +256,8 @@ const stream = (data, parameters) => [
   card("Segments", "Newest first", table(data.segments, [
     ["Segment", (s) => s.number],
     ["Ledger", (s) => s.ledger && link(s.ledger, "ledger", { id: s.ledger })],
-    ["State", (s) => [s.records == null ? "open" : "completed", TRUNCATION[s.truncation], s.offloaded && "offloaded"]
-      .filter(Boolean).map((state) => [badge(state), " "])],
+    ["State", (s) => [s.records == null ? "open" : "completed", TRUNCATION[s.truncation], s.offloaded && "offloaded",
+      s.compacted && "compacted"].filter(Boolean).map((state) => [badge(state), " "])],
     ["Records", (s) => number(s.records), "number"],
     ["Completed", (s) => date(s.completed_ms), "number"],
   ])),

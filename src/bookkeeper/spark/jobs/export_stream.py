@@ -20,6 +20,7 @@ import pyarrow.parquet as pq
 from pyspark.sql import SparkSession
 
 from ...streams.rows.types import leaves
+from ...streams.topics.offsets import stream_offsets
 from ..errors import ExportError, OptionError, plain_errors
 from ..files import make_directory, open_files, publish, sync_file
 from ..session import namespace_session
@@ -41,7 +42,7 @@ class StreamExport:
         if fixed := sorted({"columns", "rowmode"} & given.keys()):
             raise OptionError(f"a stream export has fixed columns, and does not take the option {fixed[0]}")
         reads, self.stream = StreamOptions.parse(given, streaming=False, typed=True).reads, given["stream"]
-        self.output = Output(output)
+        self.output, self._reads = Output(output), reads
         with namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout) as here:
             namespace = here.client
             self.identity = {
@@ -87,6 +88,17 @@ class StreamExport:
                     "stream to another output"
                 )
 
+    def lost(self, missing: int, expected: int, first: int) -> int:
+        """Return how many of the `missing` sequence ids were lost, and not removed by compaction.
+
+        The export should start at the sequence id `expected`, and its first record has the id `first`.
+        """
+        reads = self._reads
+        with namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout) as here:
+            if all(each.survivors is None for each in here.run(here.client.info(self.stream)).segments):
+                return missing
+            return max(min(here.run(stream_offsets(here.client, self.stream)).start, first) - expected, 0)
+
     def _leftovers(self, resume: bool) -> list[str]:
         names = sorted(self.output.unlisted(resume))
         if foreign := [name for name in names if not _PART.fullmatch(name)]:
@@ -113,6 +125,8 @@ def _export(spark: SparkSession, plan: StreamExport, compression: str) -> Export
     counts = {name: sum(file[key] for file in files) for name, key in totals.items()}
     first, end = (plan.start or files[0]["first"], files[-1]["last"] + 1) if files else (plan.start, plan.start)
     lost = 0 if plan.identity["where"] else end - first - counts["rows"]
+    if lost > 0:
+        lost = plan.lost(lost, first, files[0]["first"])
     if lost < 0 or (lost and plan.contiguous):
         raise ExportError(
             f"{plan.stream}: read {counts['rows']:,} records between the sequence ids {first} and {end - 1}. If the "

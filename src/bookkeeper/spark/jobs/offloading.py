@@ -9,6 +9,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import closing, nullcontext, suppress
@@ -27,8 +28,9 @@ from ...streams.dlsn import DLSN, LOWER_BOUND
 from ...streams.formats.keyed import Codec
 from ...streams.formats.segment import SegmentMetadata, Truncation
 from ...streams.namespace import Namespace
-from ...streams.retention.offloaded import Offloaded
+from ...streams.retention.offloaded import Offloaded, compacted_error
 from ...streams.rows.schema import StreamSchema
+from ...streams.stream import Stream
 from ..archive.segment_file import archive, file_name, verify, with_rows
 from ..bounds import ALL
 from ..errors import ArchiveError, plain_errors
@@ -41,6 +43,8 @@ from ..streaming.records import RecordBatches
 from ..streaming.stream_options import StreamOptions
 from .offload_plan import deletion, wanted
 from .running import Counter, OnProgress, spark_errors, spark_job, watched
+
+log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -217,8 +221,17 @@ async def _plan(namespace: Namespace, job: OffloadJob, runtime: Runtime) -> list
     names = list(options.logs)
     if options.pattern is not None:
         names = [name async for name in namespace.list(recursive=True) if options.reads_stream(name)]
+    if compacted := [name for name in names if await _is_compacted(namespace, name)]:
+        if options.pattern is None:
+            raise compacted_error(compacted[0])
+        log.warning("compacted streams are not offloaded: %s", ", ".join(compacted))
+        names = [name for name in names if name not in compacted]
     completed_before = runtime.wall_ms() - int(job.older_than * 1000)
     return [await _plan_stream(namespace, job, name, completed_before) for name in names]
+
+
+async def _is_compacted(namespace: Namespace, name: str) -> bool:
+    return await (await Stream.load(namespace.context, name)).may_be_compacted()
 
 
 async def _plan_stream(namespace: Namespace, job: OffloadJob, name: str, completed_before: int) -> StreamPlan:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from pyspark.sql.datasource import InputPartition
@@ -33,6 +34,8 @@ class SegmentSlice:
     """Whether the stream's codec is kv1, which gives records a key, headers and an event time."""
     tag: int | None = None
     """The ledger id that the segment's positions carry if a restored or recreated stream may reuse its number."""
+    original_ledger: int | None = None
+    """For a segment that compaction has rewritten: the id of its first ledger, which identifies it."""
 
 
 @dataclass(frozen=True)
@@ -49,3 +52,23 @@ class Partition(InputPartition):
     """For a typed read: the schemas of the streams that the batch reads."""
     times: Mapping[str, Bounds] = field(default_factory=dict)
     """By keyed stream: the range of record timestamps, in epoch milliseconds, that a batch read returns."""
+    compacted: tuple[SegmentSlice, ...] = ()
+    """Parts of segments that compaction has rewritten. The task looks up their current ledgers."""
+
+
+def pack_compacted(parts: Sequence[tuple[SegmentSlice, float]], target: int) -> Iterator[Partition]:
+    """Yield partitions of about `target` bytes, given parts of compacted segments and their estimated sizes."""
+    current: list[SegmentSlice] = []
+    total = 0.0
+    for part, size in parts:
+        assert part.stop is not None
+        entries = part.stop[0] - part.first[0]
+        count = max(min(int(size // target) + 1, entries), 1)
+        cuts = ((part.first[0] + entries * index // count, 0) for index in range(1, count))
+        for first, stop in pairwise([part.first, *cuts, part.stop]):
+            if current and total + size / count > target:
+                yield Partition(compacted=tuple(current))
+                current, total = [], 0.0
+            current.append(replace(part, first=first, stop=stop))
+            total += size / count
+    yield Partition(compacted=tuple(current))

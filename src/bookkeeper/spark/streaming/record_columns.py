@@ -34,12 +34,12 @@ class Columns:
         subscribed: bool = False,
     ) -> None:
         self._topic, self._partition = topic_partition(segment.stream) if subscribed else (segment.stream, 0)
-        wanted = (records.entries != segment.first[0]) | (records.slots >= segment.first[1])
+        wanted = _from(records, *segment.first)
         if segment.stop is not None:
-            wanted &= (records.entries != segment.stop[0]) | (records.slots < segment.stop[1])
+            wanted &= ~_from(records, *segment.stop)
         self._records = records.where(wanted)
         self._segment = segment
-        self._ledger = ledger
+        self._ledger = ledger if segment.original_ledger is None else segment.original_ledger
         self._txid_as_timestamp = txid_as_timestamp
         self.rows = len(self._records.slots)
 
@@ -99,6 +99,11 @@ class Columns:
         text.reshape(-1, _DLSN.itemsize // 3 * 4)[:, -2:] = ord("=")
         plain, tag = buffers.equal_parts(text, self.rows), self._segment.tag
         return plain if tag is None else buffers.join([plain, b"@%d" % tag], self.rows)
+
+
+def _from(records: RecordColumns, entry: int, slot: int) -> buffers.Mask:
+    """Select the records at or after an entry and slot."""
+    return np.where(records.entries == entry, records.slots >= slot, records.entries > entry)
 
 
 def _unless_restorable(payload: bytes) -> bytes | None:

@@ -21,7 +21,7 @@ from pyspark.sql.types import (
 )
 
 from ...streams.errors import CorruptEntryError
-from ...streams.formats.columns import HEADERS, decode_columns
+from ...streams.formats.columns import HEADERS, decode_block_columns, decode_columns
 from ..errors import OptionError
 from ..options import check_columns
 from ..pieces import EntryRun
@@ -90,6 +90,8 @@ class RecordBatches:
         self._max_rows = options.reads.max_batch_rows
         self._txid_as_timestamp = options.txid_as_timestamp
         self._topics = options.topics is not None
+        self.reached = (0, 0)
+        """The original entry and slot after the last record that was decoded from a compacted segment."""
         self.schema = pa.schema([pa.field(name, TYPES[name][1]) for name in self._columns])
 
     def batches(self, pieces: Iterable[EntryRun]) -> Iterator[pa.RecordBatch]:
@@ -113,7 +115,11 @@ class RecordBatches:
     def _decode(self, ledger: int, first: int, entries: Sequence[memoryview]) -> pa.RecordBatch:
         segment = self._slices[ledger]
         try:
-            records = decode_columns(entries, first, enveloped=segment.enveloped)
+            if segment.original_ledger is None:
+                records = decode_columns(entries, first, enveloped=segment.enveloped)
+            else:
+                records = decode_block_columns(entries)
+                self.reached = int(records.entries[-1]), int(records.slots[-1]) + 1
             columns = Columns(records, segment, ledger, self._txid_as_timestamp, subscribed=self._topics)
             arrays = [columns.column(name, TYPES[name][1]) for name in self._columns]
         except CorruptEntryError as error:

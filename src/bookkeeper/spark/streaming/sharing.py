@@ -15,6 +15,7 @@ from typing import NamedTuple
 from ...errors import BookKeeperError
 from ...metadata.walking import gather_bounded
 from ...streams.dlsn import DLSN
+from ...streams.formats.segment import Survivors
 from ...streams.reading.ranges import Layout, SegmentRange, Snapshot
 from ...streams.reading.seek import RangePlanner
 from ..planning import AT_ONCE
@@ -66,8 +67,7 @@ async def share_records(
         for part in parts[name]:
             if share < part.records:
                 position = await _after(name, streams[name], part, share) if shares[name] else starts[name]
-                assert starts[name] <= position
-                return min(position, ends[name])
+                return max(starts[name], min(position, ends[name]))  # compaction may have changed the counts
             share -= part.records
         return ends[name]
 
@@ -77,10 +77,12 @@ async def share_records(
 async def _count(name: str, stream: RangePlanner, start: DLSN, end: DLSN) -> list[_Unread]:
     parts, history = [], stream.history
     for each in stream.layout.between(start, end):
-        if isinstance(each.extent.source, Snapshot):
+        if isinstance(each.extent.source, Snapshot | Survivors):
             try:
-                before = await history.records_before(each.extent.segment, start)
-                parts.append(_Unread(each, await history.records_before(each.extent.segment, end) - before, before))
+                before = await history.stored_before(each.extent.segment, start)
+                parts.append(
+                    _Unread(each, max(await history.stored_before(each.extent.segment, end) - before, 0), before)
+                )
                 continue
             except BookKeeperError as error:  # the tasks retry, and decide whether data is lost
                 log.warning("%s: cannot count the unread records, so the batch size is estimated: %s", name, error)
@@ -95,7 +97,7 @@ async def _after(name: str, stream: RangePlanner, part: _Unread, records: int) -
         return layout.position(segment.number, unread.first, unread.first_slot)
     if part.before is not None:
         try:
-            return layout.position(*await stream.history.find_record(segment, part.before + records + 1))
+            return layout.position(*await stream.history.find_stored(segment, part.before + records))
         except BookKeeperError as error:
             log.warning("%s: cannot find the end of the batch, so it is estimated: %s", name, error)
     entries, slot = divmod(unread.first_slot + records, math.ceil(unread.extent.entry_records))

@@ -7,10 +7,11 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import groupby
 
 from ...errors import BookKeeperError, StreamNotFoundError
 from ...streams.dlsn import DLSN
-from ...streams.formats.segment import SegmentMetadata
+from ...streams.formats.segment import SegmentMetadata, Survivors
 from ...streams.namespace import Namespace
 from ...streams.reading.history import History
 from ...streams.reading.ranges import SegmentRange, Snapshot
@@ -27,7 +28,7 @@ from .admission import Limits
 from .changes import SourceChanges, report_loss
 from .discovery import selected_streams, wait_until_created
 from .offsets import Offset, Positions
-from .partitions import Partition, SegmentSlice
+from .partitions import Partition, SegmentSlice, pack_compacted
 from .planner import Planner
 from .sharing import share_entries, share_records
 from .starting import LATEST, AtSequenceId, AtTxid, RequestedOffsets
@@ -252,7 +253,7 @@ class StreamPlanner(Planner):
     async def _split(self, ranges: Mapping[str, Sequence[SegmentRange]]) -> list[Partition]:
         """Group the segment ranges that the option `where` does not exclude into tasks, offloaded ones first."""
         options, cluster = self._options, self._client.service_uri
-        entries: list[EntryRange] = []
+        pieces: list[EntryRange | tuple[SegmentSlice, float]] = []
         archived, slices, entry_records = [], {}, {}
         for name, of_stream in ranges.items():
             keyed = await self._streams[name].history.keyed()
@@ -263,15 +264,25 @@ class StreamPlanner(Planner):
                 ):
                     continue
                 if isinstance(source, Snapshot):
-                    entries += cut(source, ALL.within(each.first, each.last))
+                    pieces += cut(source, ALL.within(each.first, each.last))
                     slices[segment.ledger_id] = _slice(name, each, keyed)
                     entry_records[segment.ledger_id] = each.extent.entry_records
+                elif isinstance(source, Survivors):
+                    part = _slice(name, each, keyed)
+                    part = replace(part, stop=part.stop or (each.last + 1, 0), original_ledger=segment.ledger_id)
+                    pieces += [(part, each.entries * each.extent.entry_bytes)] if source.records else []
                 else:
                     archived.append(ArchivedRange.of(name, source, *each[1:]))
-        return [Partition(archived=some) for some in pack_archived(archived, options.reads.target_partition_bytes)] + [
-            Partition(some, (), cluster, {piece.ledger_id: slices[piece.ledger_id] for piece in some})
-            for some in partitioned(entries, options.reads, entry_records)
-        ]
+        target = options.reads.target_partition_bytes
+        found = [Partition(archived=some) for some in pack_archived(archived, target)]
+        for alike in (list(group) for _, group in groupby(pieces, type)):  # keeps the order of each stream
+            if entries := [piece for piece in alike if isinstance(piece, EntryRange)]:
+                for some in partitioned(entries, options.reads, entry_records):
+                    used = {piece.ledger_id: slices[piece.ledger_id] for piece in some}
+                    found.append(Partition(some, (), cluster, used))
+            else:
+                found += pack_compacted([piece for piece in alike if not isinstance(piece, EntryRange)], target)
+        return found
 
 
 def _slice(stream: str, part: SegmentRange, keyed: bool) -> SegmentSlice:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from dataclasses import replace
 
 import pyarrow as pa
 from pyspark import TaskContext
@@ -19,6 +20,7 @@ from ..reading import RangeReader, ReadStats
 from ..rows import EntryBatches
 from ..session import namespace_session, session
 from .changes import report_loss
+from .compacted_rows import CompactedReader
 from .conditions import within_times
 from .partitions import Partition, SegmentSlice
 from .records import RecordBatches
@@ -60,6 +62,11 @@ def _records(options: StreamOptions, partition: Partition) -> Iterator[pa.Record
     if partition.archived:
         yield from ArchiveReader(options).batches(partition.archived)
         return
+    compacted = CompactedReader(options)
+    if partition.compacted:
+        for part in partition.compacted:
+            yield from compacted.batches(part)
+        return
     reads, ranges, tally = options.reads, list(partition.ranges), ReadStats()
     maker, fallback = RecordBatches(options, partition.slices), _Fallback(options)
     with session(partition.cluster, reads.configuration(), reads.metadata_timeout) as connected:
@@ -68,7 +75,13 @@ def _records(options: StreamOptions, partition: Partition) -> Iterator[pa.Record
             yield from maker.batches(connected.stream(reader.pieces()))
             if ranges := reader.unread:
                 deleted = ranges.pop(0)
-                yield from ArchiveReader(options).batches(fallback.ranges(deleted, partition.slices[deleted.ledger_id]))
+                part, end = partition.slices[deleted.ledger_id], (deleted.last + 1, 0)
+                first, stop = max(part.first, (deleted.first, 0)), min(part.stop or end, end)
+                rest = replace(part, first=first, stop=stop, original_ledger=deleted.ledger_id)
+                if compacted.is_compacted(rest):
+                    yield from compacted.batches(rest)
+                else:
+                    yield from ArchiveReader(options).batches(fallback.ranges(deleted, part))
         tally.report()
 
 

@@ -64,9 +64,9 @@ def segment_row(stream: str, segment: SegmentMetadata) -> Row:
     return {
         "stream": stream,
         "segment": segment.number,
-        "ledger_id": segment.ledger_id,
+        "ledger_id": segment.stored_ledger_id,
         "state": "completed" if completed else "in progress",
-        "records": segment.records if completed else None,
+        "records": segment.stored_records if completed else None,
         "sequence_id": segment.sequence_id if completed else None,
         "first_txid": segment.first_txid,
         "last_txid": segment.last_txid if completed else None,

@@ -38,6 +38,7 @@ class RecordEncoder:
     def __init__(self, namespace: Namespace) -> None:
         self._namespace = namespace
         self._codecs: dict[str, Codec] = {}
+        self._compacted: set[str] = set()
         self.newly_keyed: set[str] = set()
         """New streams that got keyed records, and whose codec must be set to kv1 before they are read."""
         self.types: dict[str, DataType | None] = {}
@@ -57,6 +58,10 @@ class RecordEncoder:
         if codec is None:
             self.types[stream] = await check_schema(self._namespace, stream, fields.row)
             codec = self._codecs[stream] = await self._codec(stream, fields)
+            if codec is Codec.KV1 and (await self._namespace.context.settings(stream).own_policy()).compaction:
+                self._compacted.add(stream)
+        if stream in self._compacted and _lacks_keys(fields):
+            raise OptionError(f"stream {stream} is compacted, so every row needs a key that is not null")
         row = self.types[stream]
         if (row is None) != (fields.row is None):
             raise OptionError(f"stream {stream} would get both typed rows and values of rawColumn; use two streams")
@@ -79,6 +84,11 @@ class RecordEncoder:
             return codec
         self.newly_keyed.add(stream)
         return Codec.KV1
+
+
+def _lacks_keys(fields: Fields) -> bool:
+    keys = fields.keys
+    return bool(keys.array.null_count) if isinstance(keys, Column) else keys is None or None in keys
 
 
 def keyed_payloads(fields: Fields) -> Sequence[bytes]:

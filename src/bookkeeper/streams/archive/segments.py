@@ -18,7 +18,7 @@ def with_copies(live: Sequence[SegmentMetadata], copies: Mapping[int, Offloaded]
     """
     if not copies:
         return live
-    ledgers = {segment.number: segment.ledger_id for segment in live}
+    ledgers = {segment.number: segment.stored_ledger_id for segment in live}
     copied = {
         number: copy.segment
         for number, copy in copies.items()

@@ -16,6 +16,7 @@ import pyarrow as pa
 
 from ..errors import CorruptEntryError
 from . import buffers
+from .blocks import decode_addresses
 from .buffers import Int64s, Mask
 from .entry import open_entry
 from .keyed import _KEY, _NO_VALUE, _TIME, MAGIC, KeyedRecord
@@ -76,6 +77,16 @@ def decode_columns(entries: Sequence[bytes | memoryview], first: int, *, envelop
         fields["txid"].astype(np.int64)[wanted],
         buffers.slices(data, payloads, payloads + fields["length"][wanted]),
     )
+
+
+def decode_block_columns(blocks: Sequence[bytes | memoryview]) -> RecordColumns:
+    """Decode entries that compaction wrote, with the records' original addresses. Raises `CorruptEntryError`."""
+    bodies = [open_entry(memoryview(block)) for block in blocks]
+    columns = decode_columns(bodies, 0, enveloped=False)
+    heads = (bytes(body[HEADER_SIZE : leading_control_size(body)]) for body in bodies)
+    addresses = map(decode_addresses, heads, np.bincount(columns.entries, minlength=len(bodies)).tolist())
+    entries, slots = (np.concatenate(each, dtype=np.int64) for each in zip(*addresses, strict=True))
+    return columns._replace(entries=entries, slots=slots)
 
 
 def _offsets(body: bytes | memoryview) -> Int64s | list[int]:

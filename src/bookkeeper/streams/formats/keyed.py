@@ -32,6 +32,8 @@ _KNOWN = _KEY | _HEADERS | _TIME | _NO_VALUE
 _MILLISECONDS = Struct(">q")
 _HEAD = len(MAGIC) + 1
 _LONGEST_VARINT = 5
+_KEY_OFFSETS = {MAGIC + bytes((_KEY,)): _HEAD, MAGIC + bytes((_KEY | _TIME,)): _HEAD + _MILLISECONDS.size}
+_TOMBSTONES = frozenset(MAGIC + bytes((_KEY | _NO_VALUE | more,)) for more in (0, _TIME, _HEADERS, _TIME | _HEADERS))
 
 Headers = Sequence[tuple[str, bytes | None]]
 """Names, which may occur more than once, and values."""
@@ -101,6 +103,22 @@ def encode_keyed(
         parts.append(value)
     parts[0] = MAGIC + bytes((flags,))
     return b"".join(parts)
+
+
+def key_of(payload: bytes) -> bytes | None:
+    """Return a payload's key; None if it has none or is malformed."""
+    at = _KEY_OFFSETS.get(payload[:_HEAD])
+    try:
+        if at is not None and (size := payload[at]) < 128 and at + size < len(payload):
+            return payload[at + 1 : at + 1 + size]
+        return _decode(payload).key if payload.startswith(MAGIC) else None
+    except (ValueError, IndexError):
+        return None
+
+
+def is_tombstone(payload: bytes) -> bool:
+    """Return whether a payload has a key and no value."""
+    return payload[:_HEAD] in _TOMBSTONES and key_of(payload) is not None
 
 
 def _decode(payload: bytes) -> KeyedRecord:

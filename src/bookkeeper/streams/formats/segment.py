@@ -15,6 +15,9 @@ The others, by version; those in brackets are there once the segment is complete
     5     as 4, and: sequence id of the first record
 
 From version 4 on entries have envelopes (`entry`).
+
+Compaction appends `;compacted;` and the fields of `Cleaned`, then those of `Survivors` if it has rewritten the segment.
+Java and earlier releases cannot parse such a record, so they fail instead of misreading the segment.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from __future__ import annotations
 import re
 from dataclasses import dataclass, replace
 from enum import IntEnum
-from typing import Self
+from typing import NamedTuple, Self
 
 from ..dlsn import DLSN, UNTAGGED, position_type
 from ..errors import SegmentFormatError, UnsupportedVersionError
@@ -47,6 +50,9 @@ PRODUCER_STATE = 0x10
 
 MAX_RECORDS = (1 << 31) - 1
 
+NO_LEDGER = -1
+_COMPACTED = b";compacted;"
+
 _FIELDS = {1: (3, 5), 2: (4, 8), 3: (6, 10), 4: (6, 10), 5: (7, 11)}
 """The field counts of an in-progress and of a completed segment, by version."""
 _NUMBER = re.compile(r"-?[0-9]{1,19}", re.ASCII)
@@ -62,6 +68,33 @@ class Truncation(IntEnum):
     PARTLY = 1
     """Before (`min_entry`, `min_slot`)."""
     TRUNCATED = 2
+
+
+class Cleaned(NamedTuple):
+    """The state of a segment that compaction has processed."""
+
+    time_ms: int
+    """The time of its first compaction, from which its tombstones expire."""
+    tombstones: int
+    bytes: int
+    """The size of the ledger that holds it."""
+
+
+class Survivors(NamedTuple):
+    """The ledger into which compaction has copied a segment's remaining records."""
+
+    ledger_id: int
+    """`NO_LEDGER` if nothing remains."""
+    blocks: int
+    """The number of its entries that hold user records. They come first."""
+    records: int
+    entries: int
+    """The number of entries in the original ledger."""
+    first_entry: int
+    first_slot: int
+    """With `first_entry`, the original position at which the copy starts."""
+    truncated: int
+    """The number of original records before that position."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,6 +121,22 @@ class SegmentMetadata:
     min_slot: int = 0
     start_sequence_id: int = -1
     """Number of the first record in the whole stream; -1 unless known (see `sequence_id`)."""
+    cleaned: Cleaned | None = None
+    """Set once compaction has processed the segment."""
+    survivors: Survivors | None = None
+    """Set once compaction has removed records. The other fields still describe the original segment."""
+
+    @property
+    def stored_ledger_id(self) -> int | None:
+        """The ledger that holds the segment now; None if compaction has left nothing."""
+        if self.survivors is None:
+            return self.ledger_id
+        return None if self.survivors.ledger_id == NO_LEDGER else self.survivors.ledger_id
+
+    @property
+    def stored_records(self) -> int:
+        """The user records that compaction has not removed; 0 until the segment is completed."""
+        return self.records if self.survivors is None else self.survivors.records
 
     @property
     def truncation(self) -> Truncation:
@@ -188,7 +237,8 @@ def encode_segment(segment: SegmentMetadata) -> bytes:
         fields += [segment.min_entry, segment.min_slot]
     if version >= FIRST_WITH_SEQUENCE:
         fields.append(segment.start_sequence_id)
-    return ";".join(map(str, fields)).encode("ascii")
+    parts = [fields] if segment.cleaned is None else [fields, [*segment.cleaned, *(segment.survivors or ())]]
+    return _COMPACTED.join(";".join(map(str, part)).encode("ascii") for part in parts)
 
 
 def _check(segment: SegmentMetadata) -> None:
@@ -205,6 +255,7 @@ def _check(segment: SegmentMetadata) -> None:
 
 def decode_segment(data: bytes) -> SegmentMetadata:
     """Parse a segment's metadata record. Raises `SegmentFormatError`, `UnsupportedVersionError`."""
+    data, compacted, extension = data.partition(_COMPACTED)
     fields = _numbers(data)
     packed = fields[0]
     version, records = packed & 0xFF, packed >> 32
@@ -227,7 +278,15 @@ def decode_segment(data: bytes) -> SegmentMetadata:
         found |= {"min_entry": next(rest), "min_slot": next(rest)}
     if version >= FIRST_WITH_SEQUENCE:
         found["start_sequence_id"] = next(rest)
-    return SegmentMetadata(version=version, completed=completed, **found)
+    cleaned, survivors = _compaction(_numbers(extension), completed) if compacted else (None, None)
+    return SegmentMetadata(version=version, completed=completed, cleaned=cleaned, survivors=survivors, **found)
+
+
+def _compaction(fields: list[int], completed: bool) -> tuple[Cleaned, Survivors | None]:
+    size = len(Cleaned._fields)
+    if not completed or len(fields) not in (size, size + len(Survivors._fields)):
+        raise SegmentFormatError("the metadata of a compacted segment is damaged, or needs a newer client")
+    return Cleaned(*fields[:size]), Survivors(*fields[size:]) if fields[size:] else None
 
 
 def _numbers(data: bytes) -> list[int]:

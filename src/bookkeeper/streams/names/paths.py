@@ -11,6 +11,7 @@
   allocation                       a ledger for the next segment, decimal; empty: none
   reused                           exists if a segment with records was dropped and its number used again
   topic                            a random id, if a broker serves this existing stream as a topic
+  compaction                       parent of the unpublished and replaced ledgers (`compaction.ledgers`)
   subscribers/<id>                 positions of readers; created on demand
     readLock                       the subscriber's lock
 
@@ -104,6 +105,10 @@ class LogPaths:
     @property
     def topic(self) -> str:
         return f"{self.root}/topic"
+
+    @property
+    def compaction(self) -> str:
+        return f"{self.root}/compaction"
 
     @property
     def retired(self) -> str:

@@ -1,7 +1,7 @@
 """The records of a stream wherever they are stored: in ledgers, or in the files of offloaded segments.
 
 A segment's ledger is always tried first. If it fails, even halfway through, the offload index is read again and the
-read continues in the file.
+read continues in the file. If compaction has replaced the ledger, the read continues in the new one.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
+from typing import TypeVar
 
 from ...client.reader import LedgerReader
 from ...errors import BKError, StreamStateError
@@ -23,8 +24,11 @@ from ..retention.offloaded import Offloaded, OffloadIndex
 from ..rows.schema import StreamSchema
 from ..segments import SegmentStore
 from ..tags import first_unseen, has_issuer
+from .compacted import Blocks, CompactedSegment, original_entries
 from .search import decode_stored, find_in_ledger
 from .segment_list import after, retained
+
+T = TypeVar("T")
 
 Entries = AsyncGenerator[tuple[int, StoredRecords], None]
 
@@ -47,6 +51,7 @@ class Catalog:
     """For a stream that had a completed segment: raises `StreamNotFoundError` if a deletion has removed them all.
     A purge keeps the newest, and a restore that leaves none goes back to segment 1 or before it."""
     schema: Callable[[], Awaitable[StreamSchema | None]] | None = None
+    was_compacted: Callable[[], Awaitable[bool]] | None = None
 
 
 class StillOpen(Exception):
@@ -116,6 +121,45 @@ class History:
         """Return whether a segment is still part of the stream: neither truncated nor removed as empty."""
         return any(each.ledger_id == segment.ledger_id for each in retained(await self.segments()))
 
+    async def replacement(self, segment: SegmentMetadata) -> SegmentMetadata | None:
+        """Return a segment's current metadata if compaction has replaced its ledger since, else None."""
+        if self.catalog is None or self.catalog.was_compacted is None or not await self.catalog.was_compacted():
+            return None
+        for each in await self.store.listed(Focus(segment.number)):
+            if each.ledger_id == segment.ledger_id and each.survivors not in (None, segment.survivors):
+                return each
+        return None
+
+    async def _compacted(self, segment: SegmentMetadata, query: Callable[[CompactedSegment], Awaitable[T]]) -> T:
+        """Query a rewritten segment, or its next version each time that its ledger turns out to be replaced."""
+        while True:
+            try:
+                return await query(CompactedSegment(self.store, segment))
+            except BKError:
+                if (newer := await self.replacement(segment)) is None:
+                    raise
+                segment = newer
+
+    async def _continuation(self, segment: SegmentMetadata, start: DLSN) -> SegmentMetadata | None:
+        """Return the replacement in which a read can continue at `start`, unless truncation has overtaken the read."""
+        newer = await self.replacement(segment)
+        if newer is None or newer.truncation is Truncation.TRUNCATED or newer.first > max(start, segment.first):
+            return None
+        return newer
+
+    async def _survivors(self, segment: SegmentMetadata, start: DLSN) -> Blocks:
+        while True:
+            try:
+                async with aclosing(CompactedSegment(self.store, segment).blocks(start)) as blocks:
+                    async for block in blocks:
+                        start = DLSN(segment.number, block.entries[-1], block.records.slots[-1] + 1)
+                        yield block
+                return
+            except BKError:
+                if (newer := await self._continuation(segment, start)) is None:
+                    raise
+                segment = newer
+
     async def _copy(self, segment: SegmentMetadata, error: BKError) -> tuple[Runtime, Offloaded]:
         """Return the offloaded copy of a segment whose ledger failed with `error`. Without one, raise that error."""
         if self.catalog is not None:
@@ -143,13 +187,20 @@ class History:
             low, high = (middle, high) if found is not None and found[1].positions[0] <= number else (low, middle)
         return self.archived(segment, max(DLSN(segment.number, low, 0), segment.first), error)
 
-    async def entries(
+    def entries(
         self, segment: SegmentMetadata, start: DLSN, *, tail: bool, on_wait: Callable[[], None] = lambda: None
     ) -> Entries:
         """Yield a segment's entries from the one that holds `start` to the last. Raises `StillOpen`.
 
         `on_wait` is called before waiting for an entry that is not visible yet.
         """
+        if segment.survivors is not None:
+            return original_entries(self._survivors(segment, start))
+        return self._original(segment, start, tail, on_wait)
+
+    async def _original(
+        self, segment: SegmentMetadata, start: DLSN, tail: bool, on_wait: Callable[[], None]
+    ) -> Entries:
         last = -1
         try:
             async with await self.store.open(segment) as ledger:
@@ -170,16 +221,20 @@ class History:
             if not (closed or tail):
                 raise StillOpen
         except BKError as error:
-            async with aclosing(self.archived(segment, max(start, DLSN(segment.number, last + 1, 0)), error)) as rest:
-                async for archived in rest:
-                    yield archived
+            newer = await self._continuation(segment, start := max(start, DLSN(segment.number, last + 1, 0)))
+            rest = self.archived(segment, start, error) if newer is None else self.entries(newer, start, tail=False)
+            async with aclosing(rest):
+                async for each in rest:
+                    yield each
 
     async def records_before(self, segment: SegmentMetadata, position: DLSN) -> int:
-        """Count a segment's visible user records before a position. Reads at most one entry."""
+        """Count a segment's visible user records before a position, including those that compaction has removed."""
         if position <= DLSN(segment.number, 0, 0):
             return 0
         if segment.completed and position.segment > segment.number:
             return segment.records
+        if segment.survivors is not None:
+            return await self._compacted(segment, lambda each: each.records_before(position))
         try:
             async with await self.store.open(segment) as ledger:
                 end = await visible_end(ledger, segment)
@@ -188,24 +243,50 @@ class History:
                 beyond = position.segment > segment.number or position.entry >= end
                 stored = decode_stored(segment, await ledger.read_entry(end - 1 if beyond else position.entry))
         except BKError as error:
+            if newer := await self.replacement(segment):
+                return await self.records_before(newer, position)
             async with aclosing(self.archived(segment, position, error)) as entries:
                 found = await anext(entries, None)
             return segment.records if found is None else found[1].positions[0] - 1
         later = None if beyond else stored.users(position.slot)
         return later.positions[0] - 1 if later else stored.positions[-1]
 
+    async def stored_before(self, segment: SegmentMetadata, position: DLSN) -> int:
+        """Like `records_before`, without the records that compaction has removed."""
+        if segment.survivors is None:
+            return await self.records_before(segment, position)
+        return await self._compacted(segment, lambda each: each.stored_before(position))
+
+    async def find_stored(self, segment: SegmentMetadata, before: int) -> DLSN:
+        """Return the position of the record for which `stored_before` gives this count, else the segment's end."""
+        if segment.survivors is None:
+            return await self.find_record(segment, before + 1)
+        return await self._compacted(segment, lambda each: each.find_stored(before))
+
+    async def find_block(self, segment: SegmentMetadata, number: int) -> int:
+        """Return the entry of a compacted segment's new ledger that has the first record from this number on."""
+        return await CompactedSegment(self.store, segment).find_block(number)
+
     async def find_txid(self, segment: SegmentMetadata, txid: int) -> DLSN:
         """Return the position of a segment's first record with at least this transaction id, else its end."""
+        if segment.survivors is not None:
+            return await self._compacted(segment, lambda each: each.find_txid(txid))
         try:
             return await self._search(segment, lambda stored: stored.txids, txid)
         except BKError as error:
+            if newer := await self.replacement(segment):
+                return await self.find_txid(newer, txid)
             return await find_txid(*await self._copy(segment, error), txid) or segment.end
 
     async def find_record(self, segment: SegmentMetadata, number: int) -> DLSN:
         """Return the position of a segment's record with this number, counted from 1, else its end."""
+        if segment.survivors is not None:
+            return await self._compacted(segment, lambda each: each.find_record(number))
         try:
             return await self._search(segment, lambda stored: stored.positions, number)
         except BKError as error:
+            if newer := await self.replacement(segment):
+                return await self.find_record(newer, number)
             async with aclosing(await self.seek_archived(segment, number, error)) as entries:
                 async for entry, stored in entries:
                     if stored.positions[-1] >= number:

@@ -7,6 +7,7 @@ removed from the cluster. Every record stores its number in the segment, so the 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncGenerator
 from dataclasses import dataclass
 
 from ...client.reader import LedgerReader
@@ -17,6 +18,7 @@ from ...metadata.api import Mode
 from ...types import BookieId
 from ..dlsn import DLSN, position_text
 from ..errors import CorruptEntryError
+from ..formats.blocks import Block, decode_block
 from ..formats.entry import decode_entry
 from ..formats.segment import SegmentMetadata
 from .history import visible_end
@@ -85,12 +87,42 @@ async def lost_entries(
     return _lost(segment, start, DLSN(segment.number, entry, 0), before, through, reason)
 
 
+async def salvage(
+    ledger: LedgerReader, segment: SegmentMetadata, start: DLSN
+) -> AsyncGenerator[Block | LostRecords, None]:
+    """Yield a compacted segment's readable records from `start` on, and the lost ranges between them.
+
+    A search could run into a lost entry, so this reads all. Raises the error of an entry that may still be read.
+    """
+    assert segment.survivors is not None
+    members, before, is_lost = await _members(ledger), segment.survivors.truncated, False
+    reason = "no bookie has a valid copy of the records that compaction had kept of these"
+    for entry in range(segment.survivors.blocks):
+        try:
+            block = decode_block(decode_stored(segment, await ledger.read_entry(entry)))
+        except (BKError, CorruptEntryError):
+            metadata = ledger.metadata
+            is_lost = await _is_lost(Replicas(ledger._context, metadata, ledger._digest), members, segment, entry)
+            await ledger.refresh_metadata()
+            if not is_lost or ledger.metadata.ensembles != metadata.ensembles:
+                raise
+            continue
+        records = block.records
+        if is_lost and (first := DLSN(segment.number, block.entries[0], records.slots[0])) > start:
+            yield _lost(segment, start, first, before, records.positions[0] - 1, reason)
+        yield block.since(start.entry, start.slot)
+        start = max(start, DLSN(segment.number, block.entries[-1], records.slots[-1] + 1))
+        before, is_lost = records.positions[-1], False
+    if is_lost:
+        yield _lost(segment, start, start.next_segment(), before, segment.records, reason)
+
+
 def _lost(
     segment: SegmentMetadata, start: DLSN, end: DLSN, before: int | None, through: int | None, reason: str
 ) -> LostRecords:
     base, kind = segment.sequence_id, segment.position_type
     ids = None if before is None or through is None else range(base + before, base + through)
-    return LostRecords(kind(*start), kind(*end), ids, segment.ledger_id, reason)
+    return LostRecords(kind(*start), kind(*end), ids, (segment.survivors or segment).ledger_id, reason)
 
 
 async def _members(ledger: LedgerReader) -> set[BookieId]:

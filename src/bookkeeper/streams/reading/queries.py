@@ -36,7 +36,7 @@ async def last_record(store: SegmentStore, catalog: Catalog | None = None) -> Re
     segments = await history.segments()
     keyed, schema = await history.keyed(), await history.schema()
     for segment in reversed(retained(segments)):
-        if segment.completed and not segment.records:
+        if segment.completed and not segment.stored_records:
             continue
         try:
             found = await _last_entry(history, segment)
@@ -51,6 +51,14 @@ async def last_record(store: SegmentStore, catalog: Catalog | None = None) -> Re
 
 async def _last_entry(history: History, segment: SegmentMetadata) -> tuple[int, StoredRecords] | None:
     first, found = segment.first, None
+    if segment.survivors is not None:
+        for start in (await history.find_stored(segment, max(segment.stored_records - 1, 0)), first):
+            async with aclosing(history.entries(segment, start, tail=False)) as entries:
+                async for each in entries:
+                    found = each
+            if found is not None:  # else compaction has just removed the last record
+                break
+        return found
     try:
         async with await history.store.open(segment) as ledger:
             for entry in range(await visible_end(ledger, segment) - 1, first.entry - 1, -1):
@@ -58,6 +66,8 @@ async def _last_entry(history: History, segment: SegmentMetadata) -> tuple[int, 
                 if users := stored.users(first.slot if entry == first.entry else 0):
                     return entry, users
     except BKError as error:
+        if newer := await history.replacement(segment):
+            return await _last_entry(history, newer)
         async with aclosing(history.archived(segment, first, error)) as entries:
             async for archived in entries:
                 found = archived
@@ -75,8 +85,20 @@ async def count_records(store: SegmentStore, start: DLSN, until: DLSN | None, ca
         if first >= end:
             continue
         try:
-            total += max(await history.records_before(segment, end) - await history.records_before(segment, first), 0)
+            total += max(await history.stored_before(segment, end) - await history.stored_before(segment, first), 0)
         except NoSuchLedgerError:
             if await history.is_listed(segment):
                 raise
     return total
+
+
+async def sequence_id_before(history: History, record: Record, count: int) -> int:
+    """Return the sequence id that lies `count` records before this one, or 0. Gaps left by compaction do not count."""
+    segments = await history.segments()
+    if all(each.survivors is None for each in segments):
+        return max(record.sequence_id - count, 0)
+    for segment in reversed([each for each in retained(segments) if each.number <= record.segment]):
+        if (count := count - await history.stored_before(segment, record.position)) <= 0:
+            before = await history.records_before(segment, await history.find_stored(segment, -count))
+            return numbered(segments, segment).sequence_id + before
+    return 0

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from ...metadata.ledger_metadata import LedgerMetadata
 from ..dlsn import DLSN, position_text
-from ..formats.segment import SegmentMetadata
+from ..formats.segment import SegmentMetadata, Survivors
 from ..retention.offloaded import Offloaded
 from ..tags import is_from_other_history
 from .segment_list import first_retained
@@ -49,7 +49,8 @@ class Extent:
     bytes: int = 0
     records: int = 0
     """The number of records; 0 while the segment is open."""
-    source: Snapshot | Offloaded | None = None
+    source: Snapshot | Offloaded | Survivors | None = None
+    """After compaction, `entries` still counts the original entries, but `bytes` and `records` only the survivors."""
 
     @property
     def entry_bytes(self) -> float:

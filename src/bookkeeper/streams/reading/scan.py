@@ -20,10 +20,10 @@ from ..names.windows import Focus, Window
 from ..rows.schema import StreamSchema
 from ..tags import issued
 from .history import History, StillOpen
-from .lost import LostRecords, lost_entries, lost_ledger
+from .lost import LostRecords, lost_entries, lost_ledger, salvage
 from .records import RecordBatch, batch_type
 from .seek import ScanOptions, check_retained, continued, missing_ledger
-from .segment_list import Start, find_start, lacks_number, numbered, was_removed_empty
+from .segment_list import Start, find_start, lacks_number, numbered, past_emptied, was_removed_empty
 
 log = logging.getLogger(__name__)
 
@@ -86,7 +86,13 @@ class Scan:
                     if not await self._revealed():
                         return
                 except (BKError, CorruptEntryError) as error:
-                    if (lost := await self._lost(start)) is not None:
+                    if self._options.skip_lost and await self._history.replacement(start.segment):
+                        self._reuses = 0
+                    elif self._options.skip_lost and _has_lost_blocks(start.segment, error):
+                        async with aclosing(self._salvage(start)) as rest:
+                            async for each in rest:
+                                yield each
+                    elif (lost := await self._lost(start)) is not None:
                         self._position = lost.end
                         yield lost
                     elif isinstance(error, NoSuchLedgerError):
@@ -125,9 +131,29 @@ class Scan:
         before = 0 if at == (segment.number, 0, 0) else counted if counted_at == at and counted >= 0 else None
         try:
             async with await self._history.store.open(segment) as ledger:
-                return await lost_entries(ledger, segment, at, before)
+                return None if segment.survivors else await lost_entries(ledger, segment, at, before)
         except NoSuchLedgerOnMetadataError:
+            if await self._history.replacement(segment):
+                return None
             return None if before == 0 and not segment.completed else lost_ledger(segment, at, before)
+
+    async def _salvage(self, start: Start) -> AsyncGenerator[RecordBatch | LostRecords, None]:
+        """Read the rest of a compacted segment, skipping the entries that are lost for good."""
+        segment, until = start.segment, self._options.until or start.position.next_segment()
+        kind = batch_type(bool(self._keyed), self._schema, segment.tag)
+        async with (
+            await self._history.store.open(segment) as ledger,
+            aclosing(salvage(ledger, segment, max(self._position, start.position))) as found,
+        ):
+            async for each in found:
+                if not isinstance(each, LostRecords):
+                    for entry, stored in each.by_entry():
+                        wanted = stored.users(0, self._min_txid)
+                        if wanted and (batch := kind(segment, entry, wanted).before(until)) is not None:
+                            yield batch
+                elif each.start < until:
+                    yield each
+        self._position = segment.position_type(segment.number + 1, 0, 0)
 
     async def _read(self, segment: SegmentMetadata, start: DLSN) -> AsyncGenerator[RecordBatch, None]:
         if self._keyed is None or self._schema is not None:  # each segment may bring a new version
@@ -210,6 +236,7 @@ class Scan:
         ignore = self._options.ignore_truncation
         self._position = continued(segments, self._position, self._options)
         await self._check_retained(segments, ignore_truncation=ignore)
+        self._position = past_emptied(segments, self._position)
         left = [each for each in segments if (each.ledger_id, True) not in self._passed] if self._passed else segments
         start = find_start(left, self._position, ignore_truncation=ignore)
         if start is None:
@@ -222,6 +249,11 @@ class Scan:
     async def _check_retained(self, segments: Sequence[SegmentMetadata], *, ignore_truncation: bool) -> None:
         if self._position.segment and not self._options.skip_truncated:
             await check_retained(self._history, segments, self._position, ignore_truncation=ignore_truncation)
+
+
+def _has_lost_blocks(segment: SegmentMetadata, error: Exception) -> bool:
+    """Return whether a read has failed within the ledger that compaction wrote for a segment."""
+    return segment.survivors is not None and not isinstance(error, NoSuchLedgerOnMetadataError)
 
 
 def _sealed() -> EndOfStreamError:

@@ -145,7 +145,7 @@ def _truncated(segments: Sequence[SegmentMetadata], position: DLSN) -> Truncated
 def missing_ledger(segments: Sequence[SegmentMetadata], segment: SegmentMetadata) -> TruncatedError:
     """Return the error for a retained segment whose ledger does not exist."""
     return TruncatedError(
-        f"ledger {segment.ledger_id} of segment {segment.number} was removed before it was read; run "
+        f"ledger {segment.stored_ledger_id} of segment {segment.number} was removed before it was read; run "
         "`bookkeeper stream verify`, or pass skip_lost=True (--skip-lost)",
         _truncated(segments, DLSN(segment.number + 1, 0, 0)).first_available,
     )
@@ -445,12 +445,16 @@ class RangePlanner:
         async def extent(segment: SegmentMetadata) -> Extent:
             if segment.number < since.segment or segment.truncation is Truncation.TRUNCATED:
                 return Extent(segment)
+            if segment.cleaned is not None and (kept := segment.survivors) is not None:
+                return Extent(segment, kept.entries, True, segment.cleaned.bytes, kept.records, kept)
             copy = files.get(segment.ledger_id)
             if copy is None or ledgers.get(segment.ledger_id) == segment:
                 with suppress(NoSuchLedgerOnMetadataError):
                     return await self._in_ledger(numbered(segments, segment))
             if copy is not None:
                 return Extent(segment, copy.entries, True, copy.bytes, copy.rows, copy)
+            if newer := await self.history.replacement(segment):
+                return await extent(newer)
             if not segment.completed:
                 return Extent(segment)
             self._on_loss(f"ledger {segment.ledger_id} of segment {segment.number} no longer exists")

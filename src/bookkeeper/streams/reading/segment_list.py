@@ -28,6 +28,16 @@ def find_start(segments: Sequence[SegmentMetadata], position: DLSN, *, ignore_tr
     return None
 
 
+def past_emptied(segments: Sequence[SegmentMetadata], position: DLSN) -> DLSN:
+    """Move a position over the segments in which compaction has left no record, but not beyond the last listed one."""
+    passed = None
+    for segment in segments_from(segments, position.segment):
+        if segment.survivors is None or segment.survivors.records or segment is segments[-1]:
+            break
+        passed = segment
+    return position if passed is None else passed.position_type(passed.number + 1, 0, 0)
+
+
 def retained(segments: Sequence[SegmentMetadata]) -> list[SegmentMetadata]:
     """Return the segments that are not fully truncated."""
     return [segment for segment in segments if segment.truncation is not Truncation.TRUNCATED]

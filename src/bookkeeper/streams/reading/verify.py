@@ -7,16 +7,18 @@ consecutive, transaction ids never decrease, and the metadata matches the end. N
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 
 from ...client.entry import LedgerEntry
 from ...client.reader import LedgerReader
-from ...errors import BKError, NoSuchLedgerError, NoSuchLedgerOnMetadataError
+from ...errors import BKError, MetadataError, NoSuchLedgerError, NoSuchLedgerOnMetadataError
 from ..dlsn import DLSN
 from ..errors import CorruptEntryError
+from ..formats.blocks import decode_block
 from ..formats.records import END, END_TXID
 from ..formats.segment import FIRST_NUMBERED, FIRST_WITH_SEQUENCE, SegmentMetadata, Truncation
+from ..names.windows import Focus
 from ..segments import SegmentStore
 from .search import decode_stored
 
@@ -54,8 +56,18 @@ async def verify_stream(store: SegmentStore) -> AsyncGenerator[CheckedSegment, N
     for segment in segments:
         checked = CheckedSegment(segment, findings=check_order(before, segment))
         await _check_ledger(store, checked)
+        while checked.findings and (newer := await _compacted_since(store, checked.segment)):
+            await _check_ledger(store, checked := CheckedSegment(newer, findings=check_order(before, segment)))
         yield checked
         before = segment
+
+
+async def _compacted_since(store: SegmentStore, old: SegmentMetadata) -> SegmentMetadata | None:
+    with suppress(MetadataError):
+        for each in await store.listed(Focus(old.number)):
+            if each.ledger_id == old.ledger_id and each.survivors != old.survivors:
+                return each
+    return None
 
 
 def check_order(before: SegmentMetadata | None, segment: SegmentMetadata) -> list[str]:
@@ -83,17 +95,19 @@ def check_order(before: SegmentMetadata | None, segment: SegmentMetadata) -> lis
 
 async def _check_ledger(store: SegmentStore, checked: CheckedSegment) -> None:
     segment = checked.segment
+    if segment.stored_ledger_id is None:
+        return
     try:
         async with await store.open(segment) as ledger:
             if segment.completed and not ledger.closed:
-                checked.find(f"is completed, but its ledger {segment.ledger_id} is open")
-            await _check_records(ledger, checked)
+                checked.find(f"is completed, but its ledger {segment.stored_ledger_id} is open")
+            await (_check_records if segment.survivors is None else _check_survivors)(ledger, checked)
     except (NoSuchLedgerError, NoSuchLedgerOnMetadataError):
         checked.is_gone = True
         if segment.truncation is not Truncation.TRUNCATED:
-            checked.find(f"its ledger {segment.ledger_id} does not exist")
+            checked.find(f"its ledger {segment.stored_ledger_id} does not exist")
     except BKError as error:
-        checked.find(f"its ledger {segment.ledger_id} cannot be read: {error}")
+        checked.find(f"its ledger {segment.stored_ledger_id} cannot be read: {error}")
 
 
 async def _check_records(ledger: LedgerReader, checked: CheckedSegment) -> None:
@@ -109,6 +123,29 @@ async def _check_records(ledger: LedgerReader, checked: CheckedSegment) -> None:
                     checked.find(str(error))
     if segment.completed:
         seen.compare(checked)
+
+
+async def _check_survivors(ledger: LedgerReader, checked: CheckedSegment) -> None:
+    """Check that a compacted segment's records are complete, in order, and within the original segment."""
+    segment, previous, number = checked.segment, DLSN(0, 0, 0), 0
+    if segment.survivors is None or not segment.survivors.blocks:
+        return
+    async with aclosing(ledger.entries(0, segment.survivors.blocks - 1)) as entries:
+        async for entry in entries:
+            try:
+                block = decode_block(decode_stored(segment, entry))
+            except CorruptEntryError as error:
+                checked.find(str(error))
+                continue
+            for original, record in zip(block.entries, block.records, strict=True):
+                at = DLSN(segment.number, original, record.slot)
+                if not (previous < at and number < record.position <= segment.records):
+                    checked.find(f"entry {entry.entry_id}: record {record.position} of the segment is out of order")
+                previous, number = at, record.position
+                checked.records += 1
+                checked.bytes += len(record.payload)
+    if checked.records != segment.stored_records:
+        checked.find(f"has {checked.records} records, its metadata says {segment.stored_records}")
 
 
 class _RecordCheck:

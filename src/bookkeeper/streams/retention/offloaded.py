@@ -16,7 +16,14 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 
-from ...errors import NoSuchRecord, RecordExists, StreamConflictError, StreamMetadataError, StreamNotFoundError
+from ...errors import (
+    NoSuchRecord,
+    RecordExists,
+    StreamConflictError,
+    StreamMetadataError,
+    StreamNotFoundError,
+    Unsupported,
+)
 from ...metadata.tree import Check, Create, Delete, RecordTree
 from ..errors import SegmentFormatError
 from ..formats.segment import SegmentMetadata, Truncation, decode_segment, encode_segment
@@ -109,6 +116,8 @@ class OffloadIndex:
         current = await self.life()
         if life is not None and life != current:
             raise StreamConflictError(f"stream {self._paths.name} was deleted and recreated during the offload")
+        if await self._tree.get(self._paths.compaction) is not None:
+            raise compacted_error(self._paths.name)
         directory = self._paths.offload(current)
         path, data = f"{directory}/{copy.segment.number:018d}", _text(copy)
         await self._tree.make(directory)
@@ -132,6 +141,13 @@ class OffloadIndex:
             await self._tree.delete(directory)
         except NoSuchRecord:
             return  # another client deletes the stream
+
+
+def compacted_error(name: str) -> Unsupported:
+    """Return the error for an attempt to offload a compacted stream."""
+    return Unsupported(
+        f"stream {name} cannot be offloaded: it is compacted, and files would keep removed values; export it instead"
+    )
 
 
 def _text(copy: Offloaded) -> bytes:

@@ -1,6 +1,7 @@
 """The JSON encoding of stream and namespace policies (spec streams §15.4). No I/O.
 
     {"codec": "kv1", "integrity": {"digest": "crc32"},
+     "compaction": {"delete_retention": 86400, "grace": 86400, "max_lag": null, "min_dirty_ratio": 0.5, "min_lag": 0},
      "placement": {"groups": ["ssd"], "secondary_groups": [], "strict": true},
      "replication": {"ack_quorum": 2, "ensemble": 3, "write_quorum": 3},
      "retention": {"max_age": 86400, "max_bytes": null, "min_segments": 1, "mode": "auto",
@@ -14,12 +15,13 @@ A stream inherits from its namespace each group that its own record lacks. Unkno
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, fields, replace
 from typing import Any
 
 from ...client.placement.groups import BookieGroups
 from ...errors import ConfigurationError, IncorrectParameterError, StreamMetadataError
 from ...types import DigestType
+from ..compaction_policy import CompactionPolicy
 from ..formats.codec import Compression
 from ..formats.keyed import Codec
 from ..ledgers import Replication
@@ -42,7 +44,8 @@ INHERITING = "inheriting_retention"
 MIN_ROLL_AGE = 1.0
 CODEC = "codec"
 PLACEMENT = "placement"
-GROUPS = (RETENTION, REPLICATION, INTEGRITY, SEGMENT, WRITE, CODEC, PLACEMENT)
+COMPACTION = "compaction"
+GROUPS = (RETENTION, REPLICATION, INTEGRITY, SEGMENT, WRITE, CODEC, PLACEMENT, COMPACTION)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,11 +62,17 @@ class StreamPolicy:
     """The payload encoding; kv1 enables keys, headers and timestamps."""
     placement: BookieGroups | None = None
     """The bookies that may store new segments. Default: any."""
+    compaction: CompactionPolicy | None = None
+    """Keeps only the last record of each key. Only for a keyed stream, not for a namespace. Default: off."""
 
     def for_writer(self, explicit: WritePolicy | None) -> WritePolicy:
-        """Return a writer's policy. Only completed segments expire, so `max_age` caps `roll_age`."""
+        """Return a writer's policy. Open segments are never cleaned up, so `max_age` and `max_lag` cap `roll_age`."""
         policy = explicit or self.write or WritePolicy()
-        limit = None if self.retention is None else self.retention.age_limit
+        limits = [
+            self.retention.age_limit if self.retention else None,
+            self.compaction.max_lag if self.compaction else None,
+        ]
+        limit = min((each for each in limits if each is not None), default=None)
         if limit is None:
             return policy
         limit = max(limit, MIN_ROLL_AGE)
@@ -115,6 +124,8 @@ def encode_policy(policy: StreamPolicy, known: Mapping[str, Any]) -> dict[str, A
             "secondary_groups": list(policy.placement.secondary),
             "strict": policy.placement.strict,
         }
+    if policy.compaction is not None:
+        groups[COMPACTION] = asdict(policy.compaction)
     kept = {name: value for name, value in known.items() if name not in GROUPS}
     return kept | groups
 
@@ -128,6 +139,7 @@ def decode_policy(settings: Mapping[str, Any], where: str) -> StreamPolicy:
             _write(settings),
             _codec(settings.get(CODEC)),
             _placement(settings.get(PLACEMENT)),
+            _compaction(settings.get(COMPACTION)),
         )
     except (ConfigurationError, IncorrectParameterError, KeyError, ValueError, TypeError, AttributeError) as error:
         raise StreamMetadataError(f"invalid policy of {where}: {error}") from None
@@ -135,6 +147,12 @@ def decode_policy(settings: Mapping[str, Any], where: str) -> StreamPolicy:
 
 def _codec(name: str | None) -> Codec | None:
     return None if name is None else Codec(name)
+
+
+def _compaction(group: Mapping[str, Any] | None) -> CompactionPolicy | None:
+    if group is None:
+        return None
+    return CompactionPolicy(**{each.name: group.get(each.name, each.default) for each in fields(CompactionPolicy)})
 
 
 def _placement(group: Mapping[str, Any] | None) -> BookieGroups | None:

@@ -219,7 +219,11 @@ class Truncation:
         for segment in await self._list.refresh():
             if segment.ledger_id == newest.ledger_id and segment.truncation is TRUNCATED:
                 await self._mark()
-                await self._ledgers.delete(segment.ledger_id, stores(segment))
+                await self._delete_ledger(segment)
+
+    async def _delete_ledger(self, segment: SegmentMetadata) -> None:
+        if segment.stored_ledger_id is not None:
+            await self._ledgers.delete(segment.stored_ledger_id, stores(segment))
 
     async def _delete_oldest(
         self, mark: Mark, named: Mapping[str, list[SegmentMetadata]], count: int, gone: list[SegmentMetadata]
@@ -230,10 +234,12 @@ class Truncation:
             if not deleted:
                 return
             for segment in deleted:
-                await self._ledgers.delete(segment.ledger_id, stores(segment))
+                await self._delete_ledger(segment)
             removal: list[Operation] = [Check(mark.path), Delete(self._paths.segment(name))]
             if kept:
                 mark = await self._mark()
+                if (await self._list.named()).get(name) != segments:
+                    raise RecordChanged("the page was compacted or truncated meanwhile", self._paths.segment(name))
                 removal += [mark.unchanged, create_page(self._paths, marked(kept, mark.before))]
             await self._tree.commit(removal)
             gone += deleted
@@ -286,7 +292,9 @@ class Truncation:
         if policy.max_bytes is None:
             return {}
         return {
-            segment.ledger_id: await self._ledgers.size(segment.ledger_id) for segment in segments if segment.completed
+            segment.ledger_id: segment.cleaned.bytes if segment.cleaned else await self._ledgers.size(segment.ledger_id)
+            for segment in segments
+            if segment.completed
         }
 
     async def unread(self) -> DLSN | None:

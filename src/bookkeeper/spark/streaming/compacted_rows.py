@@ -1,0 +1,88 @@
+"""Reads parts of compacted segments on an executor (spec streams §10.7).
+
+A part is given by original positions, which no compaction changes. So if its ledger is replaced after planning, or
+during the read, the task continues in the new one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+
+import pyarrow as pa
+
+from ...errors import BKError, StreamNotFoundError
+from ...streams.dlsn import DLSN
+from ...streams.errors import CorruptEntryError
+from ...streams.formats.segment import SegmentMetadata
+from ...streams.names.windows import Focus
+from ...streams.namespace import Namespace
+from ...streams.reading.compacted import CompactedSegment
+from ...streams.stream import Stream
+from ..planning import EntryRange
+from ..reading import RangeReader, ReadStats
+from ..session import namespace_session
+from .changes import report_loss
+from .partitions import SegmentSlice
+from .records import RecordBatches
+from .stream_options import StreamOptions
+
+
+class CompactedReader:
+    """Reads the surviving records for one task."""
+
+    def __init__(self, options: StreamOptions) -> None:
+        self._options = options
+        self._streams: dict[str, Stream] = {}
+
+    def is_compacted(self, part: SegmentSlice) -> bool:
+        """Return whether compaction has rewritten a segment by now."""
+        reads = self._options.reads
+        with namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout) as connected:
+            return connected.run(self._current(connected.client, part)) is not None
+
+    def batches(self, part: SegmentSlice) -> Iterator[pa.RecordBatch]:
+        """Yield the records of a part, and report as lost those that truncation or deletion has removed."""
+        options, reads, tally, deleted = self._options, self._options.reads, ReadStats(), None
+        with namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout) as connected:
+            while True:  # repeats once for each compaction that overtakes the read
+                segment = connected.run(self._current(connected.client, part))
+                if segment is None or (kept := segment.survivors) is None or kept == deleted:
+                    report_loss(options, part.stream, f"segment {part.number} was deleted before it was read")
+                    break
+                if part.first < (kept.first_entry, kept.first_slot):
+                    report_loss(options, part.stream, f"segment {part.number} was truncated before it was read")
+                ranges, maker = (
+                    connected.run(self._ranges(segment, part)),
+                    RecordBatches(options, {kept.ledger_id: part}),
+                )
+                reader = RangeReader(connected.client.client, ranges, reads, tally, stop_at_deleted=True)
+                yield from maker.batches(connected.stream(reader.pieces()))
+                if not reader.unread:
+                    break
+                part, deleted = replace(part, first=max(part.first, maker.reached)), kept
+        tally.report()
+
+    async def _current(self, namespace: Namespace, part: SegmentSlice) -> SegmentMetadata | None:
+        with suppress(StreamNotFoundError):
+            if (stream := self._streams.get(part.stream)) is None or stream.context is not namespace.context:
+                stream = self._streams[part.stream] = await Stream.load(namespace.context, part.stream)
+            for each in await stream.segments.listed(Focus(part.number)):
+                if each.ledger_id == part.original_ledger and each.survivors is not None:
+                    return each
+        return None
+
+    async def _ranges(self, segment: SegmentMetadata, part: SegmentSlice) -> list[EntryRange]:
+        """Return the entries of the segment's current ledger that can hold records of the part."""
+        assert segment.cleaned is not None
+        assert segment.survivors is not None
+        assert part.stop is not None
+        kept, search = segment.survivors, CompactedSegment(self._streams[part.stream].segments, segment)
+        first, last = 0, kept.blocks - 1
+        with suppress(BKError, CorruptEntryError):  # the read retries, and decides whether data is lost
+            first = await search.block_at(DLSN(part.number, *part.first))
+            last = min(last, await search.block_at(DLSN(part.number, *part.stop)))
+        if first > last:
+            return []
+        return [EntryRange(kept.ledger_id, first, last, segment.cleaned.bytes * (last - first + 1) // kept.blocks)]

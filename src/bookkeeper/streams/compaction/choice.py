@@ -1,0 +1,68 @@
+"""Chooses the segments to compact, by Kafka's rules (spec streams §10.7). No I/O.
+
+The oldest segments, which compaction has already processed, are *clean*: no key occurs twice in them. The completed
+segments after them are *dirty*.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from itertools import takewhile
+
+from ..compaction_policy import CompactionPolicy
+from ..dlsn import DLSN
+from ..formats.segment import PRODUCER_STATE, SegmentMetadata
+from ..reading.segment_list import retained
+from ..reading.starts import CLOCK_TXIDS
+
+
+class Choice:
+    """The clean and dirty segments that a policy and the subscribers allow to compact at one time."""
+
+    def __init__(
+        self, segments: Sequence[SegmentMetadata], policy: CompactionPolicy, now_ms: int, unread: DLSN | None
+    ) -> None:
+        """`unread` is the first position that a subscriber has still to read."""
+        self._policy = policy
+        self._now_ms = now_ms
+        completed = retained(list(takewhile(lambda each: each.completed, segments)))
+        read = list(takewhile(lambda each: unread is None or each.end <= unread, completed))
+        self._held = any(each.cleaned is None or each.cleaned.tombstones for each in completed[len(read) :])
+        self.clean = list(takewhile(lambda each: each.cleaned is not None, read))
+        self.dirty = list(takewhile(lambda each: self._min_lag_left(each) <= 0, read[len(self.clean) :]))
+        self._recent = read[len(self.clean) + len(self.dirty) :]
+        self.expired = {each.number for each in self.clean if self._tombstones_left(each) <= 0}
+        """The numbers of the segments whose tombstones are to be removed."""
+        with_state = (each.number for each in completed if each.status & PRODUCER_STATE)
+        self.producer_state = max(with_state, default=0)
+        """The number of the segment from which a broker may recover the state of its producers."""
+
+    def is_due(self, dirty_bytes: int) -> bool:
+        """Return whether the dirty segments are large or old enough to be compacted."""
+        total = dirty_bytes + sum(each.cleaned.bytes for each in self.clean if each.cleaned)
+        return dirty_bytes > self._policy.min_dirty_ratio * total or self._max_lag_left() <= 0
+
+    @property
+    def due_in(self) -> float:
+        """Seconds until time alone changes the choice; 0 if the progress of a subscriber can."""
+        waits = [self._max_lag_left(), *map(self._min_lag_left, self._recent[:1])]
+        return 0.0 if self._held else max(min([*waits, *map(self._tombstones_left, self.clean)]), 0.0)
+
+    def _min_lag_left(self, segment: SegmentMetadata) -> float:
+        return self._policy.min_lag - self._age(segment, segment.last_txid) if self._policy.min_lag else 0.0
+
+    def _max_lag_left(self) -> float:
+        if self._policy.max_lag is None or not self.dirty:
+            return math.inf
+        return self._policy.max_lag - self._age(self.dirty[0], self.dirty[0].first_txid)
+
+    def _tombstones_left(self, segment: SegmentMetadata) -> float:
+        if segment.cleaned is None or not segment.cleaned.tombstones:
+            return math.inf
+        return self._policy.delete_retention - (self._now_ms - segment.cleaned.time_ms) / 1000
+
+    def _age(self, segment: SegmentMetadata, txid: int) -> float:
+        """Return a record's age in seconds: by its transaction id if that is a time, and at least its segment's."""
+        is_time = txid in CLOCK_TXIDS or (segment.status & PRODUCER_STATE and txid > 0)
+        return (self._now_ms - (min(txid, segment.completed_ms) if is_time else segment.completed_ms)) / 1000

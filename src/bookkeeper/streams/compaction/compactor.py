@@ -1,0 +1,283 @@
+"""One compaction of a stream, from the choice of segments to the deletion of old ledgers (spec streams §10.7).
+
+1. **Choose** the completed segments that the policy and the subscribers allow (`choice`).
+2. **Mark** their superseded records (`marking`).
+3. **Copy** the survivors of each segment that loses records into a new ledger (`writing`).
+4. **Publish** the new segment records by compare-and-set (`publication`).
+5. **Delete** the ledgers whose grace period has ended, and those of crashed compactions (`ledgers`).
+
+Readers notice nothing before step 4, so a compaction can be cancelled or lose a race at any point.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, aclosing
+from dataclasses import dataclass, replace
+from functools import partial
+
+from ...client.writer import LedgerWriter
+from ...errors import BKError, RecordRefused, Unsupported
+from ...metadata.walking import gather_bounded
+from ..clock import Reading
+from ..compaction_policy import CompactionPolicy
+from ..context import NamespaceContext
+from ..formats.keyed import is_tombstone
+from ..formats.segment import FIRST_WITH_SEQUENCE, NO_LEDGER, Cleaned, SegmentMetadata, Survivors
+from ..names.logs import LogRecords
+from ..reading.history import History
+from ..retention import paging
+from ..retention.truncation import Truncation
+from .choice import Choice
+from .ledgers import DRAFT, REPLACED, Leftover, Leftovers, list_leftovers
+from .marking import Superseded, groups
+from .publication import UNPUBLISHED, Overtaken, Publication
+from .source import Pause, Source
+from .writing import SurvivorWriter
+
+log = logging.getLogger(__name__)
+
+MEMORY = 128 << 20
+"""The default size of the table of keys."""
+
+PUBLISH_SEGMENTS = 50
+PUBLISH_BYTES = 256 << 20
+"""A long compaction publishes after this much work, which bounds its transactions and what a crash wastes."""
+
+MAX_WAITING = 1000
+"""With more publications in their grace period, compactions are spaced out so that their list stays short."""
+
+KEEP_ALIVE_SECONDS = 60.0
+RETRY_SECONDS = 60.0
+CONCURRENT_LEDGERS = 16
+
+
+@dataclass(slots=True)
+class Compacted:
+    """The result of compacting a stream."""
+
+    segments: int = 0
+    """The number of segments that were compacted for the first time, or lost further records."""
+    removed: int = 0
+    """The number of records that were removed, including the truncated ones of rewritten segments."""
+    bytes_read: int = 0
+    """The bytes read from ledgers, in all passes."""
+    bytes_written: int = 0
+    """The bytes in one copy of the published ledgers."""
+    passes: int = 0
+    """How often the table of keys was filled."""
+    deleted: Sequence[int] = ()
+    """The ids of the replaced and abandoned ledgers that were deleted."""
+    due_in: float = math.inf
+    """Seconds until more work is due without further appends; 0 if a subscriber or another client held it up."""
+
+
+class Compactor:
+    """Compacts a stream once. `Stream.compact` describes the arguments."""
+
+    def __init__(
+        self,
+        context: NamespaceContext,
+        records: LogRecords,
+        history: History,
+        in_force: Callable[[], Awaitable[bool]] | None,
+        memory: int,
+        pause: Pause | None,
+    ) -> None:
+        self._context = context
+        self._records = records
+        self._paths = records.paths
+        self._history = history
+        self._in_force = in_force
+        self._memory = memory
+        self._pause = pause
+        self._settings = context.settings(self._paths.name)
+        self._truncation = Truncation(context.tree, self._paths, context.ledgers, records.life)
+        self._result = Compacted()
+        self._clock = Reading(0, 0, False)
+        self._started = self._kept_alive = context.runtime.now()
+        self._sizes: dict[int, int] = {}
+        """The bytes of each segment that is being compacted for the first time, by number."""
+
+    def _earliest_ms(self) -> int:
+        return self._clock.earliest + int((self._context.runtime.now() - self._started) * 1000)
+
+    def _latest_ms(self) -> int:
+        return self._earliest_ms() + self._clock.latest - self._clock.earliest
+
+    def _due(self, seconds: float) -> None:
+        self._result.due_in = min(self._result.due_in, seconds)
+
+    async def run(self, policy: CompactionPolicy | None, orphan_grace: float, *, force: bool) -> Compacted:
+        """Compact the stream if that is due, and delete the ledgers that are no longer needed."""
+        context, grace = self._context, None if policy is None else policy.grace
+        leftovers = await list_leftovers(context.tree, self._paths)
+        if policy is None and not leftovers:
+            return self._result
+        if (now := await context.ledgers.clock.read(fresh=True)) is None:
+            log.warning("stream %s: no bookie confirms the time, so it is not compacted now", self._paths.name)
+            return Compacted(due_in=0.0)
+        self._clock, self._started = now, context.runtime.now()
+        waiting = await self._collect(leftovers, grace, orphan_grace)  # first, since the bookies may be full
+        if policy is not None:
+            times = [each.time for each in leftovers if each.kind == REPLACED]
+            wait = policy.grace / MAX_WAITING - (now.earliest - max(times)) / 1000 if len(times) > MAX_WAITING else 0
+            if wait > 0 and not force:
+                self._due(wait)
+            elif await self._compact_if_due(policy, force):
+                waiting = await self._collect(await list_leftovers(context.tree, self._paths), grace, orphan_grace)
+        self._due(waiting)
+        return self._result
+
+    async def _collect(self, records: Sequence[Leftover], grace: float | None, orphan_grace: float) -> float:
+        """Delete the ledgers that are due, and return the seconds until the next ones are."""
+        if not records:
+            return math.inf
+        if await self._context.client.context.driver.gc_suspended():  # restored records may name a record's only copy
+            return RETRY_SECONDS
+        segments = await self._history.segments()  # also proves that the records are not a later stream's
+        if grace is not None and self._in_force is not None and not await self._in_force():
+            return 0.0
+        leftovers, waiting = Leftovers(self._context.tree, self._paths, self._context.ledgers), math.inf
+        for record in records:
+            if record.kind == DRAFT:
+                left = await leftovers.draft_seconds_left(record, segments, self._earliest_ms(), orphan_grace)
+            else:
+                left = record.seconds_left(self._earliest_ms(), grace)
+            if left > 0:
+                waiting = min(waiting, left)
+            else:
+                await leftovers.delete(record, segments)
+        self._result.deleted = (*self._result.deleted, *leftovers.deleted)
+        return waiting
+
+    async def _choose(self, policy: CompactionPolicy) -> Choice:
+        return Choice(await self._history.segments(), policy, self._earliest_ms(), await self._truncation.unread())
+
+    async def _size(self, segment: SegmentMetadata) -> tuple[int, int]:
+        return segment.number, await self._context.ledgers.size_of(segment)
+
+    async def _compact_if_due(self, policy: CompactionPolicy, force: bool) -> bool:
+        choice = await self._choose(policy)
+        sizes = dict(await gather_bounded(self._size, choice.dirty, CONCURRENT_LEDGERS))
+        self._sizes = sizes if force or choice.is_due(sum(sizes.values())) else {}
+        if not (self._sizes or choice.expired):
+            self._due(choice.due_in)
+            return False
+        try:
+            await self._compact(choice, choice.dirty if self._sizes else (), policy.grace)
+        except (Overtaken, RecordRefused) as error:
+            log.info("stream %s: compaction is postponed: %s", self._paths.name, error)
+            self._due(0.0)
+        if removed := self._result.removed:
+            log.info("stream %s: compaction removed %d records", self._paths.name, removed)
+        after = await self._choose(policy)
+        self._due(0.0 if after.dirty and after.dirty != choice.dirty else after.due_in)
+        return True
+
+    async def _compact(self, choice: Choice, dirty: Sequence[SegmentMetadata], grace: float) -> None:
+        planned, name = [*choice.clean, *dirty], self._paths.name
+        await self._settings.check_compactable()
+        if old := [each.number for each in planned if each.version < FIRST_WITH_SEQUENCE]:
+            raise Unsupported(f"cannot compact stream {name}: segment {old[-1]} has an old format; truncate it first")
+        await self._truncation.finish()
+        ledgers = await self._context.ledgers_of(name)
+        publication = Publication(self._context.tree, self._records, ledgers, planned, self._latest_ms)
+        source = Source(self._history, partial(self._step, publication))
+        try:
+            for group in groups(planned):
+                superseded = Superseded(source, group)
+                await superseded.find(dirty, self._memory)
+                self._result.passes += superseded.passes
+                clean = partial(self._clean, choice, source, superseded, publication)
+                await self._clean_all(group, source, clean, publication, grace)
+        except Exception as error:
+            await publication.give_up()
+            if isinstance(error, BKError):
+                await publication.current()  # a ledger that another client has deleted is no failure
+            raise
+        finally:
+            self._result.bytes_read = source.bytes_read
+
+    async def _step(self, publication: Publication, size: int) -> None:
+        await (asyncio.sleep(0) if self._pause is None else self._pause(size))
+        if (now := self._context.runtime.now()) >= self._kept_alive + KEEP_ALIVE_SECONDS:
+            self._kept_alive = now
+            await publication.keep_alive()
+
+    async def _clean_all(
+        self,
+        segments: Sequence[SegmentMetadata],
+        source: Source,
+        clean: Callable[[SegmentMetadata], Awaitable[SegmentMetadata]],
+        publication: Publication,
+        grace: float,
+    ) -> None:
+        """Create and publish the new versions of segments, oldest first."""
+        ready: list[SegmentMetadata] = []
+        removed = written = 0
+        for old in segments:
+            new = old
+            async with source.unless_truncated(old):
+                new = await clean(old)
+            if new != old:
+                ready.append(new)
+                removed += old.stored_records - new.stored_records
+                written += new.cleaned.bytes if new.cleaned and new.survivors != old.survivors else 0
+            full = len(ready) >= PUBLISH_SEGMENTS or written >= PUBLISH_BYTES
+            full = full or self._context.runtime.buggify("compaction publishes early", 0.5)
+            if ready and (full or old is segments[-1] or old.number - ready[0].number >= paging.PAGE_SEGMENTS):
+                await publication.publish(ready, grace, partial(self._check_allowed, ready[-1]))
+                self._result.segments += len(ready)
+                self._result.removed += removed
+                self._result.bytes_written += written
+                ready, removed, written = [], 0, 0
+
+    async def _check_allowed(self, newest: SegmentMetadata) -> None:
+        await self._settings.check_compactable()
+        if self._in_force is not None and not await self._in_force():
+            raise Overtaken("its policy has changed")
+        if (unread := await self._truncation.unread()) is not None and unread < newest.end:
+            raise Overtaken("a subscriber has yet to read the records")
+
+    async def _clean(
+        self, choice: Choice, source: Source, superseded: Superseded, publication: Publication, segment: SegmentMetadata
+    ) -> SegmentMetadata:
+        """Return a segment's metadata after compaction. Its survivors are copied only if it loses something."""
+        number, cleaned, count = segment.number, segment.cleaned, superseded.count(segment)
+        if number in self._sizes:
+            cleaned = Cleaned(UNPUBLISHED, superseded.tombstones[number], self._sizes[number])
+        assert cleaned is not None
+        expired, has_state = number in choice.expired, number == choice.producer_state
+        obsolete = not (segment.stored_records or has_state or segment.stored_ledger_id is None)
+        if not (count or expired or obsolete):
+            return segment if cleaned == segment.cleaned else replace(segment, cleaned=cleaned)
+        async with AsyncExitStack() as opened:
+
+            async def create() -> LedgerWriter:
+                return await opened.enter_async_context(await publication.create_ledger(segment))
+
+            writer = SurvivorWriter(create, source.encode_alike, self._context.runtime)
+            if count < segment.stored_records:
+                async with aclosing(source.blocks(segment)) as blocks:
+                    async for block in blocks:
+                        wanted = superseded.survivors(segment, block)
+                        if expired:
+                            pairs = zip(wanted, block.records.payloads, strict=True)
+                            wanted = [kept and not is_tombstone(payload) for kept, payload in pairs]
+                        await writer.add(block, wanted)
+            await writer.finish(await source.producer_state(segment) if has_state else ())
+        cleaned = Cleaned(cleaned.time_ms, writer.tombstones, writer.bytes)
+        return replace(segment, cleaned=cleaned, survivors=await self._survivors(segment, writer))
+
+    async def _survivors(self, segment: SegmentMetadata, writer: SurvivorWriter) -> Survivors:
+        if segment.survivors is None:
+            entries = (await self._context.ledgers.metadata(segment.ledger_id)).last_entry_id + 1
+        else:
+            entries = segment.survivors.entries
+        ledger_id, first = NO_LEDGER if writer.ledger is None else writer.ledger.id, segment.first
+        truncated = await self._history.records_before(segment, first)
+        return Survivors(ledger_id, writer.blocks, writer.records, entries, first.entry, first.slot, truncated)

@@ -1,0 +1,161 @@
+"""Replaces the records of segments with those of their compacted versions (spec streams §10.7).
+
+A transaction changes the truncation mark's version. Everything that rewrites completed segments checks that version, so
+truncation, paging and other compactions cannot undo a publication, or be undone by it.
+
+Segments are published oldest first. Once a segment is recorded as compacted, the older values of its keys are therefore
+gone, and removing its tombstones later brings no deleted key back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import chain
+
+from ...client.writer import LedgerWriter
+from ...errors import BookKeeperError, RecordChanged, RecordRefused, StreamConflictError
+from ...metadata.tree import Check, Delete, Operation, RecordTree, Write
+from ..formats.segment import SegmentMetadata
+from ..intents import RecordedLedgers
+from ..ledgers import StreamLedgers
+from ..names.logs import LogRecords
+from ..names.segments import CODEC, SegmentList
+from ..reading.segment_list import retained
+from ..retention import paging
+from ..retention.mark import Mark, load_mark
+from ..retention.truncation import MAX_ATTEMPTS
+from .ledgers import Leftovers
+
+UNPUBLISHED = -1
+"""The time of a segment's first compaction until it is published."""
+
+Named = Mapping[str, list[SegmentMetadata]]
+
+
+class Overtaken(StreamConflictError):
+    """The stream has changed since a compaction was planned."""
+
+
+class Publication:
+    """Creates the ledgers of one compaction, and publishes them while the planned segments are unchanged."""
+
+    def __init__(
+        self,
+        tree: RecordTree,
+        records: LogRecords,
+        ledgers: StreamLedgers,
+        planned: Sequence[SegmentMetadata],
+        latest_ms: Callable[[], int],
+    ) -> None:
+        """`latest_ms` returns the latest that the present time can be."""
+        self._tree = tree
+        self._paths = records.paths
+        self._exists = Check(records.paths.truncation(records.life))
+        self._ledgers = ledgers
+        self._latest_ms = latest_ms
+        self._leftovers = Leftovers(tree, self._paths, ledgers)
+        self._list = SegmentList(tree, self._paths, CODEC)
+        self._expected = {each.number: each for each in planned}
+        self._drafts: dict[int, SegmentMetadata] = {}
+        """The unpublished ledgers by id, and the segments that they copy."""
+
+    async def _guard(self) -> Check:
+        if (guard := await self._leftovers.guard(self._exists)) is None:
+            raise Overtaken("it is being deleted")
+        return guard
+
+    async def create_ledger(self, source: SegmentMetadata) -> LedgerWriter:
+        """Create a ledger for the survivors of a segment. Raises `Overtaken`, `RecordRefused`."""
+        guard, recorded = await self._guard(), RecordedLedgers(self._tree, self._paths, self._ledgers)
+        ledger = await recorded.create()
+        self._drafts[ledger.id] = source
+        draft = self._leftovers.draft(ledger.id, source, self._latest_ms())
+        try:
+            await self._tree.commit([self._exists, guard, recorded.link(ledger.id), draft])
+        except BaseException:
+            with suppress(BookKeeperError):  # its intent or draft record stays
+                await recorded.close(ledger)
+                await recorded.delete(ledger.id)
+            raise
+        return ledger
+
+    async def keep_alive(self) -> None:
+        """Show that the unpublished ledgers are not abandoned. Raises `RecordRefused` if one was taken for that."""
+        for ledger_id, source in self._drafts.items():
+            draft = self._leftovers.draft(ledger_id, source, self._latest_ms())
+            await self._tree.commit([Write(draft.path, draft.data)])
+
+    async def give_up(self) -> None:
+        """Delete the unpublished ledgers, or leave them to a later compaction if that fails."""
+        with suppress(BookKeeperError):
+            while self._drafts:
+                await self._leftovers.discard(self._drafts.popitem()[0])
+
+    async def current(self) -> tuple[Mark, Named]:
+        """Return the truncation mark and the segment records. Raises `Overtaken` if a planned segment differs."""
+        mark = await load_mark(self._tree, self._paths)
+        named = {name: paging.marked(some, mark.before) for name, some in (await self._list.named()).items()}
+        listed = retained(list(chain.from_iterable(named.values())))
+        found = {each.number: each for each in listed if each.number in self._expected}
+        if found:  # the older ones are truncated, so nothing depends on them
+            self._expected = {number: each for number, each in self._expected.items() if number >= listed[0].number}
+        if mark.path != self._exists.path or found != self._expected:
+            raise Overtaken("it was truncated, or compacted by another client")
+        return mark, named
+
+    async def publish(
+        self, segments: Sequence[SegmentMetadata], grace: float, check: Callable[[], Awaitable[None]]
+    ) -> None:
+        """Store new versions of segments, in one transaction if they fit. `check` is awaited before each one."""
+        for _ in range(MAX_ATTEMPTS):
+            guard, (mark, named) = await self._guard(), await self.current()
+            if not (segments := [each for each in segments if each.number in self._expected]):
+                return
+            await check()
+            now_ms = self._latest_ms()
+            new = {each.number: _dated(each, now_ms) for each in segments}
+            changes = [guard, mark.write(), *self._pages(named, new), *self._moves(segments, now_ms, grace)]
+            if (half := len(segments) // 2) and not self._tree.limits.hold(changes):
+                await self.publish(segments[:half], grace, check)
+                await self.publish(segments[half:], grace, check)
+                return
+            try:
+                await self._tree.commit(changes)
+            except RecordRefused as error:
+                if isinstance(error, RecordChanged) or error.path.startswith(self._paths.segments):
+                    continue  # the mark has changed, or a writer has moved the records into a page
+                raise
+            self._expected |= new
+            self._drafts = {key: source for key, source in self._drafts.items() if source.number not in new}
+            return
+        raise Overtaken("it has too many concurrent truncations")
+
+    def _pages(self, named: Named, new: Mapping[int, SegmentMetadata]) -> list[Operation]:
+        """Return the operations that store segments in pages, filling up the preceding page of compacted ones."""
+        first, last, size = min(new), max(new), paging.PAGE_SEGMENTS
+        old = {
+            name: some
+            for name, some in named.items()
+            if some[0].number <= last and some[-1].number + bool(some[-1].cleaned and len(some) < size) >= first
+        }
+        segments = [new.get(each.number, each) for each in chain.from_iterable(old.values())]
+        pages = (paging.create_page(self._paths, segments[at : at + size]) for at in range(0, len(segments), size))
+        return [*(Delete(self._paths.segment(name)) for name in old), *pages]
+
+    def _moves(self, segments: Sequence[SegmentMetadata], now_ms: int, grace: float) -> list[Operation]:
+        """Return the operations that hand the new ledgers to their segments, and start the old ones' grace period."""
+        moved = [each for each in segments if each.stored_ledger_id != self._expected[each.number].stored_ledger_id]
+        used = (each.stored_ledger_id for each in moved if each.stored_ledger_id is not None)
+        changes: list[Operation] = [Delete(self._leftovers.draft_path(each)) for each in used]
+        if moved:
+            changes.append(self._leftovers.replaced([self._expected[each.number] for each in moved], now_ms, grace))
+        return changes
+
+
+def _dated(segment: SegmentMetadata, now_ms: int) -> SegmentMetadata:
+    assert segment.cleaned is not None
+    if segment.cleaned.time_ms != UNPUBLISHED:
+        return segment
+    return replace(segment, cleaned=segment.cleaned._replace(time_ms=now_ms))

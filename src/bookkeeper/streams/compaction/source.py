@@ -1,0 +1,122 @@
+"""Reads the segments to compact in small steps, so that other tasks on the event loop are not delayed."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, asynccontextmanager
+
+from ...client.entry import LedgerEntry
+from ...errors import BKError, StreamStateError
+from ..formats.blocks import Block, decode_block
+from ..formats.codec import CODEC_BITS, Compression
+from ..formats.entry import HEADER, encode_entry, producer_codec
+from ..formats.records import CONTROL, encode_record
+from ..formats.segment import SegmentMetadata
+from ..reading.compacted import Blocks
+from ..reading.history import History
+from ..reading.search import decode_stored
+
+STEP_RECORDS = 256
+STEP_BYTES = 64 << 10
+
+PRODUCER_MARKER, PRODUCER_SNAPSHOT = b"KP\x01", b"KS\x01"
+"""The prefixes of the control records in which a broker stores the state of its producers (spec broker §4)."""
+
+REPLAY_ENTRIES = 8
+
+Pause = Callable[[int], Awaitable[object]]
+"""Awaited after each step of work, with the bytes read since the previous call."""
+
+
+class Source:
+    """Reads exactly the given version of each segment. Unlike a reader, it never continues in a newer one."""
+
+    def __init__(self, history: History, pause: Pause) -> None:
+        self.bytes_read = 0
+        self._compression = Compression.NONE
+        self._producer_codec = 0
+        self._history = history
+        self._store = history.store
+        self._pause = pause
+        self._paused_at = 0
+        self._records = 0
+
+    @asynccontextmanager
+    async def unless_truncated(self, segment: SegmentMetadata) -> AsyncIterator[None]:
+        """Ignore a failure to read a segment that retention has deleted, which would starve a long compaction."""
+        try:
+            yield
+        except BKError:
+            if await self._history.is_listed(segment):
+                raise
+
+    async def blocks(self, segment: SegmentMetadata) -> Blocks:
+        """Yield a segment's retained records. Raises `StreamStateError` if they do not match its metadata."""
+        if segment.survivors is not None and not segment.survivors.records:
+            return
+        first, kept = segment.first, segment.survivors
+        expected = 0 if kept or not first.entry else None
+        async with await self._store.open(segment) as ledger:
+            bounds = (first.entry, ledger.last_add_confirmed) if kept is None else (0, kept.blocks - 1)
+            if not ledger.closed or (bounds[0] > bounds[1] and segment.records):
+                raise _inconsistent(segment)
+            if bounds[0] > bounds[1]:
+                return
+            async with aclosing(ledger.entries(*bounds)) as entries:
+                async for entry in entries:
+                    block = self._decode(segment, entry)
+                    end = block.before + len(block.entries)
+                    if block.entries and (expected not in (None, block.before) or end > segment.stored_records):
+                        raise _inconsistent(segment)
+                    expected = end if block.entries else expected
+                    for start in range(block.index_of(first.entry, first.slot), len(block.entries), STEP_RECORDS):
+                        await self._step(min(len(block.entries) - start, STEP_RECORDS))
+                        yield block.part(start, start + STEP_RECORDS)
+                    await self._step(8)  # an entry costs about as much as this many records
+        if expected not in (None, segment.stored_records):
+            raise _inconsistent(segment)
+
+    def _decode(self, segment: SegmentMetadata, entry: LedgerEntry) -> Block:
+        stored = decode_stored(segment, entry)
+        self.bytes_read += len(entry.data)
+        if HEADER.unpack_from(entry.data)[1] & CODEC_BITS:
+            self._compression = Compression.LZ4
+        self._producer_codec = producer_codec(entry.data) or self._producer_codec
+        if segment.survivors is not None:
+            return decode_block(stored)
+        users = stored.users()
+        return Block(users.positions[0] - 1 if users else 0, [entry.entry_id] * len(users), users)
+
+    def encode_alike(self, records: bytes) -> bytes:
+        """Wrap encoded records in an entry, compressed if any of those read so far was."""
+        return encode_entry(records, self._compression, self._producer_codec)
+
+    async def _step(self, records: int) -> None:
+        self._records += records
+        if (size := self.bytes_read - self._paused_at) >= STEP_BYTES or self._records >= STEP_RECORDS:
+            self._paused_at, self._records = self.bytes_read, 0
+            await self._pause(size)
+
+    async def producer_state(self, segment: SegmentMetadata) -> list[bytes]:
+        """Return the encoded control records from a broker's last snapshot in a segment on, in order."""
+        found: list[bytes] = []
+        if segment.stored_ledger_id is None:
+            return found
+        async with await self._store.open(segment) as ledger:
+            for last in range(ledger.last_add_confirmed, -1, -REPLAY_ENTRIES):
+                for entry in reversed(await ledger.read(max(last - REPLAY_ENTRIES + 1, 0), last)):
+                    stored = decode_stored(segment, entry)
+                    _, flags, position, txid, payload = stored[0]
+                    if flags == CONTROL and payload.startswith((PRODUCER_MARKER, PRODUCER_SNAPSHOT)):
+                        found.append(encode_record(payload, txid, position, CONTROL))
+                        if payload.startswith(PRODUCER_SNAPSHOT):
+                            return found[::-1]
+                    await self._step(len(stored))
+        return found[::-1]
+
+
+def _inconsistent(segment: SegmentMetadata) -> StreamStateError:
+    return StreamStateError(
+        f"cannot compact segment {segment.number}: ledger {segment.stored_ledger_id} does not match its metadata; run "
+        "`bookkeeper stream verify`"
+    )

@@ -1,0 +1,36 @@
+"""The settings that control when a keyed stream is compacted (spec streams §10.7). No I/O."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from ..errors import ConfigurationError
+
+DAY = 86_400.0
+
+
+@dataclass(frozen=True, slots=True)
+class CompactionPolicy:
+    """Makes a keyed stream keep only the last record of each key. Raises `ConfigurationError` for invalid values."""
+
+    min_lag: float = 0.0
+    """Seconds for which a record is not compacted."""
+    max_lag: float | None = None
+    """Seconds after which a record is compacted regardless of `min_dirty_ratio`; None disables the limit."""
+    min_dirty_ratio: float = 0.5
+    """Compaction runs once more than this fraction of the completed segments' bytes has never been compacted."""
+    delete_retention: float = DAY
+    """Seconds for which a tombstone stays readable after its first compaction."""
+    grace: float = DAY
+    """Seconds until a replaced ledger is deleted. An older metadata backup cannot restore the stream."""
+
+    def __post_init__(self) -> None:
+        for name in ("min_lag", "max_lag", "delete_retention", "grace"):
+            value = getattr(self, name)
+            if (name, value) != ("max_lag", None) and not (isinstance(value, int | float) and 0 <= value < math.inf):
+                raise ConfigurationError(f"{name} {value!r} is invalid: expected 0 or more seconds")
+        if not (isinstance(self.min_dirty_ratio, int | float) and 0 <= self.min_dirty_ratio <= 1):
+            raise ConfigurationError(f"min_dirty_ratio {self.min_dirty_ratio!r} is invalid: expected 0 to 1")
+        if self.max_lag is not None and self.max_lag < self.min_lag:
+            raise ConfigurationError(f"max_lag {self.max_lag} is invalid: expected at least min_lag, {self.min_lag}")
