@@ -46,7 +46,9 @@ class BatchCollector:
         self._records = self._new_builder()
 
     def _new_builder(self) -> RecordsBuilder:
-        return RecordsBuilder(self._keyed, self._base - self._segment.sequence_id + 1, self._segment.first_txid)
+        segment = self._segment
+        position = self._base - segment.sequence_id + 1
+        return RecordsBuilder(self._keyed, position, segment.first_txid, segment.survivors is not None)
 
     @property
     def offset(self) -> int:
@@ -101,6 +103,11 @@ class BatchCollector:
             self._codec = codec
         if options.append_time or len(records.out) >= BATCH_BYTES:  # a batch has only one append time
             self.finish()
+
+    def skip_rest(self) -> None:
+        """Let the current batch cover the segment's remaining offsets, whose records compaction has removed."""
+        if self._records.count or not self._done:  # otherwise the next fetch skips them, which saves an empty batch
+            self._records.span = self._segment.sequence_id + self._segment.records - self._base
 
     def finish(self) -> list[bytes]:
         """End the current batch, and return all batches."""

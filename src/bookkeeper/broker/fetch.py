@@ -174,7 +174,7 @@ class _Fetch:
         if cursor.offset < records.start:
             return self._fail(cursor, KafkaError(Code.OFFSET_OUT_OF_RANGE))
         while cursor.offset < records.end and (limit := self._limit(cursor)) > 0:
-            cached = self._cache.get(records.key, cursor.offset)
+            cached = self._cache.get(records.key, cursor.offset) if cursor.offset >= records.compacted_end else None
             if cached is None or (self._version < FIRST_VERSION_WITH_ZSTD and codec_of(cached[0]) == ZSTD):
                 self._first_is_unread = not self._size
                 return True

@@ -102,6 +102,8 @@ class Log:
         self.start = 0
         self.end = 0
         """The high watermark. It never falls."""
+        self.compacted_end = 0
+        """Compaction may have removed records below this offset, so the tail cache must not serve them."""
         self.lost_records = False
         """Whether records below `end` were dropped. Their offsets are used again, so a new `Log` must take over."""
         self.segments: list[SegmentMetadata] = []
@@ -176,6 +178,8 @@ class Log:
             if first is None or first != self._first:
                 self.start, self._first = max(self.start, await start_offset(history, segments)), first
             self.segments, self.ledger_segments = segments, own
+            rewritten = (each.sequence_id + each.records for each in reversed(segments) if each.survivors is not None)
+            self.compacted_end = next(rewritten, 0)
             last = segments[-1] if segments else None
             self.end = max(self.end, 0 if last is None else last.sequence_id + last.records)
             native = last is not None and not last.completed and not last.status & PRODUCER_STATE
@@ -240,13 +244,34 @@ class Log:
     async def read(self, offset: int, options: ReadOptions) -> tuple[list[bytes], int]:
         """Return at least one Kafka batch from an offset below the high watermark on, and the next offset to read.
 
+        An offset that compaction has removed gives the next record, or a batch without records if none follows.
         Only a single record can exceed the size limit. Raises the errors of a stream reader.
         """
         segment = await self._segment_with(offset)
+        while True:
+            if offset < self.start:  # truncated records must not pass for a gap
+                raise StreamStateError(f"offset {offset} was deleted while it was being read")
+            try:
+                batches = await self._read_segment(segment, offset, options)
+            except BKError:
+                if (newer := await self.stream.history.replacement(segment)) is None:
+                    raise
+                await self.refresh()
+                segment = newer
+                continue
+            if batches.size or batches.offset >= self.end:
+                return batches.finish(), batches.offset
+            offset = batches.offset
+            await asyncio.sleep(0)  # there may be thousands of segments without records
+            segment = await self._segment_with(offset)
+
+    async def _read_segment(self, segment: SegmentMetadata, offset: int, options: ReadOptions) -> BatchCollector:
         epoch = min(epoch_of(segment.ledger_id), self._epoch.value)
         batches = BatchCollector(segment, offset, epoch, self._keyed, options)
         archive = self._archives.take(segment.ledger_id, offset)
-        if archive is None:
+        if segment.survivors is not None and not segment.stored_records:
+            batches.skip_rest()
+        elif archive is None:
             try:
                 await self._read_ledger(segment, batches)
             except BKError as error:
@@ -257,7 +282,7 @@ class Log:
             await self._read_archive(archive, segment, batches)
         if batches.offset == offset:
             raise StreamStateError(f"segment {segment.number} lacks offset {offset}; run `bookkeeper stream verify`")
-        return batches.finish(), batches.offset
+        return batches
 
     async def _segment_with(self, offset: int) -> SegmentMetadata:
         for refreshed in (False, True):
@@ -273,9 +298,13 @@ class Log:
 
     async def _read_ledger(self, segment: SegmentMetadata, batches: BatchCollector) -> None:
         last = self._last_entry[1]  # it belongs to `segment` only until an await
-        last = (await self._open(segment)).last_add_confirmed if segment.completed else last
-        ledger_id, max_bytes = segment.ledger_id, batches.options.max_bytes
-        entry, sequential = await self._find_entry(segment, batches.offset)
+        if segment.survivors is not None:
+            last = segment.survivors.blocks - 1
+        elif segment.completed:
+            last = (await self._open(segment)).last_add_confirmed
+        ledger_id, max_bytes = segment.stored_ledger_id, batches.options.max_bytes
+        assert ledger_id is not None
+        entry, sequential = await self._find_entry(segment, ledger_id, batches.offset)
 
         async def read(first: int, size: int) -> list[LedgerEntry]:
             ledger, count = await self._open(segment), min(last - first + 1, MAX_READ_ENTRIES)
@@ -291,16 +320,22 @@ class Log:
                 size = min(int(FETCHES_AHEAD * max_bytes * self._stored_share), MAX_AHEAD_BYTES)
                 size = max(size, max(map(len, entries)))  # a read returns at least one entry
                 self._ahead.start((ledger_id, after), size, partial(read, after, size))
+        if entry > last and segment.survivors is not None:
+            batches.skip_rest()
         self._hints[ledger_id, batches.offset] = entry, self._context.runtime.now()
         if len(self._hints) > MAX_HINTS:
             self._hints.popitem(last=False)
 
-    async def _find_entry(self, segment: SegmentMetadata, offset: int) -> tuple[int, bool]:
+    async def _find_entry(self, segment: SegmentMetadata, ledger_id: int, offset: int) -> tuple[int, bool]:
         """Return the entry at which to start reading an offset, and whether another read has just ended there."""
-        if (hint := self._hints.get((segment.ledger_id, offset))) is not None:
+        if (hint := self._hints.get((ledger_id, offset))) is not None:
             return hint[0], self._context.runtime.now() - hint[1] < SEQUENTIAL_SECONDS
-        position = offset - segment.sequence_id + 1
-        return 0 if position == 1 else (await self.stream.history.find_record(segment, position)).entry, False
+        history, position = self.stream.history, offset - segment.sequence_id + 1
+        if position == 1:
+            return 0, False
+        if segment.survivors is not None:
+            return await history.find_block(segment, position), False
+        return (await history.find_record(segment, position)).entry, False
 
     async def _open(self, segment: SegmentMetadata) -> LedgerReader:
         if self._ledger is not None and self._ledger[0] == segment:
