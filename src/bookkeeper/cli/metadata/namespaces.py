@@ -23,8 +23,10 @@ from ...metadata.formats.backup import BackupError, TreeNode
 from ...metadata.tree import Node, RecordTree
 from ...metadata.uri import parse_service_uri
 from ...metadata.walking import AT_ONCE, concurrently
+from ...streams.compaction.ledgers import DRAFT
 from ...streams.formats.binding import HEAD, Binding, decode_binding
 from ...streams.intents import INTENTS
+from ...streams.names.pages import is_page
 from ...streams.names.paths import COMPLETED, IDENTIFIER
 
 ATTEMPTS = 20
@@ -97,13 +99,25 @@ async def _read_below(tree: RecordTree, top: str, known: Nodes) -> Nodes:
     return found
 
 
+def _significant(nodes: Nodes) -> dict[str, Node | bytes]:
+    """Return what two reads must agree on. Compaction keeps adding drafts, and rewrites unchanged truncation marks."""
+    return {
+        path: node.data if "/.retention/" in path else node
+        for path, node in nodes.items()
+        if f"/{IDENTIFIER}/compaction/{DRAFT}_" not in path
+    }
+
+
 async def _read_stream(tree: RecordTree, root: str) -> Nodes:
     # An older state of a completed segment or of a subscriber's position is still valid.
     independent = (f"{root}/ledgers/{COMPLETED}", f"{root}/subscribers/")
     before = await _read_below(tree, root, {})
     for _ in range(ATTEMPTS):
-        after = await _read_below(tree, root, {p: node for p, node in before.items() if p.startswith(independent)})
-        if after == before:
+        known = {path: node for path, node in before.items() if path.startswith(independent)}
+        if f"{root}/compaction" in before:  # an old page may have a value whose tombstone a newer page has lost
+            known = {path: node for path, node in known.items() if not is_page(path)}
+        after = await _read_below(tree, root, known)
+        if _significant(after) == _significant(before):
             return after
         before = after
     raise BackupError(f"stream {root} changed during {ATTEMPTS} attempts to read it; pause its writer and try again")
@@ -122,7 +136,7 @@ async def read_namespace(tree: RecordTree, path: str) -> list[TreeNode]:
             for stream in await concurrently(_read_stream(tree, root) for root in roots[start : start + AT_ONCE]):
                 nodes |= stream
         after = await _read_below(tree, path, {})
-        if after == before:
+        if _significant(after) == _significant(before):
             return [TreeNode(namespace=path, path=p, stamp=nodes[p].stamp, data=nodes[p].data) for p in sorted(nodes)]
         before = after
     raise BackupError(
