@@ -61,13 +61,16 @@ async def console(uri):
 
 def test_a_topic_from_creation_to_deletion(cluster, servers):
     uri = cluster.uri
-    assert "never shrinks" in command(uri, "topic", "create", "t", "--config", "cleanup.policy=compact")
+    assert "not compacted" not in command(uri, "topic", "create", "t", "--config", "cleanup.policy=compact")
     assert "already exists" in command(uri, "topic", "create", "t", code=1)
     assert "1 partition" in command(uri, "topic", "create", "t", "--partitions", 2, "--exist-ok")
-    assert findings(uri)["topics-compacted"][0] == "note"
+    assert "topics-compacted" not in findings(uri)
+    assert "no topic" in command(uri, "topic", "enable-compaction")
     command(uri, "topic", "alter", "t", "--partitions", 3, "--reset", "cleanup.policy", "--config", "retention.ms=9000")
     assert send(servers, "t", [(b"k", b"v", [], 0)]) == [0]
-    wait_until(lambda: "t has 1 record in 3 partitions; retention.ms=9000" in command(uri, "topic", "info", "t"), "it")
+    wait_until(
+        lambda: "t has at most 1 record in 3 partitions; retention.ms=9000" in command(uri, "topic", "info", "t"), "it"
+    )
     assert {row["leader"] for row in command(uri, "topic", "info", "t", "--json")["offsets"]} == {*servers.split(",")}
     assert "retention.ms=9000" in command(uri, "topic", "list")
     assert "already has 3" in command(uri, "topic", "alter", "t", "--partitions", 2, code=1)

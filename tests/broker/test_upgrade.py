@@ -12,7 +12,7 @@ from bookkeeper.broker.errors import Code
 from bookkeeper.runtime.ports import free_port
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.simulation.workloads.broker.client import KafkaClient, KafkaRecord, encode_batch
-from bookkeeper.streams.topics import Topics, read_brokers
+from bookkeeper.streams.topics import OldBrokerError, Topics, read_brokers
 from bookkeeper.testing import EmbeddedCluster
 from tests.chaos.process import until
 from tests.long.process import ROOT
@@ -107,6 +107,9 @@ async def test_brokers_of_both_releases_share_topics_and_groups(tmp_path):
         await upgrade.check([1, 0])
         await upgrade.create(0, "new", {"retention.bytes": 10**9, "remote.log.copy.disable": "false"})
         await upgrade.configure(1, "new", {"max.message.bytes": 3_000_000})
+        await upgrade.create(0, "table", {"cleanup.policy": "compact"})
+        with pytest.raises(OldBrokerError):
+            await Topics(namespace).enable_compaction([table := await Topics(namespace).get("table")])
         await upgrade.start(1, "old")  # the controller is new
         await upgrade.check([1, 0])
         assert {await upgrade.send_large(partition) for partition in range(PARTITIONS)} == {Code.MESSAGE_TOO_LARGE}
@@ -122,4 +125,12 @@ async def test_brokers_of_both_releases_share_topics_and_groups(tmp_path):
             return {policy.retention.keep_bytes for policy in policies} == {10**6}
 
         await until(converted, "the stored size limit to follow Kafka's rule")
+
+        await Topics(namespace).enable_compaction([table])
+        source = f"PYTHONPATH={tmp_path / 'src'}"
+        late = Program(tmp_path / "late.log", "env", source, *COMMAND, "broker", "-u", uri, "--port", free_port())
+        stack.push_async_callback(late.kill)
+        await late.start()
+        assert (await late.exit_code(), "needs-a-release-after-0.2.0" in late.output()) == (1, True)
+        await upgrade.check([1, 1])
     assert not [log.name for log in tmp_path.glob("*.log") if "Traceback" in log.read_text()]

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from ..errors import NoSuchEntryError, NoSuchLedgerError, StreamStateError
+from ..errors import BKError, NoSuchEntryError, NoSuchLedgerError, StreamStateError
 from ..runtime import Runtime
 from ..streams.accumulator import Positions
 from ..streams.errors import EndOfStreamError
@@ -224,7 +224,7 @@ async def load_producers(partition_log: Log, now_ms: int, forgotten: Callable[[b
     if segment is None:
         return ProducerTable(await forgotten(bool(segments) and segments[0].number > 1))
     try:
-        (_, snapshot), *markers = await _since_last_snapshot(partition_log, segment)
+        (_, snapshot), *markers = await _read_state(partition_log, segment)
     except (NoSuchLedgerError, NoSuchEntryError) as error:
         log.info("%s: the producer state in segment %d is gone: %s", partition_log.name, segment.number, error)
         return ProducerTable(await forgotten(True))
@@ -234,6 +234,17 @@ async def load_producers(partition_log: Log, now_ms: int, forgotten: Callable[[b
         if stored := min(marker.size - marker.skipped, segment.records - position):  # only the last can be torn
             table.add(marker, stored, segment.sequence_id + position, now_ms)
     return table
+
+
+async def _read_state(partition_log: Log, segment: SegmentMetadata) -> list[tuple[int, bytes]]:
+    """Read a segment's producer state, from its new ledger if compaction replaces the old one meanwhile."""
+    while True:
+        try:
+            return await _since_last_snapshot(partition_log, segment)
+        except BKError:
+            if (newer := await partition_log.stream.history.replacement(segment)) is None:
+                raise
+            segment = newer
 
 
 async def _since_last_snapshot(partition_log: Log, segment: SegmentMetadata) -> list[tuple[int, bytes]]:

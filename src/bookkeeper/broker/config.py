@@ -5,6 +5,7 @@ from __future__ import annotations
 import difflib
 import logging
 import re
+import sys
 from collections.abc import Mapping
 from typing import Any, Literal, NamedTuple, Self
 
@@ -70,6 +71,10 @@ class BrokerConfiguration(BaseModel):
     num_partitions: int = Field(1, ge=1)
     default_replication_factor: int = Field(1, ge=1, le=MAX_REPLICAS)
     log_retention_check_interval_ms: int = Field(60_000, ge=10)
+    log_cleaner_enable: bool = True
+    log_cleaner_backoff_ms: int | None = Field(None, ge=0)
+    log_cleaner_dedupe_buffer_size: int = Field(128 * MIB, ge=1)
+    log_cleaner_io_max_bytes_per_second: float = Field(sys.float_info.max, gt=0)
     producer_id_expiration_ms: int = Field(86_400_000, ge=1)
 
     group_initial_rebalance_delay_ms: int = Field(3000, ge=0)

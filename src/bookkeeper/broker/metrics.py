@@ -28,7 +28,7 @@ async def serve_metrics(broker: Broker) -> AsyncIterator[Endpoint]:
 
     async def metrics(_request: Request) -> Reply:
         out = Exposition(windows)
-        for export in (_cluster, _clients, _authorization, _partitions, _groups):
+        for export in (_cluster, _clients, _authorization, _partitions, _cleaner, _groups):
             export(broker, out)
         process_metrics(runtime.files, started_ms, out)
         return Reply(200, out.page().encode(), METRICS)
@@ -98,6 +98,13 @@ def _partitions(broker: Broker, out: Exposition) -> None:
             labels = {"topic": partition.topic.name, "partition": str(partition.index)}
             out.gauge("broker_log_start_offset", partition.log.start, labels)
             out.gauge("broker_log_end_offset", partition.log.end, labels)
+
+
+def _cleaner(broker: Broker, out: Exposition) -> None:
+    out.gauge("broker_compaction_running", broker.cleaner.running is not None)
+    out.gauge("broker_uncleanable_partitions", len(broker.cleaner.failing))
+    for name, count in broker.cleaner.totals.items():
+        out.counter(f"broker_compaction_{name}_total", count)
 
 
 def _groups(broker: Broker, out: Exposition) -> None:

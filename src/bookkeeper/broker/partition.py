@@ -199,6 +199,8 @@ class Partition:
         """Store a batch, and call `done` exactly once. Batches are stored in the order of the calls."""
         if self.stopped is not None:
             done(self.stopped)
+        elif not batch.summary.all_keyed and self.topic.compacts:
+            done(KafkaError(Code.INVALID_RECORD, f"topic {self.topic.name} is compacted: give every record a key"))
         elif self.appender is not None and not self._waiting and self.appender.writer.is_owner:
             if (refusal := self.appender.refusal(batch)) is None:
                 self.appender.append(batch, done)
@@ -364,7 +366,7 @@ class Partition:
         await self.latest()
         number, size = (0, 0) if self.appender is None else self.appender.written
         ledgers = self._shared.namespace.context.ledgers
-        sizes = [await ledgers.size(each.ledger_id) for each in self.log.ledger_segments if each.completed]
+        sizes = [await ledgers.size_of(each) for each in self.log.ledger_segments if each.completed]
         return sum(sizes) + size * all(each.number < number for each in self.log.ledger_segments if each.completed)
 
     async def delete_records(self, offset: int) -> int:

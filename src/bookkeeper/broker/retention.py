@@ -6,11 +6,8 @@ are added under a size limit, or its oldest segment is old enough. So an idle pa
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
-from collections.abc import AsyncGenerator
-from contextlib import aclosing, suppress
 from dataclasses import replace
 from functools import partial
 
@@ -22,24 +19,13 @@ from ..streams.retention.choice import RetentionMode, RetentionPolicy
 from ..streams.stream import Stream
 from ..streams.topics import Topic
 from ..streams.topics.configs import upgraded_settings
-from ..streams.topics.topic import State
 from .cluster import repeat
 from .partition import SPARED_LEDGER, Partitions, Shared
+from .schedules import Schedule, Schedules
 
 log = logging.getLogger(__name__)
 
 CONCURRENT_PURGES = 8
-
-
-class _Schedule:
-    """Tracks when retention must next be applied to one partition."""
-
-    def __init__(self) -> None:
-        self.due = -math.inf
-        self.inputs: object = None
-        """What the last purge depended on, apart from time and the watched records."""
-        self.watches: dict[str, asyncio.Task[None]] = {}
-        """The metadata watches by name. Each task ends at the next change, or when its watch fails."""
 
 
 class Retention:
@@ -55,9 +41,9 @@ class Retention:
         self._interval = shared.config.log_retention_check_interval_ms / 1000
         self._partitions = partitions
         self._producer_expiration_ms = shared.config.producer_id_expiration_ms
-        self._schedules: dict[tuple[str, int], _Schedule] = {}
         self._default: RetentionPolicy | None = None
         self._tasks = TaskScope(self._runtime, "retention")
+        self._schedules = Schedules(self._runtime, self._cluster, self._tasks)
 
     def start(self) -> None:
         self._tasks.spawn(repeat("retention", self._run_pass, self._interval), name="passes")
@@ -66,57 +52,27 @@ class Retention:
         await self._tasks.close()
 
     async def _run_pass(self) -> None:
-        self._default, cluster = (await self._namespace.policy()).retention, self._cluster
-        led = {
-            (topic.id, index): (topic, index)
-            for topic in cluster.topics.values()
-            for index in range(topic.partitions)
-            if cluster.leads(topic, index) and topic.state is State.READY
-        }
-        for key in [key for key in self._schedules if key not in led]:
-            for watch in self._schedules.pop(key).watches.values():
-                watch.cancel()
-        await gather_bounded(lambda each: self._visit(*each), led.values(), CONCURRENT_PURGES)
+        self._default = (await self._namespace.policy()).retention
+        led = self._schedules.select(self._cluster.topics.values())
+        await gather_bounded(lambda each: self._visit(*each), led, CONCURRENT_PURGES)
 
     def _written(self, topic: Topic, index: int) -> tuple[int, int] | None:
         partition = self._partitions.open.get((topic.name, index))
         return None if partition is None or partition.appender is None else partition.appender.written
 
-    async def _visit(self, topic: Topic, index: int) -> None:
-        if (schedule := self._schedules.get((topic.id, index))) is None:
-            schedule = self._schedules[topic.id, index] = _Schedule()
+    async def _visit(self, topic: Topic, index: int, schedule: Schedule) -> None:
         written = self._written(topic, index)
         inputs = self._default, topic, written if topic.configs.get("retention.bytes") else written and written[0]
-        changed = inputs != schedule.inputs or any(watch.done() for watch in schedule.watches.values())
-        if changed or self._runtime.now() >= schedule.due:
-            try:
-                schedule.due, schedule.inputs = -math.inf, inputs
-                schedule.due = self._runtime.now() + await self._maintain(topic, index, schedule)
-            except BookKeeperError as error:
-                if self._cluster.leads(topic, index):
-                    log.warning("cannot apply the retention of %s: %s", topic.stream(index), error)
+        try:
+            await schedule.run_if_due(inputs, partial(self._maintain, topic, index, schedule))
+        except BookKeeperError as error:
+            if self._cluster.leads(topic, index):
+                log.warning("cannot apply the retention of %s: %s", topic.stream(index), error)
 
-    async def _watch(self, schedule: _Schedule, name: str, states: AsyncGenerator[object, None]) -> None:
-        """Ensure that a metadata watch is active whose next event makes retention due for a partition."""
-        started = asyncio.Event()
-
-        async def watch() -> None:
-            with suppress(BookKeeperError):
-                async with aclosing(states):
-                    await anext(states, None)
-                    started.set()
-                    await anext(states, None)
-
-        if name not in schedule.watches:
-            schedule.watches[name] = task = self._tasks.spawn(watch(), name=name)
-            task.add_done_callback(lambda _: started.set())
-            await started.wait()
-
-    async def _maintain(self, topic: Topic, index: int, schedule: _Schedule) -> float:
+    async def _maintain(self, topic: Topic, index: int, schedule: Schedule) -> float:
         """Upgrade a partition's stream settings and apply retention. Return the seconds until it is due again."""
         settings = self._namespace.context.settings(topic.stream(index))
-        schedule.watches = {name: watch for name, watch in schedule.watches.items() if not watch.done()}
-        await self._watch(schedule, "policy", settings.watch())
+        await schedule.watch("policy", settings.watch())
         own = await settings.own()
         if upgraded_settings(topic, own) != own:  # for `stream maintain`, which knows no topics
             await settings.update(partial(upgraded_settings, topic))
@@ -141,16 +97,16 @@ class Retention:
         )
         return math.inf
 
-    async def _purge(self, topic: Topic, index: int, schedule: _Schedule) -> float:
+    async def _purge(self, topic: Topic, index: int, schedule: Schedule) -> float:
         """Apply a partition's retention policy, and return the seconds until the next segment can expire."""
         stream = await Stream.load(self._namespace.context, topic.stream(index))
         policy = (await self._cluster.catalog.policy(topic, index)).retention
         if policy is None or policy.mode is RetentionMode.NONE:
             return math.inf
-        await self._watch(schedule, "segments", stream.segment_changes())
+        await schedule.watch("segments", stream.segment_changes())
         only_by_age = policy.max_age is not None and policy.max_bytes is None
         if not only_by_age:  # a subscriber may hold segments during this purge, and leave before the check below
-            await self._watch(schedule, "subscribers", stream.context.tree.watch_children(stream.paths.subscribers))
+            await schedule.watch("subscribers", stream.context.tree.watch_children(stream.paths.subscribers))
         number, size = self._written(topic, index) or (0, 0)
 
         async def with_open_segment(policy: RetentionPolicy | None) -> RetentionPolicy | None:
@@ -172,7 +128,7 @@ class Retention:
             return 0  # a subscriber may be holding segments, and its progress is not watched
         segments = [*(await stream.segments.load()).segments]
         newest_truncated = [each.truncation for each in segments if each.completed] == [Truncation.TRUNCATED]
-        if newest_truncated and not await stream.context.ledgers.size(segments[0].ledger_id):
+        if newest_truncated and not await stream.context.ledgers.size_of(segments[0]):
             del segments[0]  # only its record is left, which always stays
         return _seconds_left(segments, policy, self._runtime.wall_ms(), self._written(topic, index) is not None)
 

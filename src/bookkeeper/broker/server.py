@@ -18,6 +18,7 @@ from ..streams.topics.members import Endpoint
 from .acl_apis import AclApis
 from .admin import AdminApis
 from .authorizer import Authorizer
+from .cleaner import Cleaner
 from .cluster import Cluster, ProducerIds, repeat
 from .config import BrokerConfiguration, Listener
 from .connection import Connection, Handler, Service
@@ -65,6 +66,7 @@ class Broker:
         )
         self.partitions = Partitions(shared)
         self._retention = Retention(shared, self.partitions)
+        self.cleaner = Cleaner(shared, self.partitions)
         self.coordinators = Coordinators(shared)
         self.traffic = Traffic()
         producers = ProducerApis(shared, self.partitions, producing, self.traffic)
@@ -118,6 +120,7 @@ class Broker:
             self.service.tasks.spawn(repeat("watching the ACLs", self.authorizer.follow, 0.01), name="ACLs")
         self.partitions.start()
         self._retention.start()
+        self.cleaner.start()
         self.service.tasks.spawn(repeat("checking connections", self._check_connections, 1.0), name="deadlines")
         log.info("broker %d serves %s", self.cluster.node_id, ", ".join(map(str, self.endpoints.values())))
 
@@ -125,7 +128,9 @@ class Broker:
         """Hand the partitions and groups over, send the last responses, and close the connections. Idempotent."""
         await self._listeners.aclose()
         await self.cluster.stop()
-        await asyncio.gather(self._retention.close(), self.partitions.close(), self.coordinators.close())
+        await asyncio.gather(
+            self._retention.close(), self.cleaner.close(), self.partitions.close(), self.coordinators.close()
+        )
         for close in (Connection.close, Connection.abort):
             for connection in list(self.service.connections):
                 close(connection)

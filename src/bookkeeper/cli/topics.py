@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Mapping
 from functools import partial
 from typing import Annotated, Any
@@ -47,8 +48,6 @@ ConfigOption = Annotated[
     typer.Option("--config", metavar="KEY=VALUE", help="A configuration, such as retention.ms=60000. Repeatable."),
 ]
 
-NEVER_SHRINKS = "compaction is not implemented: with cleanup.policy=compact, the topic never shrinks"
-
 
 def _parsed(name: str, given: list[str] | None, reset: list[str] | None = None) -> dict[str, str | None]:
     """Check a topic's name and configurations before anything is changed."""
@@ -76,10 +75,15 @@ def _configs_text(topic: Topic) -> str:
 def _report(topic: Topic, at: NamespaceOptions) -> None:
     size = f"topic {topic.name} in {at.namespace} has {counted(topic.partitions, 'partition')}"
     print_notice("; ".join(filter(None, [size, _configs_text(topic)])))
-    if topic.compacted:
-        print_notice(NEVER_SHRINKS)
+    _report_compaction(topic, at)
     if warning := size_warning(topic):
         print_notice(warning)
+
+
+def _report_compaction(topic: Topic, at: NamespaceOptions) -> None:
+    if topic.awaits_compaction:
+        command = f"bookkeeper topic enable-compaction {topic.name} --namespace {shlex.quote(at.namespace)}"
+        print_notice(f"it is not compacted until all brokers are newer than 0.2.0 and you run `{command}`")
 
 
 async def _existing(namespace: Namespace, name: str) -> Topic:
@@ -144,6 +148,7 @@ def _describe(topic: Topic, brokers: Mapping[int, Node]) -> dict[str, Any]:
         "partitions": topic.partitions,
         "offline": _offline(topic, brokers),
         "configs": _own_configs(topic),
+        "compacts": topic.compacts,
     }
 
 
@@ -166,11 +171,11 @@ def topic_info(name: TopicName, at: NamespaceOptions, as_json: JsonOption = Fals
     if as_json:
         print_json(_describe(topic, brokers) | {"records": records, "offsets": rows})
         return
-    title = f"{name} has {counted(records, 'record')} in {counted(topic.partitions, 'partition')}"
+    bound = "at most " if topic.compaction_enabled else ""
+    title = f"{name} has {bound}{counted(records, 'record')} in {counted(topic.partitions, 'partition')}"
     print_line("; ".join(filter(None, [title, _configs_text(topic)])))
     print_table(None, list(rows[0]), [[_or_dash(value) for value in row.values()] for row in rows])
-    if topic.compacted:
-        print_notice(NEVER_SHRINKS)
+    _report_compaction(topic, at)
 
 
 def _or_dash(value: object) -> object:
@@ -207,6 +212,42 @@ def alter(
         return await topics.configure(name, lambda _: configs) if configs else topic
 
     _report(at.run(work, doing=f"altering {name}"), at)
+
+
+@topic_app.command("enable-compaction")
+@grouped
+def enable_compaction(
+    at: NamespaceOptions,
+    names: Annotated[
+        list[str] | None, typer.Argument(metavar="[TOPIC]...", help="Default: all topics that wait for it.")
+    ] = None,
+    force: ForceOption = False,
+) -> None:
+    """Start compacting the topics that got cleanup.policy=compact while release 0.2.0 was in use.
+
+    They then lose superseded records and refuse records without a key. Release 0.2.0 can no longer read them, or serve
+    the namespace. Newer topics do not need this command.
+    """
+    target = at.target()
+
+    async def choose(namespace: Namespace, _: Runtime) -> list[Topic]:
+        if names:
+            return [await _existing(namespace, name) for name in dict.fromkeys(names)]
+        return [
+            each for each in (await Topics(namespace).stored()).values() if each.awaits_compaction and each.partitions
+        ]
+
+    async def work(namespace: Namespace, _: Runtime) -> None:
+        await Topics(namespace).enable_compaction(topics)
+
+    if not (topics := at.run(choose)):
+        print_notice(f"no topic in {target} waits for compaction to be enabled")
+        return
+    listed = ", ".join(topic.name for topic in topics)
+    if not force and not sure(f"Keep only the last record of each key in {listed} in {target}?"):
+        fail("nothing was changed")
+    at.run(work, doing="enabling compaction")
+    print_notice(f"compaction is enabled for {listed}")
 
 
 @topic_app.command()

@@ -154,6 +154,7 @@ def _summary(topic: Topic, brokers: Container[int]) -> dict[str, Any]:
         "partitions": topic.partitions,
         "offline": len(topic.offline(brokers)),
         "compacted": topic.compacted,
+        "compaction": "enabled" if topic.compacts else "not enabled" if topic.awaits_compaction else None,
     }
 
 

@@ -16,6 +16,7 @@ from .steps import Step, generate
 SETTINGS = {
     "auto.create.topics.enable": "false",
     "group.initial.rebalance.delay.ms": 0,
+    "log.cleaner.enable": "false",  # its timing is arbitrary; compaction.py compares its results
     "log.retention.check.interval.ms": 200,
     "offsets.retention.check.interval.ms": 86_400_000,
     "offsets.topic.num.partitions": 1,

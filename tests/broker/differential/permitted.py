@@ -12,7 +12,7 @@ PERMITTED = [
     ("Configurations", r".*/(retention.ms|min.insync.replicas)/(config_source 5 [34]|is_default .*)", ""),
     (
         "Configurations",
-        r".*/(segment.ms/value 7200000|flush.messages/value 1|(flush|file.delete.delay).ms/value 0) .*",
+        r".*/(segment.ms/value 7200000|flush.messages/value 1|flush.ms/value 0|file.delete.delay.ms/value 86400000) .*",
         "",
     ),
     ("Configurations", r".*error_code (0|3) 40", "'3000000000'"),
@@ -30,7 +30,7 @@ PERMITTED = [
     ),
     ("Configurations", r"DescribeConfigs 0 .*/message.(downconversion|format|timestamp.difference)[a-z.]* None .*", ""),
     ("Highest timestamp", r"ListOffsets .*error_code 0 deleted", ""),
-    ("Compaction", r"Produce .*error_code (0|45|46) 87", r"\(\w+, None, \d"),
+    ("Several faults", r"Produce .*error_code 32 87", r"\(\w+, None, \d"),
     ("Compression", r"(Produce [3-6]|Fetch \d) .*error_code \d+ 76", ""),
 ]
 

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import closing
+from dataclasses import replace
 
 import pytest
 
@@ -12,6 +13,7 @@ from bookkeeper.runtime.ports import free_port
 from bookkeeper.streams import abandoned
 from bookkeeper.streams.policy import Visibility, WritePolicy
 from bookkeeper.streams.segment_writer import SegmentWriter
+from bookkeeper.streams.topics import Topics
 from tests.support.waiting import until
 from tests.unit.streams.test_orphans import leave_ledger
 
@@ -69,9 +71,8 @@ async def test_the_segments_of_dead_writers_are_completed(op, ns, monkeypatch):
 async def test_a_topic_is_served_again(op, ns):
     kafka = pytest.importorskip("confluent_kafka")
     await op.run("topic create t --partitions 2 --config cleanup.policy=compact")
-    await (await op.advice("topics-compacted")).run(
-        "topic alter", "--config", "cleanup.policy=compact,delete", "--config", "retention.ms=86400000", NAME="t"
-    )
+    await Topics(ns).update(lambda topics: {"t": replace(topics["t"], compaction_enabled=False)})  # as 0.2.0 left it
+    await (await op.advice("topics-compacted")).run("topic enable-compaction")
     await ns.delete("t/1")
     advice = await op.advice("partitions-missing")
     await advice.run("stream create", STREAM="t/1")

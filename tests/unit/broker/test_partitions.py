@@ -205,9 +205,9 @@ async def test_retention_by_size_keeps_at_least_that_much_and_spares_compacted_t
     await k.create("t", retention_bytes=5000, retention_ms=-1, segment_bytes=2000)
     await k.create("compacted", cleanup_policy="compact", retention_ms=1, segment_bytes=2000)
     await k.create("inherits")
-    for _ in range(20):
+    for number in range(20):
         for topic in ("t", "compacted", "inherits"):
-            await k.send(KafkaRecord(bytes(1000), b"key"), topic=topic)
+            await k.send(KafkaRecord(bytes(1000), b"%03d" % number), topic=topic)
     await asyncio.sleep(5)
     assert 5 <= len(await k.values()) <= 8
     assert [len(await k.values(topic)) for topic in ("compacted", "inherits")] == [20, 0]

@@ -80,13 +80,14 @@ def _offline(path: str, topics: Collection[Topic], brokers: Collection[int]) -> 
 
 
 def _states(path: str, topics: Collection[Topic]) -> Iterator[Finding]:
-    if compacted := [topic.name for topic in topics if topic.compacted]:
+    if compacted := [topic.name for topic in topics if topic.awaits_compaction and topic.partitions]:
         yield Finding(
             "topics-compacted",
             Severity.NOTE,
-            f"compaction is not implemented, so topics with cleanup.policy=compact never shrink: {examples(compacted)}",
-            "allow for their growth, or set cleanup.policy=compact,delete and a retention with "
-            + _command("topic alter NAME", path),
+            f"topics in {path} got cleanup.policy=compact under release 0.2.0, and are not compacted: "
+            + examples(compacted),
+            "once all brokers and readers are upgraded, and only each key's last record is needed, run "
+            + _command("topic enable-compaction", path),
         )
     if pending := [f"{topic.name} ({topic.state})" for topic in topics if topic.state is not State.READY]:
         yield Finding(

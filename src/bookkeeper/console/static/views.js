@@ -270,9 +270,9 @@ const nameSearch = (view, noun) => (data, parameters) =>
   searchForm(view, parameters, `Part of a ${noun}'s name`, { namespace: data.namespaces.map((name) => [name]) });
 const named = (view, name, { namespace }) => link(h("b", name || '""'), view, { namespace, name });
 
-function topicState({ state, offline, partitions, compacted, listed }) {
+function topicState({ state, offline, partitions, compaction, listed }) {
   const online = offline ? badge("offline", `${number(offline)} of ${number(partitions)} offline`) : badge("ok", "online");
-  return [state !== "ready" ? badge("warning", state) : listed ? online : badge("unused"), " ", compacted && badge("compacted", "never shrinks")];
+  return [state !== "ready" ? badge("warning", state) : listed ? online : badge("unused"), " ", compaction && badge("compacted", `compaction ${compaction}`)];
 }
 
 const topics = (data, parameters) => [

@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import builtins
 import hashlib
+import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -29,21 +30,26 @@ from ..retention.policies import StreamPolicy, decode_policy, encode_policy
 from ..rows.schema import SCHEMA
 from ..stream import Stream
 from .configs import (
+    LAGS,
     NEWER_THAN_LEVEL_0,
+    check_lags,
     checked_configs,
+    compaction_policy,
     configured_settings,
     effective_policy,
     for_level_0,
     merged_configs,
+    with_compaction,
 )
 from .errors import (
     InvalidPartitionsError,
     InvalidTopicConfigError,
+    OldBrokerError,
     TopicExistsError,
     TopicLimitError,
     TopicNotFoundError,
 )
-from .members import old_brokers
+from .members import exclude_old_brokers, old_brokers
 from .tables import Rows, Table
 from .topic import DIRECTORY as DIRECTORY
 from .topic import (
@@ -58,6 +64,8 @@ from .topic import (
     encode_topics,
     is_topic_name,
 )
+
+log = logging.getLogger(__name__)
 
 MAX_PARTITIONS = 20_000
 MAX_RECORD_BYTES = 700_000
@@ -242,7 +250,7 @@ class Topics:
         `TopicLimitError`.
         """
         check_topic_name(name)
-        configs = checked_configs(configs or {})
+        check_lags(configs := checked_configs(configs or {}))
         if NEWER_THAN_LEVEL_0 & configs.keys():
             configs = merged_configs({}, for_level_0(configs) if await old_brokers(self._namespace) else configs)
         topic = self._new(name, partitions, configs)
@@ -261,6 +269,8 @@ class Topics:
 
         _check_limits(stored, {**stored, **change(stored)})
         await self._check_unused(topic)
+        if topic.requests_compaction and not dry_run:
+            topic = replace(topic, compaction_enabled=await self._prepare_compaction(name))
         return await self._run(name, change, dry_run, factors)
 
     async def create_offsets_topic(self, partitions: int) -> None:
@@ -320,11 +330,51 @@ class Topics:
             topic = _existing(topics, name)
             wanted = checked_configs(changes(topic.configs))
             configs = merged_configs(topic.configs, for_level_0(wanted) if old_broker else wanted)
-            return {name: replace(topic, configs=configs, state=State.CHANGING)}
+            changed = replace(topic, configs=configs, state=State.CHANGING)
+            if may_compact and changed.requests_compaction and not topic.requests_compaction:
+                changed = replace(changed, compaction_enabled=True)
+            if wanted.keys() & LAGS:
+                check_lags(configs)
+            compaction_policy(changed)
+            return {name: changed}
 
         await self.adopt([name])
-        old_broker = bool(await old_brokers(self._namespace))
+        old_broker, may_compact = bool(await old_brokers(self._namespace)), True
+        if not dry_run:
+            may_compact = change(await self.stored())[name].compacts and await self._prepare_compaction(name)
         return await self._run(name, change, dry_run)
+
+    async def _prepare_compaction(self, name: str) -> bool:
+        """Keep brokers of release 0.2.0 out. If one runs, return False, so that applications can still get a topic."""
+        try:
+            await exclude_old_brokers(self._namespace, "compaction")
+        except OldBrokerError as error:
+            log.warning("topic %s keeps every record: %s, then run `bookkeeper topic enable-compaction`", name, error)
+            return False
+        return True
+
+    async def enable_compaction(self, topics: Sequence[Topic]) -> None:
+        """Let `cleanup.policy=compact` take effect for topics that got it under release 0.2.0. Idempotent.
+
+        Raises `OldBrokerError`, `TopicNotFoundError` or `InvalidTopicConfigError`, and then changes no topic.
+        """
+
+        def change(stored: Mapping[str, Topic]) -> dict[str, Topic]:
+            changed = {}
+            for topic in topics:
+                if (current := _existing(stored, topic.name)).id != topic.id:
+                    raise TopicNotFoundError(f"topic {topic.name} was deleted and created again")
+                changed[topic.name] = replace(current, compaction_enabled=True, state=State.CHANGING)
+                if compaction_policy(changed[topic.name]) is None:
+                    command = f"bookkeeper topic alter {topic.name} --config cleanup.policy=compact"
+                    raise InvalidTopicConfigError(f"topic {topic.name} does not request compaction: run `{command}`")
+            return changed
+
+        if change(await self.stored()):
+            await exclude_old_brokers(self._namespace, "compaction")
+            await self.update(change)
+        for topic in topics:
+            await self.finish(topic.name)
 
     async def delete(self, name: str, *, topic_id: str | None = None) -> None:
         """Delete a topic with its streams, even if they existed before the topic. Raises `TopicNotFoundError`.
@@ -423,6 +473,15 @@ class Topics:
             policy = replace(policy, codec=Codec.KV1)
         await self._check_intent(topic)
         await records.put(encode_policy(policy, settings), stream=stream, expected=found.version, guard=guard)
+
+    async def store_compaction(self, topic: Topic, partition: int) -> None:
+        """Make a stream's compaction policy match its topic again, after a native change or one by release 0.2.0."""
+        stream, records = topic.stream(partition), NamespaceSettings(self._tree, self._context.path)
+        own = await self._context.settings(stream).own()
+        if with_compaction(topic, own) != own:
+            guard, found = await self._context.settings(stream).guard(), await records.for_update(stream)
+            await self._check_intent(topic)
+            await records.put(with_compaction(topic, found.value), stream=stream, expected=found.version, guard=guard)
 
     async def _delete_stream(self, topic: Topic, partition: int) -> None:
         with suppress(StreamNotFoundError, NoSuchRecord):

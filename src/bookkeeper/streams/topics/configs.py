@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from ..compaction_policy import CompactionPolicy
 from ..policy import WritePolicy
 from ..retention import policies
 from ..retention.choice import RetentionMode, RetentionPolicy
@@ -32,7 +34,7 @@ NUMBERS = {
     "compression.lz4.level": (1, 9, 17),
     "compression.zstd.level": (-131_072, 3, 22),
     "delete.retention.ms": (0, 86_400_000, MAX_LONG),
-    "file.delete.delay.ms": (0, 0, MAX_LONG),
+    "file.delete.delay.ms": (0, 86_400_000, MAX_LONG),
     "flush.messages": (1, 1, MAX_LONG),
     "flush.ms": (0, 0, MAX_LONG),
     "index.interval.bytes": (0, 4096, MAX_INT),
@@ -45,7 +47,7 @@ NUMBERS = {
     "segment.index.bytes": (4, 10 << 20, MAX_INT),
     "segment.jitter.ms": (0, 0, MAX_LONG),
 }
-"""The minimum, default and maximum of each integer. Only the first seven have an effect."""
+"""The minimum, default and maximum of each integer. The first seven and those in `COMPACTING` have an effect."""
 
 _BOOLEAN = "(?i)true|false", "false", "true or false"
 _REPLICAS = r"\*|([0-9]+:[0-9]+(,|$))*", "", "* or a list of PARTITION:BROKER"
@@ -64,7 +66,7 @@ TEXTS = {
     "remote.storage.enable": _BOOLEAN,
     "unclean.leader.election.enable": _BOOLEAN,
 }
-"""The pattern, default and description of each other configuration. Only the first two have an effect."""
+"""The pattern, default and description of each other configuration. The first two and the ratio have an effect."""
 
 NAMES = frozenset({*NUMBERS, *TEXTS})
 BOOLEANS = frozenset(name for name, kind in TEXTS.items() if kind is _BOOLEAN)
@@ -76,6 +78,8 @@ NEWER_THAN_LEVEL_0 = frozenset({"remote.log.copy.disable", "remote.log.delete.on
 
 RETENTION = frozenset({"retention.ms", "retention.bytes", "cleanup.policy"})
 ROLLING = frozenset({"segment.ms", "segment.bytes"})
+LAGS = "min.compaction.lag.ms", "max.compaction.lag.ms"
+COMPACTING = *LAGS, "min.cleanable.dirty.ratio", "delete.retention.ms", "file.delete.delay.ms"
 
 Settings = Mapping[str, Any]
 
@@ -134,12 +138,48 @@ def number(configs: Configs, name: str) -> int:
     return int(configs.get(name) or NUMBERS[name][1])
 
 
+def check_lags(configs: Configs) -> None:
+    """Raise `InvalidTopicConfigError` if the minimum compaction lag exceeds the maximum."""
+    lags = checked_configs({name: configs.get(name) for name in LAGS})
+    low, high = (number(lags, name) for name in LAGS)
+    if low > high:
+        raise InvalidTopicConfigError(f"{LAGS[0]}={low} is invalid: expected at most {LAGS[1]}, which is {high}")
+
+
+def compaction_policy(topic: Topic) -> CompactionPolicy | None:
+    """Return how a topic is compacted, or None. Raises `InvalidTopicConfigError`, as release 0.2.0 stores any text."""
+    if not topic.compacts:
+        return None
+    try:
+        check_lags(configs := checked_configs({name: topic.configs.get(name) for name in COMPACTING}))
+    except InvalidTopicConfigError as error:
+        raise InvalidTopicConfigError(f"{error}; correct it with `bookkeeper topic alter {topic.name}`") from None
+    min_lag, max_lag = (number(configs, name) for name in LAGS)
+    return CompactionPolicy(
+        min_lag=min_lag / 1000,
+        max_lag=None if max_lag == MAX_LONG else max_lag / 1000,
+        min_dirty_ratio=float(configs["min.cleanable.dirty.ratio"] or TEXTS["min.cleanable.dirty.ratio"][1]),
+        delete_retention=number(configs, "delete.retention.ms") / 1000,
+        grace=number(configs, "file.delete.delay.ms") / 1000,
+    )
+
+
+def with_compaction(topic: Topic, own: Settings) -> Settings:
+    """Return a partition's settings with its topic's compaction policy, if that is enabled. An invalid one is none."""
+    if not topic.compaction_enabled:
+        return own
+    settings = {key: value for key, value in own.items() if key != policies.COMPACTION}
+    with suppress(InvalidTopicConfigError):
+        settings |= encode_policy(StreamPolicy(compaction=compaction_policy(topic)), {})
+    return settings
+
+
 def configured_settings(topic: Topic, own: Settings, model: Settings, default: StreamPolicy) -> dict[str, Any]:
     """Return a partition's stream settings. What the topic never configured stays as it is.
 
     - `model`: the settings whose retention is continued: `own`, or for a new partition those of partition 0.
     """
-    configs, policy, inherits = topic.configs, decode_policy(own, topic.name), False
+    configs, policy, inherits = topic.configs, decode_policy(with_compaction(topic, own), topic.name), False
     if RETENTION & configs.keys():
         before = None if _inherits(topic, model) else decode_policy(model, topic.name).retention
         policy, inherits = replace(policy, retention=_retention(topic, before)), before is None
@@ -206,7 +246,7 @@ def upgraded_settings(topic: Topic, own: Settings) -> Settings:
 
 def effective_policy(topic: Topic, own: Settings, default: Settings) -> StreamPolicy:
     """Return the policy of a partition, given its stream's settings and the namespace's."""
-    own = upgraded_settings(topic, own)
+    own = with_compaction(topic, upgraded_settings(topic, own))
     policy, configs = decode_policy({**default, **own}, topic.name), topic.configs
     if policy.retention is None or policies.RETENTION not in own or topic.compacted:
         return policy

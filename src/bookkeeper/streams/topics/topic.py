@@ -18,6 +18,9 @@ NO_LEADER = -1
 OFFSETS_TOPIC = "__consumer_offsets"
 """Holds the consumer groups. Its records are not in Kafka's format, so clients do not see it."""
 
+_COMPACTION_ENABLED = "compaction.enabled"
+"""Stored among the configurations, because release 0.2.0 refuses or drops a new field elsewhere in the topic list."""
+
 _NAME = re.compile(r"[a-zA-Z0-9_-][a-zA-Z0-9._-]{0,248}")
 
 Configs = Mapping[str, str | None]
@@ -58,6 +61,8 @@ class Topic:
     configs: Configs = field(default_factory=dict)
     origin: Origin = Origin.CREATED
     state: State = State.READY
+    compaction_enabled: bool = False
+    """Whether `cleanup.policy=compact` takes effect. It is False if that was set under release 0.2.0."""
 
     def stream(self, partition: int) -> str:
         """Return the name of a partition's stream."""
@@ -78,8 +83,23 @@ class Topic:
 
     @property
     def compacted(self) -> bool:
-        """Whether `cleanup.policy` asks for compaction without deletion. Such a topic never shrinks."""
+        """Whether `cleanup.policy` is `compact` without `delete`, so that retention does not apply."""
         return "delete" not in (self.configs.get("cleanup.policy") or "delete")
+
+    @property
+    def requests_compaction(self) -> bool:
+        """Whether `cleanup.policy` includes `compact`."""
+        return "compact" in (self.configs.get("cleanup.policy") or "")
+
+    @property
+    def compacts(self) -> bool:
+        """Whether superseded records are removed, and new records need a key."""
+        return self.compaction_enabled and self.requests_compaction
+
+    @property
+    def awaits_compaction(self) -> bool:
+        """Whether the topic requests compaction, but keeps every record until an operator enables it."""
+        return self.requests_compaction and not self.compaction_enabled
 
 
 def is_topic_name(name: str) -> bool:
@@ -96,9 +116,13 @@ def check_topic_name(name: str) -> None:
         )
 
 
+def _stored_configs(topic: Topic) -> Configs:
+    return {**topic.configs, _COMPACTION_ENABLED: "true"} if topic.compaction_enabled else topic.configs
+
+
 def encode_topics(topics: Mapping[str, Topic]) -> bytes:
     rows = {
-        name: [topic.id, topic.partitions, topic.leaders, topic.configs, topic.origin, topic.state]
+        name: [topic.id, topic.partitions, topic.leaders, _stored_configs(topic), topic.origin, topic.state]
         for name, topic in topics.items()
     }
     return json.dumps({"v": FORMAT, "topics": rows}, separators=(",", ":"), sort_keys=True).encode()
@@ -110,9 +134,12 @@ def decode_topics(data: bytes, path: str) -> dict[str, Topic]:
         record = json.loads(data or encode_topics({}))
         if record["v"] != FORMAT:
             raise ValueError(f"format {record['v']} needs a newer release")
-        return {
-            name: Topic(name, topic_id, partitions, tuple(leaders), configs, Origin(origin), State(state))
-            for name, (topic_id, partitions, leaders, configs, origin, state) in record["topics"].items()
-        }
+        topics = {}
+        for name, (topic_id, partitions, leaders, configs, origin, state) in record["topics"].items():
+            enabled = configs.pop(_COMPACTION_ENABLED, None) == "true"
+            topics[name] = Topic(
+                name, topic_id, partitions, tuple(leaders), configs, Origin(origin), State(state), enabled
+            )
+        return topics
     except (ValueError, KeyError, TypeError, AttributeError) as error:
         raise StreamMetadataError(f"cannot read the topic list at {path}: {error}") from None
