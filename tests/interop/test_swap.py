@@ -31,7 +31,9 @@ async def test_rolling_swap(new_cluster: MakeCluster, connect: Connect, tools: T
     old = await writing.create(password="s")
     await old.fill(300)
     await old.close()
-    writer = await writing.create(password="s", qa=2)
+    # Java's client reports the failure of an acknowledged entry's third write seconds late, even after it has replaced
+    # that bookie. It then excludes the only spare from the next ensemble change.
+    writer = await writing.create(password="s", qa=3 if client == "java-v3" else 2)
     await writer.start_load(window=20, size=300)
     swaps = 0
     for kind in (OURS, JAVA):
