@@ -18,8 +18,11 @@ KEPT_BYTES = 64 << 20
 LARGEST_BYTES = 16 << 20
 """An object that is larger is not kept."""
 
-IDLE_SECONDS, IDLE_SHARE = 2.0, 0.1
-"""A process is idle if it used less than this share of a core for at least so long."""
+IDLE_SECONDS, IDLE_SHARE = 180.0, 0.1
+"""A process is idle if it used less than this share of a core for at least so long. After a shorter pause, faulting
+the released pages in again would make the next adds a third dearer."""
+SAMPLE_SECONDS = 2.0
+"""The shortest period over which the process's share of a core is measured."""
 WORKED_SECONDS = 0.25
 """CPU time after which there may be something new to release."""
 
@@ -55,12 +58,15 @@ class IdleTrimmer:
     def __init__(self) -> None:
         self._since, self._cpu = time.monotonic(), time.process_time()
         self._trimmed_at = self._cpu
+        self._busy_at = self._since
 
     def poll(self) -> None:
         now, cpu = time.monotonic(), time.process_time()
-        if now - self._since < IDLE_SECONDS:
+        if now - self._since < SAMPLE_SECONDS:
             return
-        idle = cpu - self._cpu < IDLE_SHARE * (now - self._since)
+        if cpu - self._cpu >= IDLE_SHARE * (now - self._since):
+            self._busy_at = now
+        idle = now - self._busy_at >= IDLE_SECONDS
         self._since, self._cpu = now, cpu
         if idle and cpu - self._trimmed_at >= WORKED_SECONDS and sys.platform == "linux":
             self._trimmed_at = cpu

@@ -60,8 +60,8 @@ import threading, time
 from bookkeeper.runtime import heap
 def resident():
     return int(open("/proc/self/statm").read().split()[1]) >> 8
-def poll(cpu):
-    clock[0] += 10
+def poll(cpu, seconds=10):
+    clock[0] += seconds
     clock[1] += cpu
     trimmer.poll()
     for thread in threading.enumerate()[1:]:
@@ -72,7 +72,7 @@ time.monotonic, time.process_time = lambda: clock[0], lambda: clock[1]
 trimmer = heap.IdleTrimmer()
 print(heap.keep_freed_memory())
 pieces = [b"x" * 500_000 for _ in range(200)][9::10]
-print(resident(), poll(cpu=5), poll(cpu=0))
+print(resident(), poll(cpu=5), poll(cpu=0, seconds=60), poll(cpu=0, seconds=heap.IDLE_SECONDS))
 """
 
 
@@ -81,5 +81,5 @@ def test_free_memory_inside_the_heap_is_released_when_the_process_is_idle():
     kept, *megabytes = done.stdout.split()
     if kept == "False":
         pytest.skip("the C library is not glibc")
-    before, busy, idle = map(int, megabytes)
-    assert busy >= before > idle + 64
+    before, busy, paused, idle = map(int, megabytes)
+    assert min(busy, paused) >= before > idle + 64
