@@ -37,7 +37,10 @@ _spec.loader.exec_module(compiled)
 
 PROBE_SOURCE = """
 from librt.strings import BytesWriter
+from librt.vecs import vec
+from mypy_extensions import i64
 BytesWriter().getvalue()
+vec[i64]([0])
 """
 
 # An isolated build lacks the dependencies. Ignoring them everywhere gives developers the same binaries as users.

@@ -12,7 +12,7 @@ from bookkeeper.protocol.messages import V3, AddRequest, AddResponse, ReadReques
 def messages_of(batch, version=V3):
     """`version` is for `ReadResults`, which has none of its own."""
     if isinstance(batch, AddBatch):
-        assert batch.lacs == [*map(lac_of, batch.entries)]
+        assert list(batch.lacs) == [*map(lac_of, batch.entries)]
         assert batch.size == sum(map(len, batch.entries))
         rows = zip(batch.ledger_ids, batch.entry_ids, batch.entries, batch.master_keys, batch.txn_ids, strict=True)
         flags = batch.flags, batch.write_flags

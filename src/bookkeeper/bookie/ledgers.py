@@ -22,13 +22,15 @@ import hmac
 from collections.abc import Callable
 from itertools import islice
 from operator import attrgetter
-from typing import Protocol
+from typing import Final, Protocol
 
 from ..errors import FencedAndDeletedError, NoEntryError, NoLedgerError, UnauthorizedAccessError
 from ..protocol.entry import LAC_HEADER, LAC_HEADER_SIZE, MIN_STORED_SIZE, lac_of
 from ..protocol.limits import MAX_MASTER_KEY
 from ..runtime import Runtime
 from .storage.storage import LedgerStorage
+
+_same_key: Final = hmac.compare_digest
 
 FENCED_AND_DELETED_SECONDS = 7 * 24 * 3600.0
 """How long the bookie remembers that a deleted ledger was fenced, counted from the ledger's last use."""
@@ -128,7 +130,7 @@ class LedgerTable:
             handle.accept(key)
         else:
             handle.used = True
-            if handle.key is None or not hmac.compare_digest(handle.key, key):
+            if handle.key is None or not _same_key(handle.key, key):
                 self._check_and_store_key(ledger_id, key)
                 handle.accept(key)
         return handle
@@ -137,7 +139,7 @@ class LedgerTable:
         """Store the ledger's master key. Raises `UnauthorizedAccessError` if a different, non-zero key is stored."""
         stored = self._storage.master_key(ledger_id)
         if stored is not None and any(stored):
-            if not hmac.compare_digest(stored, key):
+            if not _same_key(stored, key):
                 raise UnauthorizedAccessError(f"wrong master key for ledger {ledger_id}")
         elif len(key) > MAX_MASTER_KEY:  # it would be kept in memory as long as the ledger is
             raise UnauthorizedAccessError(f"a master key has at most {MAX_MASTER_KEY} bytes, not {len(key)}")

@@ -1,7 +1,7 @@
 """Columnar batches of adds, acknowledgements and reads, the same for v2 and v3.
 
-A batch holds one list per field, so a row costs no object of its own. All columns of a batch have the same length, and
-rows are in arrival order. Transaction ids are 0 in v2.
+A batch holds one list or packed vector per field, so a row costs no object of its own. All columns of a batch have
+the same length, and rows are in arrival order. Transaction ids are 0 in v2.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from typing import final
 
 from librt.strings import read_i64_be
+from librt.vecs import append, vec
 from mypy_extensions import i64
 
 from .entry import MIN_STORED_SIZE
@@ -28,15 +29,15 @@ class AddBatch:
         self.flags = flags
         self.write_flags = write_flags
         self.ledger_ids: list[int] = []
-        self.entry_ids: list[int] = []
-        self.lacs: list[int] = []
-        self.txn_ids: list[int] = []  # see `signed`
+        self.entry_ids = vec[i64]()
+        self.lacs = vec[i64]()
+        self.txn_ids = vec[i64]()  # see `signed`
         self.master_keys: list[bytes] = []
-        self.entries: list[bytes] = []  # packaged, as they are stored
+        self.entries: list[bytes] = []  # packaged, as they are stored; the bookie clears it once they are cached
         self.size = 0  # bytes in `entries`
 
     def __len__(self) -> int:
-        return len(self.entries)
+        return len(self.ledger_ids)
 
     @staticmethod
     def of(request: AddRequest) -> AddBatch | None:
@@ -62,10 +63,12 @@ class AddBatch:
             return False
         if read_i64_be(entry, 0) != ledger_id or read_i64_be(entry, 8) != entry_id:
             return False
+        if self.master_keys and self.master_keys[-1] == master_key:
+            master_key = self.master_keys[-1]  # one object for the usual single key
         self.ledger_ids.append(ledger_id)
-        self.entry_ids.append(entry_id)
-        self.lacs.append(read_i64_be(entry, 16))
-        self.txn_ids.append(txn_id)
+        self.entry_ids = append(self.entry_ids, entry_id)
+        self.lacs = append(self.lacs, read_i64_be(entry, 16))
+        self.txn_ids = append(self.txn_ids, txn_id)
         self.master_keys.append(master_key)
         self.entries.append(entry)
         self.size += len(entry)
@@ -88,9 +91,9 @@ class AddBatch:
     def _copy(self, source: AddBatch, row: int) -> None:
         entry = source.entries[row]
         self.ledger_ids.append(source.ledger_ids[row])
-        self.entry_ids.append(source.entry_ids[row])
-        self.lacs.append(source.lacs[row])
-        self.txn_ids.append(source.txn_ids[row])
+        self.entry_ids = append(self.entry_ids, source.entry_ids[row])
+        self.lacs = append(self.lacs, source.lacs[row])
+        self.txn_ids = append(self.txn_ids, source.txn_ids[row])
         self.master_keys.append(source.master_keys[row])
         self.entries.append(entry)
         self.size += len(entry)

@@ -67,6 +67,7 @@ def _requests(bookie: Bookie, out: Exposition) -> None:
     out.gauge(f"{SERVER}_CONNECTIONS", len(bookie.connections()))
     out.counter(f"{SERVER}_CONNECTIONS_REFUSED", stats.connections_refused)
     out.counter(f"{SERVER}_CONNECTIONS_BROKEN", stats.connections_broken)
+    out.counter(f"{SERVER}_SOCKET_READS", stats.socket_reads)
     out.counter(f"{SERVER}_RESPONSES_DROPPED", stats.responses_dropped)
 
 

@@ -20,7 +20,6 @@ from ...protocol.messages import AddRequest, Flags, Status
 from ...types import WriteFlag
 from ..journal.journals import key_record_if_due
 from ..ledgers import BookieLedger, LedgerTable
-from ..storage.packing import encode_records
 from .call import Call
 from .connection import ADDS_BLOCKED, Connection, Server
 from .error_status import ADD, status_of
@@ -80,13 +79,14 @@ class AddPath:
         if not self._has_capacity(batch) or self._runtime.buggify("adds wait for capacity", 0.02):
             return batch
         try:
-            self._storage.add_batch(batch)
+            records = self._storage.add_batch(batch)
         except Exception as error:
             if isinstance(error, NoWritableLedgerDirError):
                 self._state.no_space(str(error))
             self._reject(connection, batch, status_of(error, ADD))
             return None
-        self._journal(connection, batch, handles, started)
+        batch.entries.clear()  # frees them while they are in the CPU's cache; the responses need only the ids
+        self._journal(connection, batch, handles, records, started)
         for row, handle in enumerate(handles):
             self._ledgers.raise_lac(handle, batch.lacs[row])
         return None
@@ -122,8 +122,10 @@ class AddPath:
             batch = batch.select([row for row in range(len(batch)) if row not in rejected])
         return batch, handles
 
-    def _journal(self, connection: Connection, batch: AddBatch, handles: list[BookieLedger], started: float) -> None:
-        """Append the master keys that are not journaled yet, then the entries."""
+    def _journal(
+        self, connection: Connection, batch: AddBatch, handles: list[BookieLedger], records: list[bytes], started: float
+    ) -> None:
+        """Append the master keys that are not journaled yet, then the entries' `records`."""
         journal = self._journals.of(batch.ledger_ids[0])
         pieces: list[bytes] = []
         for handle in handles:
@@ -131,10 +133,11 @@ class AddPath:
                 pieces += key_record_if_due(handle)
         key_records = len(pieces)
         if self._journal_entries:
-            pieces += encode_records(batch.entries)
+            pieces += records
         size = sum(len(piece) for piece in pieces)
         self._stats.WRITE_BYTES += batch.size
         self._permits.acquire(len(batch))
+        connection.journal_adds += len(batch)
         self._scheduler.count_journal_adds(connection.peer, size, len(batch))
         done = partial(self._acknowledge, connection, batch, size, started)
         if self._journal_entries:
@@ -149,6 +152,7 @@ class AddPath:
         """Acknowledge the adds and release their permits. Must not raise: the journal has other callbacks to run."""
         try:
             self._permits.release(len(batch))
+            connection.journal_adds -= len(batch)
             self._scheduler.count_journal_adds(connection.peer, -size, -len(batch))
             self._stats.ADD_ENTRY.ok(self._runtime.now() - started, len(batch))
             connection.send(encode_add_responses(batch))

@@ -14,6 +14,7 @@ import asyncio
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
+from functools import partial
 from typing import Any, Protocol, cast
 
 from ...errors import ProtocolError
@@ -22,6 +23,7 @@ from ...protocol.frames import LENGTH_SIZE, FrameSplitter
 from ...runtime import TimerHandle
 from ..log_rate import LogRate
 from .context import Context
+from .gathering import MAX_SECONDS, Gathering
 from .limits import REQUEST_BYTES, Limits
 from .scheduler import Peer, Scheduler
 
@@ -29,7 +31,7 @@ log = logging.getLogger(__name__)
 log.addFilter(LogRate())
 
 # The reasons for pausing the socket, as bits of `Connection.paused`.
-ADDS_BLOCKED, READS_BLOCKED, UNWRITABLE, FRAME_MEMORY, BACKLOG = 1, 2, 4, 8, 16
+ADDS_BLOCKED, READS_BLOCKED, UNWRITABLE, FRAME_MEMORY, BACKLOG, GATHERING = 1, 2, 4, 8, 16, 32
 
 LARGE_FRAME = 64 << 10
 """A frame above this many bytes must reserve memory for its full size before the bookie reads the rest."""
@@ -85,7 +87,8 @@ class Connection(asyncio.Protocol):
         """The bytes of the bookie's request memory budget that this connection uses. Only `Limits` changes it."""
         self.pending_requests = 0
         """The number of requests, excluding adds, that are waiting for the disk, the journal or a LAC update."""
-        self.journal_requests = 0
+        self.journal_requests = self.journal_adds = 0  # waiting for the journal
+        self._gathering = Gathering()
 
         self._splitter = FrameSplitter(self._config.nettyMaxFrameSizeBytes)
         self._backlog: list[bytes] = []  # complete frames that wait for a time slice
@@ -96,8 +99,7 @@ class Connection(asyncio.Protocol):
         self._has_requested = False
         self._received_at = self._runtime.now()
         # These two advance only in `check_timeouts`, so a stall of the bookie does not count against the client.
-        self._silent_seconds = 0.0
-        self._frame_seconds = 0.0
+        self._silent_seconds = self._frame_seconds = 0.0
 
         self._blocked: dict[int, deque[tuple[Callable[[], Awaitable[None]], int]]] = {}  # by reason for the pause
         self.blocked_adds = 0
@@ -199,6 +201,8 @@ class Connection(asyncio.Protocol):
             return
         self._received_at = now = self._runtime.now()
         self._silent_seconds = 0.0
+        self._stats.socket_reads += 1
+        journal_adds = self.journal_adds
         try:
             if frames := self._splitter.feed(data):
                 self._has_requested = True
@@ -209,12 +213,21 @@ class Connection(asyncio.Protocol):
                     self._scheduler.finish(self.peer, now)
                 if self._backlog:
                     self._wait_for_slice(sum(map(len, frames)))
+                elif not self.paused:
+                    self._gather(len(data), len(frames), self.journal_adds - journal_adds, now)
             if self._partial_bytes or self._splitter.pending:
                 self._track_partial_frame()
             if self._splitter.error is not None and not self._backlog:
                 raise self._splitter.error
         except ProtocolError as error:
             self._close_malformed(error)
+
+    def _gather(self, size: int, requests: int, adds: int, now: float) -> None:
+        """Pause the socket briefly after a read, if that makes the next batch of adds larger."""
+        seconds = self._gathering.pause_after(size, requests, adds, self.journal_adds, now)
+        if seconds or (adds > 1 and self._runtime.buggify("adds are gathered", 0.02)):
+            self._pause(GATHERING)
+            self._runtime.call_later(seconds or MAX_SECONDS, partial(self._resume, GATHERING))
 
     def _wait_for_slice(self, size: int) -> None:
         if not self.paused & BACKLOG:

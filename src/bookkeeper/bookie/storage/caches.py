@@ -12,8 +12,6 @@ knows that its result may be stale.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from ...protocol.stripe import EVERY_ENTRY, Stripe
 from ...runtime import Runtime
 from ..stats import OpStats
@@ -34,7 +32,6 @@ class Caches:
     """Looks up entries across the write caches and the read cache."""
 
     __slots__ = (
-        "_ledger_begins",
         "active",
         "epoch",
         "flushes",
@@ -47,17 +44,11 @@ class Caches:
         "writes_hit",
     )
 
-    def __init__(
-        self, write_cache: int, read_cache: int, page_cache: PageCacheChoice, ledger_begins: Callable[[], None]
-    ) -> None:
-        """`write_cache` is the total bytes of two write caches: one takes adds while the other is being flushed.
-
-        `ledger_begins` is called whenever a write cache receives its first entry of a ledger.
-        """
+    def __init__(self, write_cache: int, read_cache: int, page_cache: PageCacheChoice) -> None:
+        """`write_cache` is the total bytes of two write caches: one takes adds while the other is being flushed."""
         self.half = write_cache // 2
         """The size limit in bytes of each of the two write caches."""
-        self._ledger_begins = ledger_begins
-        self.active = WriteCache(self.half, ledger_begins)
+        self.active = WriteCache(self.half)
         self.flushing: WriteCache | None = None
         """The write cache that is being flushed, kept until all its entries are on disk."""
         self.read_cache = ReadCache(read_cache)
@@ -80,7 +71,7 @@ class Caches:
         completed."""
         assert self.flushing is None
         self.flushing = self.active
-        self.active = WriteCache(self.half, self._ledger_begins)
+        self.active = WriteCache(self.half)
 
     def flushed(self) -> None:
         """Drop the write cache that has just been flushed, and invalidate the read cache for its ledgers."""

@@ -37,6 +37,9 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
+RELEASE_CHUNK = 512
+"""The most buffers of a flushed write cache that are freed before the event loop gets the GIL."""
+
 Buffers = list[tuple[int, LedgerBuffer]]
 """The contents of a write cache as (ledger id, that ledger's entries) pairs, by ascending ledger id."""
 
@@ -356,15 +359,10 @@ def _chunks(pieces: Iterable[Piece]) -> Iterator[Chunk]:
         yield chunk
 
 
-def release(buffers: Buffers, give_way: Callable[[], None]) -> None:
-    """Free flushed buffers in steps, so that the event loop does not stall. The caller must hold the only reference."""
-    freed = 0
-    while buffers:
-        buffer = buffers.pop()[1]
-        while len(buffer.run) > CHUNK:
-            del buffer.run[-CHUNK:]
-            give_way()
-        freed += 1 + len(buffer)
-        if freed >= CHUNK:
-            freed = 0
-            give_way()
+def release(buffers: Buffers, slabs: list[bytes], give_way: Callable[[], None]) -> None:
+    """Free a flushed write cache in steps, so that the event loop does not stall. Nothing else may use it any more."""
+    for parts in (buffers, slabs):
+        while parts:
+            del parts[-RELEASE_CHUNK:]
+            if parts:
+                give_way()

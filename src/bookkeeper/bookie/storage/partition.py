@@ -47,7 +47,7 @@ from .index.ledger_data import ALL_ENTRIES
 from .index.ledgers import Changes, LedgerIndex
 from .log_reader import OpenLog
 from .reader import PartitionReader
-from .write_cache import Aging, WriteCache
+from .write_cache import WriteCache
 
 log = logging.getLogger(__name__)
 
@@ -85,7 +85,7 @@ class Partition:
         self._failure: Exception | None = None
         self._on_failure = on_failure
         past_cache = PageCacheChoice(options.past_cache)
-        self.caches = Caches(options.write_cache, options.read_cache, past_cache, Aging(runtime).ledger_begins)
+        self.caches = Caches(options.write_cache, options.read_cache, past_cache)
         self._deleted: dict[int, object] = {}  # ledgers whose locations are to be dropped; a token for each deletion
         self.completed_flushes = 0
         self.cache_is_full = False
@@ -251,9 +251,7 @@ class Partition:
     def dirty(self) -> bool:
         """Whether a flush would write anything or free cached entries."""
         active = self.caches.active
-        return bool(
-            active.ledgers or active.dropped or self.caches.flushing is not None or self._index.dirty or self._deleted
-        )
+        return bool(active.used or self.caches.flushing is not None or self._index.dirty or self._deleted)
 
     @property
     def has_deleted(self) -> bool:
@@ -342,10 +340,8 @@ class Partition:
         self._forget_deletions(deleted)
         self._capacity_waiters.serve()
         cache.ledgers.clear()
-        buffers += cache.dropped
-        cache.dropped.clear()
         await self._thread.submit(self._reserve.restore)
-        await self._thread.submit(release, buffers, pace)
+        await self._thread.submit(release, buffers, cache.slabs, pace)
 
     async def _note_rewrites(self, buffers: Buffers) -> None:
         """Record in `LedgerData.rewritten` which of the entries being flushed already have an older copy on disk.

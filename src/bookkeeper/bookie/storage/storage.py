@@ -260,7 +260,7 @@ class LedgerStorage:
         partition = self._of(ledger_id)
         if (ledger := partition.index.ledgers.get(ledger_id)) is None:
             return None
-        cached = tuple((len(buffer), buffer.run[0]) for buffer in partition.caches.written(ledger_id))
+        cached = tuple((len(buffer), buffer.get(buffer.first)) for buffer in partition.caches.written(ledger_id))
         return Revision(ledger.created_in, ledger.flushed_in, cached)
 
     async def has_entries(self, ledger_id: int, first: int = 0) -> bool:
@@ -305,13 +305,13 @@ class LedgerStorage:
         pass first. Raises `FatalBookieError`."""
         return await self._of(ledger_id).wait_for_capacity(size, count, timeout)
 
-    def add_batch(self, batch: AddBatch) -> None:
-        """Add a batch of entries to the write cache, without copying them. Their ledgers must share one partition.
+    def add_batch(self, batch: AddBatch) -> list[bytes]:
+        """Add entries of one partition to its write cache. Returns their journal records, which the cache shares.
 
         The caller has checked `has_capacity` and `max_entry_id`. A second add of the same id replaces the first.
         """
         assert batch.ledger_ids[0] % self._count == batch.ledger_ids[-1] % self._count
-        self._of(batch.ledger_ids[0]).caches.active.add_batch(batch)
+        return self._of(batch.ledger_ids[0]).caches.active.add_batch(batch)
 
     def add_entry(self, ledger_id: int, entry_id: int, entry: bytes) -> None:
         """Add one entry from journal replay or a repair to the write cache."""

@@ -16,7 +16,7 @@ from bookkeeper.bookie.storage.entry_log.page_cache import PageCacheChoice
 from bookkeeper.bookie.storage.entry_log.reader import Records
 from bookkeeper.bookie.storage.write_cache import WriteCache
 from bookkeeper.runtime.real import RealRuntime
-from tests.support.storage import add, check, nobody, opened
+from tests.support.storage import add, check, opened
 
 LEDGER = 7
 
@@ -39,7 +39,7 @@ class Case:
     """Caches beside what the logs have, and every version of every entry."""
 
     def __init__(self) -> None:
-        self.caches = Caches(1 << 20, 1 << 20, PageCacheChoice(False), nobody)
+        self.caches = Caches(1 << 20, 1 << 20, PageCacheChoice(False))
         self.newest: dict[int, bytes] = {}
         self.logs: dict[int, bytes] = {}
 
@@ -121,7 +121,7 @@ def test_deleting_a_ledger_clears_the_caches_and_invalidates_reads_in_flight() -
 
 
 def test_a_flush_or_a_log_removal_invalidates_reads_in_flight() -> None:
-    caches = Caches(1 << 20, 1 << 20, PageCacheChoice(False), nobody)
+    caches = Caches(1 << 20, 1 << 20, PageCacheChoice(False))
     seen = [caches.epoch]
     caches.swap()
     assert isinstance(caches.flushing, WriteCache)
@@ -134,13 +134,13 @@ def test_a_flush_or_a_log_removal_invalidates_reads_in_flight() -> None:
 
 
 def test_a_deleted_ledger_counts_against_its_cache_until_the_flush() -> None:
-    cache = WriteCache(1000, nobody)
+    cache = WriteCache(1000)
     assert cache.has_capacity(5000, 1)  # an empty one takes anything
     cache.add(LEDGER, 0, bytes(900))
     cache.drop_ledger(LEDGER)
     assert cache.entries == 0
     assert not cache.has_capacity(200, 1)
-    assert WriteCache(1000, nobody).has_capacity(200, 1)
+    assert WriteCache(1000).has_capacity(200, 1)
 
 
 class Worker(RealRuntime):
@@ -160,7 +160,7 @@ class Worker(RealRuntime):
 
 def paced(adds: list[int], seconds: float = 0.002, *, rests: bool = True) -> list[float]:
     """The rests of a flush; after each of its pieces an entry of so many bytes was added, none for 0."""
-    worker, caches = Worker(), Caches(2 << 20, 1 << 20, PageCacheChoice(False), nobody)
+    worker, caches = Worker(), Caches(2 << 20, 1 << 20, PageCacheChoice(False))
     pace = FlushPace(worker, caches, rests=rests)
     for number, size in enumerate(adds):
         worker.worked += seconds

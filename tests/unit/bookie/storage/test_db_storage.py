@@ -624,21 +624,6 @@ async def test_the_maximum_entry_id_is_accepted(tmp_path: Path) -> None:
         assert list(await storage.list_entries(1)) == [3]
 
 
-async def test_cache_lists_are_promoted_out_of_the_young_generation(tmp_path: Path) -> None:
-    """Else each collection looks through the whole cache that is being filled: the first one, those that follow, and
-    where a ledger is begun later."""
-    async with opened(tmp_path) as storage:
-        caches = storage.directories[0].caches
-        for ledger_id, swaps in ((1, False), (1, True), (2, False)):
-            if swaps:
-                caches.swap()
-            await add(storage, ledger_id, range(10))
-            run = caches.active.ledgers[ledger_id].run
-            async with asyncio.timeout(10):
-                while not any(one is run for one in gc.get_objects(generation=2)):
-                    await asyncio.sleep(0.01)
-
-
 @pytest.mark.parametrize("ledgers", [3, 1500])
 async def test_what_was_flushed_is_freed_by_a_worker(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ledgers: int
@@ -646,10 +631,10 @@ async def test_what_was_flushed_is_freed_by_a_worker(
     """Not by the loop, which a cache of thousands of ledgers would stop: nobody else holds a buffer any more."""
     seen: list[int] = []
 
-    def release(buffers: list[tuple[int, LedgerBuffer]], give_way: Callable[[], None]) -> None:
+    def release(buffers: list[tuple[int, LedgerBuffer]], slabs: list[bytes], give_way: Callable[[], None]) -> None:
         gc.collect()
         seen.extend(len(gc.get_referrers(pair)) + len(gc.get_referrers(pair[1])) for pair in buffers[:20])
-        real_release(buffers, give_way)
+        real_release(buffers, slabs, give_way)
 
     real_release = partition.release
     monkeypatch.setattr(partition, "release", release)
@@ -663,12 +648,13 @@ async def test_what_was_flushed_is_freed_by_a_worker(
 
 async def test_a_deleted_ledgers_entries_are_freed_by_a_worker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """With those of the flush: a large one takes its time."""
-    freed: dict[int, int] = {}
+    freed: list[int] = []
 
-    def release(buffers: list[tuple[int, LedgerBuffer]], give_way: Callable[[], None]) -> None:
+    def release(buffers: list[tuple[int, LedgerBuffer]], slabs: list[bytes], give_way: Callable[[], None]) -> None:
         assert threading.current_thread() is not threading.main_thread()
-        freed.update((ledger_id, len(buffer)) for ledger_id, buffer in buffers)
-        real_release(buffers, give_way)
+        freed.append(len(slabs))
+        real_release(buffers, slabs, give_way)
+        assert not slabs
 
     real_release = partition.release
     monkeypatch.setattr(partition, "release", release)
@@ -676,14 +662,14 @@ async def test_a_deleted_ledgers_entries_are_freed_by_a_worker(tmp_path: Path, m
         await add(storage, 1, range(100))
         await add(storage, 2, range(5))
         storage.delete_ledger(1)
-        assert freed == {}
+        assert freed == []
         await storage.flush()
-        assert freed == {1: 100, 2: 5}
+        assert freed == [105]
         storage.directories[0].caches.swap()
         await add(storage, 3, range(50))
         storage.delete_ledger(3)  # nothing else is to be written
         await storage.flush()
-        assert freed[3] == 50
+        assert freed[-1] == 50
 
 
 async def test_a_slow_lookup_of_the_last_entry_does_not_hide_what_a_flush_indexed(tmp_path, monkeypatch):

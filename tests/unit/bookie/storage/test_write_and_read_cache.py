@@ -18,41 +18,11 @@ from bookkeeper.bookie.storage.entry_log.reader import ONE_RECORD, Records, read
 from bookkeeper.bookie.storage.flusher import DirectoryOptions
 from bookkeeper.bookie.storage.packing import CHUNK, INDEX_CHUNK
 from bookkeeper.bookie.storage.read_cache import BLOCK_OVERHEAD, EMPTIED_AT_ONCE, ReadCache
-from bookkeeper.bookie.storage.write_cache import AGED_SECONDS, Aging, LedgerBuffer, WriteCache
+from bookkeeper.bookie.storage.write_cache import LedgerBuffer, WriteCache
 from bookkeeper.runtime.real import RealRuntime
-from tests.support.storage import batch_of, entry, nobody, record
+from tests.support.storage import batch_of, entry, record
 
 # --- write cache ---
-
-
-class Collections(RealRuntime):
-    """When a collection was asked for."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.time = 100.0
-        self.due: list[float] = []
-
-    def now(self) -> float:
-        return self.time
-
-    def collect_young(self, after: float = 0.0) -> None:
-        self.due.append(self.time + after)
-
-
-@given(st.lists(st.tuples(st.floats(0, 0.3), st.integers(0, 3)), max_size=50))
-def test_new_ledgers_trigger_one_early_collection(adds: list[tuple[float, int]]) -> None:
-    runtime = Collections()
-    cache = WriteCache(1 << 20, Aging(runtime).ledger_begins)
-    begun: list[float] = []
-    for number, (pause, ledger_id) in enumerate(adds):
-        runtime.time += pause
-        if ledger_id not in cache.ledgers:
-            begun.append(runtime.time)
-        cache.add(ledger_id, number, b"x")
-    assert all(any(at < due <= at + AGED_SECONDS for due in runtime.due) for at in begun)
-    assert all(later - sooner >= AGED_SECONDS * 0.999 for sooner, later in pairwise(runtime.due))
-    assert len(runtime.due) <= len(begun)
 
 
 operations = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 12), st.integers(0, 3)), max_size=60)
@@ -60,7 +30,7 @@ operations = st.lists(st.tuples(st.integers(0, 2), st.integers(0, 12), st.intege
 
 @given(operations)
 def test_write_cache_is_a_map_of_the_last_versions(adds: list[tuple[int, int, int]]) -> None:
-    cache = WriteCache(1 << 20, nobody)
+    cache = WriteCache(1 << 20)
     model: dict[int, dict[int, bytes]] = {}
     for ledger, entry_id, version in adds:
         data = entry(ledger, entry_id, version * 10, version)
@@ -89,19 +59,19 @@ def test_write_cache_is_a_map_of_the_last_versions(adds: list[tuple[int, int, in
     assert cache.used >= sum(len(data) for held in model.values() for data in held.values())
 
 
-@given(st.lists(st.tuples(st.integers(0, 3), st.integers(0, 12))))
-def test_a_batch_of_many_ledgers_equals_single_adds(rows: list[tuple[int, int]]) -> None:
-    together, singly = WriteCache(1 << 20, nobody), WriteCache(1 << 20, nobody)
-    entries = [entry(ledger_id, entry_id, number, number) for number, (ledger_id, entry_id) in enumerate(rows)]
+@given(st.lists(st.tuples(st.integers(0, 3), st.integers(0, 12))), st.sampled_from([1, 3000]))
+def test_a_batch_of_many_ledgers_equals_single_adds(rows: list[tuple[int, int]], scale: int) -> None:
+    together, singly = WriteCache(1 << 20), WriteCache(1 << 20)
+    entries = [entry(ledger_id, entry_id, number * scale, number) for number, (ledger_id, entry_id) in enumerate(rows)]
     for part in (slice(0, len(rows) // 2), slice(len(rows) // 2, None)):
-        together.add_batch(batch_of(entries[part]))
+        assert b"".join(together.add_batch(batch_of(entries[part]))) == b"".join(map(record, entries[part]))
     for (ledger_id, entry_id), data in zip(rows, entries, strict=True):
         singly.add(ledger_id, entry_id, data)
     assert_alike(together, singly)
 
 
 def assert_alike(one: WriteCache, other: WriteCache) -> None:
-    assert one.used == other.used
+    assert one.entries == other.entries
     assert one.ledgers.keys() == other.ledgers.keys()
     for buffer, expected in zip(one.ledgers.values(), other.ledgers.values(), strict=True):
         assert list(buffer.in_order()) == list(expected.in_order())
@@ -110,7 +80,7 @@ def assert_alike(one: WriteCache, other: WriteCache) -> None:
 
 def test_many_strays_on_both_sides_of_the_run_are_flushed_in_order():
     ids = range(0, 9 * CHUNK, 3)
-    cache = WriteCache(1 << 20, nobody)
+    cache = WriteCache(1 << 20)
     for entry_id in (ids[CHUNK + 5], *reversed(ids)):
         cache.add(1, entry_id, b"%d" % entry_id)
     flushed = [row for piece in cache.ledgers[1].in_order() for row in zip(*piece, strict=True)]
@@ -119,7 +89,7 @@ def test_many_strays_on_both_sides_of_the_run_are_flushed_in_order():
 
 def test_strays_in_the_gaps_of_a_long_run_are_flushed_in_order():
     ids = range(9 * CHUNK)
-    cache = WriteCache(1 << 20, nobody)
+    cache = WriteCache(1 << 20)
     for entry_id in (*ids[: CHUNK + 5], *ids[::3], *ids):
         cache.add(1, entry_id, b"%d" % entry_id)
     flushed = [row for piece in cache.ledgers[1].in_order() for row in zip(*piece, strict=True)]
@@ -127,7 +97,7 @@ def test_strays_in_the_gaps_of_a_long_run_are_flushed_in_order():
 
 
 def test_a_search_of_a_huge_range_does_not_visit_every_id():
-    cache = WriteCache(1 << 20, nobody)
+    cache = WriteCache(1 << 20)
     for entry_id in (1 << 61, 0, 1 << 60):
         cache.add(1, entry_id, b"x")
     assert cache.ledgers[1].first_in(1, 1 << 62) == 1 << 60
@@ -135,7 +105,7 @@ def test_a_search_of_a_huge_range_does_not_visit_every_id():
 
 
 def test_a_striped_ledger_takes_little_more_memory():
-    plain, gapped = WriteCache(1 << 20, nobody), WriteCache(1 << 20, nobody)
+    plain, gapped = WriteCache(1 << 20), WriteCache(1 << 20)
     for number, entry_id in enumerate(striped(1000)):
         plain.add(1, number, bytes(136))
         gapped.add(1, entry_id, bytes(136))
@@ -143,7 +113,7 @@ def test_a_striped_ledger_takes_little_more_memory():
 
 
 def test_an_empty_cache_accepts_any_size() -> None:
-    cache = WriteCache(1000, nobody)
+    cache = WriteCache(1000)
     assert cache.has_capacity(5_000_000, 1)
     cache.add(1, 0, bytes(1000))
     assert not cache.has_capacity(1, 1)
@@ -160,7 +130,7 @@ def striped(count: int) -> list[int]:
 @pytest.mark.parametrize("ids", [in_order, striped])
 @pytest.mark.parametrize("size", [10, 100, 1000])
 def test_the_write_cache_counts_its_real_memory(ids: Callable[[int], list[int]], size: int) -> None:
-    cache = WriteCache(1 << 30, nobody)
+    cache = WriteCache(1 << 30)
     tracemalloc.start()
     try:
         before = tracemalloc.get_traced_memory()[0]
@@ -170,6 +140,20 @@ def test_the_write_cache_counts_its_real_memory(ids: Callable[[int], list[int]],
     finally:
         tracemalloc.stop()
     assert taken <= cache.used <= 2 * taken
+
+
+def test_small_entries_stay_in_the_journals_buffer():
+    cache = WriteCache(1 << 30)
+    tracemalloc.start()
+    try:
+        for first in range(0, 20_000, 200):
+            (records,) = cache.add_batch(batch_of([entry(n % 50, n // 25, 100) for n in range(first, first + 200)]))
+            assert cache.slabs[-1] is records
+        taken, blocks = tracemalloc.get_traced_memory()[0], len(tracemalloc.take_snapshot().traces)
+    finally:
+        tracemalloc.stop()
+    assert blocks < 5000
+    assert taken <= cache.used <= 1.5 * taken
 
 
 # --- read cache ---
@@ -358,7 +342,7 @@ def test_forget_all_invalidates_the_cached_ledgers() -> None:
 
 @pytest.mark.parametrize("count", [0, 1, 600, 1500])
 def test_ledgers_of_a_flush_are_in_order(count: int) -> None:
-    buffers = [(i * 7919 % 10007, LedgerBuffer(0, b"")) for i in range(count)]
+    buffers = [(i * 7919 % 10007, LedgerBuffer([], 0, 0)) for i in range(count)]
     assert flusher.in_order(dict(buffers)) == sorted(buffers)
 
 
@@ -427,10 +411,9 @@ def test_a_flush_of_many_ledgers_yields_as_rarely_as_one_of_a_single_ledger(tmp_
         runtime, options, db_layout(runtime, options, str(tmp_path / "logs"), str(tmp_path / "index"))
     )
     ledgers = range(5, 3005)
-    buffers = [(ledger_id, LedgerBuffer(9, entry(ledger_id, 9))) for ledger_id in ledgers]
-    for ledger_id, buffer in buffers:
-        buffer.put(0, entry(ledger_id, 0))
-        buffer.put(1, entry(ledger_id, 1))
+    cache = WriteCache(1 << 20)
+    cache.add_batch(batch_of([entry(ledger_id, entry_id) for ledger_id in ledgers for entry_id in (9, 0, 1)]))
+    buffers = flusher.in_order(cache.ledgers)
     offers: list[None] = []
     opened.flush(buffers, [], {}, None, lambda: offers.append(None))
     assert len(offers) == -(-9000 // CHUNK) + -(-9000 // INDEX_CHUNK)
@@ -446,7 +429,7 @@ def test_a_flush_of_many_ledgers_yields_as_rarely_as_one_of_a_single_ledger(tmp_
     counted = [sum(sizes.values()) for sizes in opened.writer.take_sealed().values()]
     assert all(149_000 < size + fmt.HEADER_SIZE <= 150_000 for size in counted)
     offers.clear()
-    flusher.release(buffers, lambda: offers.append(None))
-    assert not buffers
-    assert len(offers) == 12_000 // CHUNK
+    flusher.release(buffers, cache.slabs, lambda: offers.append(None))
+    assert buffers == cache.slabs == []
+    assert len(offers) == 3000 // flusher.RELEASE_CHUNK
     opened.close(healthy=True)

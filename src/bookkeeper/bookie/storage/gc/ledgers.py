@@ -54,7 +54,7 @@ class Revision(NamedTuple):
 
     created_in: int
     flushed_in: int
-    cached: tuple[tuple[int, bytes], ...]
+    cached: tuple[tuple[int, bytes | None], ...]
     """For each write cache that holds entries: their number, and the first one."""
 
 
