@@ -17,6 +17,11 @@ def of_process(pid: int) -> float:
     return (int(user) + int(system)) / HZ
 
 
+def page_faults(pid: int) -> int:
+    """Count the minor page faults of a process."""
+    return int(_fields(pid)[7])
+
+
 def of_ended_children() -> float:
     """What the children of this process have used that it has waited for."""
     used = resource.getrusage(resource.RUSAGE_CHILDREN)

@@ -71,7 +71,7 @@ def compare(arguments: argparse.Namespace, address: str, directory: Path) -> dic
     try:
         comparison = Comparison(
             {version: clusters.start(JAVA, version) for version in arguments.peers.split(",")},
-            clusters.start(OURS),
+            clusters.start(OURS, metrics=True),
             arguments.pairs,
             QUICK_ATTEMPTS if arguments.quick else ATTEMPTS,
             arguments.quick,

@@ -166,10 +166,12 @@ class Clients:
                 self.warm_ups.append({"client": who, "bookies": system.name, **found})
                 print(f"  warm-up: {self.warm_ups[-1]}", flush=True)
             driver = self._drivers[key]
+            counters = system.counters()
             own, bookies = processor_time.of_process(driver.pid), system.cpu()
             # After a pause the caches are empty, and flushes would cost less than under sustained load.
             figures = driver.run(self.seconds, lead_in=min(0.75 * self.seconds, LEAD_IN_SECONDS) if self.reuse else 0.5)
             figures |= {"cpu": processor_time.of_process(driver.pid) - own, "bookies_cpu": system.cpu() - bookies}
+            system.print_batching(counters)
         except RuntimeError:
             self.release()
             raise

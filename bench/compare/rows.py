@@ -151,6 +151,7 @@ SHAPES = (
     (100, 10, 5000, 0.0),
     (100, 100, 5000, 2.3),
     (1024, 100, 5000, 2.0),
+    (1024, 500, 5000, 1.5),
     (100, 1000, 5000, 2.0),
     (100, 5000, 5000, 1.3),
     (100, 10_000, 10_000, 0.0),
@@ -165,7 +166,7 @@ def add_name(size: int, ledgers: int, protocol: str) -> str:
 def _writes(clients: Clients) -> Iterator[Row]:
     for protocol in ("v2", "v3"):
         for size, ledgers, window, goal in SHAPES:
-            if (ledgers > 1000 or ledgers == 10) and protocol == "v3":
+            if (ledgers > 1000 or ledgers in (10, 500)) and protocol == "v3":
                 continue  # minutes for creating and deleting, and nothing new about v3
             yield Row(
                 add_name(size, ledgers, protocol),

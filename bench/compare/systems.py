@@ -9,11 +9,13 @@ import signal
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from http.client import HTTPConnection
 from pathlib import Path
 
 from kazoo.client import KazooClient
 
 import bookkeeper
+from bookkeeper.runtime.ports import free_port
 from tests.interop.support.cluster import Bookie, Cluster
 from tests.support.waiting import wait_until
 
@@ -49,6 +51,12 @@ SETTINGS: dict[str, object] = {
 
 COLLECTION_LIMIT_SECONDS = 180.0
 
+COUNTERS = {
+    "adds": "bookie_journal_JOURNAL_RECORDS",
+    "commits": "bookie_journal_JOURNAL_BATCHES",
+    "reads": "bookkeeper_server_SOCKET_READS",
+}
+
 
 @dataclass
 class System:
@@ -66,6 +74,8 @@ class System:
     """Ledgers that only fill the bookies."""
     large: int = -1
     """A ledger of which no run reads more than a small part; -1: it is not written yet."""
+    http_port: int = 0
+    """The port of the first bookie's metrics, or 0."""
 
     @property
     def version(self) -> str:
@@ -85,6 +95,26 @@ class System:
     def cpu(self) -> float:
         """CPU seconds that the bookies have used."""
         return sum(processor_time.of_process(_pid(bookie)) for bookie in self.bookies)
+
+    def counters(self) -> dict[str, float]:
+        """The first bookie's adds, socket reads, journal commits and page faults so far; empty without metrics."""
+        if not self.http_port:
+            return {}
+        with contextlib.closing(HTTPConnection("127.0.0.1", self.http_port, timeout=60)) as http:
+            http.request("GET", "/metrics")
+            lines = http.getresponse().read().decode().splitlines()
+        found = {
+            name: sum(float(line.split()[-1]) for line in lines if line.startswith(metric))
+            for name, metric in COUNTERS.items()
+        }
+        return found | {"faults": processor_time.page_faults(_pid(self.bookies[0]))}
+
+    def print_batching(self, before: Mapping[str, float]) -> None:
+        """Print how well the first bookie has batched its adds since `counters` returned `before`."""
+        grown = {name: value - before[name] for name, value in self.counters().items()}
+        if adds := grown.get("adds"):
+            batches = f"{adds / max(1, grown['reads']):.0f} adds per read, {adds / grown['commits']:.0f} per commit"
+            print(f"  {batches}, {grown['faults'] / adds:.3f} page faults per add", flush=True)
 
     def resident(self) -> float:
         """Megabytes that a bookie holds, on average."""
@@ -148,8 +178,8 @@ class Clusters:
         self._settings = settings
         self._started: list[Cluster] = []
 
-    def start(self, kind: str, version: str = "", **settings: object) -> System:
-        """A new cluster of three; `version` is that of Java's."""
+    def start(self, kind: str, version: str = "", *, metrics: bool = False, **settings: object) -> System:
+        """A new cluster of three; `version` is that of Java's. With `metrics`, its first bookie serves HTTP."""
         number = len(self._started)
         cluster = Cluster(
             self._zk,
@@ -162,10 +192,13 @@ class Clusters:
         )
         self._started.append(cluster)
         cluster.init_by_us()
-        cluster.add(kind, kind, kind)
+        first, _, _ = cluster.add(kind, kind, kind)
+        if port := free_port() if metrics else 0:
+            http = {"httpServerEnabled": "true", "httpServerHost": "127.0.0.1", "httpServerPort": port}
+            first.configure({**cluster.settings, **http})
         began = time.monotonic()
         cluster.start()
-        return System(kind, cluster, time.monotonic() - began)
+        return System(kind, cluster, time.monotonic() - began, http_port=port)
 
     def end(self) -> None:
         """Kill all bookies: what they have on disk is of no more use."""
