@@ -88,20 +88,21 @@ class FrameSplitter:
         if self.error is not None:
             raise self.error
         bodies: list[bytes] = []
+        start = 0
         if self._pieces:
-            if len(self._pieces[-1]) < SMALL_PIECE:
+            completes = LENGTH_SIZE < self._needed <= self._held + len(data)
+            if len(self._pieces[-1]) < SMALL_PIECE and not completes:
                 self._pieces[-1] += data
             else:
                 self._pieces.append(data)
             self._held += len(data)
             if self._held < self._needed:
                 return []
-            if self._needed > LENGTH_SIZE:
-                first, data = self._take_frame()
-                bodies.append(first)
+            if completes:
+                start = len(data) - (self._held - self._needed)
+                bodies.append(self._take_frame(start))
             else:
                 data = self.take_pending()
-        start = 0
         limit = self._limit
         size = len(data)
         last = size - LENGTH_SIZE
@@ -123,17 +124,12 @@ class FrameSplitter:
         self._keep(data, start, needed)
         return bodies
 
-    def _take_frame(self) -> tuple[bytes, bytes]:
-        """The body of the frame that the pieces complete, copied once, and what stands behind it."""
+    def _take_frame(self, end: int) -> bytes:
+        """The body of the frame that ends at offset `end` of the last piece, copied once."""
         pieces = self._pieces
-        last, surplus = pieces[-1], self._held - self._needed
-        end = len(last) - surplus
-        if len(pieces) == 1:
-            body = last[LENGTH_SIZE:end]
-        else:
-            body = b"".join((memoryview(pieces[0])[LENGTH_SIZE:], *pieces[1:-1], memoryview(last)[:end]))
+        body = b"".join((memoryview(pieces[0])[LENGTH_SIZE:], *pieces[1:-1], memoryview(pieces[-1])[:end]))
         pieces.clear()
-        return body, last[end:]
+        return body
 
     def take_pending(self) -> bytes:
         """Take the bytes that were fed and are not a complete frame: what stands behind START_TLS, for example."""
