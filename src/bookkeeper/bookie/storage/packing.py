@@ -71,15 +71,6 @@ def fit(entries: list[bytes], limit: int, overhead: int, at_least: int) -> tuple
     return count, used
 
 
-def skip_records(records: bytes, count: int) -> int:
-    """Return the offset after the first `count` size-prefixed entries, or the end if there are fewer."""
-    end = 0
-    while end < len(records) and count > 0:
-        end += SIZE_PREFIX + int(read_i32_be(records, end))
-        count -= 1
-    return end
-
-
 def stripe_rows(ids: Sequence[int], start: int, steps: list[int], max_count: int) -> list[int]:
     """Return the positions in the ascending `ids` of a stripe's entries, from position `start` up to the first entry
     that is missing. `steps` is `Stripe.steps`."""
