@@ -75,14 +75,16 @@ NEEDS = {
     "failed_journals_stay_closed": lambda run: FAIL_JOURNAL in run.kinds,
     "every_ledger_in_limbo_counts_as_lost": lambda run: run.strands and FORMAT in run.kinds,
 }
-"""Which runs can reach each mutation. Skipping the others, and those with brokers, only saves time."""
+"""Which runs can reach each mutation. Skipping the others, and those with `SLOW` clients, only saves time."""
+
+SLOW = {"brokers", "compactors"}
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("name", MUTATIONS)
 def test_random_seeds_detect(name):
     runs = enumerate(map(configuration_of, count()))
-    seeds = islice((seed for seed, run in runs if NEEDS[name](run) and "brokers" not in run.programs), 400)
+    seeds = islice((seed for seed, run in runs if NEEDS[name](run) and SLOW.isdisjoint(run.programs)), 400)
     with MUTATIONS[name]():
         seed = next((seed for seed in seeds if run_seed(seed, COMBINED).violation), None)
     assert seed is not None

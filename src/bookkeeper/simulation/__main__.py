@@ -33,6 +33,7 @@ SWITCHES = {
     "scrubbing": "corrupt entry logs, which bookies then repair",
     "replacing": "bookies are formatted or rolled back",
     "failing_disks": "disks fail for good, beside autorecovery and rebalancing",
+    "compacting": "with --workload combined: compact keyed streams or a topic in every run",
     "stale_reads": "ledger metadata is read from lagging replicas",
 }
 """The help text of each on/off command-line flag, keyed by the `Options` field that the flag sets."""

@@ -8,12 +8,14 @@ acknowledged record is *live* until the operator gives permission to delete it f
 from __future__ import annotations
 
 import re
+from bisect import insort
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from ...metadata.ledger_metadata import LedgerMetadata
 from ...metadata.records.store import Record, Topic
-from ...streams.formats.segment import Truncation, decode_segment
+from ...streams.formats.segment import SegmentMetadata, Truncation, decode_segment
+from ...streams.names.pages import segment_records
 from ..world.cluster import SimulatedCluster
 from .history import Violation
 from .metadata_states import MetadataChecker
@@ -38,6 +40,8 @@ class Stream:
     """A lower bound of the Kafka consumer group's committed offset."""
     records: list[StreamRecord] = field(default_factory=list)
     """Its acknowledged records."""
+    segments: list[SegmentMetadata] = field(default_factory=list)
+    """Its segments as the metadata store has them, oldest first."""
 
 
 @dataclass(eq=False)
@@ -70,6 +74,9 @@ class RecordChecker:
         """The existing streams, by their present names."""
         self.retention_at_creation: dict[str, float | None] = {}
         """For a partition's name, the retention time of the topic that was created last."""
+        self.listeners: list[Callable[[], None]] = []
+        """Called after streams or segments have changed, or a ledger was deleted. They may raise `Violation`."""
+        self.on_restore: Callable[[], None] = lambda: None
         self._by_stamp: dict[int, Stream] = {}
         self._records: dict[bytes, StreamRecord] = {}
         self._segments: dict[int, Segment] = {}
@@ -80,7 +87,7 @@ class RecordChecker:
         self._next_listener = cluster.store.on_change
         cluster.store.on_change = self._changed
         metadata.listeners.append(self._ledger_changed)
-        tap.on_entry = self._entry_sent
+        tap.entry_listeners.append(self._entry_sent)
 
     # --- what clients report ---
 
@@ -152,6 +159,10 @@ class RecordChecker:
         for record in self._records.values():
             if record not in kept:
                 record.segment = None
+        try:
+            self.on_restore()
+        except Violation as violation:
+            self._fail(violation)
 
     # --- what the cluster does ---
 
@@ -170,13 +181,20 @@ class RecordChecker:
         try:
             if topic is Topic.LEDGERS:
                 self._check_segment(int(key))
+                if record is None:
+                    self._notify()
             elif topic is Topic.TREE and self._seen.get(key) is not record and KEY.fullmatch(key):
                 before = self._visible
                 self._read_store()
                 for ledger_id in sorted(before - self._visible):
                     self._check_segment(ledger_id)
+                self._notify()
         except Violation as violation:  # raising it would disturb the store
             self._fail(violation)
+
+    def _notify(self) -> None:
+        for listener in self.listeners:
+            listener()
 
     def _read_store(self) -> None:
         """Catch up with one transaction. If it removed a stream and added another, it was a rename."""
@@ -188,12 +206,13 @@ class RecordChecker:
             if name not in self.streams:
                 max_age = self.retention_at_creation.get(name)
                 self.streams[name] = removed.pop() if removed else Stream(name, max_age=max_age)
-            self.streams[name].name = name
+            self.streams[name].name, self.streams[name].segments = name, []
             self._by_stamp[record.version] = self.streams[name]
         self._visible = set()
         for match, record in found:
-            if match["segment"]:
-                stored, stream = decode_segment(record.data), self.streams[match["stream"]]
+            for data in segment_records(match["segment"], record.data) if match["segment"] else ():
+                stored, stream = decode_segment(data), self.streams[match["stream"]]
+                insort(stream.segments, stored, key=lambda each: each.number)
                 self._segments.setdefault(stored.ledger_id, Segment(stream, stored.number, stored.ledger_id))
                 if stored.truncation is not Truncation.TRUNCATED:
                     self._visible.add(stored.ledger_id)

@@ -152,7 +152,7 @@ class WireTap:
         """Called with the ledger id and the piggybacked LAC of each add request."""
         self.confirmed: dict[int, int] = {}
         """For each ledger, the highest LAC that an entry has carried."""
-        self.on_entry: Callable[[int, int, bytes], None] | None = None
+        self.entry_listeners: list[Callable[[int, int, bytes], None]] = []
         """Called with the ledger id, entry id and bytes of each add request."""
         self.on_trigger: Callable[[str, str, str], None] | None = None
         """Called with the name of each event that can trigger a planned fault, such as an acknowledged fence, and
@@ -196,8 +196,8 @@ class WireTap:
                 promises.versions.setdefault(key, {})[request.entry] = None
                 (lac,) = _LAC.unpack_from(request.entry)
                 self.confirmed[request.ledger_id] = max(lac, self.confirmed.get(request.ledger_id, -1))
-                if self.on_entry is not None:
-                    self.on_entry(*key, request.entry)
+                for listener in self.entry_listeners:
+                    listener(*key, request.entry)
                 if self.on_lac is not None:
                     self.on_lac(request.ledger_id, lac)
             case ReadRequest():

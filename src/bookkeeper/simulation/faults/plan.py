@@ -19,6 +19,9 @@ COPY_STORED = "a copy is acknowledged"
 MORE_TRIGGERS = (COPY_STORED, COPY_STORED, COPY_STORED)
 """Further triggers of the combined workload. A bookie fault that waits for a copy hits the bookie that stored it."""
 
+COMPACTION_STEP = "compaction adds or drops a ledger"
+"""A further trigger of the runs that compact keyed streams."""
+
 
 @dataclass(frozen=True)
 class Fault:

@@ -51,5 +51,7 @@ class Options:
     """Whether to wipe bookies' disks or roll them back to a snapshot, one bookie at a time."""
     failing_disks: bool = False
     """Whether to fail ledger and journal disks, on one bookie at a time, while autorecovery and rebalancing run."""
+    compacting: bool = False
+    """Whether every run of the combined workload has compacted streams or a compacted topic."""
     stale_reads: bool = False
     """Whether ledger metadata is read from lagging metadata store replicas. Works with any other option."""

@@ -218,12 +218,14 @@ class KafkaClient:
 
     async def fetch(self, topic: str, partition: int, offset: int, wait_ms: int = 500, size: int = 1 << 20) -> Message:
         """Fetch a partition's records from `offset` on, without retrying. Returns the partition's part of the Fetch
-        response, with `records` decoded into a dict by offset."""
+        response, with `records` decoded into a dict by offset, and the `next_offset` to fetch from."""
         wanted = [{"partition": partition, "fetch_offset": offset, "partition_max_bytes": size}]
         request = {"max_wait_ms": wait_ms, "min_bytes": 1, "topics": [{"topic": topic, "partitions": wanted}]}
         result = (await self.call(await self.leader(topic, partition), "Fetch", **request))["responses"][0]
         found: Message = result["partitions"][0]
-        return found | {"records": {at: each for at, each in decode_batches(found["records"]).items() if at >= offset}}
+        records = {at: each for at, each in decode_batches(found["records"]).items() if at >= offset}
+        ends = [batch.base_offset + batch.last_offset_delta + 1 for batch in MemoryRecords(found["records"])]
+        return found | {"records": records, "next_offset": max([offset, *ends])}
 
     async def list_offset(self, topic: str, partition: int, timestamp: int = -1) -> Message:
         topics = [{"name": topic, "partitions": [{"partition_index": partition, "timestamp": timestamp}]}]

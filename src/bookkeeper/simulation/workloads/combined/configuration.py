@@ -7,9 +7,10 @@ from dataclasses import replace
 from typing import Any
 
 from ....bookie.storage.engines import DB, ENGINES
+from ...checkers.compaction import COMPACTED_STREAM, COMPACTED_TOPIC, TOMBSTONE_EXPIRED
 from ...checkers.isolation import HOSTILE_SETTINGS
 from ...faults import data_loss, outages
-from ...faults.plan import KINDS, MORE_TRIGGERS, Target
+from ...faults.plan import COMPACTION_STEP, KINDS, MORE_TRIGGERS, Target
 from ...faults.store import STALL
 from ..ledgers.configuration import (
     BASIC_FAULTS,
@@ -27,11 +28,13 @@ FAULTS = tuple(sorted(KINDS))
 WORKLOADS = ("ledgers", "streams", "sink", "brokers")
 PROCEDURES = ("rebalance", "drain", "shell recover", "restore", "replace disks", "reuse a name", "truncate")
 BACKGROUND = ("consumer group", "retention", "autorecovery", "surplus copies dropped", "stale reads")
+COMPACTION = (COMPACTED_STREAM, COMPACTED_TOPIC, TOMBSTONE_EXPIRED, "subscriber", "a crash during compaction")
 
-FEATURES = (*WORKLOADS, *PROCEDURES, *BACKGROUND, *ENGINES, "striped", "unstriped", STRANDED, *FAULTS)
+FEATURES = (*WORKLOADS, *PROCEDURES, *BACKGROUND, *COMPACTION, *ENGINES, "striped", "unstriped", STRANDED, *FAULTS)
 """Everything that a run can report with `World.feature`. Two features *meet* if both take effect in one run."""
 
 STREAM_QUORUMS = ((3, 3, 2), (3, 3, 2), (3, 2, 2), (2, 2, 2))
+CLUSTER_PROGRAMS = ("rebalancers", "recoverers", "healers", "replacers", "hostiles")
 LEDGER_READERS = ("readers", "followers", "browsers", "samplers", "deleters")
 
 
@@ -68,6 +71,8 @@ def draw_combined(rng: random.Random, options: Options) -> Configuration:
         if not run.acknowledges_early and outages.LONG_OUTAGE not in run.kinds:
             run.kinds += ("stop bookie cleanly", "power off bookie")
     run.kinds = run.kinds or ("pause bookie",)
+    if rng.random() < 0.2 or options.compacting:
+        _add_compaction(rng, run)
     run.override(options)
     run.settings |= options.settings
     run.client_settings |= options.client_settings
@@ -112,6 +117,22 @@ def _add_programs(rng: random.Random, run: Configuration, options: Options) -> N
         run.settings |= HOSTILE_SETTINGS
     if run.quorums[2] == 1:
         run.programs.pop("replacers", None)
+
+
+def _add_compaction(rng: random.Random, run: Configuration) -> None:
+    """Add compacted streams or a compacted topic. To keep runs short, they usually replace the other applications."""
+    if rng.random() < 0.85:
+        run.programs = {name: count for name, count in run.programs.items() if name in CLUSTER_PROGRAMS}
+    names = [*subset(rng, ("keyed operators", "maintainers"), 0.5), *subset(rng, ("subscribers",), 0.25)]
+    if rng.random() < 0.4:
+        names += [*["brokers"] * rng.randint(1, 2), "keyed producers", "keyed consumers"]
+        names += subset(rng, ("keyed writers", "keyed readers", "compactors"), 0.25)
+    else:
+        names += ["keyed writers", "keyed readers", *["compactors"] * rng.randint(1, 2)]
+    run.programs |= {name: names.count(name) for name in names}
+    run.slow_programs += subset(rng, ("compactors", "keyed operators", "keyed readers"), 0.25)
+    run.seconds = run.seconds if outages.LONG_OUTAGE in run.kinds else 4 + run.seconds / 2
+    run.triggers += (COMPACTION_STEP,) * 6
 
 
 def _add_outages(rng: random.Random, run: Configuration, options: Options) -> None:

@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 
 from ....broker import Broker, BrokerConfiguration
 from ....broker.errors import Code
+from ....broker.messages import Message
 from ....client.client import BookKeeper
 from ...checkers.history import Violation
 from ...checkers.records import RecordChecker, Stream
@@ -42,24 +43,33 @@ class KafkaPrograms:
             "consumers": ("kc", self.consume),
         }
 
-    async def serve(self, bk: BookKeeper, rng: random.Random) -> None:
-        """Run a broker for a random time, and stop it cleanly."""
+    async def start_broker(self, bk: BookKeeper, rng: random.Random) -> Broker:
+        """Start a broker with random settings on the client's machine."""
         runtime = bk.context.runtime
         settings = {
             **SETTINGS,
             "listeners": f"PLAINTEXT://{runtime.hostname()}:{PORT}",
             "log.retention.check.interval.ms": 2000,
             "tail.cache.bytes": rng.choice((0, 1 << 20)),
+            "log.cleaner.backoff.ms": 1000,
+            "log.cleaner.dedupe.buffer.size": runtime.random("cleaner memory").choice((1000, 1 << 20)),
+            "queued.max.response.bytes": runtime.random("response memory").choice((4096, 1_100_000, 64 << 20)),
         }
         broker = Broker(namespace_of(self._sim, bk), BrokerConfiguration.from_mapping(settings))
         await broker.start()
+        return broker
+
+    async def serve(self, bk: BookKeeper, rng: random.Random) -> None:
+        """Run a broker for a random time, and stop it cleanly."""
+        runtime, broker = bk.context.runtime, await self.start_broker(bk, rng)
         end = runtime.now() + rng.choice((4.0, 60.0))
         while not self._programs.stopped and runtime.now() < end:  # noqa: ASYNC110
             await asyncio.sleep(0.5)
         await broker.stop()
 
     @contextmanager
-    def _client(self, bk: BookKeeper) -> Iterator[KafkaClient]:
+    def client(self, bk: BookKeeper) -> Iterator[KafkaClient]:
+        """Provide a Kafka client for a block, which ends silently at the first failed request."""
         client = KafkaClient(bk.context.runtime, self._addresses, REQUEST_SECONDS)
         with suppress(OSError, RequestFailed):
             yield client
@@ -68,22 +78,22 @@ class KafkaPrograms:
     async def produce(self, bk: BookKeeper, rng: random.Random) -> None:
         """Produce under one producer id, and resend each batch until it is acknowledged."""
         await asyncio.sleep(rng.random())
-        with self._client(bk) as client:
+        with self.client(bk) as client:
             producer_id = checked(await client.call(None, "InitProducerId", transactional_id=None))["producer_id"]
             sequence = 0
             while not self._programs.stopped:
                 payloads = self._checker.offer(rng.randint(1, 3))
-                await self._send(client, encode_batch([*map(KafkaRecord, payloads)], (producer_id, 0, sequence)))
+                await self.send(client, TOPIC, encode_batch([*map(KafkaRecord, payloads)], (producer_id, 0, sequence)))
                 self._checker.acknowledged(payloads)
                 self._sim.world.feature("brokers")
                 sequence += len(payloads)
                 await asyncio.sleep(rng.random() * 1.5)
 
-    async def _send(self, client: KafkaClient, batch: bytes) -> None:
+    async def send(self, client: KafkaClient, topic: str, batch: bytes) -> Message:
+        """Produce a batch with retries, and return the response. Raises `RequestFailed`."""
         for _ in range(ATTEMPTS):
             with suppress(OSError, RequestFailed):
-                checked(await client.produce(TOPIC, 0, batch), TOLERATED | PRODUCER_FORGOTTEN)
-                return
+                return checked(await client.produce(topic, 0, batch), TOLERATED | PRODUCER_FORGOTTEN)
             if self._programs.stopped:
                 break
             client.reset()
@@ -95,7 +105,7 @@ class KafkaPrograms:
         await asyncio.sleep(rng.random())
         if (stream := self._checker.streams.get(PARTITION)) is None:
             return
-        with self._client(bk) as client:
+        with self.client(bk) as client:
             member_id, generation, partitions = await join_group(client, "")
             if 0 not in partitions:
                 return

@@ -39,7 +39,7 @@ class StreamPrograms:
     def __init__(self, sim: Simulation, programs: Programs) -> None:
         self._sim, self._programs, self._feature = sim, programs, sim.world.feature
         self.checker = RecordChecker(sim.cluster, sim.metadata, sim.tap, sim.fail)
-        self._has_topic = "brokers" in programs.configuration.programs
+        self._has_topic = "producers" in programs.configuration.programs
         self._epoch = 0
         self._batch: list[tuple[str, list[bytes]]] = []
         """The sink's uncommitted batch: a stream and its records for each task. Like a checkpoint, it survives."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from functools import partial
 from typing import Any
 
@@ -27,6 +27,7 @@ from ...checkers.isolation import IsolationChecker
 from ...checkers.leaks import check_leaks
 from ...checkers.named_replicas import NamedReplicaChecker
 from ...checkers.replicas import check_replicas, find_corrupt_replicas
+from ...world.loop import MACHINE
 from ...world.options import NetworkOptions, WorldOptions
 from ...world.stale_reads import STALE_READ
 from ..ledgers.autorecovery import FINAL_SETTINGS, run_autorecovery
@@ -36,6 +37,7 @@ from ..ledgers.programs import Programs, eventually, recover_and_verify, time_li
 from ..planned_faults import RECOVERY_SECONDS, PlannedFaults
 from ..simulation import Simulation
 from .configuration import draw_combined
+from .keyed_streams import KeyedPrograms
 from .liveness import Liveness
 from .operator import BookieOperator
 from .restores import Restorer
@@ -58,7 +60,8 @@ TASK_FAILED = "task %s failed"
 
 
 COPY_DROPPED = "deleting the local copy of ledger"
-STREAM_WRITERS = {"stream writers", "sinks", "brokers"}
+KEYED_WRITERS = {"keyed writers", "keyed producers"}
+STREAM_WRITERS = {"stream writers", "sinks", "brokers", *KEYED_WRITERS}
 
 
 class CombinedWorkload:
@@ -79,6 +82,8 @@ class CombinedWorkload:
         self._replicas = self.cluster.use_replicas() if configuration.stale_reads else None
         self._liveness = Liveness(sim, self.faults)
         self._streams: StreamPrograms | None = None
+        self._keyed: KeyedPrograms | None = None
+        self._verify_topic: Callable[[BookKeeper], Awaitable[None]] | None = None
         self._restorer: Restorer | None = None
         for name, engine in zip(self.cluster.names, configuration.engines, strict=False):
             self.cluster.overrides[name] = {"ledgerStorageClass": engine}
@@ -137,11 +142,19 @@ class CombinedWorkload:
             return table
         self._streams = StreamPrograms(self.sim, programs)
         await self.sim.on(VERIFIER, self._streams.prepare(bk := await self.sim.connect(VERIFIER)))
+        if not KEYED_WRITERS.isdisjoint(self.configuration.programs):
+            self._keyed = KeyedPrograms(self.sim, programs, self._streams.checker, self.faults.nemesis)
+            await self.sim.on(VERIFIER, self._keyed.prepare(bk))
+            table |= self._keyed.table
         await self.sim.on(VERIFIER, bk.close())
         if "brokers" in self.configuration.programs:
-            from .kafka import KafkaPrograms  # needs the `broker` extra
+            from .compacted_topic import CompactedTopic  # both need the `broker` extra
+            from .kafka import KafkaPrograms
 
-            table |= KafkaPrograms(self.sim, programs, self._streams.checker).table
+            table |= (kafka := KafkaPrograms(self.sim, programs, self._streams.checker)).table
+            if self._keyed is not None:
+                table |= (topic := CompactedTopic(self.sim, programs, kafka, self._keyed)).table
+                self._verify_topic = topic.verify
         return table | self._streams.table
 
     async def _restore(self, clients: Clients) -> None:
@@ -178,6 +191,10 @@ class CombinedWorkload:
             machine = f"{record.args}".lstrip("('").partition("#")[0]
             if machine not in self.cluster.names:  # a bookie exits instead, which `_bookie_exited` judges
                 self.sim.fail(Violation(record.getMessage()))
+        error, process = record.exc_info and record.exc_info[1], MACHINE.get()
+        is_bug = isinstance(error, AssertionError | AttributeError | LookupError | TypeError)
+        if is_bug and not isinstance(error, BookKeeperError) and process and process.name.startswith("k"):  # a broker
+            self.sim.fail(Violation(f"{record.getMessage()}: {error!r}"))
         if str(record.msg).startswith(COPY_DROPPED):
             self.world.feature("surplus copies dropped")
         if record.msg == LENGTH_UNKNOWN and isinstance(record.args, tuple):
@@ -202,12 +219,23 @@ class CombinedWorkload:
         await self._on_verifier(self._check_all())
         if variant == "scrubbing":  # caches may have hidden corruption from the first check
             await self._await_scrubbing()
+        if self._keyed is not None:
+            await self._on_verifier(self._finish_compaction(self._keyed))
         await asyncio.sleep(CLOSE_SECONDS)
         check_leaks(self.world, [VERIFIER])
         for name in self.faults.live:
             await self.cluster.stop_bookie_only(name)
         await asyncio.sleep(CLOSE_SECONDS)
         check_leaks(self.world, self.faults.live)
+
+    async def _finish_compaction(self, keyed: KeyedPrograms) -> None:
+        """Check the keyed streams, let compaction finish, and check again. This comes last: it advances the clocks."""
+        async with self._client(VERIFIER) as bk:
+            await keyed.verify(bk)
+            await eventually("compaction cannot be configured", partial(keyed.release, bk))
+            if self._verify_topic is not None:
+                await self._verify_topic(bk)
+            await keyed.await_cleanup(bk)
 
     async def _on_verifier(self, work: Coroutine[Any, Any, None]) -> None:
         await self.world.spawn_on(self.cluster.client_runtime(VERIFIER).incarnation, work, VERIFIER)

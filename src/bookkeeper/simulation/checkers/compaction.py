@@ -1,0 +1,266 @@
+"""Checks the compaction of keyed streams (spec safety LC-5).
+
+Each metadata transaction is compared with a model of the stream (`keyed_log`), so a wrong removal fails the run at
+once, whether or not anybody reads. Readers must then get exactly the records that the model has left.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Mapping, Sequence
+from operator import attrgetter
+
+from ...metadata.ledger_metadata import LedgerMetadata
+from ...metadata.records.store import Topic
+from ...streams.compaction_policy import CompactionPolicy
+from ...streams.formats.keyed import KeyedRecord
+from ...streams.formats.segment import SegmentMetadata, Truncation
+from ...streams.intents import INTENTS, Intent
+from ..world.cluster import SimulatedCluster
+from ..world.world import EPOCH_MS
+from .history import Violation
+from .keyed_log import KeyedLog, LedgerContents, Row
+from .metadata_states import MetadataChecker
+from .records import RecordChecker, Stream
+
+COMPACTED_STREAM, COMPACTED_TOPIC = "a compacted stream", "a compacted topic"
+TOMBSTONE_EXPIRED = "an expired tombstone"
+
+CLOCK_ERROR = 0.1
+"""Seconds by which a deadline may be early, because the time is agreed on over the network."""
+
+LONG_GRACE = 6 * 3600.0
+"""A grace period for replaced ledgers that no run outlasts, whatever the faults do to its clocks."""
+
+LEDGER_RECORD = re.compile(r"/compaction/.+_(\d+)$")
+"""Matches the key of a metadata record that names an unpublished or replaced ledger."""
+
+_IMMUTABLE = attrgetter("ledger_id", "sequence_id", "records", "first_txid", "last_txid", "completed_ms", "end", "tag")
+
+
+class CompactionChecker:
+    """Follows the streams that have one of `names`, all of which are compacted with `policy` or not at all."""
+
+    def __init__(
+        self,
+        cluster: SimulatedCluster,
+        metadata: MetadataChecker,
+        records: RecordChecker,
+        names: Collection[str],
+        policy: CompactionPolicy,
+    ) -> None:
+        self._cluster, self._world, self._metadata, self._records = cluster, cluster.world, metadata, records
+        self._names, self._policy, self._now = names, policy, cluster.world.loop.time
+        self.contents = LedgerContents()
+        self._logs: dict[Stream, KeyedLog] = {}
+        self._created: set[int] = set()
+        """The ledgers that were created for these streams."""
+        self.in_grace: dict[int, KeyedLog] = {}
+        """The ledgers that compaction has replaced, and that must be kept for restores."""
+        self.guards_grace = policy.grace >= LONG_GRACE
+        records.listeners.append(self._changed)
+        metadata.listeners.append(self._ledger_changed)
+
+    def log(self, name: str) -> KeyedLog | None:
+        """Return the model of the stream that has this name now."""
+        return self._logs.get(stream) if (stream := self._records.streams.get(name)) else None
+
+    def is_current(self, log: KeyedLog, name: str) -> bool:
+        """Whether a stream still has this name, and is not being deleted."""
+        return self.log(name) is log and not log.stream.doomed
+
+    # --- what clients report ---
+
+    def acknowledged(self, records: Sequence[KeyedRecord], offset: int) -> KeyedLog | None:
+        """Check that records are stored from `offset` on. Returns their stream, unless that is being deleted."""
+        if self.is_of_deleted_stream(records):
+            return None
+        expected = dict(enumerate(records, offset))
+        for log in self._logs.values():
+            if expected.items() <= {at: row.record for at, row in log.rows().items()}.items():
+                log.acknowledged |= expected
+                return log
+        raise Violation(f"record {records[0].headers} was acknowledged at offset {offset}, but is not there")
+
+    def is_of_deleted_stream(self, records: Collection[KeyedRecord]) -> bool:
+        """Whether these records may be from a deleted stream, whose writer or broker has not noticed yet."""
+        return any(log.sent().issuperset(records) for log in self._logs.values() if log.stream.doomed)
+
+    def delivered(self, log: KeyedLog, offsets: range, records: Mapping[int, KeyedRecord], since: float) -> None:
+        """Check all records that a reader got from a range of offsets.
+
+        - `since`: the time of the oldest state of the stream that the reader may see.
+        """
+        rows, name = log.rows(), log.stream.name
+        if [*records] != [offset for offset in offsets if offset in records] or not rows.keys() >= set(offsets):
+            raise Violation(f"a reader of {name}, which has {len(rows)} offsets, got {[*records]} from {offsets}")
+        for row in map(rows.__getitem__, offsets):
+            if row.offset in records:
+                if records[row.offset] != row.record:
+                    raise Violation(f"a reader of {name} got {records[row.offset]} instead of {row}")
+                if log.removed_at.get(row.offset, since) < since:
+                    raise Violation(f"a reader of {name} got {row}, which compaction had removed")
+            elif row.offset in log.removed_at:
+                self._world.sometimes(
+                    "compaction: a reader " + ("passed", "began in")[row.offset == offsets[0]] + " a gap"
+                )
+            elif not self._may_truncate(log, row):
+                raise Violation(f"a reader of {name} skipped {row}")
+
+    def restored(self, is_deleted: Callable[[int], bool]) -> None:
+        """Follow a restore of the metadata. A stream is given up if one of its ledgers was deleted since the backup."""
+        for stream in self._records.streams.values():
+            if (old := self._logs.get(stream)) is None or stream.doomed:
+                continue
+            first = next(iter(stream.segments), None)
+            log = self._logs[stream] = KeyedLog(stream, self.contents, old.compacts, truncated_to=old.truncated_to)
+            log.completed = [row for row in old.completed if first and row.position.segment < first.number]
+            log.removed_at = {offset: at for offset, at in old.removed_at.items() if offset < len(log.completed)}
+            for segment in stream.segments:
+                log.segments[segment.number] = segment
+                if segment.completed:
+                    self._complete(log, segment)
+                    self._remove(log, segment)
+                if segment.truncation is not Truncation.TRUNCATED and segment.stored_ledger_id is not None:
+                    stream.doomed |= is_deleted(segment.stored_ledger_id)
+            log.completed_at, log.ledger_ids = old.completed_at, old.ledger_ids
+            log.acknowledged = {at: old.acknowledged[at] for at in log.rows() if at in old.acknowledged}
+            if not stream.doomed and len(log.removed_at) < len(old.removed_at):
+                self._world.sometimes("compaction: undone by a restore")
+        found = filter(None, map(LEDGER_RECORD.search, self._cluster.store.records(Topic.TREE)))
+        self._created &= self._in_use() | {int(match[1]) for match in found}  # a backup omits intents
+        self.in_grace.clear()
+
+    def leaked(self) -> list[int]:
+        """Return the existing ledgers that were created for these streams, and that no segment uses."""
+        return sorted(self._created.intersection(self._metadata.ledger_ids()) - self._in_use())
+
+    def _in_use(self) -> set[int | None]:
+        return {segment.stored_ledger_id for stream in self._records.streams.values() for segment in stream.segments}
+
+    # --- what the cluster does ---
+
+    def _ledger_changed(self, before: LedgerMetadata | None, now: LedgerMetadata) -> None:
+        suffix = f"/{INTENTS}/{now.ledger_id}"
+        for key, record in self._cluster.store.records(Topic.TREE).items() if before is None else ():
+            if key.endswith(suffix) and Intent.decode(record.data, key).stream in self._names:
+                self._created.add(now.ledger_id)
+
+    def _changed(self) -> None:
+        for stream in filter(None, map(self._records.streams.get, self._names)):
+            log = self._logs.setdefault(stream, KeyedLog(stream, self.contents, compacts="/" in stream.name))
+            log.ledger_ids.update(each.ledger_id for each in stream.segments)
+            if not stream.doomed:
+                changed = [each for each in stream.segments if each != log.segments.get(each.number)]
+                self._check_removal(log, [row for segment in changed for row in self._update(log, segment)])
+                self._check_kept(log)
+        for ledger_id, log in self.in_grace.items() if self.guards_grace else ():
+            if self._metadata.current(ledger_id) is None and not (log.stream.doomed or log.may_be_truncated):
+                raise Violation(f"ledger {ledger_id} of {log.stream.name} was deleted within its grace period")
+
+    def _update(self, log: KeyedLog, segment: SegmentMetadata) -> list[Row]:
+        """Apply a segment's new metadata to the model, and return the records that it has lost."""
+        before, log.segments[segment.number] = log.segments.get(segment.number), segment
+        if before is None or not before.completed:
+            if segment.completed:
+                self._complete(log, segment)
+            return []
+        if _IMMUTABLE(before) != _IMMUTABLE(segment):
+            raise Violation(f"a completed segment of {log.stream.name} changed from {before} to {segment}")
+        if before.stored_ledger_id == segment.stored_ledger_id:
+            return []
+        if before.stored_ledger_id is not None:
+            self.in_grace[before.stored_ledger_id] = log
+        return self._remove(log, segment)
+
+    def _complete(self, log: KeyedLog, segment: SegmentMetadata) -> None:
+        """Append a completed segment's records. They must include all acknowledged ones, and repeat none."""
+        name, offset = log.stream.name, len(log.completed)
+        log.completed += [*self.contents.rows(segment.ledger_id, segment.number, offset)][: segment.records]
+        log.completed_at[segment.number] = self._now()
+        if (segment.sequence_id, segment.records) != (offset, len(log.completed) - offset):
+            raise Violation(f"{name} has the offsets {offset} to {len(log.completed) - 1} in {segment}")
+        stored, rows = {row.record for row in log.completed}, log.rows()
+        if lost := [at for at, record in log.acknowledged.items() if at not in rows or rows[at].record != record]:
+            raise Violation(f"{name} has lost the acknowledged offsets {lost}")
+        if len(stored) < len(log.completed) and not log.may_be_truncated:  # which can delete the producers' state
+            raise Violation(f"segment {segment.number} of {name} stores a record for the second time")
+
+    def _remove(self, log: KeyedLog, segment: SegmentMetadata) -> list[Row]:
+        """Compare a segment's present ledger with the model. Marks the missing records as removed, and returns them."""
+        if segment.survivors is None:
+            return []
+        rows, content = log.rows_of(segment), attrgetter("offset", "txid", "record")
+        copies = [*self.contents.rows(segment.stored_ledger_id, segment.number, segment.sequence_id)]
+        kept = {row.offset for row in copies}
+        if [*map(content, copies)] != [content(row) for row in rows if row.offset in kept]:
+            raise Violation(f"compaction changed or revived a record in segment {segment.number} of {log.stream.name}")
+        removed = [row for row in rows if row.offset not in kept]
+        log.removed_at |= {row.offset: self._now() for row in removed}
+        self._world.note(
+            log.stream.name, f"segment {segment.number} keeps {sorted(kept)} in {segment.stored_ledger_id}"
+        )
+        return removed
+
+    def _check_removal(self, log: KeyedLog, removed: Sequence[Row]) -> None:
+        for row in removed:
+            if row.position < log.segments[row.position.segment].first:
+                continue
+            if objection := self._objection(log, row):
+                raise Violation(f"compaction of {log.stream.name} removed {row}, {objection}")
+            self._world.feature(COMPACTED_TOPIC if "/" in log.stream.name else COMPACTED_STREAM)
+
+    def _objection(self, log: KeyedLog, row: Row) -> str | None:
+        """Return why compaction may not remove a record, or None if it may."""
+        key = row.record.key
+        if not log.compacts:
+            return "although it was never enabled"
+        if key is None:
+            return "which has no key"
+        if log.unread is not None and row.offset >= log.unread:
+            return "which its subscriber has not read"
+        if not self._has_passed(self._policy.min_lag, _created_at(row)):
+            return "before the minimum lag"
+        if log.newest()[key] != row:
+            return None
+        if row.record.value is not None:
+            return "which is the key's last"
+        if older := [each for each in log.visible() if each.record.key == key]:
+            return f"which brings back {older[-1]}"
+        if not self._has_passed(self._policy.delete_retention, log.completed_at[row.position.segment]):
+            return "before its retention ended"
+        self._world.feature(TOMBSTONE_EXPIRED)
+        return None
+
+    def _check_kept(self, log: KeyedLog) -> None:
+        """Check that only permitted truncations hide records, and that the ledgers of all others exist."""
+        visible = log.visible()
+        for row in log.completed[: visible[0].offset if visible else None]:
+            if row.offset not in log.removed_at and not self._may_truncate(log, row):
+                raise Violation(f"{log.stream.name} was truncated beyond {row}")
+        if visible and len(visible) + sum(at > visible[0].offset for at in log.removed_at) < (
+            len(log.completed) - visible[0].offset
+        ):
+            raise Violation(f"a segment in the middle of {log.stream.name} is hidden or missing")
+        for segment in log.stream.segments:
+            ledger_id, needed = segment.stored_ledger_id, segment.truncation is not Truncation.TRUNCATED
+            if ledger_id is not None and needed and segment.completed and not self._metadata.current(ledger_id):
+                raise Violation(
+                    f"ledger {ledger_id} is deleted, but holds segment {segment.number} of {log.stream.name}"
+                )
+
+    def _may_truncate(self, log: KeyedLog, row: Row) -> bool:
+        max_age = log.stream.max_age
+        return row.offset < log.truncated_to or (max_age is not None and self._has_passed(max_age, _created_at(row)))
+
+    def _has_passed(self, seconds: float, since: float) -> bool:
+        """Whether the cluster may believe that this much time has passed. Two wrong clocks can outvote the others."""
+        if self._now() - since >= seconds - CLOCK_ERROR:
+            return True
+        return sum(machine.wall_offset_ms != 0 for machine in self._world.machines.values()) > 1
+
+
+def _created_at(row: Row) -> float:
+    """Convert a record's timestamp to virtual time."""
+    assert row.record.event_ms is not None
+    return (row.record.event_ms - EPOCH_MS) / 1000

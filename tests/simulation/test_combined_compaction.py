@@ -1,0 +1,48 @@
+"""The `combined` workload with compacted streams or a compacted topic in every run."""
+
+import random
+import re
+from itertools import count, islice
+
+import pytest
+
+from bookkeeper.simulation.runner import run_seed
+from bookkeeper.simulation.workloads.combined.configuration import draw_combined
+from bookkeeper.simulation.workloads.options import Options
+from tests.support.scale import scaled
+
+from .compaction_mutations import MUTATIONS
+
+COMPACTING = Options("combined", compacting=True)
+
+
+def seeds_with(program):
+    """Yield the seeds that run this kind of client. Brokers take time, so they run only where it needs them."""
+    for seed in count():
+        programs = draw_combined(random.Random(f"{seed}/configuration"), COMPACTING).programs
+        if program in programs and ("brokers" in programs) == (program == "keyed producers"):
+            yield seed
+
+
+def passes(seed):
+    violation = run_seed(seed, COMPACTING).violation
+    assert violation is None, f"replay: python -m bookkeeper.simulation --workload combined --compacting --seed {seed}"
+
+
+@pytest.mark.parametrize("program", ["compactors", "keyed producers"])
+@pytest.mark.parametrize("index", range(scaled(2, 100)))
+def test_only_obsolete_records_are_removed(program, index):
+    """LC-5."""
+    passes(next(islice(seeds_with(program), index, None)))
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", MUTATIONS)
+def test_random_seeds_detect(name):
+    patch, expected, program = MUTATIONS[name]
+    with pytest.MonkeyPatch.context() as monkeypatch:
+        patch(monkeypatch)
+        reports = (run_seed(seed, COMPACTING) for seed in islice(seeds_with(program), 300))
+        seed = next((report.seed for report in reports if re.search(expected, report.violation or "")), None)
+    assert seed is not None
+    passes(seed)
