@@ -1,7 +1,8 @@
 """The tree of records in ZooKeeper (`metadata.tree`): paths are those of nodes, from the server's root.
 
 A member whose creation had an unknown outcome is looked for among the nodes of this session before another one is
-made. Only one is made at a time, so that what another task has just created is not taken for forgotten.
+made. In each directory only one is made at a time, so that what another task has just created is not taken for
+forgotten.
 
 Members are numbered by ZooKeeper, with the count of creations below their directory. A name that states its session
 must state the one that it belongs to; if another session began while it was created, it is given up and made again.
@@ -79,7 +80,8 @@ class ZooKeeperTree(RecordTree):
         self._zk = zk
         self._tasks = tasks
         self._pacer = pacer
-        self._entering = asyncio.Lock()
+        self._entering: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        """By directory: the lock under which a member is created, for as long as a task holds or awaits it."""
         self.members = Rights(zk, tasks)
         self._long_listings: WeakValueDictionary[tuple[int | None, str], Listing] = WeakValueDictionary()
         """Long listings that a caller still holds, by session and path. The parent's stat shows whether they are
@@ -215,7 +217,7 @@ class ZooKeeperTree(RecordTree):
     async def _enter(self, directory: str, name: Callable[[int], str], data: bytes) -> ZooKeeperMember:
         failures = 0
         while True:
-            async with self._entering:
+            async with self._entering.setdefault(directory, asyncio.Lock()):
                 session = self._zk.session
                 prefix = check_path(f"{directory}/{name(session.id)}")
                 try:
@@ -238,7 +240,7 @@ class ZooKeeperTree(RecordTree):
 
     async def _drop_forgotten(self, directory: str) -> None:
         """Members of this session in a directory that this object does not know."""
-        async with self._entering:
+        async with self._entering.setdefault(directory, asyncio.Lock()):
             listing = await self.children(directory, fresh=True)
             for name in () if listing is None else listing.names:
                 path = f"{directory}/{name}"

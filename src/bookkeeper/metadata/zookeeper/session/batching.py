@@ -1,13 +1,17 @@
 """Combines the calls of one loop iteration into batches.
 
 A batch accepts no member once it has started, so everything that it reads is newer than each member's call. That is
-what allows callers to share a `sync` or an identity check. No call waits for a timer or for an earlier batch.
+what allows callers to share a `sync` or an identity check. No call waits for a timer.
+
+With a `turn`, a batch stays open until the batches before it have ended, as in a group commit. Its members then resume
+in the same iteration, so their next requests are batched too.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from functools import partial
 from typing import Any, Generic, TypeVar
 
@@ -30,8 +34,11 @@ class Batcher(Generic[T]):
         run: Callable[[Batch[T]], Awaitable[object]],
         closed: Callable[[], Exception],
         max_bytes: int = 0,
+        *,
+        turn: asyncio.Lock | None = None,
     ) -> None:
-        """`closed` makes the error for calls that the end of `tasks` interrupts."""
+        """`closed` makes the error for calls that the end of `tasks` interrupts. A running batch holds `turn`."""
+        self._turn = turn
         self._tasks = tasks
         self._run = run
         self._closed = closed
@@ -44,7 +51,7 @@ class Batcher(Generic[T]):
         if self._tasks.closed:
             raise self._closed()
         batch = self._open
-        if batch is None or len(batch) >= MAX_MEMBERS or self._bytes + size > self._max_bytes:
+        if batch is None or (len(batch) >= MAX_MEMBERS and not self._turn) or self._bytes + size > self._max_bytes:
             batch = self._open = {}
             self._bytes = 0
             self._tasks.spawn(self._execute(batch), name="batch").add_done_callback(partial(self._ended, batch))
@@ -56,10 +63,11 @@ class Batcher(Generic[T]):
     async def _execute(self, batch: Batch[T]) -> None:
         if not batch:  # an eager task factory starts the task before its first member has joined
             await asyncio.sleep(0)
-        if self._open is batch:
-            self._open = None
         try:
-            result = await self._run(batch)
+            async with self._turn or nullcontext():
+                if self._open is batch:
+                    self._open = None
+                result = await self._run(batch)
         except Exception as error:
             for future in waiting(batch):
                 future.set_exception(error)

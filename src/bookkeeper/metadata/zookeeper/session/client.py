@@ -271,6 +271,7 @@ class ZooKeeper:
         self._tasks = TaskScope(self._runtime, "zookeeper")
         self._multi = Multi(self._tasks, self._send, self._settings.max_packet - REQUEST_OVERHEAD)
         self._missing_parents: Batcher[str] = Batcher(self._tasks, self._create_parents, driver_closed)
+        self._shared_turn = asyncio.Lock()
         self._shared_sync = self._shared(self._catch_up)
         self._shared_instance = self._shared(partial(self._read_instance, sync=False))
         self._shared_fresh_instance = self._shared(partial(self._read_instance, sync=True))
@@ -411,7 +412,7 @@ class ZooKeeper:
 
     def _shared(self, read: Callable[[], Awaitable[T]]) -> Callable[[], Awaitable[T]]:
         """Return `read` in a form that runs once for concurrent callers."""
-        batcher: Batcher[None] = Batcher(self._tasks, lambda _: read(), kz.ConnectionLoss)
+        batcher: Batcher[None] = Batcher(self._tasks, lambda _: read(), kz.ConnectionLoss, turn=self._shared_turn)
         return partial(batcher.submit, None)
 
     async def _catch_up(self) -> None:
