@@ -12,10 +12,9 @@ of `zkRetryBackoff*`, and every later answer carries `after_unknown`, because th
 applied. What that means is for the caller to find out (spec metadata §12.1); kazoo's own retries are switched off so
 that nothing is hidden.
 
-**Waiting.** While the connection is down nothing is handed to kazoo: its queue is woken through a socket pair, and a
-full one would block the loop. For the same reason at most `max_in_flight` requests are under way at once. kazoo can
-lose a request for good (it replaces its queue when a session expires), so each one also has a time limit of one
-session timeout.
+**Waiting.** While the connection is down nothing is handed to kazoo, and it never has more than `max_in_flight`
+requests. kazoo can lose a request for good (it replaces its queue when a session expires), so each one also has a time
+limit of one session timeout.
 
 **Session.** States arrive in kazoo's order: CONNECTED, SUSPENDED, then CONNECTED again (survived) or LOST and
 CONNECTED (a new session). `generation` counts lost sessions. An answer may overtake the news that its session is

@@ -13,13 +13,14 @@ from collections.abc import Callable
 from typing import Any
 
 from kazoo import exceptions as kz
-from kazoo.protocol.connection import AUTH_XID, ConnectionHandler
+from kazoo.protocol.connection import AUTH_XID
 from kazoo.protocol.serialization import SASL, Auth, Connect
 
 from ....errors import BookKeeperError, UnauthorizedError
 from ....security.sasl import ClientMechanism
 from ....security.tls import describe
 from ..credentials import Credentials
+from .pipelining import PipelinedConnection
 
 MAX_SASL_ROUNDS = 8
 
@@ -27,7 +28,7 @@ KAZOO_LOG = logging.getLogger("kazoo.client.bookkeeper")
 KAZOO_LOG.addFilter(lambda record: record.levelno >= logging.INFO)  # its debug records hold credentials and node data
 
 
-class AuthenticatedConnection(ConnectionHandler):  # type: ignore[misc]  # kazoo has no types
+class AuthenticatedConnection(PipelinedConnection):
     """Replaces a client's connection handler. Calls `rejected(server, cause)` when TLS or authentication fails."""
 
     def __init__(self, client: Any, credentials: Credentials, rejected: Callable[[str, str], None]) -> None:

@@ -42,6 +42,7 @@ from kazoo.handlers.threading import AsyncResult, SequentialThreadingHandler
 
 from ....runtime import guarded
 from ....security.tls import TlsContext
+from .pipelining import Waker
 
 READ_AT_ONCE = 64 << 10
 """Bytes of answers that are taken from the system at once."""
@@ -139,7 +140,7 @@ class KeepAliveHandler(SequentialThreadingHandler):  # type: ignore[misc]  # kaz
         """The pair by which kazoo wakes its own thread: not network traffic."""
         pair: tuple[Any, Any] = super().create_socket_pair()
         self._wake_sockets = pair
-        return pair
+        return pair[0], Waker(pair[1])
 
     def select(self, rlist: Any, wlist: Any, xlist: Any, timeout: float | None = None) -> Any:  # noqa: ARG002
         ahead = [sock for sock in rlist if isinstance(sock, Line) and sock.pending()]
