@@ -129,6 +129,8 @@ class Log:
         self._ledger: tuple[SegmentMetadata, LedgerReader] | None = None
         self._tailing: tuple[int, TaskScope] | None = None
         self._refreshing = asyncio.Lock()
+        self._refreshed = False
+        """Whether `refresh` has run since the watch's last result, and so may have seen a newer list than its next."""
         self._closed = False
 
     @property
@@ -156,37 +158,47 @@ class Log:
 
     async def follow(self) -> None:
         """Reload the segment list now and on every change. Raises `StreamNotFoundError` once the stream is deleted."""
-        async with aclosing((await self.load_stream()).segment_changes()) as changes:
-            async for _ in changes:
-                await self.refresh()
+        async with aclosing((await self.load_stream()).segments.watch()) as changes:
+            async for watched in changes:
+                async with self._refreshing:
+                    await self._update(None if self._refreshed and watched != self.ledger_segments else watched)
+                    self._refreshed = False
 
     async def refresh(self) -> None:
         """Reload the partition's segment list and offset range, including a non-Kafka writer's open segment."""
         async with self._refreshing:
-            history = (await self.load_stream()).history
-            before, end = (self.loaded, self.start, self.segments[-2:]), self.end
-            own = (await history.store.load()).segments
-            segments = with_offsets(await history.with_offloaded(own))
-            if not self.lost_records and _lacks_records(segments, self.segments, end):
-                self.lost_records = True
-                self._on_change()
-            if not self.loaded or segments[-1:] != self.segments[-1:]:
-                self._keyed = await history.keyed()  # a change of the codec applies from a writer's next segment
-                if any(epoch_of(each.ledger_id) > self._epoch.value for each in segments[-2:]):
-                    await self._epoch.synchronise()
-            first = next((each for each in segments if each.truncation is not Truncation.TRUNCATED), None)
-            if first is None or first != self._first:
-                self.start, self._first = max(self.start, await start_offset(history, segments)), first
-            self.segments, self.ledger_segments = segments, own
-            rewritten = (each.sequence_id + each.records for each in reversed(segments) if each.survivors is not None)
-            self.compacted_end = next(rewritten, 0)
-            last = segments[-1] if segments else None
-            self.end = max(self.end, 0 if last is None else last.sequence_id + last.records)
-            native = last is not None and not last.completed and not last.status & PRODUCER_STATE
-            await self._tail(last if native else None)
-            self.loaded = True
-            if before != (True, self.start, segments[-2:]):
-                self._on_change()
+            self._refreshed = True
+            await self._update()
+
+    async def _update(self, watched: Sequence[SegmentMetadata] | None = None) -> None:
+        """Compute the range of offsets from the segments that the watch has read, or else from a new listing."""
+        history = (await self.load_stream()).history
+        before, end = (self.loaded, self.start, self.segments[-2:]), self.end
+        own = (await history.store.load()).segments if watched is None else watched
+        segments = with_offsets(await history.with_offloaded(own))
+        if not self.lost_records and _lacks_records(segments, self.segments, end):
+            if watched is not None:  # it may be older than `end`
+                await self._update()
+                return
+            self.lost_records = True
+            self._on_change()
+        if not self.loaded or segments[-1:] != self.segments[-1:]:
+            self._keyed = await history.keyed()  # a change of the codec applies from a writer's next segment
+            if any(epoch_of(each.ledger_id) > self._epoch.value for each in segments[-2:]):
+                await self._epoch.synchronise()
+        first = next((each for each in segments if each.truncation is not Truncation.TRUNCATED), None)
+        if first is None or first != self._first:
+            self.start, self._first = max(self.start, await start_offset(history, segments)), first
+        self.segments, self.ledger_segments = segments, own
+        rewritten = (each.sequence_id + each.records for each in reversed(segments) if each.survivors is not None)
+        self.compacted_end = next(rewritten, 0)
+        last = segments[-1] if segments else None
+        self.end = max(self.end, 0 if last is None else last.sequence_id + last.records)
+        native = last is not None and not last.completed and not last.status & PRODUCER_STATE
+        await self._tail(last if native else None)
+        self.loaded = True
+        if before != (True, self.start, segments[-2:]):
+            self._on_change()
 
     def advance(self, end: int, last: DLSN) -> None:
         """Advance the high watermark to `end`. `last` is a position in the entry with the newest record."""

@@ -112,6 +112,8 @@ class Partition:
         self.was_written = False
         """Whether a producer has sent it a batch."""
         self._writer_expected = False
+        self._tried_writer = False
+        """Whether it has tried to open a writer. If so, a segment that the log shows as open may be completed."""
         self._shared = shared
         self._retire = retire
         self._waiting: deque[tuple[ProducedBatch, Outcome]] = deque()
@@ -248,13 +250,13 @@ class Partition:
     async def _run_writer(self) -> None:
         """Wait until a writer is needed, open it, and append batches until it fails or must be released."""
         await self._writer_wanted.wait()
-        if not (self._waiting or self._writer_expected):
+        if self._tried_writer and not (self._waiting or self._writer_expected):
             with suppress(StreamNotFoundError):
                 await self.log.refresh()  # needless queueing for the lock would make a deletion fail
         self._writer_wanted.clear()
         if self.stopped is not None or not (self._waiting or self._writer_expected or self.log.has_open_broker_segment):
             return
-        writer = None
+        writer, self._tried_writer = None, True
         try:
             self._settings_wanted.clear()
             writer = await self._open_writer()

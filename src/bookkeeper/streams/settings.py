@@ -107,7 +107,10 @@ class StreamSettings(SettingsRecord):
 
     async def keyed(self) -> bool:
         """Return whether the stream's records have keys (codec kv1), even if the rest of the policy is invalid."""
-        return bool((await self._records.effective(self._name)).get(CODEC) == Codec.KV1)
+        settings = await self.own()
+        if CODEC not in settings and (defaults := await self._records.get()) is not None:
+            settings = defaults.value
+        return bool(settings.get(CODEC) == Codec.KV1)
 
     async def _check_compaction(self, policy: StreamPolicy) -> None:
         defaults = await SettingsRecord(self._tree, self._paths.namespace).own()
