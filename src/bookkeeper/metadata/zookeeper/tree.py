@@ -98,7 +98,13 @@ class ZooKeeperTree(RecordTree):
         found: list[Node | None] = []
         for start in range(0, len(paths), READ_AT_ONCE):
             some = [check_path(path) for path in paths[start : start + READ_AT_ONCE]]
-            found += await concurrently(map(self.get, some))
+            batched = await self._zk.get_batched(some) if len(some) > 1 else {}
+            nodes: dict[str, Node | None] = {path: _node(*each) for path, each in batched.items()}
+            if len(rest := [path for path in some if path not in nodes]) == 1:
+                nodes[rest[0]] = await self.get(rest[0])
+            elif rest:
+                nodes.update(zip(rest, await concurrently(map(self.get, rest))))
+            found += [nodes[path] for path in some]
         return found
 
     async def children(self, path: str, *, fresh: bool = False) -> Listing | None:  # noqa: ARG002  (it always is)

@@ -484,6 +484,25 @@ class ZooKeeper:
         data, stat = await self._watched(WatchKind.DATA, path, changed, "get_async", fresh)
         return data or b"", stat
 
+    async def get_batched(self, paths: Sequence[str]) -> dict[str, tuple[bytes, Stat]]:
+        """Read nodes with `multiRead`, and return those found. Only `get` can tell that one of the others is absent."""
+
+        async def attempt() -> dict[str, tuple[bytes, Stat]]:
+            await self._rate.take(len(paths) - 1)
+            await self._check_instance()
+            submit = self._multi.reads.submit
+            reads = [submit(wire.GetData(path, None), len(path.encode()) + OPERATION_OVERHEAD) for path in paths]
+            found = {}
+            for path, result in zip(paths, await asyncio.gather(*reads, return_exceptions=True), strict=True):
+                if isinstance(result, _NO_ANSWER):
+                    raise result
+                if isinstance(result, tuple):
+                    found[path] = result[0] or b"", result[1]
+            return found
+
+        nodes: dict[str, tuple[bytes, Stat]] = await self._retry(paths[0], attempt)
+        return nodes
+
     async def exists(self, path: str, changed: Changed | None = None) -> Stat | None:
         """The stat, or None; with `changed` also told when the node is created."""
         stat: Stat | None = await self._watched(WatchKind.DATA, path, changed, "exists_async")
