@@ -103,7 +103,7 @@ class ZooKeeperTree(RecordTree):
             if len(rest := [path for path in some if path not in nodes]) == 1:
                 nodes[rest[0]] = await self.get(rest[0])
             elif rest:
-                nodes.update(zip(rest, await concurrently(map(self.get, rest))))
+                nodes.update(zip(rest, await concurrently(map(self.get, rest)), strict=True))
             found += [nodes[path] for path in some]
         return found
 

@@ -10,11 +10,12 @@ from bookkeeper.errors import LedgerExists, NoSuchLedger, ServiceUnavailable, Ve
 from bookkeeper.metadata.identity import ClusterMismatch
 from bookkeeper.metadata.tree import Create
 from bookkeeper.metadata.zookeeper.session.batching import Batcher
+from bookkeeper.metadata.zookeeper.session.pipelining import WRITE_BYTES
 from bookkeeper.runtime.real import RealRuntime
 from bookkeeper.runtime.tasks import TaskScope
 from tests.support.metadata_stores import ledger
 from tests.support.waiting import until
-from tests.support.zookeeper import LossyKazoo
+from tests.support.zookeeper import LossyKazoo, expire_session
 
 pytestmark = pytest.mark.zookeeper
 
@@ -162,6 +163,59 @@ async def test_a_call_never_shares_a_read_that_has_started():
     late = batcher.submit(None)
     respond.set()
     assert (await early, await late) == ("old", "new")
+
+
+async def test_calls_share_the_batch_that_waits_for_its_turn():
+    sizes, respond = [], asyncio.Event()
+
+    async def read(batch):
+        sizes.append(len(batch))
+        await respond.wait()
+        return len(sizes)
+
+    batcher, calls = Batcher(TaskScope(RealRuntime(), "test"), read, RuntimeError, turn=asyncio.Lock()), []
+    for _ in range(200):
+        calls.append(batcher.submit(None))
+        await asyncio.sleep(0)
+    respond.set()
+    assert await asyncio.gather(*calls) == [1] + [2] * 199
+    assert sizes == [1, 199]
+
+
+async def test_a_sync_that_was_lost_with_its_session_delays_no_later_call(driver):
+    zk, lost = driver.zk, asyncio.Event()
+
+    async def no_response(_):
+        del zk._attempt
+        lost.set()
+        await asyncio.Event().wait()
+
+    zk._attempt = no_response
+    stuck = zk._shared_sync()
+    await lost.wait()
+    await expire_session(driver)
+    assert await driver.ledgers.read(0, fresh=True)
+    stuck.cancel()
+
+
+async def test_members_of_different_directories_are_created_concurrently(cluster, driver):
+    await driver.tree.commit([Create(f"{cluster.root}/{n}") for n in IDS])
+    create, together = driver.zk.create_sequential, asyncio.Barrier(len(IDS))
+
+    async def create_together(*arguments, **options):
+        await together.wait()
+        driver.zk.create_sequential = create
+        return await create(*arguments, **options)
+
+    driver.zk.create_sequential = create_together
+    assert not failures(await each(lambda n: driver.tree.enter(f"{cluster.root}/{n}", lambda _: "member-")))
+
+
+async def test_requests_that_exceed_one_write_are_all_sent_in_order(cluster, driver):
+    await each(lambda n: driver.tree.create(f"{cluster.root}/{n}", bytes([n]) * (WRITE_BYTES // 3)))
+    absent, *nodes = await driver.tree.get_many([f"{cluster.root}/{n}" for n in (0, *IDS)])
+    assert absent is None
+    assert [node.data[-1] for node in sorted(nodes, key=lambda node: node.stamp)] == list(IDS)
 
 
 @pytest.mark.long

@@ -3,8 +3,8 @@
 A batch accepts no member once it has started, so everything that it reads is newer than each member's call. That is
 what allows callers to share a `sync` or an identity check. No call waits for a timer.
 
-With a `turn`, a batch stays open until the batches before it have ended, as in a group commit. Its members then resume
-in the same iteration, so their next requests are batched too.
+Batchers can take turns, by sharing a lock. A batch then accepts any number of members until the batches before it have
+ended, as in a group commit. Its members resume in the same iteration, so their next requests are batched too.
 """
 
 from __future__ import annotations

@@ -270,10 +270,7 @@ class ZooKeeper:
         self._tasks = TaskScope(self._runtime, "zookeeper")
         self._multi = Multi(self._tasks, self._send, self._settings.max_packet - REQUEST_OVERHEAD)
         self._missing_parents: Batcher[str] = Batcher(self._tasks, self._create_parents, driver_closed)
-        self._shared_turn = asyncio.Lock()
-        self._shared_sync = self._shared(self._catch_up)
-        self._shared_instance = self._shared(partial(self._read_instance, sync=False))
-        self._shared_fresh_instance = self._shared(partial(self._read_instance, sync=True))
+        self._share_checks()
         await self._lane.submit(self._kazoo.start_async)
         try:
             await self._first_connection()
@@ -390,6 +387,7 @@ class ZooKeeper:
             self._doubt.end()
             self.generation += 1
             self.session_id = None
+            self._share_checks()  # new calls must not queue behind a request that kazoo has lost
             self._observer.lost()
 
     def _granted_timeout(self) -> float:
@@ -409,10 +407,17 @@ class ZooKeeper:
         found: Instance = await self._retry(self.root, partial(self._read_instance, sync=True), attempts=attempts)
         return found
 
-    def _shared(self, read: Callable[[], Awaitable[T]]) -> Callable[[], Awaitable[T]]:
-        """Return `read` in a form that runs once for concurrent callers."""
-        batcher: Batcher[None] = Batcher(self._tasks, lambda _: read(), kz.ConnectionLoss, turn=self._shared_turn)
-        return partial(batcher.submit, None)
+    def _share_checks(self) -> None:
+        """Create the `sync` and the identity reads that concurrent callers share. One of them runs at a time."""
+        turn = asyncio.Lock()
+
+        def shared(read: Callable[[], Awaitable[T]]) -> Callable[[], Awaitable[T]]:
+            batcher: Batcher[None] = Batcher(self._tasks, lambda _: read(), kz.ConnectionLoss, turn=turn)
+            return partial(batcher.submit, None)
+
+        self._shared_sync = shared(self._catch_up)
+        self._shared_instance = shared(partial(self._read_instance, sync=False))
+        self._shared_fresh_instance = shared(partial(self._read_instance, sync=True))
 
     async def _catch_up(self) -> None:
         """Wait until our server has applied everything that the leader has committed."""
