@@ -117,6 +117,8 @@ class Log:
         self._stream: Stream | None = None
         self._loading = asyncio.Lock()
         self._keyed = False
+        self._codec_read_at = -1
+        """The newest segment's ledger id when the codec was last read."""
         self._first: SegmentMetadata | None = None
         """The segment that `start` was computed from."""
         self._last_entry = (0, -1)
@@ -129,8 +131,8 @@ class Log:
         self._ledger: tuple[SegmentMetadata, LedgerReader] | None = None
         self._tailing: tuple[int, TaskScope] | None = None
         self._refreshing = asyncio.Lock()
-        self._refreshed = False
-        """Whether `refresh` has run since the watch's last result, and so may have seen a newer list than its next."""
+        self._refreshed: Sequence[SegmentMetadata] | None = None
+        """What `refresh` has listed since the watch's last result: empty if it failed, None if it has not run."""
         self._closed = False
 
     @property
@@ -161,14 +163,18 @@ class Log:
         async with aclosing((await self.load_stream()).segments.watch()) as changes:
             async for watched in changes:
                 async with self._refreshing:
-                    await self._update(None if self._refreshed and watched != self.ledger_segments else watched)
-                    self._refreshed = False
+                    if self._refreshed is None:
+                        await self._update(watched)
+                    elif not watched or watched != self._refreshed:  # either list may be the newer one
+                        await self._update()
+                    self._refreshed = None
 
     async def refresh(self) -> None:
         """Reload the partition's segment list and offset range, including a non-Kafka writer's open segment."""
         async with self._refreshing:
-            self._refreshed = True
+            self._refreshed = ()
             await self._update()
+            self._refreshed = self.ledger_segments
 
     async def _update(self, watched: Sequence[SegmentMetadata] | None = None) -> None:
         """Compute the range of offsets from the segments that the watch has read, or else from a new listing."""
@@ -182,23 +188,30 @@ class Log:
                 return
             self.lost_records = True
             self._on_change()
-        if not self.loaded or segments[-1:] != self.segments[-1:]:
-            self._keyed = await history.keyed()  # a change of the codec applies from a writer's next segment
-            if any(epoch_of(each.ledger_id) > self._epoch.value for each in segments[-2:]):
-                await self._epoch.synchronise()
+        changed = not self.loaded or segments[-1:] != self.segments[-1:]
+        if changed and any(epoch_of(each.ledger_id) > self._epoch.value for each in segments[-2:]):
+            await self._epoch.synchronise()
         first = next((each for each in segments if each.truncation is not Truncation.TRUNCATED), None)
         if first is None or first != self._first:
             self.start, self._first = max(self.start, await start_offset(history, segments)), first
+        last = segments[-1] if segments else None
+        if native := last is not None and not last.completed and not last.status & PRODUCER_STATE:
+            await self._load_codec(segments)  # now, so that it can be tailed while the metadata store is down
         self.segments, self.ledger_segments = segments, own
         rewritten = (each.sequence_id + each.records for each in reversed(segments) if each.survivors is not None)
         self.compacted_end = next(rewritten, 0)
-        last = segments[-1] if segments else None
         self.end = max(self.end, 0 if last is None else last.sequence_id + last.records)
-        native = last is not None and not last.completed and not last.status & PRODUCER_STATE
         await self._tail(last if native else None)
         self.loaded = True
         if before != (True, self.start, segments[-2:]):
             self._on_change()
+
+    async def _load_codec(self, segments: Sequence[SegmentMetadata]) -> None:
+        """Read whether the stream stores keys, once per new segment: a new codec applies from a writer's next one."""
+        if segments and segments[-1].ledger_id != self._codec_read_at:
+            keyed = await self.stream.history.keyed()
+            await self.stream.segments.check_identity()  # a renamed or deleted stream has taken its settings with it
+            self._keyed, self._codec_read_at = keyed, segments[-1].ledger_id
 
     def advance(self, end: int, last: DLSN) -> None:
         """Advance the high watermark to `end`. `last` is a position in the entry with the newest record."""
@@ -300,6 +313,7 @@ class Log:
         for refreshed in (False, True):
             if refreshed:
                 await self.refresh()
+            await self._load_codec(self.segments)  # first: an open segment may be completed during an await
             if (index := bisect_right(self.segments, offset, key=lambda segment: segment.sequence_id)) > 0:
                 segment = self.segments[index - 1]
                 if segment.completed and offset < segment.sequence_id + segment.records:

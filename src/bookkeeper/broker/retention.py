@@ -18,7 +18,7 @@ from ..streams.formats.segment import PRODUCER_STATE, SegmentMetadata, Truncatio
 from ..streams.retention.choice import RetentionMode, RetentionPolicy
 from ..streams.stream import Stream
 from ..streams.topics import Topic
-from ..streams.topics.configs import upgraded_settings
+from ..streams.topics.configs import effective_policy, upgraded_settings
 from .cluster import repeat
 from .partition import SPARED_LEDGER, Partitions, Shared
 from .schedules import Schedule, Schedules
@@ -76,7 +76,9 @@ class Retention:
         own = await settings.own()
         if upgraded_settings(topic, own) != own:  # for `stream maintain`, which knows no topics
             await settings.update(partial(upgraded_settings, topic))
-        seconds = await self._purge(topic, index, schedule) if topic.configs or not topic.adopted else math.inf
+        seconds = math.inf
+        if (topic.configs or not topic.adopted) and (self._default or effective_policy(topic, own, {}).retention):
+            seconds = await self._purge(topic, index, schedule)
         if SPARED_LEDGER in own:
             seconds = min(seconds, await self._delete_spared(topic, index, own[SPARED_LEDGER]))
         return seconds

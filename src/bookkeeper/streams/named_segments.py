@@ -271,7 +271,9 @@ class NamedSegments:
         [segment] = await self._with_confirmed_times([segment])
         head, _ = await self._owned()
         self._note(segment)
-        await head.complete(segment.number, encode_segment(segment), last_txid=segment.last_txid)
+        data = encode_segment(segment)
+        await head.complete(segment.number, data, last_txid=segment.last_txid)
+        self._list.created(completed_name(segment.number), data)
 
     async def attach(self, segments: Sequence[SegmentMetadata]) -> list[Operation]:
         """Return the metadata operations that append completed segments. This object is outdated once they commit."""

@@ -98,6 +98,11 @@ class SegmentList(Generic[S]):
             del other._known[name]
         return other
 
+    def created(self, name: str, data: bytes) -> None:
+        """Cache a record that the caller has just created. The next listing shows whether it was replaced since."""
+        if self._listing is not None and name not in self._listing.names:
+            self._known[name] = [self._codec.decode(data)]
+
     async def refresh(
         self, *, interest: Callable[[tuple[str, ...]], list[str]] | None = None, focus: Focus | None = None
     ) -> list[S]:
