@@ -1,4 +1,4 @@
-"""Produce and fetch with 1,000 ACLs and with none. Takes about 80 s.
+"""Produce and fetch with 1,000 ACLs and with none.
 
     python -m bench.kafka.acls
 
@@ -18,7 +18,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import bookkeeper
-from bookkeeper.streams import open_namespace
+from bookkeeper.streams.opening import open_namespace
 from bookkeeper.streams.topics.acls import Acl, Acls, Operation, PatternType, Permission, ResourceType
 
 from .__main__ import bookies

@@ -86,7 +86,7 @@ def test_the_principal_is_the_sasl_user_or_else_the_certificate(tmp_path):
     with EmbeddedCluster(1, brokers=1, broker_settings=settings | {"super.users": "User:CLIENT"}) as cluster:
         assert produce("SSL") == "stored"
         assert produce("SSL", identity=secured.pki.issue("unmapped")) != "stored"
-        assert "TOPIC_AUTHORIZATION_FAILED" in produce("SASL_SSL", "PLAIN")
+        assert "Topic authorization failed" in produce("SASL_SSL", "PLAIN")
         assert "not enforced" not in acl(cluster, f"add --principal User:{USER} --operation Write --topic t")
         wait_until(lambda: produce("SASL_SSL", "PLAIN") == "stored", "the ACL applies")
 

@@ -88,7 +88,7 @@ class AdminApis:
     def _cluster_fields(self, request: Request[wire.DescribeClusterRequest | wire.MetadataRequest]) -> Message:
         cluster, brokers = self._cluster, [*reachable_brokers(self._cluster, request.listener).values()]
         fields = {"brokers": brokers, "cluster_id": cluster.cluster_id, "controller_id": cluster.controller_id}
-        if request.body["include_cluster_authorized_operations"]:
+        if request.body["include_cluster_authorized_operations"]:  # kafka-python shortens the response field's name
             fields["authorized_operations"] = request.access.authorized_operations(CLUSTER)
         return fields
 

@@ -148,9 +148,8 @@ class GroupApis:
 
         async def leave(member: wire.MemberIdentity) -> Message:
             try:
-                (await self._group(request.access, request.body["group_id"])).leave(
-                    member["member_id"], member["group_instance_id"]
-                )
+                current = await self._group(request.access, request.body["group_id"])
+                current.leave(member["member_id"], member["group_instance_id"])
             except KafkaError as error:
                 if error.error_code not in (Code.UNKNOWN_MEMBER_ID, Code.FENCED_INSTANCE_ID):
                     raise

@@ -157,6 +157,23 @@ async def test_a_client_learns_nothing_about_topics_that_it_may_not_describe(k):
 
 
 @simulated(**ON)
+async def test_a_request_for_several_topics_is_served_for_the_permitted_ones(k):
+    await populate(k, "t", "u")
+    await grant_only(k, "all topic", "read group", "describe cluster")
+    data = [produce_request(name, 0, batch_of(b"x"))["topic_data"][0] for name in "ut"]
+    produced = (await k.call("Produce", acks=-1, topic_data=data))["responses"]
+    assert [*map(is_denied, produced)] == [True, False]
+    topics = [{"name": name, "topic": name, "partitions": [{}], "partition_indexes": [0]} for name in "ut"]
+    for api in ("Fetch", "ListOffsets", "OffsetCommit", "OffsetFetch"):
+        response = await k.call(api, group_id="g", topics=topics)
+        assert [*map(is_denied, response.get("topics") or response["responses"])] == [True, False]
+    cluster = await k.call("DescribeCluster", include_cluster_authorized_operations=True)
+    assert cluster["authorized_operations"] == 1 << Operation.DESCRIBE
+    await grant_only(k, *EVERYTHING)
+    assert [(await k.offset(topic=name), await k.committed(topic=name)) for name in "ut"] == [(1, 1), (2, 0)]
+
+
+@simulated(**ON)
 async def test_automatic_creation_needs_the_permission_on_the_topic_or_the_cluster(k):
     await grant_only(k, "write topic *", "create topic a")
     assert [is_denied(await k.metadata(name, create=True)) for name in "ab"] == [False, True]
