@@ -124,7 +124,8 @@ class CompactionChecker:
                 if segment.truncation is not Truncation.TRUNCATED and segment.stored_ledger_id is not None:
                     stream.doomed |= is_deleted(segment.stored_ledger_id)
             log.completed_at, log.ledger_ids = old.completed_at, old.ledger_ids
-            log.acknowledged = {at: old.acknowledged[at] for at in log.rows() if at in old.acknowledged}
+            same = dict(log.rows().items() & old.rows().items())  # a later segment may have reused an open one's offset
+            log.acknowledged = {at: record for at, record in old.acknowledged.items() if at in same}
             if not stream.doomed and len(log.removed_at) < len(old.removed_at):
                 self._world.sometimes("compaction: undone by a restore")
         found = filter(None, map(LEDGER_RECORD.search, self._cluster.store.records(Topic.TREE)))
