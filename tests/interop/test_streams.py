@@ -17,6 +17,7 @@ import bookkeeper
 from bookkeeper import EndOfStreamError, NotOwnerError, Position
 from bookkeeper.config import ClientConfiguration
 from bookkeeper.errors import StreamNotFoundError, Unsupported
+from bookkeeper.streams.formats.entry import encode_entry
 from tests.interop.conftest import PATIENCE, MakeCluster
 from tests.interop.support.cluster import Cluster
 from tests.interop.support.peer import JavaSession, Refused
@@ -181,6 +182,20 @@ async def test_records(client: str, writes: Streams, other: Streams, log: str, c
 async def test_compressed(client: str, writes: Streams, other: Streams, log: str, content: Content) -> None:
     writer = await writes.writer(log, lz4=True)
     seen = await content(writer)
+    await writer.close()
+    await both_read(writes, other, log, seen)
+
+
+@pytest.mark.parametrize("client", [OUR_STREAMS])
+@verifies(AREA, "the same with LZ4")
+async def test_envelopes_of_the_broker(
+    client: str, writes: Streams, other: Streams, log: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The broker mixes plain and LZ4 entries in a segment, and notes a Kafka codec in their flags."""
+    envelopes = itertools.cycle(itertools.product(bookkeeper.Compression, (3, 4)))
+    monkeypatch.setattr("bookkeeper.streams.packing.encode_entry", lambda body, _: encode_entry(body, *next(envelopes)))
+    writer = await writes.writer(log)
+    seen = await plain(writer)
     await writer.close()
     await both_read(writes, other, log, seen)
 
