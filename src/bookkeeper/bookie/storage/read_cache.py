@@ -3,7 +3,7 @@
 The result of one log read is kept unchanged as a *block* of records, at a cost of 4 extra bytes per entry, or 12 if the
 ids have gaps. Single reads copy their entry from the block, and batch reads take slices. Entries read without their
 neighbours are kept individually. Eviction is FIFO, so hits need no accounting. The blocks of *scans*, which are large
-batch reads, are evicted first. A reader that is catching up therefore displaces nobody else's entries.
+batch reads, are evicted first beyond a small share. So a reader that is catching up leaves the others their entries.
 
 `forget` invalidates a ledger immediately when it is flushed or deleted. Its memory is freed gradually, because freeing
 hundreds of thousands of entries at once would stall the event loop.
@@ -28,6 +28,9 @@ SINGLE_OVERHEAD = 250
 
 EMPTIED_AT_ONCE = 256
 """How many invalidated blocks or entries one cache operation may free, to keep it short (about 0.1 ms)."""
+
+SCAN_SHARE = 1 / 8
+"""The part of a full cache that scans may keep, so that concurrent readers of one backlog share their disk reads."""
 
 OVERLAPPING_BLOCKS = 3
 """How many blocks a lookup searches. Blocks overlap if a repair has filled the gaps between earlier entries."""
@@ -106,7 +109,8 @@ class ReadCache:
         self._ledgers: dict[int, _LedgerBlocks] = {}
         self._singles: dict[int, dict[int, _Single]] = {}  # by ledger and entry; none is empty
         self._queue: deque[_Block | _Single] = deque()  # FIFO, including invalidated items
-        self._scans: deque[_Block | _Single] = deque()  # the same for scans; `used` is the size of both
+        self._scans: deque[tuple[_Block, int]] = deque()  # the same for scans, with their sizes when they were added
+        self._scan_bytes = 0  # the sum of those sizes
         self._forgotten: deque[dict[int, _Single] | list[_Block]] = deque()  # invalidated, not yet freed
 
     def put(self, ledger_id: int, records: Records, *, scan: bool = False) -> None:
@@ -123,7 +127,12 @@ class ReadCache:
         else:
             held.firsts.insert(index, first)
             held.blocks.insert(index, block)
-        self._keep(block, self._scans if scan else self._queue)
+        if scan:
+            self._scans.append((block, block.memory()))
+            self._scan_bytes += block.memory()
+        else:
+            self._queue.append(block)
+        self._charge(block)
 
     def put_one(self, ledger_id: int, entry_id: int, entry: bytes) -> None:
         """Cache a single entry, unless it is cached already or exceeds a quarter of the cache's size."""
@@ -133,15 +142,15 @@ class ReadCache:
         single = singles[entry_id] = _Single(ledger_id, entry_id, entry)
         self._singles[ledger_id] = singles
         self.entries += 1
-        self._keep(single, self._queue)
+        self._queue.append(single)
+        self._charge(single)
 
     def _count(self, held: _LedgerBlocks, entries: int) -> None:
         held.entries += entries
         self.entries += entries
 
-    def _keep(self, item: _Block | _Single, queue: deque[_Block | _Single]) -> None:
+    def _charge(self, item: _Block | _Single) -> None:
         self._free_invalidated()
-        queue.append(item)
         self.used += item.memory()
         while self.used > self.limit:
             self._drop_oldest()
@@ -210,7 +219,11 @@ class ReadCache:
             self.used += item.memory()
 
     def _drop_oldest(self) -> None:
-        item = (self._scans or self._queue).popleft()
+        if self._queue and self._scan_bytes <= self.limit * SCAN_SHARE:
+            item = self._queue.popleft()
+        else:
+            item, size = self._scans.popleft()
+            self._scan_bytes -= size
         self.used -= item.memory()
         if isinstance(item, _Single):
             self._remove_single(item)

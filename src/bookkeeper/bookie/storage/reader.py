@@ -2,7 +2,7 @@
 
 An entry leaves the write cache only after it is indexed, so a read finds it in the cache or the index. Sequential
 reads, and requests for adjacent entries, read ahead. Random reads fetch only their entry (`scattered_reads`).
-A batch read that finds more contiguous bytes than any read-ahead is a *scan*, and evicts no other reader's entries.
+A batch read that finds more contiguous bytes than any read-ahead is a *scan*, and gets little of the read cache.
 
 An entry log can hold stale copies of an entry, which read-ahead must not return. So it checks records that may be stale
 against the index (`log_reader`), and stops at an entry that has a newer version in a write cache.

@@ -433,3 +433,12 @@ def test_a_flush_of_many_ledgers_yields_as_rarely_as_one_of_a_single_ledger(tmp_
     assert buffers == cache.slabs == []
     assert len(offers) == 3000 // flusher.RELEASE_CHUNK
     opened.close(healthy=True)
+
+
+def test_scans_get_an_eighth_of_a_full_read_cache() -> None:
+    cache = ReadCache(1_000_000)
+    for ledger_id in (1, 2):
+        for entry_id in range(200):
+            records = Records(bytes(9500), array("I", [0, 9500]), range(entry_id, entry_id + 1))
+            cache.put(ledger_id, records, scan=ledger_id == 2)
+    assert [sum(cache.get(ledger_id, each) is not None for each in range(200)) for ledger_id in (1, 2)] == [87, 12]
