@@ -35,12 +35,8 @@ from .epochs import LeaderEpoch
 from .memory import Pool
 from .read_ahead import ReadAhead
 
-MAX_HINTS = 64
 MAX_READ_ENTRIES = 4096
 MAX_ARCHIVE_CURSORS = 8
-
-SEQUENTIAL_SECONDS = 2.0
-"""A consumer that pauses longer between fetches gains little from read-ahead, and gets none."""
 
 FETCHES_AHEAD = 2
 """One read-ahead covers this many fetches, so the bookies work on it while the broker converts earlier entries."""
@@ -123,11 +119,7 @@ class Log:
         """The segment that `start` was computed from."""
         self._last_entry = (0, -1)
         """The number of the open segment, and its entry with the newest record below `end`."""
-        self._hints: OrderedDict[tuple[int, int], tuple[int, float]] = OrderedDict()
-        """For a ledger id and an offset: an entry at or before the one with that offset, and when a read got there."""
         self._ahead = ReadAhead(context.runtime, name, responses)
-        self._stored_share = 1.0
-        """The stored bytes per decompressed byte in the last read, by which the next one is sized."""
         self._ledger: tuple[SegmentMetadata, LedgerReader] | None = None
         self._tailing: tuple[int, TaskScope] | None = None
         self._refreshing = asyncio.Lock()
@@ -195,8 +187,9 @@ class Log:
         if first is None or first != self._first:
             self.start, self._first = max(self.start, await start_offset(history, segments)), first
         last = segments[-1] if segments else None
-        if native := last is not None and not last.completed and not last.status & PRODUCER_STATE:
-            await self._load_codec(segments)  # now, so that it can be tailed while the metadata store is down
+        native = last is not None and not last.completed and not last.status & PRODUCER_STATE
+        if native or self._codec_read_at != -1:
+            await self._load_codec(segments)  # now, so that consumers continue while the metadata store is down
         self.segments, self.ledger_segments = segments, own
         rewritten = (each.sequence_id + each.records for each in reversed(segments) if each.survivors is not None)
         self.compacted_end = next(rewritten, 0)
@@ -337,25 +330,23 @@ class Log:
             return await ledger.batch_read_unconfirmed(first, max_count=count, max_size=max(size, 1))
 
         while entry <= last and not batches.full and batches.size <= (max_bytes // 2 if sequential else 0):
-            size = int((max_bytes - batches.size) * self._stored_share)
+            size = int((max_bytes - batches.size) * self._ahead.stored_share)
             entries = await self._ahead.take((ledger_id, entry)) or await read(entry, size)
             after, used = entry + len(entries), batches.add_entries(entries)
-            entry, self._stored_share = entry + used, batches.stored_share
+            entry, self._ahead.stored_share = entry + used, batches.stored_share
             self._ahead.keep((ledger_id, entry), entries[used:])
             if sequential and after <= last:
-                size = min(int(FETCHES_AHEAD * max_bytes * self._stored_share), MAX_AHEAD_BYTES)
+                size = min(int(FETCHES_AHEAD * max_bytes * self._ahead.stored_share), MAX_AHEAD_BYTES)
                 size = max(size, max(map(len, entries)))  # a read returns at least one entry
                 self._ahead.start((ledger_id, after), size, partial(read, after, size))
         if entry > last and segment.survivors is not None:
             batches.skip_rest()
-        self._hints[ledger_id, batches.offset] = entry, self._context.runtime.now()
-        if len(self._hints) > MAX_HINTS:
-            self._hints.popitem(last=False)
+        self._ahead.note_end(ledger_id, batches.offset, entry)
 
     async def _find_entry(self, segment: SegmentMetadata, ledger_id: int, offset: int) -> tuple[int, bool]:
         """Return the entry at which to start reading an offset, and whether another read has just ended there."""
-        if (hint := self._hints.get((ledger_id, offset))) is not None:
-            return hint[0], self._context.runtime.now() - hint[1] < SEQUENTIAL_SECONDS
+        if (found := self._ahead.find_end(ledger_id, offset)) is not None:
+            return found
         history, position = self.stream.history, offset - segment.sequence_id + 1
         if position == 1:
             return 0, False

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
@@ -19,6 +20,10 @@ from .memory import Pool
 
 log = logging.getLogger(__name__)
 
+SEQUENTIAL_SECONDS = 2.0
+"""A consumer that pauses longer between fetches gains little from read-ahead, and gets none."""
+
+MAX_READ_ENDS = 64
 KEEP_SECONDS = 10.0
 ENTRY_OVERHEAD = 200
 """The bytes that an entry takes in memory besides its payload."""
@@ -40,7 +45,7 @@ class _Chunk:
 
 
 class ReadAhead:
-    """Holds one partition's entries between fetches, and reads further ones in the background."""
+    """Remembers where one partition's reads ended, and reads and holds the entries that follow."""
 
     def __init__(self, runtime: Runtime, name: str, pool: Pool) -> None:
         self._runtime = runtime
@@ -48,6 +53,20 @@ class ReadAhead:
         self._tasks = TaskScope(runtime, f"read-ahead of {name}")
         self._chunks: dict[EntryKey, _Chunk] = {}
         self._reading: dict[EntryKey, asyncio.Task[None]] = {}
+        self._ends: OrderedDict[tuple[int, int], tuple[int, float]] = OrderedDict()
+        self.stored_share = 1.0
+        """The stored bytes per decompressed byte in the last read, by which the next one is sized."""
+
+    def note_end(self, ledger_id: int, offset: int, entry: int) -> None:
+        """Record that a read ended before an offset, which is in `entry` or a later one."""
+        self._ends[ledger_id, offset] = entry, self._runtime.now()
+        if len(self._ends) > MAX_READ_ENDS:
+            self._ends.popitem(last=False)
+
+    def find_end(self, ledger_id: int, offset: int) -> tuple[int, bool] | None:
+        """If a read ended before this offset, return its next entry and whether it was recent enough to read ahead."""
+        end = self._ends.get((ledger_id, offset))
+        return None if end is None else (end[0], self._runtime.now() - end[1] < SEQUENTIAL_SECONDS)
 
     async def close(self) -> None:
         await self._tasks.close()

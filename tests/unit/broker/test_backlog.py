@@ -158,3 +158,15 @@ async def test_a_broker_that_loses_its_session_drops_what_it_read_ahead(k):
     k.sim.cluster.expire_session(await k.leader())
     await asyncio.sleep(KEEP_SECONDS / 2)
     assert not responses(k).used
+
+
+@simulated(tail_cache_bytes=0)
+async def test_a_consumer_needs_no_stream_settings_after_a_roll(k, monkeypatch):
+    await fill(k)
+    await start_reading(k)
+    [broker] = k.brokers.running.values()
+    await broker.partitions.get("t", 0).appender.writer.roll()
+    await k.send(b"in the next segment")
+    await asyncio.sleep(1)
+    monkeypatch.delattr("bookkeeper.streams.reading.history.History.keyed")
+    assert min((await k.fetch(20))["records"]) == 20
