@@ -150,7 +150,7 @@ def _records(buffer: LedgerBuffer, first: int, max_count: int, max_bytes: int, s
     """Return (size-prefixed entries from id `first` on, their count). Only the first entry may exceed `max_bytes`."""
     pieces: list[bytes] = []
     count = size = 0
-    while count < max_count and (entries := buffer.slice(first, min(READ_CHUNK, max_count - count), stripe.steps)):
+    while entries := buffer.slice(first, min(READ_CHUNK, max_count - count), stripe.steps, max_bytes - size):
         fitting, used = fit(entries, max_bytes - size, SIZE_PREFIX, at_least=0 if count else 1)
         pieces += encode_records(entries[:fitting])
         first = stripe.skip(first, fitting)

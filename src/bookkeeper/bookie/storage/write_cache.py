@@ -13,6 +13,7 @@ bounds the growth of the process.
 
 from __future__ import annotations
 
+import sys
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
@@ -23,7 +24,7 @@ from librt.vecs import append, vec
 from mypy_extensions import i64
 
 from ...protocol.batches import AddBatch
-from .packing import SIZE_PREFIX, encode_records, stripe_rows
+from .packing import SIZE_PREFIX, encode_records
 
 SLAB_OVERHEAD: Final = 56
 """The memory overhead in bytes of each buffer that a write cache holds: object header, alignment and list slot."""
@@ -133,18 +134,20 @@ class LedgerBuffer:
         self.strays[entry_id] = address
         return 0 if replaces else STRAY_OVERHEAD
 
-    def slice(self, first: int, max_count: int, steps: list[int]) -> list[bytes]:
+    def slice(self, first: int, max_count: int, steps: list[int], max_bytes: int = sys.maxsize) -> list[bytes]:
         """Return up to `max_count` entries of a stripe (see `Stripe.steps`) from id `first` on, without skipping any.
-        May stop early."""
-        start = self._row_of(first)
-        if start >= 0 and len(self.later_ids) == 0 and len(steps) == 1:
-            return self._run_entries(start, start + max_count)
-        if start >= 0 and (not self.strays or first > self.greatest_stray):
-            rows = stripe_rows(self._run_ids(start, start + max_count), 0, steps, max_count)
-            return [self._load(self.run[start + row]) for row in rows]
+        Only the last one may end beyond `max_bytes`."""
         found: list[bytes] = []
-        while len(found) < max_count and (entry := self.get(first)) is not None:
+        row = self._rank(first)
+        while len(found) < max_count and (max_bytes > 0 or not found):
+            while row < len(self.run) and self._id_at(row) < first:
+                row += 1
+            in_run = row < len(self.run) and self._id_at(row) == first
+            entry = self._load(self.run[row]) if in_run else self.get(first)
+            if entry is None:
+                break
             found.append(entry)
+            max_bytes -= len(entry)
             first += steps[first % len(steps)]
         return found
 

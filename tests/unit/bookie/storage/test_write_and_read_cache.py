@@ -142,6 +142,13 @@ def test_the_write_cache_counts_its_real_memory(ids: Callable[[int], list[int]],
     assert taken <= cache.used <= 2 * taken
 
 
+def test_a_range_is_copied_only_up_to_the_byte_limit():
+    cache, entries = WriteCache(1 << 30), [entry(1, n, 1000) for n in range(100)]
+    cache.add_batch(batch_of(entries))
+    assert cache.ledgers[1].slice(5, 100, [1], 2500) == entries[5:8]
+    assert cache.ledgers[1].slice(5, 100, [1], 0) == entries[5:6]
+
+
 def test_small_entries_stay_in_the_journals_buffer():
     cache = WriteCache(1 << 30)
     tracemalloc.start()
