@@ -14,7 +14,7 @@ import pytest
 from kazoo.client import KazooClient
 
 import bookkeeper
-from bookkeeper import EndOfStreamError, NotOwnerError, Position
+from bookkeeper import Codec, CompactionPolicy, EndOfStreamError, NotOwnerError, Position, StreamPolicy
 from bookkeeper.config import ClientConfiguration
 from bookkeeper.errors import StreamNotFoundError, Unsupported
 from bookkeeper.streams.formats.entry import encode_entry
@@ -536,6 +536,20 @@ async def test_java_refuses_a_paged_stream_until_its_pages_are_deleted(java, our
             await java.follow(log, Position(1, 0, 0), 1)
     await ours.namespace.truncate(log, "5/0/0", delete=True)
     assert [each.payload for each in (await java.read(log)).records] == [b"5", b"6"]
+
+
+@verifies(AREA, "Java refuses a compacted stream and deletes none of it")
+async def test_java_refuses_a_compacted_stream_and_deletes_none_of_it(java, ours):
+    log = await new_log(ours)
+    await ours.namespace.set_policy(StreamPolicy(codec=Codec.KV1, compaction=CompactionPolicy(grace=0)), log)
+    async with ours.namespace.open_writer(log) as writer:
+        for value in (b"old", b"new"):
+            await writer.append(value, key=b"k")
+    assert (await ours.namespace.compact(log)).removed == 1
+    for use in (java.segments, java.writer, java.delete):
+        with pytest.raises(Refused, match="needs a newer client"):
+            await use(log)
+    assert (await ours.namespace.first(log)).value == b"new"
 
 
 @verifies(AREA, "Java reads, truncates and continues a stream with tagged segments")

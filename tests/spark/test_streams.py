@@ -21,6 +21,7 @@ from pyspark.sql.streaming import StreamingQuery
 
 import bookkeeper.spark
 import bookkeeper.sync
+from bookkeeper import Codec, CompactionPolicy, StreamPolicy
 from bookkeeper.streams.namespace import Namespace
 from bookkeeper.streams.opening import open_namespace
 from bookkeeper.streams.policy import WritePolicy
@@ -706,3 +707,29 @@ def test_a_replay_with_random_values_does_not_stop_a_query(spark, streams, tmp_p
     finally:
         spark.conf.unset("spark.sql.streaming.checkpointLocation")
     assert len(streams.payloads(name)) == 2
+
+
+@pytest.mark.long
+def test_a_query_and_an_export_continue_across_compaction(spark, streams, tmp_path):
+    def write(keys):
+        rows = spark.createDataFrame([(key.encode(), b"v") for key in keys], "key binary, value binary").coalesce(1)
+        rows.write.format("bookkeeper").mode("append").save(uri=streams.where, stream="table")
+
+    def catch_up():
+        source = spark.readStream.format("bookkeeper").load(
+            uri=streams.where, stream="table", startingOffsets="earliest"
+        )
+        sink = source.writeStream.trigger(availableNow=True).option("checkpointLocation", str(tmp_path / "checkpoint"))
+        sink.start(str(tmp_path / "query"), "parquet").awaitTermination()
+        bookkeeper.spark.export_stream(spark, streams.where, "table", str(tmp_path / "export"), append=True)
+
+    with bookkeeper.sync.open_namespace(streams.where) as namespace:
+        namespace.create("table")
+        namespace.set_policy(StreamPolicy(codec=Codec.KV1, compaction=CompactionPolicy(grace=0)), "table")
+        write("ab")
+        catch_up()
+        write("acada")
+        assert namespace.compact("table").removed == 3
+    catch_up()
+    for name in ("query", "export"):
+        assert sorted(row.sequence_id for row in spark.read.parquet(str(tmp_path / name)).collect()) == [0, 1, 3, 5, 6]

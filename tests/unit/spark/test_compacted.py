@@ -1,13 +1,16 @@
 """Spark's planner and tasks return the same records from a compacted stream as a reader."""
 
+import asyncio
+
 import pytest
 
 import bookkeeper.spark
 import bookkeeper.sync
 from bookkeeper import Codec, CompactionPolicy, KeyedRecord, StreamPolicy, WritePolicy
-from bookkeeper.errors import Unsupported
+from bookkeeper.errors import NoSuchLedgerOnMetadataError, Unsupported
 from bookkeeper.spark.errors import OptionError, StreamLossError
 from bookkeeper.spark.jobs.export_stream import StreamExport
+from bookkeeper.spark.reading import RangeReader
 from bookkeeper.spark.session import namespace_session
 from bookkeeper.spark.streaming.stream_options import StreamOptions
 from bookkeeper.spark.streaming.stream_planner import StreamPlanner
@@ -79,6 +82,23 @@ def test_a_plan_outlives_compactions(namespace, uri, target):
         assert namespace.compact("a", force=True).deleted
     kept = stored(namespace)
     assert [rows(options, each) for each in (*plans, plan(options))] == [kept[:-2], kept[:-1], kept]
+
+
+def test_a_task_continues_when_its_ledger_is_replaced_halfway(namespace, uri, monkeypatch):
+    namespace.compact("a")
+    write(namespace, "h")
+    old, read = namespace.info("a").segments[0].stored_ledger_id, RangeReader._read
+
+    async def overtaken(self, chunk):
+        if (chunk.ledger_id, chunk.first) == (old, 2):
+            await asyncio.to_thread(namespace.compact, "a", force=True)
+            raise NoSuchLedgerOnMetadataError("deleted")
+        return await read(self, chunk)
+
+    monkeypatch.setattr(RangeReader, "_read", overtaken)
+    options = parse(uri, maxBatchRows="1", readConcurrency="1")
+    assert rows(options, plan(options)) == stored(namespace)
+    assert namespace.info("a").segments[0].stored_ledger_id != old
 
 
 def test_a_checkpoint_inside_compacted_history_continues_in_full_batches(namespace, uri):

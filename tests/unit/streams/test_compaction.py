@@ -5,6 +5,7 @@ import random
 from contextlib import suppress
 from copy import copy
 from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import pytest
 from hypothesis import given
@@ -315,6 +316,37 @@ async def test_a_change_just_before_publication_is_respected(ns, interfere, expe
     with suppress(StreamNotFoundError):
         await compact(ns, in_force=in_force)
     assert (letters(await read(ns)), await spare_ledgers(ns)) == (expected, set())
+
+
+async def test_a_slow_compaction_is_not_taken_for_a_crashed_one(ns, advance, monkeypatch):
+    await write(ns, "aab", "-" * 600 + "cc", buffer_bytes=4000)
+    monkeypatch.setattr(compactor, "KEEP_ALIVE_SECONDS", 0)
+    paused = []
+    monkeypatch.setattr(compactor.Compactor, "_latest_ms", lambda self: self._earliest_ms() + 1000 * sum(paused))
+
+    async def pause(_):
+        paused.append(2400)
+        advance(2400)
+        assert not (await compact(ns, None)).deleted
+
+    monkeypatch.setattr(writing, "BLOCK_BYTES", 1 << 16)
+    assert (await compact(ns, pause=pause)).removed == 2
+
+
+async def test_no_ledger_is_deleted_while_garbage_collection_is_suspended(ns, monkeypatch):
+    await write(ns, "aa")
+    with monkeypatch.context() as patch:
+        patch.setattr(ns.client.context.driver, "gc_suspended", AsyncMock(return_value=True))
+        done = await compact(ns)
+    assert (done.removed, done.deleted, done.due_in) == (1, (), compactor.RETRY_SECONDS)
+    assert (await compact(ns)).deleted
+
+
+async def test_compactions_are_spaced_out_while_many_ledgers_wait(ns, monkeypatch):
+    monkeypatch.setattr(compactor, "MAX_WAITING", 1)
+    for removed in (1, 2, 0):
+        await write(ns, "aa")
+        assert (await compact(ns, replace(EAGER, grace=HOUR))).removed == removed
 
 
 async def test_retention_during_a_compaction_does_not_abort_it(ns):
