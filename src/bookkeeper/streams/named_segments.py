@@ -206,7 +206,7 @@ class NamedSegments:
         Warns from half of that limit on, and from half of the segment count that Java clients can use.
         """
         count, limit, threshold = count_segments(self._list.names), segment_limit(), paging_threshold(self._tree)
-        remedy = "truncate it with delete, offload it, or set a retention policy"
+        remedy = "truncate it with delete, offload it, or set a retention policy (if it is compacted, copy it instead)"
         if count + added > limit:
             raise SegmentLimitError(
                 f"stream {self._name} has {count} segments, and {added} more would exceed the limit of {limit}; "

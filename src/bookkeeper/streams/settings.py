@@ -18,6 +18,7 @@ from .errors import SchemaError
 from .formats.keyed import Codec
 from .names.logs import Logs
 from .names.namespaces import NamespaceSettings
+from .retention.choice import RetentionPolicy
 from .retention.mark import load_mark
 from .retention.offloaded import OffloadIndex
 from .retention.policies import CODEC, COMPACTION, INHERITING, StreamPolicy, decode_policy, encode_policy
@@ -68,6 +69,8 @@ class SettingsRecord:
         """
         guard = await self.guard()
         found = await self._records.for_update(self._stream)
+        if policy.compaction is not None and policy.retention is None:
+            policy = replace(policy, retention=RetentionPolicy())  # a namespace's limits would delete the last values
         encoded = encode_policy(policy, found.value)
         if sets_retention:
             encoded.pop(INHERITING, None)
@@ -117,6 +120,11 @@ class StreamSettings(SettingsRecord):
         if (policy.codec or defaults.get(CODEC)) != Codec.KV1:
             raise IncorrectParameterError(f"stream {self._name} can be compacted only with the codec kv1 (--codec kv1)")
         await self.check_compactable()
+        brokers = f"{self._paths.namespace}/.kafka/brokers"  # release 0.2.0 registers no level (spec broker §6.1)
+        listing = await self._tree.children(brokers, fresh=True)
+        nodes = await self._tree.get_many([f"{brokers}/{name}" for name in (listing.names if listing else ())])
+        if any(node and node.data and b'"level":' not in node.data for node in nodes):
+            raise Unsupported("compaction cannot be enabled while a broker of release 0.2.0 is registered: upgrade it")
 
     async def check_compactable(self) -> None:
         """Raise `Unsupported` if the stream has offloaded segments, whose files would keep removed values."""

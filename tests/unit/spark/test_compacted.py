@@ -84,6 +84,15 @@ def test_a_plan_outlives_compactions(namespace, uri, target):
     assert [rows(options, each) for each in (*plans, plan(options))] == [kept[:-2], kept[:-1], kept]
 
 
+def test_a_plan_keeps_its_rows_during_the_grace_period(namespace, uri):
+    namespace.set_policy(StreamPolicy(codec=Codec.KV1, compaction=CompactionPolicy()), "a")
+    namespace.compact("a")
+    partitions, before = plan(parse(uri)), stored(namespace)
+    write(namespace, "ci")
+    assert namespace.compact("a", force=True).removed == 2
+    assert rows(parse(uri), partitions) == before
+
+
 def test_a_task_continues_when_its_ledger_is_replaced_halfway(namespace, uri, monkeypatch):
     namespace.compact("a")
     write(namespace, "h")

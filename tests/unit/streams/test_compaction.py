@@ -45,6 +45,7 @@ from bookkeeper.streams.retention import paging
 from bookkeeper.streams.retention.offloaded import Offloaded
 from bookkeeper.streams.start_text import Last, resolved
 from bookkeeper.streams.stream import Stream
+from bookkeeper.streams.topics.members import Node
 from bookkeeper.streams.topics.offsets import stream_offsets
 from tests.support.dying_tree import DyingTree, Killed, lives
 
@@ -451,12 +452,32 @@ async def test_maintenance_applies_the_stored_policy_and_writers_need_keys(ns):
     await write(ns, "a-a")
     assert not (await ns.maintain()).compacted
     await ns.set_policy(policy := StreamPolicy(codec=Codec.KV1, compaction=replace(EAGER, max_lag=HOUR)), "a")
-    assert await ns.policy("a") == policy
+    assert await ns.policy("a") == replace(policy, retention=RetentionPolicy())
     assert policy.for_writer(None).roll_age == HOUR
     assert (await ns.maintain()).compacted["a"].removed == 1
     with pytest.raises(IncorrectParameterError, match="needs a key"):
         await write(ns, "b-")
     assert letters(await read(ns)) == "-a"
+
+
+async def test_a_raised_grace_period_outlives_the_policy(ns, advance):
+    await write(ns, "aa")
+    for policy in (replace(EAGER, grace=HOUR), replace(EAGER, grace=5 * HOUR), None):
+        await ns.set_policy(StreamPolicy(codec=Codec.KV1, compaction=policy), "a")
+        assert not (await ns.compact("a")).deleted
+        advance(2 * HOUR)
+    assert (await ns.compact("a")).deleted
+
+
+async def test_compaction_is_refused_while_an_old_broker_is_registered(ns):
+    await write(ns, "aa")
+    await ns.context.tree.make("/ns/.kafka/brokers")
+    await ns.context.tree.create("/ns/.kafka/brokers/b", b'{"v": 1, "id": 1, "endpoints": {}}')
+    policy = StreamPolicy(codec=Codec.KV1, compaction=EAGER)
+    with pytest.raises(Unsupported, match="a broker of release"):
+        await ns.set_policy(policy, "a")
+    await ns.context.tree.write("/ns/.kafka/brokers/b", Node(1, {}, level=1).encode())
+    await ns.set_policy(policy, "a")
 
 
 async def test_compaction_needs_a_keyed_stream_without_offloaded_segments(ns):

@@ -20,7 +20,7 @@ from ...streams.ledgers import Replication
 from ...streams.namespace import Namespace
 from ...streams.policy import Visibility, WritePolicy
 from ...streams.retention.choice import RetentionMode, RetentionPolicy
-from ...streams.retention.policies import StreamPolicy, encode_policy
+from ...streams.retention.policies import LAST_GRACE, StreamPolicy, encode_policy
 from ...streams.stream import Stream
 from ...streams.topics import Topics
 from ...streams.topics.members import exclude_old_brokers
@@ -175,11 +175,13 @@ def policy(
             if name is not None and own.compaction != before:
                 await _check_compaction(namespace, name, own)
             await settings.set_policy(own, sets_retention=sets_retention)
+            own = await settings.own_policy()
             print_notice(f"changed the policy of {target}")
         return _over(await _with_topic_limits(namespace, name, own), inherited)
 
     effective = at.run(work)
     shown = encode_policy(effective, {})
+    shown.pop(LAST_GRACE, None)
     shown["retention"].pop("expire_newest", None)
     shown["retention"]["min_segments"] = effective.retention.min_segments
     if as_json:

@@ -1,7 +1,8 @@
 """Reads parts of compacted segments on an executor (spec streams §10.7).
 
-A part is given by original positions, which no compaction changes. So if its ledger is replaced after planning, or
-during the read, the task continues in the new one.
+A part is given by original positions, which no compaction changes. The task reads the planned ledger while it exists,
+because a newer one lacks the keys that were updated beyond the planned end. Once it is deleted, the task continues in
+its replacement.
 """
 
 from __future__ import annotations
@@ -47,40 +48,43 @@ class CompactedReader:
         options, reads, tally, deleted = self._options, self._options.reads, ReadStats(), None
         with namespace_session(reads.uri, reads.configuration(), reads.metadata_timeout) as connected:
             while True:  # repeats once for each compaction that overtakes the read
-                segment = connected.run(self._current(connected.client, part))
+                segment = part.planned or connected.run(self._current(connected.client, part))
                 if segment is None or (kept := segment.survivors) is None or kept == deleted:
                     report_loss(options, part.stream, f"segment {part.number} was deleted before it was read")
                     break
                 if part.first < (kept.first_entry, kept.first_slot):
                     report_loss(options, part.stream, f"segment {part.number} was truncated before it was read")
-                ranges, maker = (
-                    connected.run(self._ranges(segment, part)),
-                    RecordBatches(options, {kept.ledger_id: part}),
-                )
+                ranges = connected.run(self._ranges(connected.client, segment, part))
+                maker = RecordBatches(options, {kept.ledger_id: part})
                 reader = RangeReader(connected.client.client, ranges, reads, tally, stop_at_deleted=True)
                 yield from maker.batches(connected.stream(reader.pieces()))
                 if not reader.unread:
                     break
-                part, deleted = replace(part, first=max(part.first, maker.reached)), kept
+                part, deleted = replace(part, first=max(part.first, maker.reached), planned=None), kept
         tally.report()
+
+    async def _stream(self, namespace: Namespace, name: str) -> Stream:
+        if (stream := self._streams.get(name)) is None or stream.context is not namespace.context:
+            stream = self._streams[name] = await Stream.load(namespace.context, name)
+        return stream
 
     async def _current(self, namespace: Namespace, part: SegmentSlice) -> SegmentMetadata | None:
         with suppress(StreamNotFoundError):
-            if (stream := self._streams.get(part.stream)) is None or stream.context is not namespace.context:
-                stream = self._streams[part.stream] = await Stream.load(namespace.context, part.stream)
+            stream = await self._stream(namespace, part.stream)
             for each in await stream.segments.listed(Focus(part.number)):
                 if each.ledger_id == part.original_ledger and each.survivors is not None:
                     return each
         return None
 
-    async def _ranges(self, segment: SegmentMetadata, part: SegmentSlice) -> list[EntryRange]:
-        """Return the entries of the segment's current ledger that can hold records of the part."""
+    async def _ranges(self, namespace: Namespace, segment: SegmentMetadata, part: SegmentSlice) -> list[EntryRange]:
+        """Return the entries of the segment's ledger that can hold records of the part."""
         assert segment.cleaned is not None
         assert segment.survivors is not None
         assert part.stop is not None
-        kept, search = segment.survivors, CompactedSegment(self._streams[part.stream].segments, segment)
+        kept = segment.survivors
         first, last = 0, kept.blocks - 1
-        with suppress(BKError, CorruptEntryError):  # the read retries, and decides whether data is lost
+        with suppress(BKError, CorruptEntryError, StreamNotFoundError):  # the read decides whether data is lost
+            search = CompactedSegment((await self._stream(namespace, part.stream)).segments, segment)
             first = await search.block_at(DLSN(part.number, *part.first))
             last = min(last, await search.block_at(DLSN(part.number, *part.stop)))
         if first > last:

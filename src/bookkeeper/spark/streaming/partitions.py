@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from pyspark.sql.datasource import InputPartition
 
 if TYPE_CHECKING:
+    from ...streams.formats.segment import SegmentMetadata
     from ...streams.rows.schema import StreamSchema
     from ..archive.ranges import ArchivedRange
     from ..bounds import Bounds
@@ -36,6 +37,8 @@ class SegmentSlice:
     """The ledger id that the segment's positions carry if a restored or recreated stream may reuse its number."""
     original_ledger: int | None = None
     """For a segment that compaction has rewritten: the id of its first ledger, which identifies it."""
+    planned: SegmentMetadata | None = None
+    """For such a segment: its version at the time of planning."""
 
 
 @dataclass(frozen=True)
@@ -53,7 +56,7 @@ class Partition(InputPartition):
     times: Mapping[str, Bounds] = field(default_factory=dict)
     """By keyed stream: the range of record timestamps, in epoch milliseconds, that a batch read returns."""
     compacted: tuple[SegmentSlice, ...] = ()
-    """Parts of segments that compaction has rewritten. The task looks up their current ledgers."""
+    """Parts of segments that compaction has rewritten."""
 
 
 def pack_compacted(parts: Sequence[tuple[SegmentSlice, float]], target: int) -> Iterator[Partition]:

@@ -268,7 +268,7 @@ class StreamPlanner(Planner):
                     slices[segment.ledger_id] = _slice(name, each, keyed)
                     entry_records[segment.ledger_id] = each.extent.entry_records
                 elif isinstance(source, Survivors):
-                    part = _slice(name, each, keyed)
+                    part = replace(_slice(name, each, keyed), planned=segment)
                     part = replace(part, stop=part.stop or (each.last + 1, 0), original_ledger=segment.ledger_id)
                     pieces += [(part, each.entries * each.extent.entry_bytes)] if source.records else []
                 else:

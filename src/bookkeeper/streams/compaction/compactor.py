@@ -30,6 +30,7 @@ from ..formats.segment import FIRST_WITH_SEQUENCE, NO_LEDGER, Cleaned, SegmentMe
 from ..names.logs import LogRecords
 from ..reading.history import History
 from ..retention import paging
+from ..retention.policies import LAST_GRACE
 from ..retention.truncation import Truncation
 from .choice import Choice
 from .ledgers import DRAFT, REPLACED, Leftover, Leftovers, list_leftovers
@@ -117,6 +118,8 @@ class Compactor:
         leftovers = await list_leftovers(context.tree, self._paths)
         if policy is None and not leftovers:
             return self._result
+        if policy is None and isinstance(last := (await self._settings.own()).get(LAST_GRACE), int | float):
+            grace = last
         if (now := await context.ledgers.clock.read(fresh=True)) is None:
             log.warning("stream %s: no bookie confirms the time, so it is not compacted now", self._paths.name)
             return Compacted(due_in=0.0)

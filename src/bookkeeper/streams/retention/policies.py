@@ -41,6 +41,9 @@ WRITING: dict[str, Callable[[Any], Any]] = {
 INHERITING = "inheriting_retention"
 """A partition's topic id and a copy of its retention group. While both match, unset limits are the namespace's."""
 
+LAST_GRACE = "compaction_grace"
+"""A copy of the compaction policy's grace period, which still applies after that policy is removed."""
+
 MIN_ROLL_AGE = 1.0
 CODEC = "codec"
 PLACEMENT = "placement"
@@ -126,6 +129,7 @@ def encode_policy(policy: StreamPolicy, known: Mapping[str, Any]) -> dict[str, A
         }
     if policy.compaction is not None:
         groups[COMPACTION] = asdict(policy.compaction)
+        groups[LAST_GRACE] = policy.compaction.grace
     kept = {name: value for name, value in known.items() if name not in GROUPS}
     return kept | groups
 
