@@ -44,6 +44,7 @@ COPY_CHUNK: Final = 256
 OFFSET_BITS: Final = 32
 """An entry's address has its offset within a buffer in this many low bits, and the buffer's index above them. The entry
 follows its size prefix, except at offset 0, where it is the whole buffer."""
+OFFSET_MASK: Final = (1 << OFFSET_BITS) - 1
 
 
 @final
@@ -68,7 +69,7 @@ class LedgerBuffer:
         """The bounds of the ids in `strays`, unless it is empty."""
 
     def _load(self, address: i64) -> bytes:
-        slab, offset = self._slabs[address >> OFFSET_BITS], address & ((1 << OFFSET_BITS) - 1)
+        slab, offset = self._slabs[address >> OFFSET_BITS], address & OFFSET_MASK
         if offset == 0:
             return slab
         start = int(offset)
@@ -104,10 +105,13 @@ class LedgerBuffer:
 
     def _run_ids(self, start: int, end: int) -> list[int]:
         """List the ids of `run[start:end]`."""
-        return [self._id_at(row) for row in range(start, min(end, len(self.run)))]
+        implied = self._implied()
+        ids = list(range(self.first + start, self.first + min(end, implied)))
+        ids.extend(self.later_ids[max(0, start - implied) : max(0, end - implied)])
+        return ids
 
     def _run_entries(self, start: int, end: int) -> list[bytes]:
-        return [self._load(self.run[row]) for row in range(start, min(end, len(self.run)))]
+        return [self._load(address) for address in self.run[start:end]]
 
     def get(self, entry_id: int) -> bytes | None:
         row = self._row_of(entry_id)
